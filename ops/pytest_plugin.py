@@ -84,5 +84,5 @@ class CaseItem(pytest.Item):
         return str(super().repr_failure(excinfo))
 
     def reportinfo(self) -> tuple[Path, int, str]:
-        """Where the case is."""
+        """The case's path, line and name, for pytest's report."""
         return self.path, 0, f"case {self.name}"

@@ -19,7 +19,7 @@ from statestore.server.service import serve
 
 
 def main() -> None:
-    """Entry point of the process."""
+    """Parse the command line and run a store server in this process."""
     parser = argparse.ArgumentParser(prog="rollforward-store-server", description=__doc__)
     parser.add_argument(
         "--listen", required=True, help="the address that drivers and Spark workers connect to, as tls://host:port"

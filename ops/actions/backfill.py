@@ -45,7 +45,7 @@ class BackfillResult:
 
     @property
     def corrected(self) -> int:
-        """Keys that differed from the stream's own result."""
+        """The number of keys that the backfill changed, added or removed."""
         return sum(self.counts.get(name, 0) for name in ("changed", "added", "removed"))
 
     def to_json(self) -> dict[str, Any]:
@@ -68,7 +68,7 @@ def periods_of(registry: Registry, pipeline: str, query: str | None) -> list[Que
 
 
 def require_aligned(query: Query, from_ms: int, to_ms: int) -> None:
-    """Raises `InvalidInput` unless the period has whole hours, or whole days where the result has no hours."""
+    """Raise `InvalidInput` unless the time range consists of whole hours, or whole days if the query groups by day."""
     step_ms = require_time_group(query).unit_ms
     if from_ms >= to_ms:
         hint = "--to is exclusive and must be later than --from"

@@ -101,7 +101,7 @@ def root(
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    """Keeps what the commands tell the root. Logs go to stderr: stdout is for answers, which machines read."""
+    """Set up the context that all commands share. Logs go to stderr, so that stdout holds only results."""
     ctx.ensure_object(dict)
     log_to_stderr()
 

@@ -37,6 +37,6 @@ def time_ms(text: str | None) -> int | None:
 
 
 def require_one(batch: int | None, at: str | None) -> None:
-    """Raises `typer.BadParameter` if both are given."""
+    """Raise `typer.BadParameter` if both `--at-batch` and `--at` are given."""
     if batch is not None and at is not None:
         raise typer.BadParameter("specify a batch or a time, not both")

@@ -41,7 +41,7 @@ def show_json(parsed: Parsed, result: Result) -> None:
 
 
 def show(result: Result, *, paged: bool = False) -> None:
-    """The message, and the rows as tables of at most `PAGE_ROWS`; `paged` shows them in the terminal's pager."""
+    """Print a statement's message, and its rows in tables of at most `PAGE_ROWS`. `paged` uses the terminal's pager."""
     if result.message:
         say(result.message)
     if not result.columns:

@@ -77,7 +77,7 @@ def run_shell(session: Session, history: Path, *, input: Input | None = None, ou
 
 
 def _statements(prompt: PromptSession[str]) -> Iterator[str]:
-    """Texts that end with a semicolon, typed over any number of lines."""
+    """Read input from the prompt, and yield it whenever it ends with a semicolon. A statement may span lines."""
     text = ""
     while True:
         try:

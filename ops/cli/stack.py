@@ -137,7 +137,7 @@ def _pipeline_row(pipeline: PipelineStatus) -> tuple[object, ...]:
 
 
 def pipeline_statuses(settings: Settings) -> list[PipelineStatus]:
-    """Every deployed pipeline's state; creates nothing where nothing was ever deployed."""
+    """The status of every deployed pipeline. If nothing was ever deployed, no database is created."""
     if not has_registry(settings):
         return []
     from ops.drivers import control

@@ -43,7 +43,7 @@ _FAILED = (Status.FAILURE, Status.CANCELED)
     description="Polls Alertmanager for this service's alerts and starts one run for each incident that has a route.",
 )
 def alerts(context: dg.SensorEvaluationContext) -> dg.SensorResult:
-    """One tick."""
+    """One sensor tick: poll Alertmanager, update the incidents, and request a run for each one that needs it."""
     settings = settings_now()
     with opened(settings) as registry:
         incidents = Incidents(registry.engine, routes_of(settings))

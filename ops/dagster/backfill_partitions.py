@@ -42,7 +42,7 @@ _RELOAD_S = 20.0
     description="Starts backfill partitions where the data begins, and fills those backfilled from the command line.",
 )
 def backfill_partitions(context: dg.SensorEvaluationContext) -> dg.SensorResult:
-    """One tick."""
+    """One sensor tick: check where each pipeline's data begins, and report backfilled partitions to Dagster."""
     settings = settings_now()
     pipelines = [p for p in read_deployed(settings)[0] if any(time_group(query) for query in p.queries)]
     with opened(settings) as registry:

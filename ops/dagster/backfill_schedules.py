@@ -34,7 +34,7 @@ JOB, OP = "scheduled_backfill", "backfill_lookback"
 # Not `PIPELINE_TAG`: a run with that tag holds back recoveries of its pipeline.
 BACKFILL_TAG = "rollforward/backfill"
 TIMEOUT_S = 6 * 3600
-# Dagster must end a run whose process was killed, or later ticks would be skipped for ever.
+# Dagster must end a run whose process was killed, or later ticks would be skipped forever.
 _TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": str(2 * TIMEOUT_S)}
 
 
@@ -48,7 +48,10 @@ class LookbackConfig(BackfillConfig):
 
 @dg.op(name=OP, description="Backfills the look-back range of every table in the pipeline's backfill schedule.")
 def backfill_lookback(context: dg.OpExecutionContext, config: LookbackConfig) -> None:
-    """A table that fails does not keep the others from being backfilled; the run fails at the end."""
+    """Backfill the schedule's look-back range in each of its tables.
+
+    If one table fails, the others are still backfilled and the run fails at the end.
+    """
     # Loading the definitions must not import the Kafka and RocksDB libraries.
     from ops.actions.backfill import PipelineStopped
 
@@ -103,7 +106,7 @@ def _backfill(
     description="Recompute the look-back range of a pipeline's backfill schedule.",
 )
 def scheduled_backfill() -> None:
-    """One step."""
+    """The Dagster job that backfills the look-back range of one pipeline's schedule."""
     backfill_lookback()
 
 

@@ -44,7 +44,7 @@ _LOOK_BACK = 50
     description="Records metrics of finished batches on tables and stores, for one batch per query every `observe_every_s` seconds.",
 )
 def observe_batches(context: dg.SensorEvaluationContext) -> dg.SensorResult:
-    """One tick: up to `BATCHES_PER_TICK_MAX` observed batches, oldest first."""
+    """One sensor tick: report up to `BATCHES_PER_TICK_MAX` finished batches as asset observations, oldest first."""
     settings = settings_now()
     with opened(settings) as registry:
         after = _after(context.cursor, settings)

@@ -38,7 +38,7 @@ _COLUMNS = {"reason": "string", "count": "int", "latest source record": "string"
     description="Counts each pipeline's dead letters by reason and reports them on its dead-letter asset.",
 )
 def observe_dead_letters(context: dg.SensorEvaluationContext) -> dg.SensorResult:
-    """One tick over the pipelines that have finished a batch."""
+    """One sensor tick: count the new dead letters of each pipeline that has finished a batch."""
     settings = settings_now()
     with opened(settings) as registry:
         pipelines = displayable_pipelines(registry)

@@ -102,7 +102,7 @@ def plans_markdown(plans: Sequence[Mapping[str, Any]]) -> str:
 
 
 def plan_text(plan: Mapping[str, Any]) -> str:
-    """One plan as a line."""
+    """Format one task's recovery plan as a line of text."""
     took = f"; replayed {plan['records']} records in {plan['seconds']} s" if "seconds" in plan else ""
     return f"{plan.get('task')}: {_strategy(str(plan.get('way')))} ({plan.get('reason')}){took}"
 
@@ -133,7 +133,7 @@ def _strategy(way: str) -> str:
 
 
 def query_of(plan: Mapping[str, Any]) -> str:
-    """The query whose task the plan is for."""
+    """The name of the query that a task's recovery plan belongs to."""
     return str(plan.get("task", "")).rpartition("-")[0]
 
 

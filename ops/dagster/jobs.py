@@ -28,7 +28,7 @@ _LINKED = "The pipeline's job asset links here with the configuration filled in.
 
 
 class PipelineConfig(dg.Config):
-    """What every job is told."""
+    """Options that the start, stop and recover jobs share."""
 
     pipeline: str = Field(description="Name of a deployed pipeline.")
     reason: str = Field(default="", description="A note for the run's log.")
@@ -38,13 +38,13 @@ class PipelineConfig(dg.Config):
 
 
 class LaunchConfig(PipelineConfig):
-    """Start."""
+    """Options of the job that starts a pipeline."""
 
     timeout_s: float = Field(default=900.0, description=START_TIMEOUT)
 
 
 class StopConfig(PipelineConfig):
-    """Stop."""
+    """Options of the job that stops a pipeline."""
 
     timeout_s: float = Field(
         default=60.0, description="Seconds to wait for the current batch before the driver is killed."
@@ -52,7 +52,7 @@ class StopConfig(PipelineConfig):
 
 
 class RecoverConfig(PipelineConfig):
-    """Recover."""
+    """Options of the job that recovers a pipeline."""
 
     dry_run: bool = Field(default=False, description="Only show the diagnosis and the recovery plan.")
     timeout_s: float = Field(default=900.0, description=START_TIMEOUT)
@@ -65,7 +65,7 @@ class RecoverConfig(PipelineConfig):
 
 @dg.op(name=LAUNCH_OP, description="Starts the pipeline's driver as a separate process and waits until it is running.")
 def launch(context: dg.OpExecutionContext, config: LaunchConfig) -> dict[str, Any]:
-    """A driver that runs already is left alone. Makes `running` the desired state."""
+    """Set the pipeline's desired state to running, and start its driver unless one is already running."""
     tag_run(context, config.pipeline)
     with as_dagster_failure(), current(settings_now()) as registry:
         desired = registry.pipeline(config.pipeline).desired
@@ -92,7 +92,10 @@ def start_driver(log: logging.Logger, registry: Registry, pipeline: str, *, time
 
 @dg.op(name=STOP_OP, description="Stops the pipeline's driver after its current batch.")
 def stop(context: dg.OpExecutionContext, config: StopConfig) -> dict[str, Any]:
-    """Makes `stopped` the desired state. A driver that does not end in time is killed, which loses nothing."""
+    """Set the pipeline's desired state to stopped, and stop its driver.
+
+    A driver that does not exit in time is killed, which loses no data.
+    """
     tag_run(context, config.pipeline)
     with as_dagster_failure(), current(settings_now()) as registry:
         desired = registry.pipeline(config.pipeline).desired
@@ -109,7 +112,7 @@ def stop(context: dg.OpExecutionContext, config: StopConfig) -> dict[str, Any]:
 
 @dg.op(name=RECOVER_OP, description="Replaces a failed driver and reports how each task restored its store.")
 def recover_op(context: dg.OpExecutionContext, config: RecoverConfig) -> dict[str, Any]:
-    """See `ops.dagster.recovery`."""
+    """Diagnose the pipeline and replace its failed driver. `ops.dagster.recovery` has the steps."""
     tag_run(context, config.pipeline)
     with as_dagster_failure():
         return recover(
@@ -134,19 +137,19 @@ def _tags(job: str) -> dict[str, str]:
     description="Starts a pipeline. Materializing the pipeline's job asset does the same without configuration.",
 )
 def launch_pipeline() -> None:
-    """One step."""
+    """The Dagster job that starts one pipeline."""
     launch()
 
 
 @dg.job(executor_def=dg.in_process_executor, tags=_tags(STOP_JOB), description=f"Stops a pipeline. {_LINKED}")
 def stop_pipeline() -> None:
-    """One step."""
+    """The Dagster job that stops one pipeline."""
     stop()
 
 
 @dg.job(executor_def=dg.in_process_executor, tags=_tags(RECOVER_JOB), description=f"Recovers a pipeline. {_LINKED}")
 def recover_pipeline() -> None:
-    """One step."""
+    """The Dagster job that replaces one pipeline's failed driver."""
     recover_op()
 
 

@@ -31,7 +31,7 @@ LAG_EVERY_S = 6.0
     description="Reports each pipeline's state and lag on its job asset, and its newest batch on its tables and stores.",
 )
 def observe_pipelines(context: dg.SensorEvaluationContext) -> dg.SensorResult:
-    """One tick."""
+    """One sensor tick: report each pipeline's state, lag and newest batches as asset events."""
     settings, instance, now = settings_now(), context.instance, time.time()
     with opened(settings) as registry:
         pipelines = displayable_pipelines(registry)

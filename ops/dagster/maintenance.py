@@ -38,7 +38,7 @@ Work = Callable[[dg.OpExecutionContext, Settings, Registry, PipelineDefinition],
 
 
 class WorkConfig(dg.Config):
-    """What is worked on."""
+    """Options of a maintenance job that processes several pipelines."""
 
     pipelines: list[str] = Field(default=[], description="Pipeline names. Empty means all deployed pipelines.")
     reason: str = Field(default="", description="A note for the run's log.")
@@ -46,7 +46,7 @@ class WorkConfig(dg.Config):
 
 
 class ClockConfig(dg.Config):
-    """When the work of a whole service begins."""
+    """Options of a maintenance job that applies to the whole service."""
 
     jitter_s: float = Field(default=0.0, description="Wait up to this many seconds before starting.")
 
@@ -76,7 +76,7 @@ def _each(context: dg.OpExecutionContext, config: WorkConfig, work: Work) -> dic
 
 @dg.op(name=SNAPSHOT_OP, description="Takes a snapshot of every task of the running pipelines.")
 def snapshot_op(context: dg.OpExecutionContext, config: WorkConfig) -> dict[str, Any]:
-    """A pipeline that does not run has nobody to ask, and took its snapshot when it stopped."""
+    """Snapshot the running pipelines. A stopped one is skipped: it took a snapshot when it stopped."""
 
     def work(
         context: dg.OpExecutionContext, settings: Settings, registry: Registry, row: PipelineDefinition
@@ -93,7 +93,7 @@ def snapshot_op(context: dg.OpExecutionContext, config: WorkConfig) -> dict[str,
 
 @dg.op(name=COLLECT_OP, description="Deletes expired snapshots and the files that no snapshot refers to.")
 def collect_op(context: dg.OpExecutionContext, config: WorkConfig) -> dict[str, Any]:
-    """Safe beside running pipelines, recoveries and other collections."""
+    """Garbage-collect snapshots. This is safe concurrently with running pipelines, recoveries and other collections."""
     from ops.actions.snapshots import collect_all
 
     def work(
@@ -114,7 +114,7 @@ def collect_op(context: dg.OpExecutionContext, config: WorkConfig) -> dict[str, 
     description="Writes a checkpoint to the metastore's command log and deletes the commands that it replaces.",
 )
 def checkpoint_op(context: dg.OpExecutionContext, config: ClockConfig) -> None:
-    """A checkpoint is one command; what it replaces is deleted."""
+    """Write all definitions to the command log as one checkpoint, and delete the commands before it."""
     from pipelines.metastore.embedded import metastore
 
     settings = settings_now()
@@ -128,7 +128,10 @@ def checkpoint_op(context: dg.OpExecutionContext, config: ClockConfig) -> None:
     description=f"Writes the metastore to a file in `<home>/backups` and keeps the newest {BACKUPS_KEPT} files.",
 )
 def backup_op(context: dg.OpExecutionContext, config: ClockConfig) -> str:
-    """The file is what `rollforward metastore restore` takes. A damaged log fails the run, and no backup goes for it."""
+    """Back up the command log to a file for `rollforward metastore restore`, and return its path.
+
+    A damaged log fails the run, and no older backup is deleted to make room for it.
+    """
     from ops.actions.backups import back_up
 
     settings = settings_now()
@@ -141,13 +144,13 @@ def backup_op(context: dg.OpExecutionContext, config: ClockConfig) -> str:
 
 @dg.job(executor_def=dg.in_process_executor, tags=TAGS, description="Takes snapshots of running pipelines.")
 def snapshot_pipelines() -> None:
-    """One step."""
+    """The Dagster job that snapshots the stores of running pipelines."""
     snapshot_op()
 
 
 @dg.job(executor_def=dg.in_process_executor, tags=TAGS, description="Deletes expired snapshots.")
 def collect_snapshots() -> None:
-    """One step."""
+    """The Dagster job that deletes expired snapshots."""
     collect_op()
 
 
@@ -157,13 +160,13 @@ def collect_snapshots() -> None:
     description="Shortens the metastore's command log with a checkpoint.",
 )
 def checkpoint_metastore() -> None:
-    """One step."""
+    """The Dagster job that shortens the metastore's command log with a checkpoint."""
     checkpoint_op()
 
 
 @dg.job(executor_def=dg.in_process_executor, tags=TAGS, description="Backs up the metastore to a file.")
 def backup_metastore() -> None:
-    """One step."""
+    """The Dagster job that backs up the metastore's command log."""
     backup_op()
 
 

@@ -66,7 +66,7 @@ def _delete(instance: dg.DagsterInstance, run_ids: Sequence[str]) -> None:
 
 @dg.op(name=DELETE_OP, description=_DELETES)
 def delete_op(context: dg.OpExecutionContext, config: ClockConfig) -> int:
-    """What is left is deleted at the next time."""
+    """Delete old scheduled runs and downsample old asset events. Runs beyond the limit are left to the next run."""
     time.sleep(wait_s(config.jitter_s, settings_now().service + context.op.name))
     count = delete_runs(context.instance, before=datetime.now(UTC) - timedelta(days=KEPT_DAYS))
     with opened(settings_now()) as registry:
@@ -85,7 +85,7 @@ def delete_op(context: dg.OpExecutionContext, config: ClockConfig) -> int:
     description=_DELETES,
 )
 def delete_old_runs() -> None:
-    """One step."""
+    """The Dagster job that deletes old scheduled runs and asset events."""
     delete_op()
 
 

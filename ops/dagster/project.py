@@ -24,7 +24,7 @@ from statestore.errors import InvalidConfig
 
 
 class ApplyConfig(dg.Config):
-    """How to deploy the project."""
+    """Options of the job that deploys the project."""
 
     replace: bool = Field(default=False, description="Give pipelines whose code has changed the new code.")
 
@@ -45,7 +45,7 @@ def reload_location(context: dg.OpExecutionContext, settings: Settings) -> None:
 
 @dg.op(name="apply", description="Deploys every pipeline in the pipelines.toml of `project_dir`.")
 def apply_op(context: dg.OpExecutionContext, config: ApplyConfig) -> dict[str, str]:
-    """A pipeline that fails fails the run, after the others have had their turn."""
+    """Deploy every pipeline of the project. If one fails, the others are still deployed and the run then fails."""
     # Loading the definitions must not load Kafka's library.
     from ops.project.apply import UNCHANGED, apply_entry
     from ops.project.manifest import read_manifest
@@ -71,7 +71,7 @@ def apply_op(context: dg.OpExecutionContext, config: ApplyConfig) -> dict[str, s
 
 @dg.job(executor_def=dg.in_process_executor, tags=TAGS, description="Deploys the project, like `rollforward apply`.")
 def apply_project() -> None:
-    """One step."""
+    """The Dagster job that deploys the project's pipelines."""
     apply_op()
 
 

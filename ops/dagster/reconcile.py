@@ -34,7 +34,7 @@ INCIDENT_TAG = "rollforward/incident"
     description="Starts, recovers and stops drivers to bring each pipeline to its desired state.",
 )
 def reconcile(context: dg.SensorEvaluationContext) -> dg.SensorResult:
-    """One tick over all pipelines."""
+    """One sensor tick: request a run for each pipeline whose driver does not match its desired state."""
     settings, now = settings_now(), time.time()
     pipelines, broken = read_deployed(settings)
     memories = _load(context.cursor)

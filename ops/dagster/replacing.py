@@ -27,7 +27,7 @@ _COLUMNS = dict.fromkeys(("query", "change", "stores", "details"), "string")
 
 
 class ReplaceConfig(dg.Config):
-    """Which pipeline to replace."""
+    """Options of the job that replaces a pipeline's code."""
 
     pipeline: str = Field(description="Name of a deployed pipeline that the pipelines.toml of `project_dir` lists.")
     dry_run: bool = Field(default=False, description="Only show what would become of each query and store.")
@@ -35,7 +35,10 @@ class ReplaceConfig(dg.Config):
 
 @dg.op(name=REPLACE_OP, description="Gives a pipeline the code in the project, and keeps its offsets and state.")
 def replace_op(context: dg.OpExecutionContext, config: ReplaceConfig) -> dict[str, Any]:
-    """The run fails if the change needs a rebuild, in a dry run too, or if the new driver does not come up."""
+    """Replace the pipeline's code with the project's current code.
+
+    The run fails if the change needs a rebuild of the state, even in a dry run, or if the new driver does not start.
+    """
     # Loading the definitions must not load Kafka's library.
     from ops.project.apply import entry_changes, replace_entry
     from ops.project.manifest import MANIFEST, read_manifest
@@ -98,5 +101,5 @@ def _log(context: dg.OpExecutionContext, changes: Sequence[QueryChange]) -> None
     description="Replaces a pipeline's code, like `rollforward deploy --replace`. Its job asset links here.",
 )
 def replace_pipeline() -> None:
-    """One step."""
+    """The Dagster job that replaces one pipeline's code."""
     replace_op()

@@ -29,14 +29,14 @@ _CONFIRM = "Repeat the pipeline's name to apply the change. Otherwise the run is
 
 
 class BootstrapConfig(dg.Config):
-    """Begin with all history."""
+    """Options of the job that starts a new pipeline from the archive."""
 
     pipeline: str = Field(description="Name of a deployed pipeline that has never run.")
     confirm: str = Field(default="", description=_CONFIRM)
 
 
 class ResetConfig(dg.Config):
-    """Where to begin."""
+    """Options of the job that resets a pipeline, including where its input starts again."""
 
     pipeline: str = Field(description="Name of a stopped pipeline.")
     to: Literal["earliest", "latest", "history", "time", "offsets"] = Field(
@@ -53,7 +53,7 @@ class ResetConfig(dg.Config):
 
 @dg.op(name=RESET_OP, description="Empties a stopped pipeline's stores and moves its input offsets.")
 def reset_op(context: dg.OpExecutionContext, config: ResetConfig) -> list[dict[str, Any]]:
-    """See `pipelines/admin/reset.py`."""
+    """Empty a stopped pipeline's stores and move its input offsets. Without `confirm`, this is a dry run."""
     # Loading the definitions must not import the Kafka and RocksDB libraries.
     from ops.actions.reset import reset_all
 
@@ -87,7 +87,7 @@ def _target(config: ResetConfig) -> "Target":
 
 @dg.op(name=BOOTSTRAP_OP, description="Starts a new pipeline from the archive, followed by the source topic.")
 def bootstrap_op(context: dg.OpExecutionContext, config: BootstrapConfig) -> list[dict[str, Any]]:
-    """See `ops.actions.reset.bootstrap_all`."""
+    """Start a new pipeline from the oldest archived record. Without `confirm`, this is a dry run."""
     from ops.actions.reset import bootstrap_all
 
     tag_run(context, config.pipeline)
@@ -122,7 +122,7 @@ def _report(
     description="Resets a stopped pipeline to given offsets or a given time.",
 )
 def reset_pipeline() -> None:
-    """One step."""
+    """The Dagster job that resets a stopped pipeline's state and offsets."""
     reset_op()
 
 
@@ -132,7 +132,7 @@ def reset_pipeline() -> None:
     description="Starts a new pipeline with all history, including the archive.",
 )
 def bootstrap_pipeline() -> None:
-    """One step."""
+    """The Dagster job that starts a new pipeline from the archive."""
     bootstrap_op()
 
 

@@ -75,7 +75,7 @@ def _all(dagster: Dagster, folder: Path, partitions: str) -> list[Path]:
 
 
 def main() -> int:
-    """Entry point; 0 if all pictures were taken."""
+    """Run the command. Returns the exit code, which is 0 if all screenshots were taken."""
     parser = argparse.ArgumentParser(prog="screenshots", description="Take the documentation's screenshots of Dagster.")
     parser.add_argument("pipeline")
     parser.add_argument("folder", type=Path, nargs="?", default=FOLDER)

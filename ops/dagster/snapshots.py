@@ -154,7 +154,10 @@ def _task(task: str, manifest: "Manifest", key: str) -> dict[str, str | int]:
     description="Reports snapshots that were taken outside Dagster on each pipeline's snapshots asset.",
 )
 def observe_snapshots(context: dg.SensorEvaluationContext) -> dg.SensorResult:
-    """One tick. The object store is listed only for pipelines with a batch that is in no reported snapshot."""
+    """One sensor tick: report new snapshots as materializations of the snapshots assets.
+
+    The object store is listed only for pipelines with a batch that is in no reported snapshot.
+    """
     settings = settings_now()
     if settings.snapshot_config() is None:
         return dg.SensorResult(skip_reason=dg.SkipReason("Snapshots are turned off"))

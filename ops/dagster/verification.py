@@ -24,7 +24,7 @@ _RUNBOOK = "DataCorrupted"
 
 
 class VerifyConfig(dg.Config):
-    """What to verify."""
+    """Options of the job that verifies a pipeline's stores."""
 
     pipeline: str = Field(description="Name of a deployed pipeline.")
     percent: float = Field(default=100.0, gt=0, le=100, description="Share of the keys to compare.")
@@ -63,7 +63,7 @@ def sample_check(pipelines: Sequence[Deployed]) -> dg.AssetChecksDefinition:
 
 @dg.op(name=VERIFY_OP, description="Compares a pipeline's local stores with their committed checksums and changelogs.")
 def verify_op(context: dg.OpExecutionContext, config: VerifyConfig) -> str:
-    """Fails unless the stores were compared and match. The pipeline may be running."""
+    """Verify the pipeline's stores, and fail unless they were compared and match. The pipeline may be running."""
     from ops.actions import verification
 
     settings = settings_now()
@@ -86,7 +86,7 @@ def verify_op(context: dg.OpExecutionContext, config: VerifyConfig) -> str:
     description="Verifies a pipeline's stores. The pipeline's job asset links here with the configuration filled in.",
 )
 def verify_pipeline() -> None:
-    """One step."""
+    """The Dagster job that verifies one pipeline's stores."""
     verify_op()
 
 

@@ -96,7 +96,7 @@ def _permissions(what: str, needs: Mapping[str, tuple[str, ...]], found: Mapping
 
 
 def _source(settings: Settings, admin: Admin, topic: str, positions: dict[int, int], what: str) -> Iterator[Finding]:
-    """Deleted unread records are an error; a retention that leaves less than an hour for a repair is a warning."""
+    """Check a source topic. Records that were deleted unread are an error, and a retention under an hour is a warning."""
     if positions and (lost := _lost(settings, admin, topic, positions)):
         fix = f"restore them, or start with --accept-loss ({pointer('Unrecoverable')})"
         yield error(f"source of {what}", f"{lost} records of {topic} were deleted before they were read", fix)

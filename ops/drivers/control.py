@@ -75,7 +75,7 @@ __all__ = [
     "statuses",
     "stop",
 ]
-_LOOK_S = 0.2
+_POLL_S = 0.2
 # How long `start` waits for a driver that is stopping. The process that stops it has its own timeout.
 _STOPPING_S = 60.0
 # How long a stop waits for a starting driver to write its row, and then for its launcher to see it exit.
@@ -323,7 +323,7 @@ def end_running(
         if time.monotonic() >= deadline:
             hint = "it will exit when it sees that the pipeline is stopped; repeat the command"
             raise Unavailable("driver is still being started", pipeline=name, seconds=_LAUNCH_S, hint=hint)
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
 
 
 def end_driver(registry: Registry, name: str, *, timeout_s: float = 60.0) -> bool:
@@ -375,7 +375,7 @@ def _await_end(registry: Registry, driver: DriverRow, timeout_s: float) -> None:
         if time.monotonic() >= deadline:
             hint = "it exits after its current batch; repeat the command, or kill it on that machine"
             raise Unavailable("driver on another machine has not stopped", **where, seconds=timeout_s, hint=hint)
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
 
 
 def _is_desired(registry: Registry, name: str) -> bool:

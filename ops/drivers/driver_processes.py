@@ -18,7 +18,7 @@ DRIVER_MODULE = "pipelines.driver_process"
 # Drivers of earlier releases have the second command line, and may still be running after an upgrade.
 _DRIVER_COMMANDS = (["-m", DRIVER_MODULE], ["-m", "pipelines.driver"])
 _ABORT_S = 10.0
-_LOOK_S = 0.1
+_POLL_S = 0.1
 
 
 class AdoptedProcess:
@@ -59,7 +59,7 @@ def detached_drivers(home: Path) -> Iterator[tuple[str, AdoptedProcess]]:
 def _exit_within(processes: Sequence[psutil.Process], timeout_s: float) -> bool:
     """Wait for the processes to exit, and return whether they did. A zombie counts as exited."""
     deadline = time.monotonic() + timeout_s
-    while not all(map(_is_zombie, psutil.wait_procs(processes, timeout=_LOOK_S)[1])):
+    while not all(map(_is_zombie, psutil.wait_procs(processes, timeout=_POLL_S)[1])):
         if time.monotonic() >= deadline:
             return False
     return True

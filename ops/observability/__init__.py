@@ -1,1 +1,1 @@
-"""Health checks, live figures, runbooks, and the files with Prometheus's alert rules and Grafana's dashboards."""
+"""Health checks, live metrics, runbooks, and the files with Prometheus's alert rules and Grafana's dashboards."""

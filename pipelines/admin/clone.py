@@ -26,7 +26,7 @@ from pipelines.metastore.deploy import DeployedQuery, deployed_chains, deployed_
 from pipelines.metastore.embedded import deploy
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan import Query
-from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_travel
+from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_point_in_time_reads
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -83,7 +83,7 @@ def clone(
         raise InvalidInput("a clone needs a different name from its original", pipeline=name)
     _require_independent(originals)
     for original in originals:
-        require_travel(original, settings, store=False)
+        require_point_in_time_reads(original, settings, store=False)
         require_unchanged(original, Admin(settings.kafka_config()))
     if registry.find(name) is None:
         # Check only for a new clone: queries that an earlier run has copied no longer need their past state.

@@ -27,7 +27,7 @@ from pipelines.metastore.deploy import DeployedQuery, deployed_chains, deployed_
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan import ON_COMMIT, Query
 from pipelines.plan.sink import SQL_SINK
-from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_travel
+from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_point_in_time_reads
 from statestore.errors import InvalidInput, RollforwardError, Unrecoverable
 from statestore.kafka.admin import Admin, is_same_id
 from statestore.log.batch_log import PARTIAL, Planned, Range, slot_of
@@ -107,7 +107,7 @@ def rewind(
     stages, admin = stages_of(deployed, registry), Admin(settings.kafka_config())
     first, name = stages[0], deployed.stage.query
     for each in stages:
-        require_travel(each, settings, store=each.sql is not None)
+        require_point_in_time_reads(each, settings, store=each.sql is not None)
         require_unchanged(each, admin)
     if (sql := stages[-1].sql) is not None:
         require_rewritable(sql, source_partitions=_partitions(sql.source.topic, admin))

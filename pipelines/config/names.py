@@ -75,7 +75,7 @@ def driver_id(pipeline: str, query: str) -> str:
 
 
 def task_folder(states: Path, pipeline: str, query: str, task: int) -> Path:
-    """Local state of a task."""
+    """The folder of a task's local store."""
     return states / pipeline / query / str(task)
 
 
@@ -113,7 +113,7 @@ def spark_socket_folder() -> Path:
 
 
 def socket_prefix(states: Path, pipeline: str) -> str:
-    """First part of the names of a pipeline's sockets, the same for every driver of it on this machine."""
+    """The common prefix of a pipeline's socket names. It is the same for all of its drivers on this machine."""
     return hashlib.sha256(f"{states}/{pipeline}".encode()).hexdigest()[:12]
 
 

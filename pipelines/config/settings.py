@@ -446,7 +446,7 @@ class Settings(BaseSettings):
         return self.metastore_url or f"sqlite:///{self.home / 'metastore.db'}"
 
     def snapshot_config(self) -> SnapshotConfig | None:
-        """Where and when snapshots are taken; None when they are turned off."""
+        """The snapshot storage and schedule; None if snapshots are turned off."""
         if self.snapshot_url == OFF:
             return None
         if self.snapshot_pin_life_s > self.snapshot_minimum_age_s / 2:
@@ -465,7 +465,7 @@ class Settings(BaseSettings):
         )
 
     def archive_config(self) -> ObjectsConfig | None:
-        """Where source topics are archived; None where they are not."""
+        """The storage of the source topics' archive; None if archiving is turned off."""
         return None if self.archive_url == OFF else self._objects(self.archive_url)
 
     def folder_config(self, url: str, name: str) -> ObjectsConfig:

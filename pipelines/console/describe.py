@@ -1,4 +1,4 @@
-"""SHOW and DESCRIBE: tables about what is defined and deployed."""
+"""Builds the result tables of SHOW and DESCRIBE statements."""
 
 from __future__ import annotations
 

@@ -84,7 +84,7 @@ class MetastoreExecutor:
             yield kind(Snapshot(connection))
 
     def names(self) -> tuple[str, ...]:
-        """Streams, tables and query ids."""
+        """The names of all streams and tables, and the ids of all queries."""
         with self._catalogue(FullCatalogue) as catalogue:
             return (*catalogue.names(), *(query_id for query_id, _, _ in catalogue.queries()))
 
@@ -122,9 +122,11 @@ class MetastoreExecutor:
                 return self._control(statement)
         refresh(self._settings)
         with self._catalogue(FullCatalogue) as catalogue:
-            return self.look(statement, properties, catalogue)
+            return self.execute_read_only(statement, properties, catalogue)
 
-    def look(self, statement: t.Statement, properties: dict[str, str], catalogue: SnapshotCatalogue) -> Result:
+    def execute_read_only(
+        self, statement: t.Statement, properties: dict[str, str], catalogue: SnapshotCatalogue
+    ) -> Result:
         """Execute a read-only statement."""
         match statement:
             case t.Show():
@@ -327,7 +329,7 @@ def read_only(
         for name, value in given.items():
             apply_setting(t.SetProperty(name, value, at=statement.at), properties)
         executor = MetastoreExecutor(settings, registry, end=lambda _: None, spark=spark)
-        return executor.look(statement, properties, FullCatalogue(Snapshot(connection)))
+        return executor.execute_read_only(statement, properties, FullCatalogue(Snapshot(connection)))
 
 
 @contextmanager

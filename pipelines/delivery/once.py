@@ -93,12 +93,12 @@ class _Transaction(Target):
                     ledger.keep_out_of_publications()
             ledger.remove_old(self._call.key(""))
 
-    def stands(self, committed: Committed) -> bool:
+    def is_unchanged(self, committed: Committed) -> bool:
         # An entry of version 1 says only that a transaction of this name committed.
         if committed.fingerprint is None:
             return True
         with self._engine.connect() as connection:
-            return committed.evidence is not None and TransactionWitness.of(connection).stands(committed.evidence)
+            return committed.evidence is not None and TransactionWitness.of(connection).is_unchanged(committed.evidence)
 
     def append(self, write_id: str, token: str) -> bool:
         fingerprint = self.fingerprint

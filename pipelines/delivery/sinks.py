@@ -45,7 +45,9 @@ def sink_of(
 
 
 class CallbackSink:
-    """`foreachBatch`. Spark's own sink only turns the batch into a frame and calls the function, so no query is needed."""
+    """The `foreachBatch` sink. It calls the function directly with each batch as a DataFrame, without a streaming
+    query.
+    """
 
     def __init__(self, session: SparkSession, schema: StructType, callback: GuardedCallback) -> None:
         self._session = cloned(session)

@@ -157,7 +157,7 @@ class Chain:
             self._log.info("batch aborted", batch=self._first.batch)
 
     def _resume(self) -> bool:
-        """Returns whether there was a batch to finish."""
+        """Finish an earlier driver's unfinished batch and report it. Returns whether there was one."""
         started, runs = time.monotonic(), self._lockstep.resume(self._backfills)
         self._report(runs, started)
         return bool(runs)

@@ -73,13 +73,17 @@ class InputGate:
             self.wait.begin(awaited, self._topics)
 
     def ends(self, at: Offsets) -> dict[int, int]:
-        """The stable ends of the slots of `at`. One request asks for all, so they are nearly of one moment."""
+        """The last stable offset of each slot in `at`. They come from one request, so they are nearly simultaneous."""
         places = {slot: (self._topics[split_slot(slot)[0]], split_slot(slot)[1]) for slot in at}
         found = self._admin.stable_ends_of(set(places.values()))
         return {slot: max(found[place], at[slot]) for slot, place in places.items()}
 
     def released(self, at: Offsets, ends: Offsets, size: int) -> dict[int, int]:
-        """Steps 1 and 2. `size` is how many offsets the next batch or round should take."""
+        """The end offsets that may be read once records have waited for upstream queries and lagging inputs (steps 1
+        and 2).
+
+        `size` is how many offsets the next batch or round should take.
+        """
         if self._slots != len(at):
             self.sources.refresh_metadata()
             self._slots = len(at)
@@ -156,7 +160,10 @@ class InputGate:
         return found
 
     def sized(self, at: Offsets, ends: Offsets, size: int) -> dict[int, int]:
-        """Step 3: about `size` offsets, or more if the next clean time is further on."""
+        """Cut the end offsets at one event time, to about `size` offsets (step 3).
+
+        The result is larger if the next time at which all inputs can be cut cleanly is later.
+        """
         backlog = {slot: end - at[slot] for slot, end in ends.items() if end > at[slot]}
         if sum(backlog.values()) <= size:
             return dict(ends)

@@ -113,7 +113,7 @@ def _first_line(text: str) -> str:
 
 
 def cause_of(error: BaseException) -> str:
-    """The line of a Spark error that says what happened."""
+    """Extract the line that states the cause from a Spark error."""
     if isinstance(error, RollforwardError):
         return str(error)
     lines = [line.strip() for line in text_of(error).splitlines() if line.strip()]

@@ -210,7 +210,10 @@ class GroupMember:
         return True
 
     def _fits(self, first: StageDriver, goal: Mapping[int, int]) -> bool:
-        """Whether the share has results of other queries, which cannot be cut by time, and one batch can take it."""
+        """Whether to read this round's share in one batch.
+
+        That is so if it fits the batch limits and includes other queries' results, which cannot be cut by event time.
+        """
         derived, at, left = self._rounds.gate.derived, first.offset_tracker.ends, first.offset_tracker.left(goal)
         if not any(end > at[slot] and self.first_input + split_slot(slot)[0] in derived for slot, end in goal.items()):
             return False

@@ -63,7 +63,10 @@ def _needed_plan(before: StageDriver, driver: StageDriver) -> str | None:
 
 
 def plan_for_rows(version: object, plans: Mapping[str, str], stage: Stage) -> str | None:
-    """The hash of that version's plan among the stage's `plans`, if `stage` cannot take the rows that it passed on."""
+    """The hash of the plan in `plans` that must process the rows of an earlier query `version`.
+
+    None if the current `stage` can read those rows.
+    """
     for plan, stored in plans.items() if version else ():
         earlier = stage_from_json(stored)
         if _version(earlier) == version:
@@ -72,7 +75,7 @@ def plan_for_rows(version: object, plans: Mapping[str, str], stage: Stage) -> st
 
 
 def _version(stage: Stage) -> object:
-    """What all stages of one version of a query have in common. A delivery stage has nothing."""
+    """A value that identifies the query version that a stage belongs to. A delivery stage has none."""
     return flow_of(stage) or script_code(stage)
 
 

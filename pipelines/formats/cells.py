@@ -107,7 +107,7 @@ class Cells:
         ]
 
     def special(self, kind: pa.DataType, cells: Ints, valid: pa.Buffer | None) -> pa.Array:
-        """Doubles, bytes or long decimals, which each format holds in its own way."""
+        """Build a column of doubles, bytes or long decimals. Each format encodes those differently, and overrides this."""
         raise NotImplementedError
 
     def texts(self, cells: Ints, valid: pa.Buffer | None, kind: pa.DataType) -> pa.Array:

@@ -74,7 +74,9 @@ class TopicSchemas:
         return named or found
 
     def _by_record_name(self, name: str) -> list[RecordType]:
-        """TopicRecordNameStrategy, then RecordNameStrategy."""
+        """Look up a record type under its TopicRecordNameStrategy subject, and then under its RecordNameStrategy
+        subject.
+        """
         for subject in (f"{self.topic}-{name}", name) if name else ():
             if found := [each for each in self._latest(subject) if each.name == name]:
                 return found

@@ -72,7 +72,10 @@ def _unusual_text(value: float) -> str:
 
 
 def _rounded_integer(size: float) -> tuple[int, int]:
-    """A value that fits a long keeps every decimal digit down to about a quarter of its spacing."""
+    """Round a large integral double as Java prints it. Returns its digits and their power of ten.
+
+    Digits are kept down to about a quarter of the distance between adjacent doubles.
+    """
     dropped = len(str(int(math.ulp(size)) // 4)) - 1
     return (int(size) + 10**dropped // 2) // 10**dropped, dropped
 

@@ -143,7 +143,10 @@ def _parser(pattern: str) -> Callable[[Any], int]:
 
 
 def _regex(found: list[str]) -> str:
-    """An optional section may also stand in brackets in the text, which is how release 0.1.0 read it."""
+    """Translate a time pattern's tokens to a regular expression.
+
+    An optional section also matches with literal brackets around it, as it did in release 0.1.0.
+    """
     regex, depth = "", 0
     for token in found:
         if token == "[" or (token == "]" and depth):
@@ -155,7 +158,7 @@ def _regex(found: list[str]) -> str:
 
 
 def _token_regex(token: str) -> str:
-    """One group for a field, none for anything else."""
+    """The regular expression for one token. A time field has one capturing group, and literal text has none."""
     if not _is_field(token):
         text = token[1:-1].replace("''", "'") or "'" if token[0] == "'" else token
         return " +" if text == " " else re.escape(text)

@@ -82,7 +82,7 @@ def _delimiter(text: str) -> str:
 
 
 def _require_closed_quotes(text: str, delimiter: str) -> None:
-    """Arrow takes the rest of the file for the value of a quote that is never closed."""
+    """Raise `InvalidInput` for an unclosed quote. Arrow would silently read the rest of the file as that field's value."""
     if '"' not in text:
         return
     csv.field_size_limit(max(csv.field_size_limit(), _BLOCK_BYTES))

@@ -194,7 +194,7 @@ def _in_ms(kind: pa.DataType) -> pa.DataType:
 
 
 def _of_json(text: str, declared: Sequence[str]) -> DataFile:
-    """Lines are sent as they are written. A file that is one JSON array gives a line for each of its objects."""
+    """Read JSON Lines, keeping each line as it is written. A file that is one JSON array gives a line per object."""
     if text.lstrip().startswith("["):
         lines = [(number, dump(each)) for number, each in enumerate(_json(text, 1), 1)]
     else:

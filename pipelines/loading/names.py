@@ -26,7 +26,9 @@ def column_named(name: str, names: Sequence[str]) -> str:
 
 
 def renamed(names: Sequence[str], declared: Collection[str]) -> list[str]:
-    """The names, each replaced by the declared one that alone differs from it only in spaces and punctuation."""
+    """Replace each name with the declared one that differs only in case, spaces and punctuation, if that is
+    unambiguous.
+    """
     missing, unread = _others(declared, names), _others(names, declared)
 
     def new(name: str) -> str:

@@ -162,7 +162,7 @@ class KafkaResources:
         self._admin = Admin(self._config)
 
     def require_sources(self, topics: list[str]) -> None:
-        """Raises `InvalidConfig` unless the topics exist."""
+        """Raise `InvalidConfig` unless the source topics exist."""
         missing = sorted(set(topics) - set(self._admin.describe(sorted(set(topics)))))
         if missing:
             raise InvalidConfig(

@@ -82,7 +82,10 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
 def _replaced(
     pipeline: str, old: dict[str, Any], job: Job, snapshot: Definitions, resources: ExternalResources
 ) -> Accepted:
-    """Queries that the new code has not started by its first wait are retired, unless they run on Spark."""
+    """Validate the replacement of a deployed script, and return its changes.
+
+    Queries that the new code has not started by its first wait are retired, unless they run on Spark.
+    """
     records, before = job.script["queries"], {query["name"]: query for query in old["script"]["queries"]}
     names = tuple(query["name"] for query in records)
     for query in records:

@@ -76,7 +76,7 @@ class ExternalResources(ResultTopics, Protocol):
     replaces_queries: bool
 
     def require_sources(self, topics: list[str]) -> None:
-        """Raises `InvalidConfig` unless the topics exist."""
+        """Raise `InvalidConfig` unless the source topics exist."""
 
     def require_topic(
         self, topic: str, partitions: int | None, *, replicas: int | None = None, retention_ms: int | None = None

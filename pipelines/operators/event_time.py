@@ -40,7 +40,7 @@ class Watermarks:
         return f"evict.{self.position}"
 
     def late_us(self, context: TaskContext) -> int:
-        """The `late` mark of this batch."""
+        """The watermark that decides which rows of this batch are late, in microseconds."""
         return context.time.marks.get(self.late, 0) * 1000
 
     def evict_us(self, context: TaskContext) -> int:

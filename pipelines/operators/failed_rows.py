@@ -113,7 +113,10 @@ def row_json(row: pa.RecordBatch) -> str:
 
 
 def _json_value(value: pa.Scalar) -> Any:
-    """It must not raise: a failing row may well hold invalid UTF-8, or a time that Python cannot represent."""
+    """Convert an Arrow scalar to a JSON value for a dead letter.
+
+    It must not raise, although a failing row may hold invalid UTF-8 or a time that Python cannot represent.
+    """
     kind = value.type
     if not value.is_valid:
         return None

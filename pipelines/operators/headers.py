@@ -34,7 +34,7 @@ def headers_of(rows: pa.RecordBatch, at: Ints | None = None) -> dict[str, pa.Lis
 
 
 def with_headers(rows: pa.RecordBatch) -> pa.RecordBatch:
-    """The rows with the column as their last one."""
+    """The rows with the headers column last. It is added as nulls if they lack it."""
     if HEADERS not in rows.schema.names:
         return rows.append_column(FIELD, pa.nulls(len(rows), FIELD.type))
     return rows.drop_columns(HEADERS).append_column(FIELD, rows[HEADERS].cast(FIELD.type))
@@ -53,5 +53,5 @@ def unless_empty(batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterato
 
 
 def measured(values: pa.BinaryArray, rows: pa.RecordBatch) -> pa.BinaryArray:
-    """Stand-ins for the values whose sizes include the headers, for checking the record size limit."""
+    """The values enlarged by the bytes of their rows' headers. They are only for checking the record size limit."""
     return headers.with_header_bytes(values, rows[HEADERS] if HEADERS in rows.schema.names else None)

@@ -41,7 +41,7 @@ class Overlay:
         return self._sealed
 
     def writes(self) -> list[pa.RecordBatch]:
-        """What `flush` passes on."""
+        """The buffered writes that `flush` would pass to the base."""
         return [self.seal()] if len(self._sealed) else self._open
 
     def flush(self) -> None:

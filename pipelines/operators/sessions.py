@@ -77,7 +77,9 @@ class RestoreSessions:
         return rows.take(order[touched]).set_column(session, field, windows), order[touched]
 
     def _evicted(self, merged: pa.Table, replaced: pa.BinaryArray, context: TaskContext) -> pa.RecordBatch:
-        """The stored sessions that have closed. Lists the `merged` ones that stay open."""
+        """Delete and return the stored sessions that have closed. The `merged` ones that stay open go into the expiry
+        index.
+        """
         buffers, store, index = self.buffers, context.store(self.buffers.store), ExpiryIndex(context, self.index)
         _, keys, has_more = index.pop(buffers.watermarks.evict_us(context) + 1, self.evicted_max)
         # A session that has grown is under another key now, and one that kept its bounds is listed more than once.

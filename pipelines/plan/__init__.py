@@ -1,4 +1,4 @@
-"""What a pipeline computes, as plain data."""
+"""Query plans: what a pipeline computes, as serializable data."""
 
 from pipelines.plan.query import (
     DEVIATION,

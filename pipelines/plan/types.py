@@ -39,7 +39,7 @@ class SqlType:
 
     @property
     def ddl(self) -> str:
-        """The type in which Spark computes."""
+        """The name of the Spark SQL type that holds these values during computation."""
         return self._written(PHYSICAL)
 
     @cached_property
@@ -164,7 +164,7 @@ def as_decimal(type_: SqlType) -> SqlType:
 
 
 def common(a: SqlType, b: SqlType) -> SqlType | None:
-    """The type that holds values of both, None if there is none."""
+    """The common supertype of two types; None if there is none."""
     if a == b or b.kind == "null":
         return a
     if a.kind == "null":

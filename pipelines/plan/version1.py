@@ -136,7 +136,7 @@ def _negated(node: Node, parsed: exp.Expr) -> Node:
 
 
 def _cast(parsed: exp.Cast) -> Node:
-    """sqlglot also reads a number with a suffix, such as `2L` or `1.5BD`, as a cast of its digits."""
+    """Translate a CAST. sqlglot also parses a number with a type suffix, such as `2L` or `1.5BD`, as a cast."""
     target = parsed.to.sql(dialect="spark").replace(" ", "")
     if not _SIMPLE_TYPE.fullmatch(target):
         return _opaque(parsed)

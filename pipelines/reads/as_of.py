@@ -107,7 +107,7 @@ def past_version(
 
     A stateless query has only source offsets, and is accepted only with `store=False`.
     """
-    require_travel(deployed, settings, store=store)
+    require_point_in_time_reads(deployed, settings, store=store)
     kafka = settings.kafka_config()
     admin = Admin(kafka)
     admin.check()
@@ -139,7 +139,7 @@ def common_batch(stages: Sequence[DeployedQuery], settings: Settings, *, batch: 
     return min(batches)
 
 
-def require_travel(deployed: DeployedQuery, settings: Settings, *, store: bool = True) -> None:
+def require_point_in_time_reads(deployed: DeployedQuery, settings: Settings, *, store: bool = True) -> None:
     """Raise `InvalidInput` if point-in-time reads are impossible: transactions are off, or a stateless query's `store`
     is wanted.
     """
@@ -168,5 +168,7 @@ class PastReader(StoreReader):
         self._version = version
 
     def _entries(self, spec: TaskSpec, isolation: Isolation, **bounds: str | None) -> Iterator[pa.RecordBatch]:
-        """The isolation level is ignored, because past state is always committed."""
+        """Read a task's entries in the past version. The isolation level is ignored, because past state is always
+        committed.
+        """
         yield from entries_of(self._version.task(spec), spec.store, self._version.stream_time_ms(spec), **bounds)

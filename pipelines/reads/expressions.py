@@ -41,7 +41,7 @@ class Computed:
         self._spark = spark
 
     def __call__(self, rows: pa.RecordBatch) -> pa.Table:
-        """Takes at least one row. Raises `InvalidInput` if an expression fails on one."""
+        """Evaluate the expressions over at least one row. Raises `InvalidInput` if one fails on a row."""
         time = BatchTime(now_ms())
         if isinstance(self._segment, ArrowSegment):
             found = pa.Table.from_batches(self._segment.function([rows], time), self._segment.schema)

@@ -105,7 +105,9 @@ class StoredEntries:
         yield from self._offline(spec, **bounds)
 
     def _of_key(self, spec: TaskSpec, socket: str, command: dict[str, Any]) -> list[pa.RecordBatch]:
-        """Connecting takes longer than a look-up, so the connection is kept for the next one."""
+        """Look up one key on the task's store server. The connection is cached, because connecting takes longer than
+        that.
+        """
         kept = self._kept.get(spec.name)
         if kept is not None and kept[0] == socket:
             # The server may have been restarted at the same address, so only a new connection's failure counts.

@@ -83,7 +83,7 @@ class EarlierVersions:
         log.warning("the last batch of a removed query stays unfinished", queries=sorted(queries), error=error)
 
     def _run(self, work: set[Unfinished], *, runs_others: bool) -> str:
-        """Returns the child's error; empty if it had none."""
+        """Finish the batches of one earlier version in a child process. Returns its error; empty if it had none."""
         (code,), stages = {each.code for each in work}, {each.query: each.stages for each in work}
         version = next(each for each in self._body["earlier"] if each["script"]["code"] == code)
         row, settings = replace(self._row, **version), self._settings

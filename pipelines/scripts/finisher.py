@@ -35,7 +35,7 @@ _REACH_S = 600.0
 
 
 class _IdleQuery(LiveQuery):
-    """Reads nothing."""
+    """A placeholder for a query that has no batch to finish. It reads no input."""
 
     def request_stop(self) -> None:
         self._terminate()
@@ -68,7 +68,7 @@ class Finisher(ScriptDriver):
             self._queries.on_wait = self._pause
 
     def finish(self) -> str:
-        """Returns what went wrong; empty if all batches are finished."""
+        """Run the script until its open batches are finished. Returns the error message; empty on success."""
         failed: BaseException | None = None
         try:
             self._prepare()

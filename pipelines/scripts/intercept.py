@@ -237,7 +237,7 @@ def intercept_process(context: ScriptContext, queries: Queries) -> ExitStack:
 
 
 def _findspark() -> ModuleType:
-    """Stands in for the package, which would look for another Spark."""
+    """Build a stub of the `findspark` package. The real one would look for another Spark installation."""
 
     def add(flag: str, items: str | list[str]) -> None:
         listed = items if isinstance(items, str) else ",".join(items)

@@ -110,7 +110,7 @@ def engine_starts(stages: Iterable[Stage]) -> Ends:
 
 
 def _json_option(options: Options, name: str) -> dict[str, Any]:
-    """Empty unless the option is a JSON object. Spark reports one that is malformed."""
+    """Parse a source option as a JSON object; empty if it is anything else. Spark itself reports a malformed one."""
     try:
         value = json.loads(options.get(name, ""))
     except ValueError:

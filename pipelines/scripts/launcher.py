@@ -147,7 +147,10 @@ class Launcher:
         self._require_no_earlier_batch(planned.record.name)
 
     def _require_no_earlier_batch(self, query: str) -> None:
-        """A query that a replacement had retired may have one. Only a driver that is starting can have it finished."""
+        """Raise `Unavailable` if an earlier version of the script has an unfinished batch of this query.
+
+        That happens to a query that a replacement had retired. Such a batch can be finished only while a driver starts.
+        """
         with self._registry.engine.connect() as connection:
             body = Snapshot(connection).get(PIPELINE, self._row.name)
         if find_unfinished(self._row, body, self._settings, only=query):

@@ -82,7 +82,10 @@ class Queries:
         return True
 
     def close(self) -> bool:
-        """The driver is about to stop the queries, which must not end the script's waits. Returns whether it waits."""
+        """Record that the driver is about to stop the queries, which must not wake the script from its waits.
+
+        Returns whether the script is waiting now.
+        """
         with self.changed:
             self.is_closing = True
             return self.waiters > 0

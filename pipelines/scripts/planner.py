@@ -244,7 +244,10 @@ class Planner:
 
 
 def _compile(request: QueryRequest) -> CompiledQuery | RunsOnSpark:
-    """Leaves to Spark's Kafka connector what needs the Java client. A deployed query keeps its stages."""
+    """Compile the query, leaving it or its sink to Spark if its Kafka options need the Java client.
+
+    A deployed query keeps its stages.
+    """
     deployed, needed = request.deployed, _java_sink_options(request)
     uses_spark_sink = bool(needed) and (not deployed or deployed[-1].kind == DELIVERY)
     compiled = compile_query(replace(request, uses_spark_sink=uses_spark_sink))
@@ -273,7 +276,10 @@ def _notices(request: QueryRequest, compiled: CompiledQuery, *, is_new: bool) ->
 
 
 def _why_still_on_spark(known: QueryRecord, request: QueryRequest) -> str:
-    """For the new version of a query on Spark. Raises `InvalidInput` if it has gained state or our Kafka as its sink."""
+    """The reason why the new version of a query that runs on Spark stays there.
+
+    Raises `InvalidInput` if the query has gained state, or now writes to the service's Kafka.
+    """
     compiled = _compile(request)
     if isinstance(compiled, RunsOnSpark):
         return compiled.reason
@@ -380,7 +386,11 @@ def _require_sink(session: SparkSession, writer: Writer) -> None:
 
 
 def _with_table_path(session: SparkSession, writer: Writer) -> Writer:
-    """Spark's default catalog forgets its tables with the process, and then refuses to create one over the old files."""
+    """Give a `toTable` sink an explicit path if its table's files exist and the catalog does not know the table.
+
+    Spark's default catalog forgets its tables when the process exits, and then refuses to create one over the old
+    files.
+    """
     if writer.table is None or "path" in writer.options or session.catalog.tableExists(writer.table):
         return writer
     state = session._jsparkSession.sessionState()

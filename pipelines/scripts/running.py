@@ -160,7 +160,7 @@ class SparkQuery(LiveQuery):
         self._context, self._reported = context, -1
 
     def run(self, on_batch: Callable[[BatchDone], None], close: Callable[[], object]) -> None:
-        """Follow it. `on_batch` gets each finished batch, and `close` is called when it has ended."""
+        """Monitor the query in the background. `on_batch` gets each finished batch, and `close` is called when it ends."""
         self._queries.add(self)
         run_in_background(f"query-{self.record.name}", lambda: self._follow(on_batch, close))
 
@@ -274,7 +274,7 @@ def _summed(earlier: BatchDone, later: BatchDone) -> BatchDone:
 
 
 def _is_bounded(progress: dict[str, Any]) -> bool:
-    """Whether the sources say how far they could read, so that no lag means caught up."""
+    """Whether every source in this progress report is Kafka or fully read, so that zero lag means caught up."""
     return all(_is_kafka(source) or source["endOffset"] == source["latestOffset"] for source in progress["sources"])
 
 

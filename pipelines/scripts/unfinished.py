@@ -99,18 +99,24 @@ def _planned_by(past: DriverLog) -> str | None:
 
 
 def _committed_log(deployed: DeployedQuery, settings: Settings) -> DriverLog:
-    """A killed driver's open transaction would block the read until it times out. Owning the stage aborts it."""
+    """Read the driver's records in the stage's batch log.
+
+    A killed driver's open transaction would block the read until it times out, so it is aborted by owning the stage.
+    """
     kafka, tasks = settings.kafka_config(), deployed.stage.tasks
     admin = Admin(kafka)
     end, stable = (ask(deployed.batches_topic, partitions=tasks + 1)[tasks] for ask in (admin.ends, admin.stable_ends))
     if end == stable:
         return log_of(deployed, settings).driver_log()
-    with closing(BatchLogWriter(deployed, kafka, attempts=settings.batch_attempts)) as journal:
-        return journal.own()
+    with closing(BatchLogWriter(deployed, kafka, attempts=settings.batch_attempts)) as batch_log:
+        return batch_log.own()
 
 
 def _may_have_committed(deployed: DeployedQuery, past: DriverLog, settings: Settings) -> bool:
-    """An open or aborted transaction counts too, so that the read need not wait for its outcome."""
+    """Whether any task may have committed the unfinished batch.
+
+    An open or aborted transaction counts too, so that the read need not wait for its outcome.
+    """
     if past.planned is None or past.planned.batch <= past.done:
         return False
     log = log_of(deployed, settings)

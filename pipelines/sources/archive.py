@@ -43,7 +43,7 @@ _DIGITS = 20
 # The limit on value bytes per file. A whole file is held in memory when it is written or read.
 _FILE_BYTES = 128 * 1024 * 1024
 # The pause before rechecking an end offset: during a leader change, a broker may report a stale one.
-_LOOK_AGAIN_S = 1.0
+_RECHECK_S = 1.0
 _END = b"rollforward.end"
 _WRITER = b"rollforward.writer"
 Progress = Callable[[str, str], None]
@@ -247,7 +247,7 @@ def _archive(
 
 def _require_not_truncated(topic: Topic, admin: Admin, partition: int, at: int) -> None:
     """Raise `Unrecoverable` if the log ends before the archived offset `at`, because new records would reuse offsets."""
-    time.sleep(_LOOK_AGAIN_S)
+    time.sleep(_RECHECK_S)
     # Not the last stable offset: records hidden by an open transaction are not lost.
     end = admin.ends(topic.name, partitions=topic.partitions)[partition]
     if end < at:

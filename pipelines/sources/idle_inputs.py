@@ -107,7 +107,10 @@ class LaggingPartitions:
                 self._seen[slot] = _Partition(end, time_ms)
 
     def _recall_idle(self, watched: list[int], at: Mapping[int, int], ends: Mapping[int, int]) -> None:
-        """A partition whose window an earlier run has closed was idle then, so a restart does not wait for it again."""
+        """After a restart, mark as idle each fully read partition whose window an earlier run has already closed.
+
+        It was idle then, so it is not waited for again.
+        """
         reached_ms = max(self._sources.newest_time(slot, at[slot]) for slot in watched)
         for slot in watched:
             seen = self._seen[slot]
@@ -117,7 +120,7 @@ class LaggingPartitions:
         return min(rule.closes_at(self._seen[slot].time_ms) for rule in self._rules[split_slot(slot)[0]])
 
     def _is_idle(self, slot: int) -> bool:
-        """For a partition that holds records back now."""
+        """Whether a partition that is holding records back has done so for long enough to count as idle."""
         seen, now = self._seen[slot], self._clock()
         if seen.holding_since is None:
             seen.holding_since = now

@@ -1,4 +1,4 @@
-"""The sources of a batch's records: a range in Kafka, archive files, or memory. Workers read them directly."""
+"""Readers of one partition's share of a batch: from Kafka, archive files or memory. Workers use them directly."""
 
 from __future__ import annotations
 

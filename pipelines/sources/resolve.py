@@ -106,7 +106,7 @@ def result_settings(query: Query, admin: Admin) -> dict[str, str]:
 
 
 def retention_of(topic: str, admin: Admin) -> str:
-    """How long the topic keeps records, in ms; -1 for ever. A topic that is only compacted ignores its `retention.ms`."""
+    """How long the topic keeps records, in ms; -1 for no limit. A topic that is only compacted ignores its `retention.ms`."""
     configs = admin.configs(topic)
     return configs.get("retention.ms", "-1") if "delete" in configs.get("cleanup.policy", "delete") else "-1"
 

@@ -38,7 +38,7 @@ class _ReadAhead:
     times: _Ints = field(default_factory=_nothing)
 
     def since(self, start: int) -> _ReadAhead:
-        """What remains for a batch that begins at `start`."""
+        """A copy without the records before the offset `start`; empty if that is outside the range that was read."""
         if start == self.start:
             return self
         if not self.start <= start <= self.end:

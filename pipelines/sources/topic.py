@@ -36,7 +36,7 @@ log = structlog.get_logger()
 _SAMPLED_PARTITIONS = 4
 _SAMPLED_RECORDS = 16
 # The pause before rechecking an apparent truncation: during a leader change, a broker may report a stale end offset.
-_LOOK_AGAIN_S = 1.0
+_RECHECK_S = 1.0
 _UNLIMITED = -1
 # How far a broker's clock may be ahead of ours.
 _CLOCK_SKEW_MS = 5 * 60_000
@@ -184,7 +184,7 @@ class SourceTopic:
         return {partition: end - positions.get(partition, 0) for partition, end in ends.items()}
 
     def range(self, partition: int, start: int, end: int) -> Range:
-        """Offsets of one partition of the topic."""
+        """Build the `Range` for these offsets of one partition of the topic."""
         return Range(self.topic.name, self.topic.topic_id, partition, start, end, self._number)
 
     def value_bytes(self, ranges: tuple[Range, ...]) -> float | None:
@@ -232,7 +232,7 @@ class SourceTopic:
         """
         if all(ends.get(partition, at) >= at for partition, at in positions.items()):
             return ()
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_RECHECK_S)
         # A recreated topic also looks truncated, but none of the stored offsets apply to it.
         self.refresh_metadata()
         # Not the last stable offsets: records hidden by an open transaction are not lost.

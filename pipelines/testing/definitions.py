@@ -83,7 +83,7 @@ class EveryTopic:
         """Do nothing: every topic exists."""
 
     def prepare_sinks(self, sinks: Sequence[Stage]) -> Sequence[Stage]:
-        """A test writes no external sink."""
+        """Prepare nothing, because a test writes to no external sink."""
         return ()
 
     def register_schemas(self, query: Query) -> None:

@@ -171,7 +171,7 @@ class Target(ABC):
         """
 
     @abstractmethod
-    def stands(self, committed: Committed) -> bool:
+    def is_unchanged(self, committed: Committed) -> bool:
         """Whether all rows of the committed append are still in the target, unchanged.
 
         If its record has no fingerprint, the rows must also equal those of this append.

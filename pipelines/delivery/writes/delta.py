@@ -41,7 +41,7 @@ class DeltaTarget(FrameTarget):
             raise later_batch_error(self.call.batch_id, batch_id)
         return found if batch_id == self.call.batch_id else None
 
-    def stands(self, committed: Committed) -> bool:
+    def is_unchanged(self, committed: Committed) -> bool:
         session, table = self.write.frame.sparkSession, _table(self.write)
         commits = commits_since(session, table, committed.evidence)
         if not are_rows_unchanged(commits, committed.evidence) or commits[0].rows not in (None, self.rows.count):
@@ -76,7 +76,11 @@ class DeltaTarget(FrameTarget):
         return f"rollforward-2-{self.call.identity}-{write_id}"
 
     def _insert(self, application: str, version: int) -> None:
-        """Delta ignores the options of `insertInto`, but reads the session's. No other write may see those."""
+        """Run `insertInto` with a Delta transaction id.
+
+        Delta reads that id from the session here and not from the options, so a private session hides it from other
+        writes.
+        """
         session = self.write.frame.sparkSession
         java: Any = session._jvm
         own = session._jsparkSession.cloneSession()
@@ -92,7 +96,7 @@ def has_own_transaction(write: Write) -> bool:
 
 
 def append_with_own_transaction(write: Write, call: Call) -> bool:
-    """Leave the write to Delta. Returns whether Delta skips it."""
+    """Make a write for which the script set Delta's `txnAppId` or `txnVersion`. Returns whether Delta skips it."""
     application, version = _own_transaction(write)
     committed = committed_version(_table(write), application) if call.may_be_replay and version.isdecimal() else -1
     if committed >= 0 and committed > int(version):

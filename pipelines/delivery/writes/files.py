@@ -49,7 +49,7 @@ class FilesTarget(FrameTarget):
         manifest = json.loads(self._folder.read(f"{self._staged(write_id, token)}.manifest") or "{}")
         return Committed(write_id, manifest.get("rows"), token, manifest.get("files"))
 
-    def stands(self, committed: Committed) -> bool:
+    def is_unchanged(self, committed: Committed) -> bool:
         if committed.evidence is None:
             self.finish(committed)
             return self._are_rows_in_folder()

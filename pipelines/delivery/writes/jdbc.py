@@ -69,10 +69,10 @@ class JdbcTarget(FrameTarget):
         details = entry.details or {}
         return Committed(write_id, details.get("rows"), details.get("token", ""), details.get("evidence"))
 
-    def stands(self, committed: Committed) -> bool:
+    def is_unchanged(self, committed: Committed) -> bool:
         if committed.fingerprint is None:
             return self._witness.has_rows(self._staging, self._ledger.table, self.call.key(committed.write_id))
-        return self._witness.stands(committed.evidence, lambda: self._staging)
+        return self._witness.is_unchanged(committed.evidence, lambda: self._staging)
 
     def tells_attempts_apart(self) -> bool:
         return self._witness.tells_attempts_apart()
@@ -225,7 +225,7 @@ class JdbcTarget(FrameTarget):
         try:
             yield
         except Py4JJavaError as error:
-            if not errors.is_refusal(error):
+            if not errors.is_statement_rejected(error):
                 raise
             if if_denied and errors.is_denied(error):
                 raise Refused(if_denied) from error

@@ -105,8 +105,8 @@ def is_duplicate_key(error: Py4JJavaError) -> bool:
     return state == _DUPLICATE_STATE or code == _DUPLICATE_CODE
 
 
-def is_refusal(error: Py4JJavaError) -> bool:
-    """Whether the database rejects the statement itself. Neither an outage nor a bad row is a refusal."""
+def is_statement_rejected(error: Py4JJavaError) -> bool:
+    """Whether the database rejected the statement itself, as opposed to an outage or a bad row."""
     state, code, _ = sql_error(error)
     return bool(state) and state[:2] not in _NO_REFUSAL_CLASSES and code not in _NO_REFUSAL_CODES
 

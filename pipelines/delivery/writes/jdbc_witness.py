@@ -37,7 +37,7 @@ class Witness(ABC):
         """Run the INSERT that copies the staging table, in the open transaction. Returns the evidence."""
 
     @abstractmethod
-    def stands(self, evidence: dict[str, Any], staging: Callable[[], str]) -> bool:
+    def is_unchanged(self, evidence: dict[str, Any], staging: Callable[[], str]) -> bool:
         """Whether the rows of an append with this fingerprint are unchanged. `staging` stages the replay's rows."""
 
     @abstractmethod
@@ -60,7 +60,7 @@ class PostgresWitness(Witness):
         self._db.update(statement)
         return {"transaction": int(self._db.query(f"SELECT {TRANSACTION_ID}")[0][0])}
 
-    def stands(self, evidence: dict[str, Any], staging: Callable[[], str]) -> bool:
+    def is_unchanged(self, evidence: dict[str, Any], staging: Callable[[], str]) -> bool:
         count = f"SELECT COUNT(*) FROM {self._table} WHERE xmin = CAST('{int(evidence['transaction'])}' AS xid)"
         return int(self._db.query(count)[0][0]) >= self._rows.count
 
@@ -103,7 +103,7 @@ class MySqlWitness(Witness):
         ranges |= {name: found[2 * n : 2 * n + 2] for n, name in enumerate(ordered) if found[2 * n] is not None}
         return {"ranges": ranges, "checksum": checksum, "generated": [n for n in self._columns if n not in given]}
 
-    def stands(self, evidence: dict[str, Any], staging: Callable[[], str]) -> bool:
+    def is_unchanged(self, evidence: dict[str, Any], staging: Callable[[], str]) -> bool:
         given = [name for name in self._columns if name not in evidence["generated"]]
         stable = [name for name in given if name in self._stable]
         where, parameters = self._candidates(evidence["ranges"])
@@ -152,7 +152,10 @@ class MySqlWitness(Witness):
         return self._db.query(f"SHOW COLUMNS FROM {self._table}")
 
     def _filled(self, *how: str) -> list[str]:
-        """The columns whose default is the time, or whose extras have one of the other texts."""
+        """The columns that MySQL fills in itself.
+
+        Each of `how` is `current_timestamp`, to match a column's default, or a text to find in its `Extra` attribute.
+        """
         described = {row[0]: (row[5].lower(), (row[4] or "").lower()) for row in self._described}
         return [
             name

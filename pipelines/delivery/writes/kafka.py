@@ -115,7 +115,7 @@ class KafkaTarget(FrameTarget):
         details = json.loads(note or "{}")
         return Committed(write_id, details.get("rows"), details.get("token", ""), details.get("starts"))
 
-    def stands(self, committed: Committed) -> bool:
+    def is_unchanged(self, committed: Committed) -> bool:
         stamps = {self.write.frame.columns[position].lower() for position in self.rows.stamps}
         starts = committed.evidence or [None] * len(self._topics)
         return all(
@@ -177,7 +177,7 @@ def close_producers(kept: dict[object, Any]) -> None:
 
 
 def _producer(config: KafkaConfig, name: str) -> TransactionalProducer | str:
-    """A producer that has fenced its predecessors, or why the cluster allows none."""
+    """Create and initialize a transactional producer. If the cluster does not allow one, return the reason instead."""
     producer = TransactionalProducer(config, name)
     try:
         producer.init()

@@ -42,14 +42,14 @@ def are_latest(config: KafkaConfig, topic: str, records: pa.Table, starts: list[
             found[record.key].append(content(record.value))
             partitions[record.key].add(partition)
 
-    def stands(key: bytes | None) -> bool:
+    def is_unchanged(key: bytes | None) -> bool:
         if key is None:
             return wanted[key] <= Counter(found[key])
         # Partitions have no common order, and a stamped value cannot be recognized among others.
         is_ordered = len(partitions[key]) == 1 and "value" not in stamps
         return wanted[key] == Counter(found[key][-wanted[key].total() :] if is_ordered else found[key])
 
-    return all(map(stands, wanted))
+    return all(map(is_unchanged, wanted))
 
 
 def _tail(config: KafkaConfig, topic: str, starts: list[int] | None, count: int) -> Iterator[tuple[int, Record]]:

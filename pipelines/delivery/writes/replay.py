@@ -168,7 +168,7 @@ def _excuses(committed: Committed, destination: _Destination, target: Target) ->
 
 def _stands(committed: Committed, target: Target) -> bool:
     try:
-        return target.stands(committed)
+        return target.is_unchanged(committed)
     except Exception as error:
         log.warning("could not check the rows of an earlier attempt", error=target.error_text(error))
         return False

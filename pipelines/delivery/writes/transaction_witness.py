@@ -52,7 +52,7 @@ class TransactionWitness(ABC):
         return bool(self._verbs - {"SELECT"}) and self._verbs <= {"SELECT", "DELETE", "TRUNCATE"}
 
     @abstractmethod
-    def stands(self, evidence: dict[str, Any]) -> bool:
+    def is_unchanged(self, evidence: dict[str, Any]) -> bool:
         """Whether the rows are unchanged."""
 
     @abstractmethod
@@ -101,7 +101,7 @@ class _ByTransactionId(TransactionWitness):
                 tables[table] = rows
         return {"transaction": transaction, "tables": tables}
 
-    def stands(self, evidence: dict[str, Any]) -> bool:
+    def is_unchanged(self, evidence: dict[str, Any]) -> bool:
         return all(self._count(table, evidence["transaction"]) >= rows for table, rows in evidence["tables"].items())
 
     def _count(self, table: str, transaction: int) -> int:
@@ -165,7 +165,7 @@ class _ByChecksum(TransactionWitness):
             checksums[query] = _checksum(rows)
         return {"checksums": checksums}
 
-    def stands(self, evidence: dict[str, Any]) -> bool:
+    def is_unchanged(self, evidence: dict[str, Any]) -> bool:
         return all(_checksum(self._query(query)) == checksum for query, checksum in evidence["checksums"].items())
 
 

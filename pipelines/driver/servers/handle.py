@@ -17,7 +17,7 @@ from statestore.server.client import StoreClient
 
 LOST = -1
 # While waiting for a remote server's response, how often to check whether the server was marked as lost.
-_LOOK_S = 0.2
+_POLL_S = 0.2
 Answer = TypeVar("Answer")
 
 
@@ -97,7 +97,7 @@ class RemoteServer:
         harmless if the server executes it later: a newer request has either fenced it, or learns that it succeeded.
         """
         answer = run_in_background(f"ask-{self.address}", partial(copy_context().run, question))
-        while not wait([answer], timeout=_LOOK_S).done:
+        while not wait([answer], timeout=_POLL_S).done:
             if self.lost:
                 raise Unavailable("store server is not responding", server=self.address)
         return answer.result()

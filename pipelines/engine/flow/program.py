@@ -59,7 +59,7 @@ from pipelines.plan.table_stages import OWNERS
 
 
 def flow_program(stage: Stage) -> Program:
-    """`stage.on_error` decides what becomes of a record on which an expression fails."""
+    """Build the program of one stage of a flow. `stage.on_error` decides what happens when an expression fails."""
     flow = flow_of(stage)
     assert flow is not None
     assert isinstance(stage.definition, dict)

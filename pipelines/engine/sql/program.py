@@ -12,7 +12,7 @@ from pipelines.plan.stage import Stage
 
 
 def sql_program(stage: Stage) -> Program:
-    """`stage.on_error` decides what becomes of a record on which an expression fails."""
+    """Build the program of a SQL query's stage. `stage.on_error` decides what happens when an expression fails."""
     return described(stage).program
 
 

@@ -38,7 +38,7 @@ _KEYED = pa.schema([(KEY, pa.binary())])
 
 
 def by_row_program(stage: Stage) -> Program:
-    """The first stage."""
+    """The program of the first stage, which shuffles by primary key and sends each change to the tasks of its groups."""
     query = by_row_query(stage)
     assert query is not None
     branch = AggregationParts(query, stage.on_error).branch(by_row=True)

@@ -154,7 +154,9 @@ class BlockReader:
             self._emit(scanner.CONSTANT, node, int(bits))
 
     def _variable_scale(self, node: int, target: SqlType) -> None:
-        """The scale before the bytes is read like the index of a union."""
+        """Add the instructions for a variable-scale decimal. Its scale precedes its bytes, so it is read like a union's
+        index.
+        """
         scales = range(target.scale + 1)
         self._union([{"type": "bytes", "logicalType": DECIMAL, "scale": scale} for scale in scales], node, ())
 
@@ -172,7 +174,9 @@ class BlockReader:
         loop[2] = len(self._steps)
 
     def _entry(self, entry: dict[str, Any], children: list[int], open_: tuple[str, ...]) -> None:
-        """The record of a map's key and value. The key is a string, which may be optional."""
+        """Add the instructions for a map entry that is a record of key and value. The key is a string, possibly
+        optional.
+        """
         if entry["type"] != "record":
             self._emit(scanner.UNSURE)
             return

@@ -108,7 +108,7 @@ class _Compiler:
         return convert
 
     def _branch(self, part: dict[str, Any], type_: SqlType, path: str) -> Convert:
-        """fastavro takes a union's value with the name of its branch."""
+        """Build the conversion to one branch of a union, which fastavro takes as a pair of branch name and value."""
         name, convert = part.get("name", part["type"]), self.of(part, type_, path)
         return lambda value: (name, convert(value))
 

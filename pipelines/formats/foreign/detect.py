@@ -80,7 +80,7 @@ def _value_header(target: Source, own: Codec, records: Sequence[Sampled]) -> byt
 
 
 def _has_grown(own: Codec, header: bytes) -> bool:
-    """Whether the schema is that of the first columns. ALTER STREAM has then added the others."""
+    """Whether the header's schema matches only the first few columns, because ALTER STREAM has added the others since."""
     columns = own.layout.columns
     earlier = (type(own)(replace(own.layout, columns=columns[:count])) for count in range(len(columns) - 1, 0, -1))
     with suppress(Mismatch):
@@ -157,7 +157,7 @@ def _header(raw: bytes | None, schema_type: str) -> bytes:
 
 
 def _latest(own: Codec, schema_type: str, used: Sequence[bytes]) -> Iterator[bytes]:
-    """The headers of the subject's latest schema. Of a Protobuf schema, each message that records may have."""
+    """Yield the wire format header of the subject's latest schema. For Protobuf, yield one for each candidate message."""
     layout, registry = own.layout, schemas.current()
     its_id = registry.latest_id(schemas.subject_of(layout.topic, key=layout.key))
     schema = None if its_id is None else registry.by_id(its_id)
@@ -206,7 +206,10 @@ def _partitioner(topic: str, records: Sequence[Sampled], partitions: int) -> str
 
 
 def _explained(hashes: np.ndarray, found: np.ndarray, partitions: int, earlier: int) -> float:
-    """The share of keys that are where they belong, if the topic grew from `earlier` partitions at the best moment."""
+    """The fraction of sampled keys that are in the partition that their hash predicts.
+
+    It assumes that the topic grew from `earlier` partitions at the point in the sample that fits best.
+    """
     now, before = hashes % partitions == found, hashes % earlier == found
     gain = np.cumsum(now.astype(np.int64) - before)
     return float(before.sum() + max(0, gain.max())) / len(found)

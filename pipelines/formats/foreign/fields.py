@@ -26,12 +26,12 @@ def mismatch(path: str, type_: SqlType, found: str) -> Mismatch:
 
 
 def child(path: str, name: str) -> str:
-    """How errors name a field."""
+    """The path of a nested field, such as `a->b`, for error messages."""
     return f"{path}->{name}" if path else name
 
 
 def spelling(name: str, fields: Iterable[str]) -> str | None:
-    """The field that a column reads: the one of its name, in any case."""
+    """The schema field with the column's name, ignoring case but preferring an exact match; None if there is none."""
     alike = [each for each in fields if each.upper() == name.upper()]
     return name if name in alike else next(iter(alike), None)
 
@@ -47,7 +47,7 @@ def matched(struct: SqlType, fields: Iterable[str], path: str) -> dict[str, tupl
 
 
 def not_null(convert: Convert, path: str) -> Convert:
-    """The conversion for a place that cannot hold NULL."""
+    """Wrap a conversion so that it raises ValueError for NULL, for a field that is not nullable."""
 
     def checked(value: Any) -> Any:
         if value is None:
@@ -81,7 +81,7 @@ def within(low: int, high: int, path: str, factor: int = 1) -> Convert:
 
 
 def one_of(symbols: Iterable[str], path: str) -> Convert:
-    """The conversion to an enum."""
+    """Build a conversion that raises ValueError unless the string is one of an enum's symbols."""
     known = frozenset(symbols)
 
     def checked(value: str) -> str:

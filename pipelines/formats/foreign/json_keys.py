@@ -33,7 +33,10 @@ def _without_values(value: Any) -> Any:
 
 
 def writer(template: str, root: SqlType) -> Write:
-    """Fields are spelled and ordered as in the template. Those that it lacks come last, unless they are NULL."""
+    """Build a JSON key writer that spells and orders fields as the template does.
+
+    Fields that the template lacks come last, and are left out if they are NULL.
+    """
     style = json.loads(template)
     comma, colon = (", ", ": ") if style["spaced"] else (",", ":")
 

@@ -49,7 +49,7 @@ def writer(schema: Schema, root: SqlType, lone: str) -> Write:
 
 
 def _alternatives(part: Any, resolver: Any, depth: int = 0) -> list[_Part]:
-    """The part, and all that it refers to or combines."""
+    """A part of a JSON Schema, plus every part that it reaches through `$ref`, `oneOf`, `anyOf` or `allOf`."""
     if not isinstance(part, dict) or depth > _REFERENCES_MAX:
         return []
     found = [(part, resolver)]

@@ -15,7 +15,7 @@ _FNV_OFFSET, _FNV_PRIME = 0x811C9DC5, 0x01000193
 
 
 def hashes_of(keys: pa.BinaryArray, partitioner: str) -> npt.NDArray[np.int64]:
-    """A key's partition is its hash modulo the number of partitions. No key is null."""
+    """Hash non-null keys as the given partitioner does. A key's partition is its hash modulo the partition count."""
     if partitioner in (CRC32, FNV1A):
         return np.fromiter(map(zlib.crc32 if partitioner == CRC32 else _fnv1a, keys.to_pylist()), np.int64, len(keys))
     return murmur2(keys).astype(np.int64) & 0x7FFFFFFF

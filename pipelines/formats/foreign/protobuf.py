@@ -85,7 +85,7 @@ def _message(message: Any, struct: SqlType, path: str) -> Convert:
 
 
 def _with_oneof(message: Any, struct: SqlType, at: int, path: str) -> Convert:
-    """The STRUCT's field at this position holds the members of a oneof, which are fields of the message itself."""
+    """Build the conversion of a STRUCT whose field `at` holds a oneof's members, which are flattened into the message."""
     name, oneof = struct.names[at], struct.inner[at]
     names = (*struct.names[:at], *oneof.names, *struct.names[at + 1 :])
     inner = (*struct.inner[:at], *oneof.inner, *struct.inner[at + 1 :])

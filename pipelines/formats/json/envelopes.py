@@ -39,7 +39,11 @@ class _Envelope:
 
 
 class Envelopes:
-    """The columns are the payload's fields. If none of them is, they are `schema` and `payload`, as in ksqlDB."""
+    """Decodes Kafka Connect's JSON envelopes, which have a `schema` and a `payload`.
+
+    Columns are read from the payload's fields. If no column matches one, they are read from the envelope itself, as in
+    ksqlDB.
+    """
 
     def __init__(self, layout: Layout, types: Sequence[SqlType]) -> None:
         self._layout, self._types = layout, types

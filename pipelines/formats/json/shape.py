@@ -99,7 +99,7 @@ class _Shapes:
         return connect.scalar_shape(type_, schema.get("title"), schema.get("connect.parameters", {"scale": 0}))
 
     def _object(self, schema: dict[str, Any], document: Any) -> Shape:
-        """An object has its own properties and those of every part of `allOf`."""
+        """The shape of a JSON Schema object: its own properties, and those of every part of `allOf`."""
         shape = Shape(RECORD, name=str(schema.get("title", "")))
         self._known[id(schema)] = schema, shape
         others = [self.of(each, document) for each in schema.get("allOf", ())]

@@ -109,14 +109,14 @@ class _Cells(JsonCells):
         return np.repeat(rows, self.slice_of(within, len(rows))[0])
 
     def times(self, number: int, size: int, shape: Shape, type_: SqlType) -> tuple[pa.Array, _Mask]:
-        """The column, and which cells do not fit."""
+        """Convert a node's cells to a time column. Also returns which cells could not be converted."""
         (values, states), (times, per) = self.slice_of(number, size), time_factors(shape.time, type_.kind)
         found, kind = values * times // per, arrow_type(type_.spark)
         bad = (np.abs(values.astype(np.float64)) * times > 2.0**62) | (found != found.astype(f"i{kind.byte_width}"))
         return pa.array(found, mask=bad | (states != scanner.PRESENT)).cast(kind), bad
 
     def decimals(self, number: int, size: int, shape: Shape, type_: SqlType) -> tuple[pa.Array, _Mask]:
-        """The column, and which cells do not fit."""
+        """Convert a node's cells to a decimal column. Also returns which cells could not be converted."""
         texts, kind = super()._column(number, pa.string(), size), arrow_type(type_.spark)
         is_quoted = self.data.take((self.slice_of(number, size)[0] >> 32) - 1, mode="clip") == ord('"')
         bad, whole = np.zeros(size, np.bool_), type_.precision - type_.scale

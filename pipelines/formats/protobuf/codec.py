@@ -133,7 +133,7 @@ def message_indexes(raw: bytes) -> tuple[tuple[int, ...], int]:
 
 
 def _zigzag(raw: bytes, at: int) -> tuple[int, int]:
-    """A number that is not negative, and its end."""
+    """Read a non-negative zigzag varint at offset `at`. Returns its value and the offset after it."""
     bits = 0
     for size, byte in enumerate(raw[at : at + 5]):
         bits |= (byte & 0x7F) << 7 * size

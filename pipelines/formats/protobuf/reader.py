@@ -174,7 +174,9 @@ class MessageReader:
         return pa.StructArray.from_arrays(fields, fields=list(kind), mask=column.is_null())
 
     def _maps(self, column: pa.Array, entry: Any, type_: SqlType, kind: pa.DataType) -> pa.Array:
-        """The entries of a `map` field are sorted by key, because Protobuf gives them no order."""
+        """Convert a column of map entries to Arrow maps. A `map` field is sorted by key, because Protobuf leaves it
+        unordered.
+        """
         items, ends = binary.elements(column)
         is_native = pa.types.is_map(column.type)
         if [each.name for each in entry.fields] != ["key", "value"] or any(map(has_default, entry.fields)):

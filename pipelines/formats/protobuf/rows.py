@@ -87,7 +87,10 @@ def _value(field: Any, value: Any, type_: SqlType | None) -> Any:
 
 
 def _days(value: Any, kind: str) -> Any:
-    """Google's Date may lack its year, or its day, or everything."""
+    """Convert a `google.type.Date` to epoch days. An empty one is null.
+
+    An incomplete one raises ValueError, unless the column is a string.
+    """
     parts = value.year, value.month, value.day
     if not kind or all(parts):
         return _for_kind((date(*parts) - _EPOCH).days, "date", kind)

@@ -46,7 +46,7 @@ def from_unscaled(numbers: Values, nulls: Bools, kind: pa.DataType) -> pa.Array:
 
 
 def _halves(array: pa.Array) -> tuple[Ints, Ints]:
-    """The lower and the upper 64 bits; 0 for null."""
+    """Split 128-bit decimals into their lower and upper 64 bits. Both are 0 for null."""
     words = np.frombuffer(array.buffers()[1] or b"", np.int64)[2 * array.offset : 2 * (array.offset + len(array))]
     low, high = words[::2], words[1::2]
     if not array.null_count:

@@ -70,7 +70,7 @@ class Groups:
 
     @cached_property
     def runs(self) -> Runs:
-        """The layout for running totals."""
+        """The rows arranged as one contiguous run per group, for computing running totals."""
         return Runs(self)
 
     def reduce(self, ufunc: np.ufunc, values: Values, start: Any) -> Values:
@@ -138,7 +138,7 @@ class Runs:
         return totals - np.repeat(totals[self.heads] - slots[self.heads], self.lengths)
 
     def newest(self, slots: Bools) -> Ints:
-        """The newest true slot of the run so far; -1 before the first."""
+        """For each slot, the position of the latest true slot in its run up to there; -1 if there is none yet."""
         at = np.maximum.accumulate(np.where(slots, np.arange(self.size), -1))
         return np.where(at >= np.repeat(self.heads, self.lengths), at, -1)
 

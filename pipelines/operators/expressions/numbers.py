@@ -169,13 +169,13 @@ def pmod(left: Values, right: Values) -> Values:
 
 
 def ieee_divide(left: Values, right: Values) -> Values:
-    """Doubles. Division by either zero gives the infinity with the dividend's sign, or NaN."""
+    """Divide doubles. Division by 0.0 or -0.0 gives infinity with the dividend's sign, or NaN for a dividend of zero."""
     is_zero = pc.equal(right, 0.0)
     return pc.if_else(is_zero, pc.multiply(left, float("inf")), pc.divide(left, pc.if_else(is_zero, 1.0, right)))
 
 
 def ieee_remainder(left: Values, right: Values) -> Values:
-    """Doubles. The remainder of a division by zero is NaN."""
+    """The remainder of dividing doubles. It is NaN for a divisor of zero."""
     return pc.remainder(left, pc.if_else(pc.equal(right, 0.0), float("nan"), right))
 
 

@@ -22,7 +22,7 @@ def _require_text(*values: Values) -> None:
 
 
 def _code_point(character: str) -> str:
-    """The character in a regular expression."""
+    """The regular expression escape that matches this character."""
     return f"\\x{{{ord(character):x}}}"
 
 

@@ -25,7 +25,7 @@ def require(condition: bool) -> None:
 
 
 def constant(values: Values) -> Any:
-    """The value of an argument that Arrow takes only as an option."""
+    """The Python value of an argument that Arrow needs as a constant. Raises `Unsupported` for an array or null."""
     require(isinstance(values, pa.Scalar) and values.is_valid)
     return values.as_py()
 

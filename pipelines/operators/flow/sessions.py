@@ -238,7 +238,7 @@ class _Batch:
 
 
 def _rounds(codes: Ints) -> list[Ints]:
-    """The first row of each key, then the second, and so on."""
+    """Split row positions into rounds: the first row of every key, then the second row of every key, and so on."""
     by_key = np.argsort(codes, kind="stable")
     rounds = np.empty(len(codes), np.int64)
     rounds[by_key] = np.arange(len(codes)) - np.searchsorted(codes[by_key], codes[by_key])

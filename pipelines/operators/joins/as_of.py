@@ -71,7 +71,7 @@ class AsOfJoin:
     def _save(
         self, store: Store, keys: pa.Array, values: pa.Array, codes: Ints, times: Ints, is_new: np.ndarray
     ) -> None:
-        """The versions are sorted by key and time."""
+        """Stage the new versions, and delete those past their retention. The input is sorted by key and time."""
         if not is_new.any():
             return
         newest = times[np.searchsorted(codes, codes, side="right") - 1]
@@ -95,7 +95,10 @@ class _Versions:
         return np.flatnonzero(np.append(np.diff(self._places) != 0, True)[: len(self.codes)])
 
     def valid_at(self, codes: Ints, times: Ints, positions: Ints) -> Ints:
-        """The last version of each asked key at or before the time that came before the position; -1 for none."""
+        """For each stream row, the index of its key's latest version at or before its time; -1 if there is none.
+
+        Only versions that arrived before the row's position in the batch count.
+        """
         found = np.searchsorted(self._places, self._place(codes, times), side="right") - 1
         early = np.flatnonzero(np.append(self.positions, -1)[found] > positions)
         if len(early):

@@ -50,7 +50,7 @@ _ORIGIN = [HEAD.field(name) for name in ("__slot", "__offset")]
 class StreamSide:
     """One side of a join.
 
-    keep_ms: a row expires once the time is more than this past its own; None keeps it for ever.
+    keep_ms: a row expires once the time is more than this past its own; None keeps it forever.
     mark: the batch's mark that is this time; None for the task's stream time, by which a row that has expired on
         arrival is late.
     keeps_unmatched: a row that expires without a match is a result.
@@ -250,7 +250,7 @@ class _Buffer:
         return asked[found.column("range").to_numpy()], found
 
     def between(self, codes: Ints, lowest: Ints, highest: Ints) -> tuple[Ints, Ints]:
-        """Where in `order` the rows of each key between two times begin, and how many they are."""
+        """For each key and inclusive time range, the first position of its rows in `order`, and their number."""
         base = codes * (len(self._distinct) + 1)
         first = np.searchsorted(self._places, base + np.searchsorted(self._distinct, lowest))
         end = np.searchsorted(self._places, base + np.searchsorted(self._distinct, highest, side="right"))

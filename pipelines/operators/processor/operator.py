@@ -194,7 +194,11 @@ class _Run:
                 self._context.notes[name] = value
 
     def _waves(self, table: pa.Table, side: int) -> Iterator[tuple[list[Any], pa.RecordBatch, list[int]]]:
-        """Each wave's keys, its rows by key, and the positions between the keys' rows. A key's rows keep their order."""
+        """Split the rows into waves, which are sets of keys whose state is read together.
+
+        Yields each wave's keys, its rows grouped by key, and the boundaries between the groups. A key's rows keep their
+        order.
+        """
         spec = self._spec
         codes, groups = codes_of(flat(table.columns[-1]))
         table, starts = table.take(np.argsort(codes, kind="stable")), np.cumsum([0, *np.bincount(codes)])
@@ -207,7 +211,7 @@ class _Run:
             yield keys, spec.form.typed(columns[len(spec.key) : -1], spec.inputs[side]), bounds.tolist()
 
     def _calls(self, keys: list[Any], rows: pa.RecordBatch, bounds: list[int]) -> Iterator[tuple[bytes, Any, Any]]:
-        """Group, key and rows of each call of a wave."""
+        """The arguments of each processor call in a wave: the encoded key, the key, and its rows."""
         slices = self._spec.form.slices(rows)
         return zip(self._wave.groups, keys, map(slices, bounds[:-1], bounds[1:]), strict=True)
 
@@ -248,7 +252,7 @@ class _Run:
 
 
 def _summary(error: Exception) -> str:
-    """One line, without source text. The driver shortens it, after it has masked secrets."""
+    """Describe an exception in one line, without source text. The driver masks secrets in it and then shortens it."""
     frames = [each for each in traceback.extract_tb(error.__traceback__) if Path(each.filename).parent != _HERE]
     places = [f"{Path(each.filename).name}:{each.lineno} in {each.name}" for each in frames if each.name != "__exit__"]
     message = f"{type(error).__name__}: {error}".splitlines()[0][:10_000]

@@ -73,7 +73,9 @@ class Aggregation:
         arguments: Sequence[Attribute],
         times: Sequence[Attribute],
     ) -> Aggregation:
-        """Its input has the columns `groups`, the `arguments` that the calls read, and the event `times`."""
+        """Plan the physical aggregates for an input of the columns `groups`, the calls' `arguments` and the event
+        `times`.
+        """
         # Without its mark a session is a plain group. Our operator has merged sessions before Spark sees them.
         groups = [each.withMetadata(jvm.sql_object("types.Metadata").empty()) for each in groups]
         maxima = [jvm.expression("aggregate.Max", each).toAggregateExpression() for each in times]

@@ -85,7 +85,11 @@ class Cutter:
         return Strand(node, leaf, leaf, head or (lambda plan: wire.received(plan, output)), watermarks)
 
     def _walk(self, plan: Plan, *, carry: bool) -> _Walked:
-        """With `carry`, every row of `plan` that has an event time reaches the next node, so it can be measured there."""
+        """Cut a plan into strands, recursively.
+
+        `carry` means that every row with an event time reaches the next node, so the largest time can be measured
+        there.
+        """
         kind, children = jvm.kind(plan), jvm.items(plan.children())
         streaming = [at for at, child in enumerate(children) if child.isStreaming()]
         if not children:

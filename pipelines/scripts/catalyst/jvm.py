@@ -156,7 +156,10 @@ def event_time_column(attributes: list[Attribute]) -> int | None:
 
 @contextmanager
 def active(session: SparkSession) -> Iterator[None]:
-    """Catalyst's rules read their settings from the thread's active session, and physical nodes remember it."""
+    """Make this the thread's active Spark session within the block.
+
+    Catalyst's rules read their settings from that session, and physical nodes keep a reference to it.
+    """
     sessions = sql_object("classic.SparkSession")
     before = sessions.getActiveSession()
     sessions.setActiveSession(session._jsparkSession)

@@ -96,7 +96,7 @@ def kafka_sink(plan: Plan, names: Sequence[str], writer: Writer, cutter: Cutter)
 
 
 def delivered_sink(plan: Plan, names: Sequence[str], cutter: Cutter) -> Node:
-    """Yields the plan's columns under `names`, with their Arrow types. Every field is nullable."""
+    """Build the node that passes the plan's columns to a delivery stage, under `names` and as nullable Arrow types."""
     output = jvm.items(plan.output())
     if not output:
         raise Unsupported("its result has no columns")

@@ -23,7 +23,11 @@ _MATCHES = (("source", "name"), ("source",), ("name",))
 
 
 def after(deployed: Described | None, aggregate: Described, calls: Sequence[Expression]) -> Described:
-    """The aggregate with its slots and earlier layouts, if it has any. Whether it may lose a slot is decided later."""
+    """Add to a new aggregate's description the state slots and earlier layouts that it inherits from the `deployed`
+    one.
+
+    Whether it may drop a slot is checked later.
+    """
     if deployed is None:
         return aggregate
     old, earlier = layout_of(deployed), list(deployed.get("layouts", ()))

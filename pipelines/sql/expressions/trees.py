@@ -25,7 +25,10 @@ def applied(op: str, type_: SqlType, *operands: str, value: Any = None) -> str:
 
 
 def sealed(text: str, type_: SqlType, parts: Iterable[str], function: str) -> Expression:
-    """The text with a tree. Plain text becomes an opaque node that calls `function` on `parts`."""
+    """Return the Spark SQL as an `Expression`, which has a tree.
+
+    Plain text becomes an opaque node that records the call of `function` and the columns that `parts` read.
+    """
     if isinstance(text, Expression):
         return text
     trees = [part.tree for part in parts if isinstance(part, Expression)]
@@ -48,7 +51,7 @@ def constant(value: int | float | str, type_: SqlType | None = None) -> Expressi
 
 
 def converted(text: str, type_: SqlType) -> str:
-    """Spark's own CAST."""
+    """Wrap the expression in Spark's plain CAST to this type."""
     return applied("cast", type_, text, value=type_.ddl if type_.is_nested else type_.ddl.upper())
 
 

@@ -42,7 +42,7 @@ BYTE_ORDERS = ("BIG_ENDIAN", "LITTLE_ENDIAN")
 
 
 def text_or_bytes(call: Call) -> SqlType:
-    """The type that a function of strings or of bytes is called with."""
+    """BYTES if any argument of the call is BYTES, and otherwise STRING."""
     return BYTES if any(value.type == BYTES for value in call.arguments) else STRING
 
 
@@ -55,7 +55,7 @@ def _len(call: Call) -> Value:
 
 
 def _substring(call: Call) -> Value:
-    """Positions count from 1, negative ones from the end; one before the start means the start."""
+    """SUBSTRING. Positions count from 1, or from the end if negative. A position before the start is clamped to it."""
     type_ = text_or_bytes(call)
     whole, start = call.want(0, type_.kind).text, call.want(1, "integer")
     place = start.cast(INT)
@@ -69,7 +69,7 @@ def _substring(call: Call) -> Value:
 
 
 def _pad(function: str) -> Callable[[Call], Value]:
-    """An empty padding or a negative length gives NULL."""
+    """Build the compiler of LPAD or RPAD. An empty padding or a negative length gives NULL."""
 
     def build(call: Call) -> Value:
         type_ = text_or_bytes(call)
@@ -85,7 +85,7 @@ def _pad(function: str) -> Callable[[Call], Value]:
 
 
 def _concat_ws(call: Call) -> Value:
-    """NULLs are passed over; without a separator there is no result."""
+    """CONCAT_WS. NULL values are skipped, and a NULL separator gives NULL."""
     if text_or_bytes(call) == BYTES:
         parts = [f"hex({text})" for text in _texts(call, "bytes", range(len(call.arguments)))]
         return call.result(f"unhex(concat_ws({', '.join(parts)}))", BYTES)
@@ -96,7 +96,7 @@ def _concat_ws(call: Call) -> Value:
 
 
 def _split(call: Call) -> Value:
-    """Every part between delimiters, empty ones too; an empty delimiter gives the characters or bytes, if any."""
+    """SPLIT. Empty parts are kept. An empty delimiter splits a non-empty value into its characters or bytes."""
     type_ = text_or_bytes(call)
     text, mark = _texts(call, type_.kind, range(2))
     if type_ == BYTES:
@@ -110,7 +110,7 @@ def _split(call: Call) -> Value:
 
 
 def _coding(call: Call, index: int) -> str | None:
-    """The encoding that argument `index` names, None if there is none of that name: then there is no result."""
+    """The encoding that the literal argument `index` names. None for an unknown one, for which the call gives NULL."""
     name = call.want(index, "string")
     if name.words is None:
         raise reject(
@@ -130,7 +130,7 @@ def _from_bytes(call: Call) -> Value:
 
 
 def _encode(call: Call) -> Value:
-    """ENCODE of a string from one encoding to another; hex is written with small letters."""
+    """ENCODE: convert a string from one encoding to another. Hex output is in lower case."""
     text, source, target = call.want(0, "string").text, _coding(call, 1), _coding(call, 2)
     if source is None or target is None:
         return call.result("CAST(NULL AS STRING)", STRING)
@@ -140,7 +140,10 @@ def _encode(call: Call) -> Value:
 
 
 def _number(width: int, type_: SqlType, read: str) -> Callable[[Call], Value]:
-    """A number from as many bytes as it has; NULL for another number of them, and for another order."""
+    """Build the compiler of a function such as INT_FROM_BYTES, which reads a number from `width` bytes.
+
+    A wrong number of bytes or an unknown byte order gives NULL.
+    """
 
     def build(call: Call) -> Value:
         raw = call.want(0, "bytes").text
@@ -157,7 +160,7 @@ def _number(width: int, type_: SqlType, read: str) -> Callable[[Call], Value]:
 
 
 def _uuid(call: Call) -> Value:
-    """A random UUID, or the one that 16 bytes spell."""
+    """UUID: a random one without an argument, and otherwise the argument's 16 bytes formatted as a UUID."""
     if not call.arguments:
         return call.result("uuid()", STRING)
     raw = call.want(0, "bytes").text

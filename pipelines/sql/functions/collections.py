@@ -20,7 +20,7 @@ def _element(call: Call, index: int) -> SqlType:
 
 
 def _sets(function: str) -> Callable[[Call], Value]:
-    """A function of two arrays of one type."""
+    """Build the compiler of ARRAY_UNION, ARRAY_EXCEPT or ARRAY_INTERSECT. Both arrays are cast to a common type."""
 
     def build(call: Call) -> Value:
         type_ = common_type((call.want(0, "array"), call.want(1, "array")), call.name)
@@ -39,7 +39,7 @@ def _sets(function: str) -> Callable[[Call], Value]:
 
 
 def _distinct(text: str, type_: SqlType) -> str:
-    """The items of an array, each where it comes first."""
+    """Spark SQL that removes an array's duplicates, keeping the first occurrence of each item."""
     if "map<" not in type_.spark:
         return f"array_distinct({text})"
     before = f"exists(slice(__a, 1, __i), __b -> {_same('__b', '__x', type_.inner[0])})"
@@ -52,7 +52,10 @@ def _without_doubles(call: Call) -> Value:
 
 
 def _together(kind: str, function: str, nothing: str) -> Callable[[Call], Value]:
-    """Two collections of one type as one. A missing one counts as empty, unless both are."""
+    """Build the compiler of a function that concatenates two arrays or two maps.
+
+    A NULL argument counts as empty. If both are NULL, so is the result.
+    """
 
     def build(call: Call) -> Value:
         given = [index for index in range(2) if call.arguments[index].type.kind != "null"]
@@ -65,12 +68,12 @@ def _together(kind: str, function: str, nothing: str) -> Callable[[Call], Value]
 
 
 def _same(left: str, right: str, type_: SqlType) -> str:
-    """Whether two values are the same, or both NULL."""
+    """Spark SQL that tests whether two values are equal or both NULL."""
     return f"{comparable(left, type_)} <=> {comparable(right, type_)}"
 
 
 def _contains(call: Call) -> Value:
-    """False for no array; NULL is found as a value is."""
+    """ARRAY_CONTAINS. A NULL array gives false, and a NULL search value matches a NULL item."""
     array, item = call.want(0, "array"), call.arguments[1]
     wanted = item.cast(array.type.inner[0]) if item.type != array.type.inner[0] else item.text
     same = _same("__c", wanted, array.type.inner[0])
@@ -85,7 +88,7 @@ def _extreme(function: str) -> Callable[[Call], Value]:
 
 
 def _join(call: Call) -> Value:
-    """The items as text with a delimiter, a comma by default, between them; NULL is `null`, as a delimiter nothing."""
+    """ARRAY_JOIN. The default delimiter is a comma, and a NULL one is empty. A NULL item is written as `null`."""
     array = call.want(0, "array")
     mark = f"coalesce({call.want(1, 'string').text}, '')" if len(call.arguments) == 2 else "','"
     item = Value("__j", array.type.inner[0], call.at).cast(STRING)
@@ -100,7 +103,7 @@ def _remove(call: Call) -> Value:
 
 
 def _sort(call: Call) -> Value:
-    """NULLs are last in both directions."""
+    """ARRAY_SORT. NULL items come last in both directions."""
     array = call.want(0, "array")
     order = call.want(1, "string").words if len(call.arguments) == 2 else "ASC"
     if order is None or order.upper() not in ("ASC", "ASCENDING", "DESC", "DESCENDING"):
@@ -113,8 +116,10 @@ def _sort(call: Call) -> Value:
 
 
 def _slice(call: Call) -> Value:
-    """Items from one place to another, both included and counted from 1. NULL is the first or the last place; NULL is
-    also the result where there is no such place."""
+    """SLICE: the items between two inclusive positions, counted from 1.
+
+    A NULL bound means the first or the last item. A bound outside the array gives NULL.
+    """
     array = call.want(0, "array")
     first = f"coalesce({call.want(1, 'integer').cast(INT)}, 1)"
     last = f"coalesce({call.want(2, 'integer').cast(INT)}, size({array.text}))"
@@ -123,7 +128,10 @@ def _slice(call: Call) -> Value:
 
 
 def _as_map(call: Call) -> Value:
-    """A key that is NULL is written `null`; a key without a value has NULL."""
+    """AS_MAP: pair an array of keys with an array of values.
+
+    A NULL key becomes the string `null`, and a key without a value maps to NULL.
+    """
     keys, values = call.want(0, "array"), call.want(1, "array")
     if keys.type.inner[0] != STRING:
         raise reject(

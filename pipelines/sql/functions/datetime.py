@@ -1,4 +1,7 @@
-"""Functions over times. A TIMESTAMP is computed as its ms since 1970, a DATE as its days, a TIME as its ms of the day."""
+"""Date and time functions.
+
+A TIMESTAMP is computed as epoch milliseconds, a DATE as epoch days, and a TIME as milliseconds since midnight.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ _OPTIONAL_ZONE, _QUOTED = string_literal(r"\[[^\[\]]*[XxZOVz][^\[\]]*\]"), strin
 
 
 def _pattern(call: Call, *, reads: bool = False) -> Value:
-    """The second argument. A literal is checked now, and spelled as Spark needs it."""
+    """The call's time pattern, its second argument. A literal is validated now, and converted to Spark's syntax."""
     pattern = call.want(1, "string")
     if pattern.words is None:
         return pattern
@@ -73,18 +76,18 @@ def _format_time(call: Call) -> Value:
 
 
 def _text_to_parse(call: Call) -> str:
-    """The first argument, without the name of the day if the pattern has one: Spark only writes those."""
+    """The first argument, without the weekday name if the pattern has one: Spark can format those but not parse them."""
     text, pattern = call.want(0, "string").text, call.want(1, "string").words
     return f"regexp_replace({text}, {_DAY_NAME}, '')" if pattern and names_day(pattern) else text
 
 
 def _parsed(call: Call) -> str:
-    """The moment that the first argument is by the pattern of the second; NULL if it is none."""
+    """Spark SQL that parses the first argument with the pattern in the second. It gives NULL if they do not match."""
     return f"try_to_timestamp({_text_to_parse(call)}, {_pattern(call, reads=True).text})"
 
 
 def _parse_timestamp(type_: SqlType) -> Callable[[Call], Value]:
-    """The zone argument applies only to text that has no zone or offset of its own."""
+    """Build the compiler of PARSE_TIMESTAMP. The zone argument applies only to text without its own zone or offset."""
 
     def build(call: Call) -> Value:
         own, pattern = _parsed(call), _pattern(call, reads=True)
@@ -106,13 +109,15 @@ def _parse_timestamp(type_: SqlType) -> Callable[[Call], Value]:
 
 
 def parsed_timestamp(text: Value, pattern: str, at: int) -> str:
-    """The milliseconds of a text in a Java pattern that stands at offset `at`."""
+    """Spark SQL that parses `text` with a Java pattern into epoch milliseconds. `at` is the pattern's offset, for
+    errors.
+    """
     arguments = (text, Value(constant(pattern), STRING, at, words=pattern))
     return _parse_timestamp(BIGINT)(Call("PARSE_TIMESTAMP", at, arguments)).text
 
 
 def _parse_date(call: Call) -> Value:
-    """NULL where the text has a time of the day other than midnight."""
+    """PARSE_DATE. Text with a time of day other than midnight gives NULL."""
     ms = f"unix_millis({_parsed(call)})"
     return call.result(f"CAST(CASE WHEN {ms} % {DAY} = 0 THEN {ms} div {DAY} END AS INT)", DATE)
 
@@ -126,7 +131,7 @@ def _parse_time(call: Call) -> Value:
 
 
 def _added(type_: SqlType, sign: int) -> Callable[[Call], Value]:
-    """TIMESTAMPADD(unit, n, x) and its relatives."""
+    """Build the compiler of a function such as TIMESTAMPADD(unit, n, x). With a negative `sign` it subtracts."""
 
     def build(call: Call) -> Value:
         unit, count, value = call.want(0, "string"), call.want(1, "integer").text, call.want(2, type_.kind).text
@@ -161,7 +166,7 @@ def _moved(type_: SqlType, unit: str, count: str, value: str) -> str:
 
 
 def _convert_tz(call: Call) -> Value:
-    """A moment, or a time as of the first of January 1970, as the clock of another zone shows it."""
+    """CONVERT_TZ: convert a TIMESTAMP or TIME between two zones. A TIME uses the zones' offsets on 1970-01-01."""
     moment = call.want(0, "time" if call.arguments[0].type == TIME else "timestamp")
     source, target = call.want(1, "string").text, call.want(2, "string").text
     moved = f"unix_millis(from_utc_timestamp(to_utc_timestamp(timestamp_millis({moment.text}), {source}), {target}))"
@@ -169,7 +174,7 @@ def _convert_tz(call: Call) -> Value:
 
 
 def _unix_timestamp(call: Call) -> Value:
-    """Without an argument, the batch's processing time, which a retry sees unchanged."""
+    """UNIX_TIMESTAMP. Without an argument it is the batch's processing time, which is the same in a retry."""
     if not call.arguments:
         return call.result(applied("now", BIGINT), BIGINT)
     return call.result(applied("copy", BIGINT, call.want(0, "timestamp").text), BIGINT)

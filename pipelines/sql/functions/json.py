@@ -19,29 +19,32 @@ _ITEM_KINDS = f"transform(TRY_CAST(try_parse_json({{}}) AS ARRAY<VARIANT>), __v 
 
 
 def _quoted(text: str) -> str:
-    """A string as JSON."""
+    """Spark SQL that encodes a string as a quoted JSON string."""
     return f"substring(to_json(struct({text} AS v)), 6, length(to_json(struct({text} AS v))) - 6)"
 
 
 def _json_of(text: str, kind: str) -> str:
-    """An item as JSON, from its text and its kind."""
+    """Spark SQL for the JSON of an array item or object field, given its text from `from_json` and its VARIANT type."""
     return f"CASE WHEN {kind} = 'STRING' THEN {_quoted(text)} ELSE coalesce({text}, 'null') END"
 
 
 def _items(text: str) -> str:
-    """The items of a JSON array as JSON; NULL for anything else."""
+    """Spark SQL for the items of a JSON array, each as JSON text. Input that is not an array gives NULL."""
     return f"zip_with({_ITEMS.format(text)}, {_ITEM_KINDS.format(text)}, (__t, __k) -> {_json_of('__t', '__k')})"
 
 
 def _fields(text: str) -> str:
-    """The fields of a JSON object as a map of JSON; NULL for anything else."""
+    """Spark SQL for a JSON object's fields, as a map from name to JSON text. Input that is not an object gives NULL."""
     kinds = f"TRY_CAST(try_parse_json({text}) AS MAP<STRING, VARIANT>)"
     value = _json_of("__t", _KIND.format("element_at(__f, __n)"))
     return _once(kinds, "__f", f"transform_values(from_json({text}, 'map<string,string>'), (__n, __t) -> {value})")
 
 
 def _once(text: str, name: str, inner: str) -> str:
-    """`inner`, in which `name` is the value: what stands within a function of items is computed for each of them."""
+    """Spark SQL that evaluates `text` once and binds it to `name` in `inner`.
+
+    Written inline inside a lambda, it would be evaluated for every item.
+    """
     return f"transform(array({text}), {name} -> {inner})[0]"
 
 
@@ -50,7 +53,7 @@ def _items_of(call: Call) -> Value:
 
 
 def _array_contains(call: Call) -> Value:
-    """Whether an item is the value: of the same kind, so that 1 is not '1'. False for what is no array."""
+    """JSON_ARRAY_CONTAINS. The JSON type must match too, so 1 is not '1'. Input that is not an array gives false."""
     text, wanted = call.want(0, "string").text, call.arguments[1]
     pairs = f"zip_with({_ITEMS.format(text)}, {_ITEM_KINDS.format(text)}, (__t, __k) -> struct(__t, __k))"
     match wanted.type.kind:
@@ -78,7 +81,10 @@ def _same(wanted: Value) -> str:
 
 
 def _concat(call: Call) -> Value:
-    """Objects are one object, in which the last of equal names counts; all else is one array of all items."""
+    """JSON_CONCAT. If all arguments are objects, they are merged and the last duplicate field wins.
+
+    Otherwise the result is one array of all their items.
+    """
     texts = [call.want(index, "string").text for index in range(len(call.arguments))]
     maps = [f"from_json({text}, 'map<string,string>')" for text in texts]
     together = _fields(texts[0])
@@ -98,13 +104,13 @@ def _concat(call: Call) -> Value:
 
 
 def _whole(text: str) -> str:
-    """A JSON value that is no array, written again."""
+    """Spark SQL that parses a JSON value other than an array, and serializes it again."""
     wrapped = f"concat('[', {text}, ']')"
     return f"element_at({_items(wrapped)}, 1)"
 
 
 def _to_json(call: Call) -> Value:
-    """Any value as JSON; a time is its text there, also inside of others."""
+    """TO_JSON_STRING. Dates and times are written as strings, also inside arrays, maps and structs."""
     value = call.arguments[0]
     return call.result(_quoted_any(_written(value.text, value.type, 0)), STRING)
 
@@ -116,7 +122,7 @@ def _quoted_any(text: str) -> str:
 
 @metered
 def _written(text: str, type_: SqlType, depth: int) -> str:
-    """The value in the type in which its JSON is TO_JSON_STRING's."""
+    """Spark SQL that casts every date and time in the value to a string, as TO_JSON_STRING writes them."""
     if type_.is_time:
         return cast_text(text, type_, STRING)
     if not _has_time(type_):
@@ -136,7 +142,7 @@ def _has_time(type_: SqlType) -> bool:
 
 
 def _extract(call: Call) -> Value:
-    """A string at a JSON path as it is, anything else as its JSON; null is NULL."""
+    """EXTRACTJSONFIELD: the value at a JSON path. A string is unquoted, JSON null gives NULL, and others stay JSON."""
     return call.result(f"get_json_object({call.want(0, 'string').text}, {call.want(1, 'string').text})", STRING)
 
 

@@ -14,7 +14,7 @@ KILOMETRES = ("", "km", "kilometer", "kilometers", "kilometre", "kilometres")
 
 
 def _log(call: Call) -> Value:
-    """LOG(x) is natural, LOG(base, x) is not."""
+    """LOG(x), the natural logarithm, or LOG(base, x)."""
     first = call.want(0, "number").cast(DOUBLE)
     if len(call.arguments) == 1:
         return call.result(logarithm(first), DOUBLE)
@@ -22,7 +22,7 @@ def _log(call: Call) -> Value:
 
 
 def _trunc(call: Call) -> Value:
-    """Towards zero, to a number of places."""
+    """TRUNC: round towards zero, to a literal number of decimal places that defaults to 0."""
     x = call.want(0, "number")
     places = 0
     if len(call.arguments) == 2:
@@ -44,7 +44,7 @@ def _trunc(call: Call) -> Value:
 
 
 def _series(call: Call) -> Value:
-    """GENERATE_SERIES: from one number to another, both included."""
+    """GENERATE_SERIES: an array of the integers between two inclusive bounds, with an optional step."""
     texts = [call.want(index, "integer") for index in range(len(call.arguments))]
     type_ = texts[0].type
     begin, end, *step = (value.cast(type_) for value in texts)
@@ -54,7 +54,10 @@ def _series(call: Call) -> Value:
 
 
 def _radius(unit: Value) -> str:
-    """The earth's radius in a unit; NULL is kilometres, and of what is no unit there is none."""
+    """Spark SQL for the earth's radius in a distance unit. A NULL unit means kilometres.
+
+    An unknown unit gives NULL, or a validation error if it is a literal.
+    """
     word = f"lower(trim({unit.text}))"
     if unit.words is not None and unit.words.strip().lower() not in (*MILES, *KILOMETRES):
         raise reject(
@@ -66,7 +69,7 @@ def _radius(unit: Value) -> str:
 
 
 def _distance(call: Call) -> Value:
-    """GEO_DISTANCE between two places in degrees, on a sphere, in kilometres or miles."""
+    """GEO_DISTANCE: the great-circle distance between two points given in degrees, in kilometres or miles."""
     lat1, lon1, lat2, lon2 = (call.want(index, "number").cast(DOUBLE) for index in range(4))
     radius = _radius(call.want(4, "string")) if len(call.arguments) == 5 else KILOMETRE_RADIUS
     half = (

@@ -16,7 +16,7 @@ from statestore.errors import InvalidConfig
 
 
 def declared_type(function: str, text: str) -> SqlType:
-    """The type that a function's declaration spells. Raises `InvalidConfig`."""
+    """Parse a type name from a Python function's declaration. Raises `InvalidConfig`."""
     try:
         (cursor,) = read_statements(f"{text};")
         found = named_type(read_type(cursor))
@@ -29,7 +29,10 @@ def declared_type(function: str, text: str) -> SqlType:
 
 
 def call_python(call: Call, *, may_vary: bool, in_lambda: bool) -> Value:
-    """`may_vary`: a retry may get another result here, because no shuffle depends on it."""
+    """Compile a call of a Python function.
+
+    `may_vary` allows a non-deterministic one: no shuffle depends on the result, so a retry may get another.
+    """
     try:
         function = udf.load(call.name)
         result, *wanted = (declared_type(call.name, text) for text in (function.returns, *function.arguments))

@@ -163,7 +163,7 @@ def common_type(values: tuple[Value, ...], what: str) -> SqlType:
 
 
 def _whole(function: str) -> Callable[[Call], Value]:
-    """CEIL and FLOOR keep the type of integers and doubles; Spark turns a double into a bigint."""
+    """Build the compiler of CEIL or FLOOR. Integers and doubles keep their type; Spark would make a double a BIGINT."""
 
     def build(call: Call) -> Value:
         x = call.want(0, "number")
@@ -180,7 +180,7 @@ def _whole(function: str) -> Callable[[Call], Value]:
 
 
 def _round(call: Call) -> Value:
-    """Ties go up (-1.5 → -1), with a scale as well."""
+    """ROUND, with an optional scale. Ties round towards positive infinity, so -1.5 becomes -1."""
     x = call.want(0, "number")
     if len(call.arguments) == 1:
         if x.type.is_integer:
@@ -204,7 +204,10 @@ def _round(call: Call) -> Value:
 
 
 def _rounded(x: Value, scale: int) -> str:
-    """Half a place goes up: 1.5 to 2, and -1.5 to -1. Negative numbers are rounded as decimals, so that ties are ties."""
+    """Spark SQL that rounds to `scale` decimal places, with ties towards positive infinity.
+
+    Negative numbers are rounded as decimals, so that ties are detected exactly.
+    """
     if x.type.is_integer or scale > 15:
         return f"round({x.text}, {scale})"
     half = f"0.{'0' * scale}5" if scale >= 0 else f"5{'0' * (-scale - 1)}"
@@ -227,7 +230,7 @@ def _sqrt(call: Call) -> Value:
 
 
 def logarithm(text: str) -> str:
-    """The natural logarithm, which Spark leaves out where there is none."""
+    """Spark SQL for the natural logarithm: -Infinity for 0 and NaN below 0, where Spark's `ln` gives NULL."""
     infinite = f"WHEN {text} = 0 THEN DOUBLE('-Infinity') WHEN {text} < 0 THEN DOUBLE('NaN')"
     return f"CASE {infinite} ELSE ln({text}) END"
 
@@ -262,7 +265,7 @@ def _first_of(function: str) -> Callable[[Call], Value]:
 
 
 def _extreme(function: str) -> Callable[[Call], Value]:
-    """NULLs are passed over; only all NULLs give NULL."""
+    """Build the compiler of GREATEST or LEAST. NULLs are ignored, so the result is NULL only if all arguments are."""
 
     def build(call: Call) -> Value:
         times = [value.type for value in call.arguments if value.type.is_time]

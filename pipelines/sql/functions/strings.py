@@ -20,7 +20,10 @@ ESCAPED = rf"\\\\u{_UNIT}|\\\\u{_HIGH}\\\\u{_LOW}"
 
 
 def _chr(call: Call) -> Value:
-    """The character of a code, or of its escape `\\u004b`; NULL for what is no code, such as half a surrogate pair."""
+    """CHR: the character for a code point, or for an escape such as `\\u004b`.
+
+    An invalid code point, such as half a surrogate pair, gives NULL.
+    """
     value = call.arguments[0]
     if value.type == STRING:
         units = f"replace(lower({value.text}), '\\\\u', '')"
@@ -49,15 +52,18 @@ def _elt(call: Call) -> Value:
 
 
 def _field(call: Call) -> Value:
-    """The place of a string among the others, 0 if it is none of them or NULL."""
+    """FIELD: the position of the first argument among the others, from 1. It is 0 if that is absent or NULL."""
     texts = [call.want(index, "string").text for index in range(len(call.arguments))]
     found = f"array_position(array({', '.join(texts[1:])}), {texts[0]})"
     return call.result(f"CAST(coalesce({found}, 0) AS INT)", INT)
 
 
 def _instr(call: Call) -> Value:
-    """The place of a part, 0 if there is none: the first, or the n-th, from a position on; from the end backwards for a
-    negative one."""
+    """INSTR: the position of a substring, from 1, or 0 if it is not found.
+
+    Optional arguments give the start position and which occurrence to find. A negative start searches backwards from
+    the end.
+    """
     text, part = call.want(0, "string").text, call.want(1, "string").text
     if len(call.arguments) == 2:
         return call.result(f"coalesce(instr({text}, {part}), 0)", INT)
@@ -74,7 +80,7 @@ def _instr(call: Call) -> Value:
 
 
 def _nth(text: str, part: str, start: str, count: str) -> str:
-    """The place of the `count`-th occurrence from `start` on, 0 if there is none."""
+    """Spark SQL for the position of the `count`-th occurrence of `part` from `start` on, or 0 if there is none."""
     after = (
         f"CASE WHEN __at < 0 OR locate({part}, {text}, __at + 1) = 0 THEN -1 ELSE locate({part}, {text}, __at + 1) END"
     )
@@ -112,7 +118,7 @@ def _mask(call: Call) -> Value:
 
 
 def _mask_part(left: bool, keep: bool) -> Callable[[Call], Value]:
-    """MASK_LEFT, MASK_RIGHT, MASK_KEEP_LEFT and MASK_KEEP_RIGHT of n characters."""
+    """Build the compiler of MASK_LEFT, MASK_RIGHT, MASK_KEEP_LEFT or MASK_KEEP_RIGHT, which mask or keep n characters."""
 
     def build(call: Call) -> Value:
         text, count = call.want(0, "string").text, call.want(1, "integer").text
@@ -129,7 +135,7 @@ def _mask_part(left: bool, keep: bool) -> Callable[[Call], Value]:
 
 
 def _regexp_extract(call: Call) -> Value:
-    """The first match of the pattern, or one group of it; NULL without a match."""
+    """REGEXP_EXTRACT: the pattern's first match, or one group of it. It is NULL without a match."""
     pattern, text = call.want(0, "string").text, call.want(1, "string").text
     group = call.want(2, "integer").text if len(call.arguments) == 3 else "0"
     return call.result(f"CASE WHEN {text} RLIKE {pattern} THEN regexp_extract({text}, {pattern}, {group}) END", STRING)
@@ -142,8 +148,10 @@ def _regexp_extract_all(call: Call) -> Value:
 
 
 def _split_to_map(call: Call) -> Value:
-    """Entries and what is between name and value are split at plain text; without either there is no map. An entry
-    without that text is left out."""
+    """SPLIT_TO_MAP: split a string into entries, and each entry into key and value, at two literal delimiters.
+
+    An entry without the key-value delimiter is left out. Empty or equal delimiters give NULL.
+    """
     text, entry, pair = (call.want(index, "string").text for index in range(3))
     at_entry, at_pair = (f"concat('\\\\Q', {mark}, '\\\\E')" for mark in (entry, pair))
     pairs = f"transform(filter(split({text}, {at_entry}), __e -> contains(__e, {pair})), __e -> split(__e, {at_pair}))"
@@ -153,7 +161,7 @@ def _split_to_map(call: Call) -> Value:
 
 
 def _url(part: str) -> Scalar:
-    """A part of a URL with its `%` decoded, in which a plus stays one."""
+    """Define a function that extracts one part of a URL and percent-decodes it. A plus sign does not become a space."""
     return shaped(f"try_url_decode(replace(try_parse_url({{0}}, '{part}'), '+', '%2B'))", STRING, "string")
 
 

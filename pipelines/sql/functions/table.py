@@ -1,6 +1,8 @@
-"""Table functions: of one row they make none or many. They stand in SELECT of a stream, outside of aggregations.
+"""Table functions, such as EXPLODE, which turn one row into zero or more.
 
-Each gives an array, whose items become rows. Several of one SELECT are zipped: the shorter ones are filled with NULL.
+They are allowed in the SELECT list of a stream query without aggregation.
+
+Each returns an array whose items become rows. Several in one SELECT are zipped, and shorter ones are padded with NULL.
 """
 
 from __future__ import annotations
@@ -21,12 +23,12 @@ PREFIX = "__t_"
 
 
 def _explode(call: Call) -> Value:
-    """The array itself."""
+    """EXPLODE: one row for each item of the array argument."""
     return call.want(0, "array")
 
 
 def _cube_explode(call: Call) -> Value:
-    """Every choice of the array's items, the others NULL; from none to all. A NULL item is not chosen."""
+    """CUBE_EXPLODE: every subset of the array's non-null items, each as an array with NULL for the items left out."""
     array = call.want(0, "array")
     text, size = array.text, f"size({array.text})"
     bit = f"shiftright(__m, {size} - 1 - __i) & 1"
@@ -45,18 +47,18 @@ def table_calls(node: Node) -> Iterable[CallNode]:
 
 
 class TableCalls:
-    """The table functions that one SELECT calls. Equal calls are one."""
+    """Collects the table function calls of one SELECT. Identical calls share one array."""
 
     def __init__(self) -> None:
         self._arrays: dict[str, Output] = {}
 
     @property
     def arrays(self) -> tuple[Output, ...]:
-        """The arrays whose items are rows, in the order of their calls."""
+        """The arrays to explode into rows, in the order of their calls."""
         return tuple(self._arrays.values())
 
     def value(self, node: CallNode, arguments: tuple[Value, ...]) -> Value:
-        """The item of the call's array that a row has."""
+        """Add a table function call, and return the expression for its array's item in the current output row."""
         inner = next((call for argument in node.arguments for call in table_calls(argument)), None)
         if inner is not None:
             raise reject(

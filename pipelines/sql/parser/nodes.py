@@ -55,12 +55,12 @@ class Number(Node):
 
 @dataclass(frozen=True)
 class Null(Node):
-    """NULL."""
+    """The literal NULL."""
 
 
 @dataclass(frozen=True)
 class Truth(Node):
-    """TRUE or FALSE."""
+    """The literal TRUE or FALSE."""
 
     value: bool
 

@@ -159,7 +159,7 @@ def _row_number(cursor: Cursor) -> RowNumber:
 
 
 def _from(cursor: Cursor, *, is_joined: bool) -> tuple[From, Node | None]:
-    """A source, and what follows its FOR SYSTEM_TIME AS OF."""
+    """Parse one source of FROM or JOIN. Also returns its FOR SYSTEM_TIME AS OF expression, if it has one."""
     at = cursor.at
     query = _subquery(cursor) if cursor.is_type(TokenType.L_PAREN) else None
     name = cursor.relation("a stream") if query is None else Name("SUBQUERY", "subquery", at)

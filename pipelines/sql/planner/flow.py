@@ -42,7 +42,7 @@ class FlowOptions:
 
 
 def read_flow_options(properties: Properties, edition: int) -> FlowOptions:
-    """STATE_TTL, HISTORY_RETENTION and STORE_MECHANISM."""
+    """Read the WITH properties STATE_TTL, HISTORY_RETENTION and STORE_MECHANISM."""
     ttl, history = (
         None if (given := text_property(properties, name)) is None else duration_ms(name, *given)
         for name in ("STATE_TTL", "HISTORY_RETENTION")
@@ -178,7 +178,7 @@ def _relation(rows: Rows) -> Relation:
 
 
 def _projected(select: Select, alias: str, rows: Rows, target: str) -> Rows:
-    """A subquery need not select its key: a stream then has none, and a table gets the missing columns."""
+    """Plan a subquery's SELECT list. If it omits key columns, a stream loses its key and a table gets them added."""
     selected = [nodes.unwrapped(item.expression) for item in select.items if isinstance(item, Item)]
     names = {each.name.text for each in selected if isinstance(each, nodes.Column)}
     has_star = any(isinstance(item, AllColumns) and item.of is None for item in select.items)

@@ -84,7 +84,7 @@ def with_inferred_columns(text: str, around: Surroundings | None = None, warning
 
 
 def _source(statement: object, around: Surroundings) -> _Source | None:
-    """None unless the statement declares a topic in a format with schemas."""
+    """Prepare column inference for the statement. None unless it declares a topic in a format with schemas."""
     if not isinstance(statement, CreateSource | CreateAs) or statement.properties is None:
         return None
     own = tuple(item.name for item in statement.properties.items)
@@ -230,7 +230,7 @@ class _Source:
 
 
 def _inferred(columns: Sequence[Column]) -> _Columns | None:
-    """Deployed columns as inference gave them; None if they were listed in another way."""
+    """The types of deployed columns by name, if they could have been inferred; None if they were declared otherwise."""
     is_inferred = all(each.field == each.name for each in columns)
     return {each.name: parse_type(each.type) for each in columns} if is_inferred else None
 

@@ -66,7 +66,10 @@ def conjunction(conditions: Sequence[nodes.Node], at: int) -> nodes.Node:
 
 
 def cannot_fail(condition: nodes.Node, scope: Scope) -> bool:
-    """Whether it only compares the sources' columns and literals, so that it may also see rows without a match."""
+    """Whether the condition only compares source columns and literals.
+
+    Such a condition cannot raise an error, so it can also be evaluated on rows without a match.
+    """
     plain = (nodes.Text, nodes.Number, nodes.Null, nodes.Truth, nodes.Paren, nodes.Sign, nodes.Field)
     tests = (nodes.Not, nodes.Connective, nodes.IsNull, nodes.Between, nodes.In, nodes.Distinct)
     return all(
@@ -140,7 +143,7 @@ def read_on(scope: Scope, select: Select, number: int) -> On:
 
 
 def _window_pairs(scope: Scope, new: str, pairs: list[Pair], at: int) -> list[Pair]:
-    """Two windowed sources join within the same window, unless ON compares a bound."""
+    """The implicit equalities that join two windowed sources within the same window. Empty if ON compares a bound."""
     first = next(iter(scope.sides))
     windows = [scope.sides[alias].source for alias in (first, new)]
     bounds = [Pair(*(column_node(f"{a}_{b}", at) for a in (first, new))) for b in bounds_in_key(windows[1])]

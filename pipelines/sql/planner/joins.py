@@ -72,12 +72,12 @@ class _Side:
         return [part for part in self.parts if not part.bound]
 
     def part(self, expression: nodes.Node) -> _Part | None:
-        """The key column that the expression is."""
+        """The key column that the expression refers to; None if it refers to none."""
         name = column_name(expression)
         return next((part for part in self.parts if name in (part.column.name, *part.equal)), None)
 
     def from_key(self, expression: nodes.Node) -> nodes.Node:
-        """The expression, reading the key column if it is a part of the key or a field of one."""
+        """Rewrite a reference to a part of the key, or to a field of one, so that it reads the key column."""
         bare = nodes.unwrapped(expression)
         if isinstance(bare, nodes.Field):
             return replace(bare, operand=self.from_key(bare.operand))
@@ -166,7 +166,10 @@ def _keyed_as_written(side: _Side, select: Select, scope: Scope) -> _Side:
 
 
 def _with_key(select: Select, keys: list[_Part], scope: Scope, has_star: bool, target: str | None) -> Select:
-    """`*` includes the key columns that no source has."""
+    """Make the SELECT list read the join's key columns, and reject a result that omits one.
+
+    `*` also includes the key columns that belong to no source.
+    """
     own = [Item(column_node(part.column.name, select.at), None) for part in keys if not part.equal and has_star]
     choices = [(part.column.name, [column_node(name, 0) for name in part.equal + part.matched]) for part in keys]
     select = with_keys(replace(select, items=(*own, *select.items)), choices)

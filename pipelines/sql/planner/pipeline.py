@@ -261,7 +261,7 @@ class _Reader:
             raise reject(Code.TOPIC_CONFLICT, at, f"topic '{topic}' is an input of this pipeline", TOPIC_HINT)
 
     def _check_sinks(self) -> None:
-        """A sink is a query of its own, and the only writer of its table."""
+        """Reject a sink whose query name is taken, or whose table another sink also writes."""
         queries, targets = {query.name for query in self.queries}, set()
         for stage, at in self.sinks:
             plan = sink_plan(stage)

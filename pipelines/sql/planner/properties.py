@@ -237,7 +237,7 @@ def read_lateness(properties: Properties, *, windowed: bool) -> tuple[str, int |
 
 
 def read_emission(properties: Properties) -> str:
-    """EMIT: one result per changed key and commit, or one per record."""
+    """Read the property EMIT, which chooses between one result per changed key and batch, and one per record."""
     return one_of(properties, "EMIT", EMISSIONS) or EMISSIONS[0]
 
 

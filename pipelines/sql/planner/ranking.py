@@ -27,7 +27,7 @@ def row_numbers(select: Select) -> list[Item]:
 
 
 def plan_rank(select: Select, alias: Name, rows: Rows, outer: Select | None, ttl_ms: int | None) -> tuple[Select, Rows]:
-    """The query over the ranked rows, and those rows."""
+    """Plan a subquery with ROW_NUMBER(). Returns the rest of the subquery, and the ranked rows that it reads."""
     item, *more = row_numbers(select)
     if more or select.joins or select.group_by or select.partition_by or select.window:
         message = "a query with ROW_NUMBER() cannot have a second one, a join, GROUP BY, PARTITION BY or WINDOW"
@@ -77,7 +77,7 @@ def plan_rank(select: Select, alias: Name, rows: Rows, outer: Select | None, ttl
 
 
 def _limit(where: nodes.Node | None, name: str) -> int | None:
-    """The largest number that the conditions allow."""
+    """The upper bound that WHERE puts on the row number column `name`; None if it has none."""
     limits = []
     for condition in conjuncts(where):
         sides = []

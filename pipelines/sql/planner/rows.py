@@ -88,7 +88,7 @@ def regrouped(keyed: Keyed, identity: tuple[Column, ...]) -> Keyed:
 
 
 def named(name: str, type_: str, *, key: bool = False) -> Column:
-    """A column that no topic holds."""
+    """Define a computed column, which is not read from a topic."""
     return Column(name, name, type_, key)
 
 
@@ -201,7 +201,7 @@ class Scope:
         return replace(select, items=tuple(items), joins=(), **clauses)
 
     def _item(self, item: Item) -> Item:
-        """A column keeps its own name, unless several sources have it."""
+        """Resolve one SELECT item. A column keeps its own name in the result, unless several sources have that name."""
         bare, alias = nodes.unwrapped(item.expression), item.alias
         if alias is None and isinstance(bare, nodes.Column) and len(self.having(bare.name.text)) == 1:
             alias = None if bare.name.text in PSEUDO_COLUMNS and len(self.sides) > 1 else bare.name
@@ -217,7 +217,7 @@ class Scope:
         return found
 
     def used(self, *trees: nodes.Node | None) -> set[str]:
-        """The combined names in resolved trees."""
+        """The names of the combined columns that these resolved expressions read."""
         parts = (part for tree in trees if tree is not None for part in nodes.walk(tree))
         return {part.name.text for part in parts if isinstance(part, nodes.Column)} & self.origins.keys()
 
@@ -239,7 +239,7 @@ class Scope:
         return Compute(rows.node, tuple(columns), identity=identity if rows.changes else ()), identity
 
     def expressions(self, columns: Iterable[Column], place: str) -> RowExpressions:
-        """The compiler for these columns."""
+        """An expression compiler over these columns. `place` names the clause in errors."""
         first = next(iter(self.sides.values())).source
         found = RowExpressions(replace(computed_source(first, columns), name=" or ".join(self.sides)), "")
         found.place = place
@@ -247,7 +247,10 @@ class Scope:
 
 
 def with_keys(select: Select, keys: Sequence[tuple[str, Sequence[nodes.Node]]]) -> Select:
-    """The query in which, for each key column, the first selected of the expressions that stand for it reads it."""
+    """Rewrite the SELECT list to read the key columns.
+
+    `keys` pairs each key column with its equivalent expressions. The first of those that is selected is replaced.
+    """
     items = list(select.items)
     for name, expressions in keys if select.group_by is None and select.partition_by is None else ():
         selected = [nodes.unwrapped(item.expression) if isinstance(item, Item) else None for item in items]

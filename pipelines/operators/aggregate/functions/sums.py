@@ -62,7 +62,7 @@ class SumList(Sum):
 
 
 class Average(Updating):
-    """The state is a sum and a count. Decimals are averaged as doubles, and the average of nothing is 0."""
+    """AVG. The state is a sum and a count. Decimals are averaged as doubles, and the average of no values is 0."""
 
     result_type = pa.float64()
 

@@ -18,7 +18,7 @@ _SORT_FIELD = "sort_col"
 
 
 class TopK(Collection):
-    """The k largest values, largest first. With more columns before k, rows of them all, ordered by the first."""
+    """TOPK: the k largest values, largest first. With several columns it keeps rows of them, ordered by the first."""
 
     _distinct: ClassVar[bool] = False
 

@@ -20,7 +20,7 @@ from pipelines.metastore.deploy import DeployedQuery
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED
 from pipelines.plan import EVERY_RECORD, Query, Window, query_to_json
-from pipelines.reads.as_of import require_travel
+from pipelines.reads.as_of import require_point_in_time_reads
 from pipelines.sql import parse_statement
 from pipelines.sql.parser.tree import CreateAs, CreateSource
 from pipelines.sql.planner.catalog import Relations
@@ -59,7 +59,7 @@ def aggregate(made: str = "", window: str = "", having: str = "", source: str = 
 
 def why_no_travel(query: Query, settings: Settings) -> str:
     with pytest.raises(InvalidInput, match="query does not support point-in-time reads") as refused:
-        require_travel(DeployedQuery("p", query, "", ""), settings)
+        require_point_in_time_reads(DeployedQuery("p", query, "", ""), settings)
     return str(refused.value.fields["reason"])
 
 
@@ -70,7 +70,7 @@ def test_point_in_time_reads_need_a_store_and_transactions_and_allow_windows() -
     without = settings.model_copy(update={"transactions": False})
     assert "point-in-time reads need transactions, which are turned off" == why_no_travel(aggregate(), without)
     for query in (aggregate(), aggregate(window=WINDOW), aggregate(EVERY), aggregate(source=TABLE)):
-        require_travel(DeployedQuery("p", query, "", ""), settings)
+        require_point_in_time_reads(DeployedQuery("p", query, "", ""), settings)
 
 
 @pytest.mark.parametrize(

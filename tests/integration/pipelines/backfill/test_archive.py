@@ -162,7 +162,7 @@ def test_archiving_stops_if_the_topic_was_truncated_below_the_archive(
     # Simulate five more archived offsets that the log has since lost.
     kept = open_archive(archiving.archive_config(), admin.describe([topic])[topic])
     assert kept.put(0, 11, 16, [])
-    monkeypatch.setattr(archive_module, "_LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(archive_module, "_RECHECK_S", 0.0)
     with pytest.raises(Unrecoverable, match=r"ends before the last archived offset.*archived_to=.16.*end=.11"):
         archive(archiving, topic)
 

@@ -50,7 +50,7 @@ def intake_at(kafka: str, topic: str, at: int, *, accept_loss: bool = False) -> 
 @pytest.fixture
 def topic(kafka: str, unique: str, monkeypatch: pytest.MonkeyPatch) -> str:
     """A topic of two partitions, with ten records in partition 0."""
-    monkeypatch.setattr(source_module, "_LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(source_module, "_RECHECK_S", 0.0)
     create_topic(kafka, unique, partitions=2)
     send(kafka, unique, 10)
     return unique
