@@ -17,6 +17,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh
 from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
 from pipelines.plan import Query
+from pipelines.plan.sql_plan import single_queries
 from pipelines.plan.stage import Stage, stage_from_json
 from pipelines.scripts.definition import Script
 
@@ -133,7 +134,7 @@ def deployed(row: PipelineDefinition) -> Deployed:
         sql=str(row.sql),
         deployed_at=float(row.deployed_at),
         sources=tuple((str(source["name"]), str(source["topic"])) for source in row.sources),
-        queries=tuple(stage.definition for stage in stages if isinstance(stage.definition, Query)),
+        queries=tuple(single_queries(stages)),
         stages=stages,
         owners=row.owners,
         revision=row.revision,

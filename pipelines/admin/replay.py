@@ -25,10 +25,9 @@ from pipelines.metastore.deploy import DEAD_LETTER_SETTINGS, DeployedQuery, depl
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.operators.aggregate.keying import TOO_FAR_AHEAD
 from pipelines.operators.dead_letters import LATE, NO_KEY
-from pipelines.plan.flow import flow_of
 from pipelines.plan.sink import sink_plan
+from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage
-from pipelines.plan.table_stages import SQL_BY_ROW
 from pipelines.reads.dead_letters import Letter, read_letters
 from pipelines.sources.replays import Address
 from pipelines.sources.resolve import record_size
@@ -220,35 +219,32 @@ def _ends(first: DeployedQuery, settings: Settings) -> dict[int, int]:
 
 def obstacle(letter: Letter, first: Stage) -> str:
     """Why the query that begins with this stage cannot take the letter's record again; empty if it can."""
-    reason, topic, flow = letter["reason"], letter["source_topic"], flow_of(first)
+    reason, topic, plan = letter["reason"], letter["source_topic"], sql_plan_of(first)
     if reason.startswith(LATE):
         return _LATE
     if letter["source_offset"] is None:
         return _NO_RECORD
     if not _inputs(first, topic):
         return _NO_QUERY
-    reads = set() if flow is None else {read for read in flow.reads if read.source.topic == topic}
-    if len(_inputs(first, topic)) > 1 or len(reads) > 1:
+    if len(_inputs(first, topic)) > 1 or (plan is not None and plan.reads_in_several_ways(topic)):
         return _READ_TWICE
-    if flow is None or not flow.stateful or reason.startswith((*_UNREAD, NULL_VALUE, TOO_FAR_AHEAD)):
+    if plan is None or not plan.stateful or reason.startswith((*_UNREAD, NULL_VALUE, TOO_FAR_AHEAD)):
         return ""
     # A row that fails after a join, say, names a record that the join has stored and may have matched with others.
-    return "" if reason == NO_KEY and len(flow.reads) == len(flow.stateful) == 1 else _IN_STATE
+    return "" if reason == NO_KEY and len(plan.sources) == len(plan.stateful) == 1 else _IN_STATE
 
 
 def _is_table(stage: Stage, topic: str) -> bool:
-    if (flow := flow_of(stage)) is not None:
-        return any(read.identity for read in flow.reads if read.source.topic == topic)
-    if (sink := sink_plan(stage)) is not None:
-        return sink.is_table
-    return stage.kind == SQL_BY_ROW or bool(getattr(stage.definition, "changelog", False))
+    if (plan := sql_plan_of(stage)) is not None:
+        return topic in plan.tables
+    return (sink := sink_plan(stage)) is not None and sink.is_table
 
 
 def _reads_headers(stage: Stage, topic: str) -> bool:
     """Whether the query computes with the topic's headers. One that only passes them on can do without."""
-    own, flow = stage.inputs[_inputs(stage, topic)[0]], flow_of(stage)
-    if flow is not None:
-        return any(read.source.headers for read in flow.reads if read.source.topic == topic)
+    if (plan := sql_plan_of(stage)) is not None:
+        return topic in plan.topics_with_headers
+    own = stage.inputs[_inputs(stage, topic)[0]]
     return own.headers if own.source is None else bool(own.source.headers)
 
 

@@ -2,15 +2,39 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import cast
+
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.config import names
 from pipelines.engine.runners import program_of
 from pipelines.engine.spark_job import SparkJob
 from pipelines.engine.sql.program import described
+from pipelines.metastore.deploy import DeployedQuery
 from pipelines.plan import Query
-from pipelines.plan.flow import STREAM_STREAM, Flow, Join, Moves, Rank, References, Stateful, stages_of
+from pipelines.plan.flow import STREAM_STREAM, Flow, Join, Moves, Rank, References, Stateful, flow_of, stages_of
+from pipelines.plan.sql_plan import SqlPlan
 from pipelines.plan.stage import by_row_stage, stage_of
+from pipelines.plan.table_stages import in_stages
+
+
+def explain_deployed(deployed: DeployedQuery, spark: Callable[[], SparkSession]) -> list[tuple[str, str]]:
+    """A deployed query's plan as (property, value) rows. Raises `InvalidInput` for a script's query."""
+    if (flow := flow_of(deployed.stage)) is not None:
+        return explain_flow(flow, deployed.pipeline)
+    return _with_spark_plan(deployed.query, deployed.pipeline, spark())
+
+
+def explain_planned(plan: SqlPlan, pipeline: str, spark: Callable[[], SparkSession]) -> list[tuple[str, str]]:
+    """A new query's plan, as it would be deployed, as (property, value) rows."""
+    if plan.flow is not None:
+        return explain_flow(plan.flow, pipeline)
+    return _with_spark_plan(cast(Query, in_stages([plan.query], pipeline)[-1]), pipeline, spark())
+
+
+def _with_spark_plan(query: Query, pipeline: str, session: SparkSession) -> list[tuple[str, str]]:
+    return [*explain_rows(query, pipeline), ("spark plan", spark_plan(query, session))]
 
 
 def explain_rows(query: Query, pipeline: str) -> list[tuple[str, str]]:

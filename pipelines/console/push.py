@@ -19,9 +19,7 @@ from pipelines.formats.records import GivenRecords, Records
 from pipelines.operators.aggregate.aggregation import python_values
 from pipelines.operators.columns import ERROR
 from pipelines.plan import Source
-from pipelines.plan.flow import stages_of
 from pipelines.plan.names import ROWTIME
-from pipelines.plan.stage import stage_of
 from pipelines.reads.expressions import Spark
 from pipelines.reads.topic_rows import POLL_S, RowDecoder, TopicTail
 from pipelines.sql import parse_statement
@@ -56,16 +54,12 @@ class StatefulPush:
         assert isinstance(statement, CreateAs)
         statement = replace(statement, kind=result_kind(select, catalogue), query=select)
         planned = plan_create(statement, catalogue, topic="transient", tasks=1, transient=True)
-        flow, query, result = planned.flow, planned.query, planned.relation.source
-        stages = [stage_of(query)] if flow is None else stages_of(flow, "transient")
+        plan, result = planned.plan, planned.relation.source
+        stages = plan.stages("transient")
         self._sources = [each.source for each in stages[0].inputs if each.source is not None]
-        self._with_headers = {
-            read.source.topic for read in ([query] if flow is None else flow.reads) if read.source.headers
-        }
+        self._with_headers = plan.topics_with_headers
         # A join needs all rows of a table, wherever its streams start.
-        self._tables = {
-            read.source.topic for read in (flow.reads if flow and len(flow.reads) > 1 else ()) if read.identity
-        }
+        self._tables = plan.tables if len(plan.sources) > 1 else set()
         self._memory = MemoryQuery([(stage, program_of(stage)) for stage in stages], spark)
         self._decode = RowDecoder(result, tombstones=True)
         shown = [column for column in result.columns if not column.name.startswith(UNSELECTED)]

@@ -13,9 +13,10 @@ from dataclasses import replace
 
 from pipelines.driver.stage import StageDriver
 from pipelines.engine.runners import Runner, program_of
-from pipelines.plan.flow import Group, flow_of, nodes_of
+from pipelines.plan.flow import Group
 from pipelines.plan.migration import stage_slots
 from pipelines.plan.replacement import is_same_script, script_code
+from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage, stage_from_json
 from statestore.errors import FormatUnsupported, Unrecoverable
 
@@ -76,17 +77,18 @@ def plan_for_rows(version: object, plans: Mapping[str, str], stage: Stage) -> st
 
 def _version(stage: Stage) -> object:
     """A value that identifies the query version that a stage belongs to. A delivery stage has none."""
-    return flow_of(stage) or script_code(stage)
+    plan = sql_plan_of(stage)
+    return plan if plan is not None and plan.nodes else script_code(stage)
 
 
 def _taken(stage: Stage) -> object:
     """A comparable description of the rows that a later stage expects in its internal topic."""
     assert isinstance(stage.definition, dict)
-    if (flow := flow_of(stage)) is None:
+    if (plan := sql_plan_of(stage)) is None:
         return stage_slots(stage)
-    groups = [node for node in flow.stateful[: stage.definition["position"]] if isinstance(node, Group)]
+    groups = [node for node in plan.stateful[: stage.definition["position"]] if isinstance(node, Group)]
     return (
-        [type(node) for node in nodes_of(flow.rows)],
+        [type(node) for node in plan.nodes],
         [[replace(each, slot="") for each in node.aggregates] for node in groups],
         [branch.schema for branch in program_of(stage).branches],
     )

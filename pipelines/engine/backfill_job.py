@@ -32,6 +32,7 @@ from pipelines.operators.overlay import Overlay
 from pipelines.operators.stores import RawState, Store
 from pipelines.plan import ON_COMMIT, Query
 from pipelines.plan.periods import require_time_group
+from pipelines.plan.sql_plan import single_query
 from pipelines.plan.stage import Stage
 from statestore.layouts import named, timestamped, window
 from statestore.layouts.local import is_local
@@ -98,8 +99,8 @@ def run_backfill(
 
 def backfill_program(stage: Stage, period: Period, report: Callable[[int, ComparisonCounts], None]) -> Program:
     """The program of a backfill. Every task runs, since one without rows may hold keys that must be deleted."""
-    query = stage.definition
-    assert isinstance(query, Query)
+    query = single_query(stage)
+    assert query is not None
     rows = require_time_group(query).rows(query, period.from_ms, period.to_ms)
     where = rows if query.where is None else f"({query.where}) AND {rows}"
     unbounded = None if query.window is None else replace(query.window, grace_ms=_NEVER_MS)

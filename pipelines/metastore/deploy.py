@@ -16,10 +16,10 @@ from pipelines.formats.registry import register_result_schemas, result_key_codec
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan import Query, Source
 from pipelines.plan.conventions import Conventions
-from pipelines.plan.flow import result_query
 from pipelines.plan.sink import sink_plan
+from pipelines.plan.sql_plan import result_query, single_query
 from pipelines.plan.stage import Stage, StageOutput, stage_from_json, stage_of
-from pipelines.sources.resolve import MAX_BYTES, record_size, resolved, result_settings, started
+from pipelines.sources.resolve import MAX_BYTES, record_size, resolved_stage, result_settings
 from statestore.config import StoreSpec, TaskSpec
 from statestore.errors import InvalidConfig, InvalidInput, Unrecoverable
 from statestore.kafka.admin import Admin, is_same_id
@@ -61,8 +61,7 @@ class DeployedQuery:
     @property
     def sql(self) -> Query | None:
         """The plan of a single-stage SQL query; None for any other stage."""
-        definition = self.stage.definition
-        return definition if isinstance(definition, Query) else None
+        return single_query(self.stage)
 
     @property
     def query(self) -> Query:
@@ -229,9 +228,7 @@ class KafkaResources:
         self._require_unused([changelog, batches], pipeline)
         if (result := result_query(stage)) is not None:
             self.register_schemas(result)
-        if isinstance(stage.definition, Query):
-            stage = stage_of(resolved(stage.definition, self._admin))
-        stage = started(stage, self._admin)
+        stage = resolved_stage(stage, self._admin)
         if (sink := sink_plan(stage)) is not None and sink.is_table:
             self._keep_tombstones(sink.source.topic)
         dead_letters = names.dead_letter_topic(pipeline)
@@ -263,8 +260,8 @@ class KafkaResources:
     def _output_topic(self, pipeline: str, stage: Stage, size: dict[str, str]) -> dict[str, tuple[int, dict[str, str]]]:
         """The partitions and settings of the stage's output topic, if it is to be created."""
         output = stage.output
-        if isinstance(stage.definition, Query):
-            return {output.topic: (output.partitions, {**result_settings(stage.definition, self._admin), **size})}
+        if (query := single_query(stage)) is not None:
+            return {output.topic: (output.partitions, {**result_settings(query, self._admin), **size})}
         if output.internal:
             if self._holds_records(output.topic):
                 raise _leftover_state_error(output.topic, pipeline)

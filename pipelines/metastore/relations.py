@@ -12,8 +12,8 @@ from typing import Any
 from pipelines.metastore.command import Change, put
 from pipelines.metastore.validate import PIPELINE, RESULT, Definitions, planned_stages, result_queries, topic_owner
 from pipelines.plan import Query, Source, source_from_fields
-from pipelines.plan.flow import flow_of
 from pipelines.plan.query import source_to_fields
+from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.stage import Stage
 from pipelines.sql.planner.catalog import Relation
 
@@ -69,10 +69,15 @@ class SnapshotCatalogue:
         """The stages of a deployed query."""
         return [stage for stage in planned_stages(self.snapshot.get(PIPELINE, pipeline)) if stage.query == query]
 
+    def plan(self, pipeline: str, query: str) -> SqlPlan:
+        """The plan of a deployed SQL query."""
+        plan = sql_plan_of(self.chain(pipeline, query)[-1])
+        assert plan is not None
+        return plan
+
     def sources(self, pipeline: str, query: Query) -> list[Source]:
         """The sources that a deployed query reads."""
-        flow = flow_of(self.chain(pipeline, query.name)[-1])
-        return [query.source] if flow is None else [read.source for read in flow.reads]
+        return self.plan(pipeline, query.name).sources
 
     def users(self, relation: Relation) -> list[str]:
         """Ids of the queries that read the relation or write to its topic, except the query that defines it."""

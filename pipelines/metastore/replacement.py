@@ -13,11 +13,10 @@ from functools import partial
 from typing import Any
 
 from pipelines.metastore.results import ResultTopics, plans_to_deploy
-from pipelines.plan import Query, same_plan
 from pipelines.plan.editions import Editions, editions_of
 from pipelines.plan.replacement import ADDED, INCOMPATIBLE, REMOVED, UNCHANGED, QueryChange, by_query, compare
-from pipelines.plan.stage import Stage, stage_from_json, stage_of
-from pipelines.sources.resolve import resolved_as
+from pipelines.plan.stage import Stage, stage_from_json
+from pipelines.sources.resolve import is_same_query, resolved_like
 from pipelines.sql import Pipeline, SqlError, parse_pipeline
 from statestore.errors import InvalidInput
 
@@ -65,22 +64,13 @@ def sql_changes(
     # with that.
     with suppress(SqlError):
         for again in parse(body["sql"]).queries if body["sql"] else ():
-            old, new = stored.get(again.name), _as_deployed(again, stored)
-            if old is not None and _is_same_query(new, old):
+            old = stored.get(again.name)
+            new = resolved_like(again, old)
+            if old is not None and is_same_query(new, old):
                 stored[old.name] = new
     plans = plans_to_deploy(parsed, list(stored.values()), topics)
-    wanted = [_as_deployed(plan, stored) for plan in plans]
+    wanted = [resolved_like(plan, stored.get(plan.name)) for plan in plans]
     return parsed, stage_changes(body, wanted, stored=list(stored.values()))
-
-
-def _as_deployed(plan: Query | Stage, stored: dict[str, Stage]) -> Stage:
-    old = stored[plan.name].definition if plan.name in stored else None
-    return stage_of(resolved_as(plan, old) if isinstance(plan, Query) and isinstance(old, Query) else plan)
-
-
-def _is_same_query(new: Stage, old: Stage) -> bool:
-    planned, deployed = new.definition, old.definition
-    return isinstance(planned, Query) and isinstance(deployed, Query) and same_plan(planned, deployed)
 
 
 def require_compatible(pipeline: str, changes: Sequence[QueryChange]) -> None:

@@ -12,8 +12,8 @@ from typing import Protocol
 
 from pipelines.plan import Query, Source
 from pipelines.plan.conventions import MURMUR2, Conventions
-from pipelines.plan.flow import flow_of, result_query, stages_of
 from pipelines.plan.replacement import by_query
+from pipelines.plan.sql_plan import result_query, sql_plan_of
 from pipelines.plan.stage import Stage, stage_of
 from pipelines.plan.table_stages import in_stages
 from pipelines.plan.written_records import with_written_fields
@@ -37,11 +37,9 @@ def plans_to_deploy(
     earlier = {query.name: query for query in map(result_query, deployed) if query is not None}
     plans: list[Query | Stage] = []
     for name, (*_, last) in by_query(map(stage_of, parsed.plans)).items():
-        flow = flow_of(last)
-        planned = last.definition if flow is None else flow.query
-        assert isinstance(planned, Query)
-        query = _completed(planned, earlier.get(name), parsed, topics)
-        plans += [query] if flow is None else stages_of(replace(flow, query=query), parsed.name)
+        plan = sql_plan_of(last)
+        assert plan is not None
+        plans += plan.with_query(_completed(plan.query, earlier.get(name), parsed, topics)).plans(parsed.name)
     return in_stages((*plans, *parsed.sinks), parsed.name, deployed)
 
 

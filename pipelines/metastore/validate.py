@@ -39,10 +39,10 @@ from pipelines.metastore.results import ResultTopics, plans_to_deploy
 from pipelines.metastore.schedules import schedule_of, with_schedule
 from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
 from pipelines.plan import Query
-from pipelines.plan.flow import result_query
 from pipelines.plan.layouts import with_layouts_of
 from pipelines.plan.replacement import ADDED, CHANGED
 from pipelines.plan.sink import sink_plan
+from pipelines.plan.sql_plan import result_query, single_queries
 from pipelines.plan.stage import Stage, stage_from_json, stage_of
 from pipelines.sources.resolve import is_deployed_as
 from pipelines.sql import Pipeline, parse_pipeline, parse_statement
@@ -212,8 +212,7 @@ def _deployed(statement: Statement, parsed: Pipeline, snapshot: Definitions, res
 def _as_copies(plans: Sequence[Query | Stage], originals: Sequence[Stage]) -> list[Query | Stage]:
     """Give a clone's stages the original's state layouts, because its state is copied byte for byte."""
     by_name = {stage.name: stage for stage in originals}
-    stages = [with_layouts_of(by_name.get(stage.name, stage), stage) for stage in map(stage_of, plans)]
-    return [stage.definition if isinstance(stage.definition, Query) else stage for stage in stages]
+    return [with_layouts_of(by_name.get(stage.name, stage), stage) for stage in map(stage_of, plans)]
 
 
 def _replaced(
@@ -306,7 +305,7 @@ def result_queries(body: dict[str, Any]) -> list[Query]:
 
 def planned_queries(body: dict[str, Any]) -> list[Query]:
     """The plans of a deployed pipeline's single-stage SQL queries."""
-    return [stage.definition for stage in planned_stages(body) if isinstance(stage.definition, Query)]
+    return single_queries(planned_stages(body))
 
 
 def topic_owner(topic: str, snapshot: Definitions) -> str:

@@ -7,10 +7,11 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from pipelines.plan import layouts
-from pipelines.plan.flow import flow_of, result_query
+from pipelines.plan.flow import flow_of
 from pipelines.plan.migration import migration_of
 from pipelines.plan.query import WRAPPER, Query
 from pipelines.plan.sink import sink_plan
+from pipelines.plan.sql_plan import result_query
 from pipelines.plan.stage import Stage
 from pipelines.plan.written_records import conflicts
 

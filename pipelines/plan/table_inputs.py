@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from pipelines.plan.flow import flow_of
-from pipelines.plan.query import Query
 from pipelines.plan.sink import sink_plan
+from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage
-from pipelines.plan.table_stages import SQL_BY_ROW
 
 
 def orders_moved_keys(stage: Stage) -> bool:
@@ -16,8 +14,6 @@ def orders_moved_keys(stage: Stage) -> bool:
     """
     if stage.upstream:
         return False
-    if isinstance(query := stage.definition, Query):
-        return query.changelog and (not query.stateless or bool(query.edition))
-    if (flow := flow_of(stage)) is not None:
-        return any(read.identity for read in flow.reads) and bool(flow.stateful or flow.query.edition)
-    return stage.kind == SQL_BY_ROW or ((sink := sink_plan(stage)) is not None and sink.is_table)
+    if (plan := sql_plan_of(stage)) is not None:
+        return bool(plan.tables) and (not plan.stateless or bool(plan.query.edition))
+    return (sink := sink_plan(stage)) is not None and sink.is_table

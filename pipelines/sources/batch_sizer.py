@@ -30,8 +30,8 @@ from statistics import linear_regression, mean
 
 from pipelines.config.settings import Settings
 from pipelines.operators.aggregate.aggregation import Aggregation
-from pipelines.plan import Query
-from pipelines.plan.flow import STREAM_STREAM, Join, flow_of
+from pipelines.plan.flow import STREAM_STREAM, Join
+from pipelines.plan.sql_plan import single_query, sql_plan_of
 from pipelines.plan.stage import Stage
 
 _FIRST_RECORDS = 50_000
@@ -166,12 +166,12 @@ def batch_sizer_of(stage: Stage, settings: Settings) -> BatchSizer:
     """The batch sizer for a stage, with the limits from its plan and the settings."""
     own_limit = 0 if stage.has_triggers else stage.max_records
     records = min(settings.max_records_per_batch, own_limit or settings.max_records_per_batch)
-    flow = flow_of(stage)
-    buffers = flow is not None and any(isinstance(each, Join) and each.kind == STREAM_STREAM for each in flow.stateful)
+    plan = sql_plan_of(stage)
+    buffers = plan is not None and any(isinstance(each, Join) and each.kind == STREAM_STREAM for each in plan.stateful)
     max_bytes = max(1, settings.max_bytes_per_batch // (_JOIN_BYTES_DIVISOR if buffers else 1))
     bounds = BatchLimits(records, max_bytes, settings.target_batch_s, settings.catch_up_batch_s)
-    query = stage.definition
-    if not isinstance(query, Query):
+    query = single_query(stage)
+    if query is None:
         return BatchSizer(bounds)
     fixed_states = Aggregation.of(query.aggregates).has_fixed_states
     return BatchSizer(bounds, 1 if query.window is None else query.window.overlap, fixed_states=fixed_states)

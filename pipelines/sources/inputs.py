@@ -6,9 +6,8 @@ from collections.abc import Callable, Iterator, Mapping
 
 from pipelines.config.settings import Settings
 from pipelines.plan.editions import read_by
-from pipelines.plan.flow import flow_of, result_query
+from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage
-from pipelines.plan.table_stages import by_row_query
 from pipelines.sources.column_timestamps import ColumnTimes
 from pipelines.sources.parts import Part, SourcePart
 from pipelines.sources.time_order import SortedPart, TimeOrder
@@ -39,11 +38,11 @@ class StageSources:
             for number, each in enumerate(stage.inputs)
             for partition, offset in each.start.items()
         }
-        query = flow.query if (flow := flow_of(stage)) else result_query(stage) or by_row_query(stage)
+        plan = sql_plan_of(stage)
         self._times = [
             topic
             if each.source is None or each.source.timestamp is None
-            else ColumnTimes(each.source if query is None else read_by(query, each.source), topic)
+            else ColumnTimes(each.source if plan is None else read_by(plan.query, each.source), topic)
             for each, topic in zip(stage.inputs, self.topics, strict=True)
         ]
         self._ahead = [each if isinstance(each, ColumnTimes) else _kafka_times(each) for each in self._times]

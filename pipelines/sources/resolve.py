@@ -8,10 +8,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from pipelines.plan import Query, same_plan
-from pipelines.plan.flow import flow_of
 from pipelines.plan.layouts import with_layouts_of
+from pipelines.plan.sql_plan import single_query, sql_plan_of
 from pipelines.plan.stage import Stage, stage_of
-from pipelines.plan.table_stages import by_row_query
 from statestore.errors import InvalidConfig
 from statestore.log.changelog_topic import EVENT_TIMES
 
@@ -20,6 +19,12 @@ if TYPE_CHECKING:
 
 MAX_BYTES = "max.message.bytes"
 _MAX_BYTES_OF_BROKERS = 1_048_588
+
+
+def resolved_stage(stage: Stage, admin: Admin) -> Stage:
+    """The stage with everything filled in that depends on its topics."""
+    query = single_query(stage)
+    return _started(stage, admin) if query is None else stage_of(resolved(query, admin))
 
 
 def resolved(query: Query, admin: Admin) -> Query:
@@ -56,25 +61,36 @@ def resolved_as(query: Query, deployed: Query) -> Query:
     return replace(query, tasks=query.tasks or deployed.tasks, output_partitions=partitions)
 
 
+def resolved_like(plan: Query | Stage, deployed: Stage | None) -> Stage:
+    """The plan as a stage, with the unresolved fields of a single query copied from the deployed one."""
+    stage = stage_of(plan)
+    new, old = single_query(stage), None if deployed is None else single_query(deployed)
+    return stage if new is None or old is None else stage_of(resolved_as(new, old))
+
+
+def is_same_query(stage: Stage, deployed: Stage) -> bool:
+    """Whether both stages are single queries with the `same_plan`."""
+    new, old = single_query(stage), single_query(deployed)
+    return new is not None and old is not None and same_plan(new, old)
+
+
 def is_deployed_as(plan: Query | Stage, deployed: Stage) -> bool:
     """Whether a newly planned query or stage is the deployed one."""
-    stage, old = with_layouts_of(deployed, stage_of(plan)), deployed.definition
-    if isinstance(stage.definition, Query):
-        return isinstance(old, Query) and same_plan(resolved_as(stage.definition, old), old)
+    stage = with_layouts_of(deployed, stage_of(plan))
+    if single_query(stage) is not None:
+        return is_same_query(resolved_like(stage, deployed), deployed)
     inputs = tuple(replace(each, start={}) for each in deployed.inputs)
     return stage.fingerprint == replace(deployed, inputs=inputs).fingerprint
 
 
-def started(stage: Stage, admin: Admin) -> Stage:
-    """The stage with the offsets at which a query `from_latest` starts. A flow reads tables from the beginning."""
-    flow = flow_of(stage)
-    query = by_row_query(stage) if flow is None else flow.query
-    if query is None or stage.upstream or not query.from_latest:
+def _started(stage: Stage, admin: Admin) -> Stage:
+    """The stage with the offsets at which a query `from_latest` starts."""
+    plan = sql_plan_of(stage)
+    if plan is None or stage.upstream or not plan.query.from_latest:
         return stage
-    tables = set() if flow is None else {read.source.topic for read in flow.reads if read.identity}
     inputs = []
     for each in stage.inputs:
-        if each.topic in tables or each.start:
+        if each.topic in plan.tables_read_in_full or each.start:
             inputs.append(each)
             continue
         ends = admin.stable_ends(each.topic, partitions=admin.describe([each.topic])[each.topic].partitions)

@@ -9,6 +9,7 @@ from pipelines.formats.registry import FORMATS
 from pipelines.plan import EVERY_RECORD, Column, Output, Query, Source
 from pipelines.plan.editions import NONE_DEPLOYED, Editions
 from pipelines.plan.flow import Flow, Node
+from pipelines.plan.sql_plan import SqlPlan
 from pipelines.plan.types import STRING, SqlType, common, parse_type
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
@@ -64,6 +65,10 @@ class Planned:
     relation: Relation
     flow: Flow | None = None
     is_sized: bool = False
+
+    @property
+    def plan(self) -> SqlPlan:
+        return SqlPlan(self.query, self.flow)
 
 
 @planning_budget()
