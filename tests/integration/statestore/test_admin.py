@@ -1,4 +1,4 @@
-"""What the administrative client does when another is quicker."""
+"""The admin client when another client deletes something first."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from statestore.kafka.admin import Admin, Topic
 from statestore.kafka.groups import GroupOffsets
 
 
-class Slower(Admin):
-    """Another deletes what this one has just found."""
+class RacedAdmin(Admin):
+    """Lets another client delete what this one has just found."""
 
     def __init__(self, config: KafkaConfig, group: str = "") -> None:
         super().__init__(config)
@@ -32,23 +32,25 @@ class Slower(Admin):
         return found
 
 
-def test_a_topic_that_another_has_deleted_is_deleted(kafka: str, unique: str) -> None:
+def test_deleting_a_concurrently_deleted_topic_succeeds(kafka: str, unique: str) -> None:
     config = KafkaConfig(kafka)
     Admin(config).create(unique, partitions=1, settings={})
-    Slower(config).delete([unique])
+    RacedAdmin(config).delete([unique])
     Admin(config).await_gone(unique)
 
 
-def test_a_group_that_another_has_deleted_is_deleted(kafka: str, unique: str) -> None:
+def test_deleting_a_concurrently_deleted_group_succeeds(kafka: str, unique: str) -> None:
     config = KafkaConfig(kafka)
     Admin(config).create(unique, partitions=1, settings={})
     GroupOffsets(config, unique).commit([ck.TopicPartition(unique, 0, 0)])
     assert unique in Admin(config).groups()
-    Slower(config, unique).delete_groups([unique])
+    RacedAdmin(config, unique).delete_groups([unique])
     assert unique not in Admin(config).groups()
 
 
 @pytest.mark.parametrize("time_ms", [-1, -2, -86_400_000])
-def test_a_time_before_1970_is_refused_before_it_means_something_else(kafka: str, unique: str, time_ms: int) -> None:
+def test_a_time_before_1970_is_refused_because_kafka_gives_it_a_special_meaning(
+    kafka: str, unique: str, time_ms: int
+) -> None:
     with pytest.raises(InvalidInput, match="before 1970"):
         Admin(KafkaConfig(kafka)).at_time(unique, time_ms, partitions=1)

@@ -1,4 +1,4 @@
-"""READ of a batch whose job was begun ahead sees the batch before, or nothing."""
+"""A READ for a batch that was started early waits for the previous batch's commit, or fails."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def waits(reader: ThreadPoolExecutor, task: Task, batch: int) -> Future[None]:
     return waiting
 
 
-def test_it_waits_for_the_commit(world: TaskWorld, reader: ThreadPoolExecutor) -> None:
+def test_a_read_waits_for_the_previous_commit(world: TaskWorld, reader: ThreadPoolExecutor) -> None:
     task = world.running
     stage(task, 1)
     waiting = waits(reader, task, 1)
@@ -42,12 +42,12 @@ def test_it_waits_for_the_commit(world: TaskWorld, reader: ThreadPoolExecutor) -
     task.await_commit(1)
 
 
-def test_a_task_without_rows_in_the_batch_before_is_read_at_once(world: TaskWorld) -> None:
+def test_a_task_without_rows_in_the_previous_batch_is_read_at_once(world: TaskWorld) -> None:
     world.running.await_commit(-1)
     world.running.await_commit(world.running.committed_batch)
 
 
-def test_it_fails_where_nothing_is_staged_or_something_else(world: TaskWorld) -> None:
+def test_a_read_fails_if_the_previous_batch_is_not_staged(world: TaskWorld) -> None:
     with pytest.raises(Unavailable, match="previous batch is not committed"):
         world.running.await_commit(1)
     stage(world.running, 1)
@@ -55,7 +55,7 @@ def test_it_fails_where_nothing_is_staged_or_something_else(world: TaskWorld) ->
         world.running.await_commit(2)
 
 
-def test_it_fails_when_the_commit_does(
+def test_a_read_fails_if_the_commit_fails(
     world: TaskWorld, reader: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task = world.running
@@ -72,7 +72,7 @@ def test_it_fails_when_the_commit_does(
         waiting.result(10)
 
 
-def test_it_fails_when_the_task_is_let_go(world: TaskWorld, reader: ThreadPoolExecutor) -> None:
+def test_a_read_fails_if_the_task_is_closed(world: TaskWorld, reader: ThreadPoolExecutor) -> None:
     stage(world.running, 1)
     waiting = waits(reader, world.running, 1)
     world.running.close()
@@ -80,7 +80,7 @@ def test_it_fails_when_the_task_is_let_go(world: TaskWorld, reader: ThreadPoolEx
         waiting.result(10)
 
 
-def test_it_does_not_wait_for_ever(world: TaskWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_waiting_read_times_out(world: TaskWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_COMMIT_WAIT_S", 0.2)
     stage(world.running, 1)
     began = time.monotonic()

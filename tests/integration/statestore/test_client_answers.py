@@ -1,4 +1,4 @@
-"""The client answers wrongly when a broker was away: what it says without an error is not always what a broker said."""
+"""After a broker outage librdkafka can return wrong results without an error. They must not be trusted."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from statestore.kafka.reader import Reader
 from tests.support.waiting import await_
 
 
-class Once:
-    """The client, but the first answer of one method goes through `change`."""
+class AlteredClient:
+    """Wraps a client, and passes the first result of one method through `change`."""
 
     def __init__(self, client: Any, method: str, change: Any) -> None:
         self._client, self._method, self._change = client, method, change
@@ -36,7 +36,7 @@ class Once:
 
 
 class NoOffset:
-    """A result as the client gives it when its time is over: no error, and no offset."""
+    """The client's result after a timeout: no error, and no offset."""
 
     offset = ck.OFFSET_INVALID
 
@@ -54,7 +54,7 @@ def config(kafka: str) -> KafkaConfig:
 
 @pytest.fixture
 def topic(config: KafkaConfig, unique: str) -> str:
-    """Ten records, each of a transaction of its own."""
+    """Ten records, each in its own transaction."""
     Admin(config).create(unique, partitions=1, settings={})
     producer = TransactionalProducer(config, unique)
     producer.init()
@@ -65,7 +65,7 @@ def topic(config: KafkaConfig, unique: str) -> str:
         producer.commit()
     producer.close()
     reader = Reader(config)
-    # The broker writes the mark of a transaction's end after it has answered the commit.
+    # The broker writes the commit marker after it has replied to the commit.
     await_("the last transaction has ended", lambda: reader.stable_end(unique, 0) == 2 * 10)
     return unique
 
@@ -75,15 +75,15 @@ def values(reader: Reader, topic: str, start: int = 0) -> list[bytes | None]:
 
 
 @pytest.mark.full
-def test_an_end_that_no_broker_said_does_not_empty_the_log(config: KafkaConfig, topic: str) -> None:
+def test_a_missing_end_offset_does_not_make_the_log_look_empty(config: KafkaConfig, topic: str) -> None:
     reader = Reader(config)
-    lying = Once(reader._admin, "list_offsets", lambda futures: dict.fromkeys(futures, NoOffset()))
+    lying = AlteredClient(reader._admin, "list_offsets", lambda futures: dict.fromkeys(futures, NoOffset()))
     reader._admin = lying  # type: ignore[assignment]
     assert values(reader, topic) == [b"%d" % number for number in range(10)]
     assert lying.changed > 1
 
 
-def test_a_log_that_ends_too_early_is_not_read_as_if_it_were_whole(config: KafkaConfig, topic: str) -> None:
+def test_a_log_that_ends_too_early_is_not_read_as_complete(config: KafkaConfig, topic: str) -> None:
     reader = Reader(config)
     _, end = reader.begin_and_end(topic, 0)
     assert [] != list(reader.read(topic, 0, start=0, end=end))
@@ -91,7 +91,7 @@ def test_a_log_that_ends_too_early_is_not_read_as_if_it_were_whole(config: Kafka
         list(reader.read(topic, 0, start=0, end=end + 1))
 
 
-def test_an_offset_that_no_broker_says_is_an_error_in_the_end(config: KafkaConfig, topic: str) -> None:
+def test_an_offset_that_stays_missing_is_an_error(config: KafkaConfig, topic: str) -> None:
     reader = Reader(KafkaConfig(config.bootstrap_servers, request_timeout_s=0.2))
     real = reader._admin
 
@@ -107,7 +107,7 @@ def test_an_offset_that_no_broker_says_is_an_error_in_the_end(config: KafkaConfi
         reader.begin_and_end(topic, 0)
 
 
-def test_a_time_behind_the_newest_record_is_the_end_of_the_log(config: KafkaConfig, topic: str, unique: str) -> None:
+def test_a_time_after_the_newest_record_gives_the_end_offset(config: KafkaConfig, topic: str, unique: str) -> None:
     admin = Admin(config)
     (end,) = admin.ends(topic, partitions=1).values()
     behind_ms = int((time.time() + 3600) * 1000)
@@ -115,19 +115,21 @@ def test_a_time_behind_the_newest_record_is_the_end_of_the_log(config: KafkaConf
     assert {0: 0} == admin.at_time(topic, 0, partitions=1)
     empty = admin.create(f"{unique}-empty", partitions=2, settings={})
     assert {0: 0, 1: 0} == admin.at_time(empty.name, 0, partitions=2)
-    # That no broker has answered is still no answer.
-    admin._admin = lying = Once(admin._admin, "list_offsets", lambda futures: dict.fromkeys(futures, NoOffset()))  # type: ignore[assignment]
+    # A missing reply is not mistaken for that case.
+    admin._admin = lying = AlteredClient(
+        admin._admin, "list_offsets", lambda futures: dict.fromkeys(futures, NoOffset())
+    )  # type: ignore[assignment]
     assert {0: end} == admin.at_time(topic, behind_ms, partitions=1)
     assert lying.changed > 2
 
 
-def test_a_reader_whose_place_the_client_gave_up_reads_on(
+def test_a_reader_continues_after_a_spurious_offset_reset(
     config: KafkaConfig, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make, made = ck.Consumer, []
 
     class LosesItsPlace:
-        """An event instead of the third record, as after an outage; whatever was fetched is gone."""
+        """Returns an offset reset event instead of the third record and drops prefetched records, as after an outage."""
 
         def __init__(self, settings: Any) -> None:
             self._consumer = make(settings)
@@ -158,13 +160,13 @@ def test_a_reader_whose_place_the_client_gave_up_reads_on(
     reader = Reader(config)
     assert values(reader, topic) == [b"%d" % number for number in range(10)]
     assert len(made[0].assigned) == 2
-    # Where they really are gone it is told.
+    # If the records really were deleted, that is an error.
     Admin(config).trim(topic, 0, before=8)
     with pytest.raises(OffsetsGone, match="records were deleted"):
         values(reader, topic)
 
 
-def test_an_offset_with_an_error_is_not_taken_for_none(
+def test_a_committed_offset_with_an_error_is_not_treated_as_missing(
     config: KafkaConfig, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group = GroupOffsets(config, topic)
@@ -175,7 +177,7 @@ def test_an_offset_with_an_error_is_not_taken_for_none(
         offset, error = ck.OFFSET_INVALID, ck.KafkaError(ck.KafkaError.COORDINATOR_LOAD_IN_PROGRESS)
 
     def consumer(settings: Any) -> Any:
-        made.append(Once(make(settings), "committed", lambda _: [WithError()]))
+        made.append(AlteredClient(make(settings), "committed", lambda _: [WithError()]))
         return made[-1]
 
     monkeypatch.setattr(ck, "Consumer", consumer)
@@ -183,8 +185,8 @@ def test_an_offset_with_an_error_is_not_taken_for_none(
     assert made[0].changed == 2
 
 
-class Said:
-    """A record, or with `ended` the event that a partition has been read to its end."""
+class FakeMessage:
+    """A fake message: a record, or a partition EOF event if `ended` is set."""
 
     def __init__(self, partition: int, offset: int, *, ended: bool = False) -> None:
         self._partition, self._offset, self._ended = partition, offset, ended
@@ -211,11 +213,11 @@ class Said:
         return None
 
 
-@pytest.mark.parametrize("behind", [Said(0, 3, ended=True), Said(0, 3)], ids=["its end", "a record"])
-def test_what_comes_of_a_partition_that_has_been_read_ends_no_other(
-    config: KafkaConfig, unique: str, monkeypatch: pytest.MonkeyPatch, behind: Said
+@pytest.mark.parametrize("behind", [FakeMessage(0, 3, ended=True), FakeMessage(0, 3)], ids=["its end", "a record"])
+def test_messages_of_a_finished_partition_do_not_end_another_partition(
+    config: KafkaConfig, unique: str, monkeypatch: pytest.MonkeyPatch, behind: FakeMessage
 ) -> None:
-    said = [[Said(0, 1)], [behind], [Said(1, 0)], [behind], [Said(1, 1)]]
+    said = [[FakeMessage(0, 1)], [behind], [FakeMessage(1, 0)], [behind], [FakeMessage(1, 1)]]
 
     class Scripted:
         def __init__(self, _settings: Any) -> None:

@@ -1,4 +1,4 @@
-"""Clients of Kafka end, with their threads, connections and queues, when they are closed or let go: not at some collection."""
+"""Kafka clients release threads, connections and queues when closed or dereferenced, without the garbage collector."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def memory() -> int:
 
 @pytest.fixture
 def before() -> Iterator[int]:
-    """How many threads there are, and nothing is collected any more."""
+    """The initial number of threads. The garbage collector is disabled from here on."""
     gc.collect()
     gc.disable()
     yield threads()
@@ -51,7 +51,7 @@ def await_threads(before: int) -> None:
 
 
 @pytest.mark.usefixtures("before")
-def test_a_closed_producer_takes_its_threads_and_its_queue_along() -> None:
+def test_closing_a_producer_frees_its_threads_and_queue() -> None:
     def close_one() -> None:
         producer = TransactionalProducer(KafkaConfig("127.0.0.1:1"), "id", transactions=False)
         producer.produce("topic", key=b"k", value=b"v", partition=0, on_offset=lambda _: None)
@@ -59,7 +59,7 @@ def test_a_closed_producer_takes_its_threads_and_its_queue_along() -> None:
         producer.close()
         producer.close()
 
-    # The first of a process takes what all others use: Arrow's threads, heaps.
+    # The first producer also allocates what later ones share, such as Arrow's threads and heaps.
     close_one()
     first, held = threads(), memory()
     for _ in range(TIMES):
@@ -69,7 +69,7 @@ def test_a_closed_producer_takes_its_threads_and_its_queue_along() -> None:
 
 
 @pytest.mark.parametrize("transactions", [True, False])
-def test_a_closed_producer_is_of_no_more_use(transactions: bool) -> None:
+def test_a_closed_producer_cannot_be_used(transactions: bool) -> None:
     producer = TransactionalProducer(KafkaConfig("127.0.0.1:1"), "id", transactions=transactions)
     producer.close()
     calls: list[Callable[[], object]] = [
@@ -88,7 +88,7 @@ def test_a_closed_producer_is_of_no_more_use(transactions: bool) -> None:
     producer.close()
 
 
-def test_a_producer_that_failed_goes_as_it_is_closed(kafka: str, unique: str, before: int) -> None:
+def test_closing_a_failed_producer_frees_it(kafka: str, unique: str, before: int) -> None:
     config = KafkaConfig(kafka, request_timeout_s=20)
     for _ in range(3):
         old, new = TransactionalProducer(config, unique), TransactionalProducer(config, unique)
@@ -102,7 +102,7 @@ def test_a_producer_that_failed_goes_as_it_is_closed(kafka: str, unique: str, be
     await_threads(before)
 
 
-def test_who_asks_kafka_goes_with_the_last_answer(kafka: str, unique: str, before: int) -> None:
+def test_an_admin_client_is_freed_after_its_last_request(kafka: str, unique: str, before: int) -> None:
     config = KafkaConfig(kafka, request_timeout_s=20)
     Admin(config).create(unique, partitions=1, settings={})
     for _ in range(3):
@@ -112,7 +112,7 @@ def test_who_asks_kafka_goes_with_the_last_answer(kafka: str, unique: str, befor
     await_threads(before)
 
 
-def test_who_may_not_own_a_task_leaves_no_producer(kafka: str, unique: str, tmp_path: Path, before: int) -> None:
+def test_a_failed_takeover_leaks_no_producer(kafka: str, unique: str, tmp_path: Path, before: int) -> None:
     world = TaskWorld(kafka, unique, tmp_path / "state", None)
     epoch = world.start_driver()
     world.start_driver()
@@ -124,7 +124,7 @@ def test_who_may_not_own_a_task_leaves_no_producer(kafka: str, unique: str, tmp_
     await_threads(had)
 
 
-def test_a_task_that_is_closed_is_gone(world: TaskWorld, before: int) -> None:
+def test_a_closed_task_is_freed(world: TaskWorld, before: int) -> None:
     world.open()
     task = weakref.ref(world.running)
     world.commit({ONE: b"2"})

@@ -1,7 +1,7 @@
-"""A client's first question is answered as soon as the later ones.
+"""A client's first request is answered as quickly as later ones.
 
-librdkafka gives its bootstrap connection up with the first answer, and asks for what was lost with it seconds later.
-Without `_connected` up to one reader in twenty waited three seconds.
+librdkafka closes its bootstrap connection after the first response, and retries the requests that were lost with it
+seconds later. Without `connected`, up to one reader in twenty waited three seconds.
 """
 
 import time
@@ -18,7 +18,7 @@ from statestore.kafka.reader import Reader
 READERS = 240
 
 
-def test_no_reader_waits_for_a_question_that_was_lost(kafka: str, unique: str) -> None:
+def test_no_reader_waits_for_a_lost_request(kafka: str, unique: str) -> None:
     Admin(KafkaConfig(kafka)).create(unique, partitions=1, settings={})
 
     def ask(_: int) -> float:
@@ -27,7 +27,7 @@ def test_no_reader_waits_for_a_question_that_was_lost(kafka: str, unique: str) -
         return time.monotonic() - began
 
     with ThreadPoolExecutor(2) as pool:
-        # A question that is lost takes three seconds.
+        # A lost request takes three seconds.
         assert max(pool.map(ask, range(READERS))) < 2.9
 
 
@@ -42,10 +42,10 @@ def test_no_reader_waits_for_a_question_that_was_lost(kafka: str, unique: str) -
     ],
     ids=["begin_and_end", "stable_end", "ends", "at_time", "trim"],
 )
-def test_the_client_is_never_left_to_look_for_a_leader(
+def test_leaders_are_cached_before_offsets_are_requested(
     ask: Callable[[KafkaConfig, str], object], kafka: str, unique: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """librdkafka's own search for a leader ends in a segmentation fault once in ten thousand times: see `require_leaders`."""
+    """librdkafka's own leader lookup segfaults about once in ten thousand calls; see `require_leaders`."""
     Admin(KafkaConfig(kafka)).create(unique, partitions=1, settings={})
     capfd.readouterr()
     ask(KafkaConfig(kafka, client={"debug": "metadata", "log_level": "7"}), unique)
@@ -54,7 +54,7 @@ def test_the_client_is_never_left_to_look_for_a_leader(
     assert "query partition leaders" not in log
 
 
-def test_a_topic_that_is_not_there_is_an_error_in_the_end(kafka: str, unique: str) -> None:
+def test_a_missing_topic_is_eventually_an_error(kafka: str, unique: str) -> None:
     with pytest.raises(Unavailable, match=f"no broker leads {unique}-0"):
         Reader(KafkaConfig(kafka, request_timeout_s=0.2)).begin_and_end(unique, 0)
     assert {} == Admin(KafkaConfig(kafka)).describe([unique])

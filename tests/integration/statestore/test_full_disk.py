@@ -1,4 +1,4 @@
-"""A disk that is full when a task lets go of its store: nothing stays locked, and with room again nothing is missing."""
+"""The disk is full when a task closes its store. No lock is left, and no data is missing once there is space again."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from tests.support.small_disk import SmallDisk
 from tests.support.task import TaskWorld
 
 
-def test_a_store_that_cannot_be_written_when_it_is_closed_is_let_go(kafka: str, unique: str, disk: SmallDisk) -> None:
+def test_a_store_that_cannot_be_flushed_on_close_is_still_released(kafka: str, unique: str, disk: SmallDisk) -> None:
     world = TaskWorld(kafka, unique, disk.path / "task", None)
     world.open()
     task = world.running
     large = {b"k%d" % n: b"%d" % n * 10_000 for n in range(60)}
     with disk.full():
-        # It is committed in Kafka, and the store does not get it.
+        # The batch is committed in Kafka, but not written to the store.
         world.commit(large)
         assert task.state is TaskState.BROKEN
         with pytest.raises(Unavailable, match="could not flush"):

@@ -100,7 +100,7 @@ def test_every_mechanism_gives_the_same_store(world, tmp_path, monkeypatch, mech
         now = BEGIN + step * MINUTE
         keys = [prefix + b"%d" % n for prefix in (b"", store_prefix("side")) for n in range(150)]
         keys = [pack(key, now - draw.randrange(2) * MINUTE) for key in keys] if windowed else keys
-        # Keys come again in later pieces, and some are deleted.
+        # Keys repeat in later pieces, and some are deleted.
         changes = [
             {key: draw.choice([None, draw.randbytes(40), b""]) for key in draw.sample(keys, 20 if pieces == 1 else 200)}
             for _ in range(pieces)

@@ -1,4 +1,4 @@
-"""Messages read as columns are what the binding gives one by one."""
+"""Messages read as columns equal those that the confluent-kafka binding returns one by one."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def some_bytes(chance: random.Random) -> bytes | None:
 
 
 def fill(servers: str, topic: str, chance: random.Random) -> None:
-    """In requests of all sizes, compressed in every way and not at all, with and without headers."""
+    """Produce batches of many sizes, with every compression codec and none, with and without headers."""
     now_ms = time.time_ns() // 1_000_000
     for compression in ("none", "lz4", "zstd", "gzip", "snappy"):
         producer = ck.Producer({"bootstrap.servers": servers, "compression.type": compression, "linger.ms": 1})
@@ -81,7 +81,7 @@ def topic(kafka: str, unique: str) -> str:
     return unique
 
 
-def test_columns_are_what_the_binding_gives(kafka: str, topic: str) -> None:
+def test_columns_equal_the_messages_of_the_binding(kafka: str, topic: str) -> None:
     seed = int.from_bytes(os.urandom(4))
     chance = random.Random(seed)
     fill(kafka, topic, chance)
@@ -107,18 +107,18 @@ def test_columns_are_what_the_binding_gives(kafka: str, topic: str) -> None:
                 assert run.keys[:count] == run.until(end).keys
     consumer.close()
     consumer.close()
-    # What is loaded before anybody reads is what reading needs.
+    # The functions that are compiled in advance are all that reading needs.
     messages.ready()
     loops: list[Any] = [messages.run, messages.copy, messages.free_messages]
     assert [1, 1, 1] == [len(loop.signatures) for loop in loops]
 
 
-def test_messages_are_given_back(kafka: str, topic: str) -> None:
+def test_messages_are_freed(kafka: str, topic: str) -> None:
     fill(kafka, topic, random.Random(1))
     consumer = Consumer({"bootstrap.servers": kafka, **SETTINGS, "fetch.wait.max.ms": 10})
 
     def read_mb(times: int) -> float:
-        """How much it was to read all of the topic so many times."""
+        """Read the whole topic this many times, and return the amount in MB."""
         for _ in range(times):
             read = sum(run.bytes for run in in_columns(consumer, topic, 10_000))
         return times * read / 1e6
@@ -130,7 +130,7 @@ def test_messages_are_given_back(kafka: str, topic: str) -> None:
     consumer.close()
 
 
-def test_errors_come_as_events(kafka: str, topic: str) -> None:
+def test_errors_arrive_as_events(kafka: str, topic: str) -> None:
     consumer = Consumer({"bootstrap.servers": kafka, **SETTINGS})
     consumer.assign(topic, 0, 5)
     deadline = time.monotonic() + 30
@@ -143,6 +143,6 @@ def test_errors_come_as_events(kafka: str, topic: str) -> None:
     assert "out of range" in event.text
 
 
-def test_a_setting_that_the_client_does_not_know_is_told() -> None:
+def test_an_unknown_client_setting_is_reported() -> None:
     with pytest.raises(InvalidConfig, match=r"setting=`no.such`"):
         Consumer({"no.such": 1})

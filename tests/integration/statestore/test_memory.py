@@ -1,6 +1,7 @@
-"""Memory is bounded, and given back.
+"""Memory use is bounded, and freed memory is returned to the operating system.
 
-Ten times `uncommitted_bytes_max` written: what spills stays within a bound, what does not makes its task commit.
+The tests write ten times `uncommitted_bytes_max`. A store that spills stays within a bound, and one that cannot spill
+makes its task commit.
 """
 
 from __future__ import annotations
@@ -26,26 +27,26 @@ MIB = 1024 * 1024
 UNCOMMITTED_BYTES_MAX = 8 * MIB
 COPY_BYTES_MAX = MIB
 VALUE_BYTES = 1000
-# Of an entry with key and value of 12 bytes each, for which Python takes ten times as much.
+# The size of an entry with a 12-byte key and a 12-byte value. Python needs ten times as much for it.
 SMALL_BYTES = 24
 CONFIG = RocksConfig(write_buffer_bytes=MIB, block_cache_bytes=MIB)
 WRITTEN = 10 * UNCOMMITTED_BYTES_MAX
 
-# The task's RocksDB and the temporary one: memtables, as many again while they are flushed, and cached blocks.
+# For the task's RocksDB and the temporary one: memtables, as many again during a flush, and the block cache.
 _DATABASES = 2 * (2 * 4 * CONFIG.write_buffer_bytes + CONFIG.block_cache_bytes)
-# A piece of the copy is there as RocksDB's bytes, as Python's, as a batch, and as the piece before it.
+# A piece of the copy exists four times: in RocksDB, as Python bytes, as a write batch, and as the previous piece.
 _COPY = 4 * COPY_BYTES_MAX
-# Indexes and filters of open files, threads, what the allocator keeps.
+# Indexes and filters of open files, threads, and memory that the allocator retains.
 _REST = 32 * MIB
 BOUND = UNCOMMITTED_BYTES_MAX + _DATABASES + _COPY + _REST
 
 TASK_BYTES_MAX = 2 * MIB
-# What waits for the commit is there once more as a batch and as what Kafka's client sends; one RocksDB; and clients.
+# Uncommitted data is copied into a write batch and into the producer's queue. Add one RocksDB and the clients.
 TASK_BOUND = 3 * TASK_BYTES_MAX + _DATABASES // 2 + 10 * MIB
 
 
 def measured(how: str, folder: Path, *arguments: str, written: int = WRITTEN) -> dict[str, int]:
-    """What a process of its own says after it has written so many bytes."""
+    """Write this many bytes in a separate process, and return its memory measurements."""
     command = [
         sys.executable,
         "-m",
@@ -70,29 +71,29 @@ def test_memory_is_bounded_by_the_configuration_however_much_is_written(tmp_path
     assert figures["committing"] < BOUND
 
 
-def test_an_indexed_batch_takes_what_is_written_and_says_so_that_its_task_commits(tmp_path: Path) -> None:
-    """It has nowhere to go with it. A task's loop commits at its share of the budget, which `StreamTask` looks at."""
+def test_an_indexed_batch_grows_with_its_writes_and_reports_its_size(tmp_path: Path) -> None:
+    """It cannot spill. `StreamTask` watches that size, and commits when the task reaches its share of the budget."""
     figures = measured("transaction", tmp_path, "indexed_batch")
     assert figures["uncommitted"] > WRITTEN
     assert figures["writing"] > WRITTEN > BOUND
 
 
 @pytest.mark.full
-def test_a_task_commits_by_the_memory_that_small_entries_take(tmp_path: Path, kafka: str, unique: str) -> None:
+def test_a_task_commits_early_by_the_real_memory_use_of_small_entries(tmp_path: Path, kafka: str, unique: str) -> None:
     Input(kafka, unique)
     figures = measured("task", tmp_path, kafka, unique, written=10 * TASK_BYTES_MAX)
     assert figures["written"] > 9 * TASK_BYTES_MAX
     assert figures["working"] < TASK_BOUND
 
 
-def test_a_flush_gives_the_memtables_back_whatever_was_allocated_between_their_pieces(tmp_path: Path) -> None:
-    """glibc by itself gives back nothing of the second and of every later one."""
+def test_a_flush_returns_memtable_memory_despite_fragmentation(tmp_path: Path) -> None:
+    """By default glibc returns nothing of the second and later memtables."""
     figures = measured("flush", tmp_path, written=10 * MIB)
     assert figures["memtables"] > 10 * MIB
     assert figures["back"] > figures["memtables"] * 0.8
 
 
-def test_a_store_server_gives_memory_back_again_and_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_store_server_trims_its_memory_periodically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Served(Exception):
         pass
 
@@ -102,10 +103,10 @@ def test_a_store_server_gives_memory_back_again_and_again(tmp_path: Path, monkey
     given: Queue[None] = Queue()
     monkeypatch.setattr(allocator, "EVERY_S", 0.01)
     monkeypatch.setattr(allocator, "trim", lambda: given.put(None))
-    # It is for the whole process.
+    # This would affect the whole test process.
     monkeypatch.setattr(server, "keep_pandas_out", lambda: None)
     monkeypatch.setattr(server, "StoreServer", not_here)
-    # So are signals: who is started by a later test would not be ended by those that are ignored here.
+    # So would signal handlers: a process that a later test starts would inherit the ignored signals.
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     with pytest.raises(Served):
         server.serve(ServerConfig("s", str(tmp_path / "socket"), KafkaConfig("127.0.0.1:1"), RocksConfig()))
@@ -134,12 +135,12 @@ print(libc.mallinfo2().hblks - before)
 """
 
 
-def test_a_piece_of_a_memtable_is_mapped_for_itself_whatever_was_freed_before() -> None:
+def test_a_memtable_block_is_always_allocated_with_mmap() -> None:
     done = subprocess.run([sys.executable, "-c", MAPPED], capture_output=True, text=True, check=True, timeout=60)
     assert "1" == done.stdout.strip()
 
 
-def test_without_snapshots_a_task_remembers_no_batches_for_them(world: TaskWorld) -> None:
+def test_without_snapshots_a_task_keeps_no_batch_history(world: TaskWorld) -> None:
     before = len(world.running.steps.since_last())
     for batch in range(3):
         world.commit({ONE: b"%d" % batch})

@@ -1,4 +1,4 @@
-"""Columns that are queued as records arrive as the binding's single calls would have sent them."""
+"""Records queued as columns arrive exactly as if the confluent-kafka binding had sent them one by one."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def producer(kafka: str, topic: str, **client: str) -> TransactionalProducer:
 
 
 def all_of(kafka: str, topic: str) -> dict[int, list[Timed]]:
-    """The records by partition, in their order, as the binding reads them."""
+    """Read the records with the binding, and return them by partition in order."""
     await_ended(kafka, topic, partitions=3)
     consumer = ck.Consumer({"bootstrap.servers": kafka, "group.id": topic, "enable.partition.eof": True})
     consumer.assign([ck.TopicPartition(topic, partition, 0) for partition in range(3)])
@@ -81,9 +81,9 @@ def test_headers_arrive_with_their_records_also_through_a_full_queue(kafka: str,
     assert [None] == [block.header_lists for block in BlockReader(config).read(topic, 1, start=0, end=100)]
 
 
-def test_records_arrive_in_their_order_with_nulls_and_empty_ones_where_they_were(kafka: str, topic: str) -> None:
+def test_records_arrive_in_order_with_nulls_and_empty_values_preserved(kafka: str, topic: str) -> None:
     sending = producer(kafka, topic)
-    # A slice of something larger, as Arrow's columns may be.
+    # An Arrow column may be a slice of a larger one.
     sliced = records_of([(b"not", b"sent", 1), *RECORDS_SENT, (b"not", b"sent", 1)]).slice(1, len(RECORDS_SENT))
     sending.produce_many(topic, sliced, partition=1)
     sending.produce_many(topic, records_of([]), partition=1)
@@ -95,12 +95,12 @@ def test_records_arrive_in_their_order_with_nulls_and_empty_ones_where_they_were
     sending.commit()
     sending.close()
     assert {0: [], 1: RECORDS_SENT, 2: RECORDS_SENT} == all_of(kafka, topic)
-    # What is loaded before a commit is what it needs.
+    # The functions that are compiled in advance are all that a commit needs.
     messages.ready()
     assert len(messages.queue.signatures) == 1  # type: ignore[attr-defined]
 
 
-def test_a_key_s_partition_is_the_one_that_the_binding_takes(kafka: str, topic: str) -> None:
+def test_keys_go_to_the_same_partitions_as_with_the_binding(kafka: str, topic: str) -> None:
     keyed = [record for record in RECORDS_SENT if record[0] is not None]
     one_by_one = producer(kafka, topic)
     for key, value, time_ms in keyed:
@@ -115,14 +115,16 @@ def test_a_key_s_partition_is_the_one_that_the_binding_takes(kafka: str, topic: 
         assert records and records[:half] == records[half:]
 
 
-def test_a_time_of_0_which_the_client_takes_for_now_is_refused(kafka: str, topic: str) -> None:
+def test_timestamp_0_is_refused_because_the_client_would_replace_it(kafka: str, topic: str) -> None:
     sending = producer(kafka, topic)
     with pytest.raises(InvariantBroken, match="time 0"):
         sending.produce_many(topic, records_of([(b"k", b"v", FIRST_MS), (b"k", b"w", 0)]))
     sending.close()
 
 
-def test_a_single_record_of_time_0_is_sent_with_1_ms_and_one_without_a_time_is_of_now(kafka: str, topic: str) -> None:
+def test_a_single_record_is_sent_with_1_ms_for_timestamp_0_and_the_current_time_for_none(
+    kafka: str, topic: str
+) -> None:
     sending, now = producer(kafka, topic), int(time.time() * 1000)
     for time_ms in (0, 1, FIRST_MS, None, -1):
         sending.produce(topic, key=b"k", value=b"v", partition=1, timestamp_ms=time_ms)
@@ -133,7 +135,7 @@ def test_a_single_record_of_time_0_is_sent_with_1_ms_and_one_without_a_time_is_o
     assert now <= without <= unknown
 
 
-def test_no_order_is_lost_while_the_queue_is_full(kafka: str, topic: str) -> None:
+def test_order_is_kept_while_the_queue_is_full(kafka: str, topic: str) -> None:
     sending = TransactionalProducer(KafkaConfig(kafka), topic, transactions=False)
     sending._client = ck.Producer({"bootstrap.servers": kafka, "queue.buffering.max.messages": 50, "linger.ms": 0})
     assert queue(sending._producer, topic, records_of(RECORDS_SENT), 1) == 50
@@ -142,7 +144,7 @@ def test_no_order_is_lost_while_the_queue_is_full(kafka: str, topic: str) -> Non
     assert all_of(kafka, topic)[1] == RECORDS_SENT
 
 
-def test_a_record_that_is_too_large_is_an_error_of_its_own(kafka: str, topic: str) -> None:
+def test_an_oversized_record_raises_a_specific_error(kafka: str, topic: str) -> None:
     sending = producer(kafka, topic, **{"message.max.bytes": "2000"})
     records = records_of([(b"k", b"small", FIRST_MS), (b"k", b"large" * 1_000, FIRST_MS)])
     with pytest.raises(RollforwardError, match=r"too large|size"):
@@ -150,7 +152,7 @@ def test_a_record_that_is_too_large_is_an_error_of_its_own(kafka: str, topic: st
     sending.close()
 
 
-def test_a_topic_that_takes_less_than_a_batch_is_told_and_takes_smaller_ones(kafka: str, topic: str) -> None:
+def test_a_topic_with_a_small_size_limit_reports_the_error_and_accepts_smaller_batches(kafka: str, topic: str) -> None:
     Admin(KafkaConfig(kafka)).configure(topic, {"max.message.bytes": "50000"})
     noise = np.random.default_rng(1)
     records: list[Timed] = [(b"k", noise.bytes(1_000), FIRST_MS + number) for number in range(400)]
@@ -167,9 +169,7 @@ def test_a_topic_that_takes_less_than_a_batch_is_told_and_takes_smaller_ones(kaf
 
 
 @pytest.mark.parametrize("many", [True, False])
-def test_without_transactions_a_record_that_is_refused_is_not_lost_in_silence(
-    kafka: str, topic: str, many: bool
-) -> None:
+def test_without_transactions_a_rejected_record_is_not_lost_silently(kafka: str, topic: str, many: bool) -> None:
     Admin(KafkaConfig(kafka)).configure(topic, {"max.message.bytes": "1000"})
     sending = TransactionalProducer(KafkaConfig(kafka), f"id-{topic}", transactions=False)
     value = np.random.default_rng(1).bytes(5_000)
@@ -185,8 +185,8 @@ def test_without_transactions_a_record_that_is_refused_is_not_lost_in_silence(
 
 
 @pytest.mark.parametrize("many", [True, False])
-def test_without_transactions_a_topic_that_is_gone_is_told(kafka: str, topic: str, many: bool) -> None:
-    # How long the client takes a topic that is not there for one that is being made: by default half a minute.
+def test_without_transactions_a_deleted_topic_is_reported(kafka: str, topic: str, many: bool) -> None:
+    # How long the client assumes that a missing topic is being created. The default is half a minute.
     config = KafkaConfig(kafka, {"topic.metadata.propagation.max.ms": "500"})
     sending = TransactionalProducer(config, f"id-{topic}", transactions=False)
     if many:
@@ -198,19 +198,19 @@ def test_without_transactions_a_topic_that_is_gone_is_told(kafka: str, topic: st
     sending.close()
 
 
-def test_a_fatal_error_is_told_whatever_the_client_reports_behind_it(kafka: str, topic: str) -> None:
+def test_a_fatal_error_is_raised_even_if_delivery_callbacks_run_after_it(kafka: str, topic: str) -> None:
     Admin(KafkaConfig(kafka)).configure(topic, {"max.message.bytes": "1000"})
     sending = TransactionalProducer(KafkaConfig(kafka), f"id-{topic}", transactions=False)
     reports: list[object] = []
     large = np.random.default_rng(1).bytes(5_000)
-    # A report that calls anything, as one with `on_offset` does.
+    # A delivery report with a callback, as `on_offset` has.
     sending._producer.produce(topic, large, b"k", 1, on_delivery=lambda error, _: reports.append(error))
     with pytest.raises(ProducerFatal, match="size too large"):
         sending.flush()
     sending.close()
 
 
-def test_a_fenced_producer_says_so(kafka: str, topic: str) -> None:
+def test_a_fenced_producer_reports_that_it_is_fenced(kafka: str, topic: str) -> None:
     old = producer(kafka, topic)
     new = producer(kafka, topic)
     with pytest.raises(ProducerFenced):

@@ -1,4 +1,4 @@
-"""Reading several partitions at once, and one log after the other with the same consumer."""
+"""Reading several partitions at once, and reusing one consumer for consecutive reads."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from statestore.server.task import Task
 from tests.support.task import ROCKS, TaskWorld
 from tests.support.waiting import await_
 
-# Of all clients of a task together, once the server is connected. Each costs the broker half a millisecond, and a
-# recovery that has nothing to replay is made of them.
+# The limit on requests by all of a task's clients once the server is connected. Each costs the broker half a
+# millisecond, and they make up all of a recovery that has nothing to replay.
 REQUESTS_MAX = 36
 
 
@@ -60,7 +60,7 @@ def test_newest_records_of_several_partitions(config: KafkaConfig, topic: str) -
     assert values(reader.newest(topic, [1])) == {1: {}}
 
 
-def test_a_kept_consumer_reads_one_log_after_the_other(
+def test_a_reused_consumer_reads_one_log_after_another(
     config: KafkaConfig, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reader = Reader(config)
@@ -71,7 +71,7 @@ def test_a_kept_consumer_reads_one_log_after_the_other(
         for _ in range(3):
             assert values(reader.newest(topic, [0, 2])) == {0: {b"k": b"4"}, 2: {b"j": b"0"}}
             assert [r.value for chunk in reader.read(topic, 2, start=0) for r in chunk] == [b"0"]
-            # Left in the middle: what was fetched is not for the next.
+            # This read is abandoned halfway. Its prefetched records must not reach the next read.
             next(reader.read(topic, 0, start=0))
         assert values(reader.newest(topic, [0], uncommitted=True)) == {0: {b"k": b"5"}}
     assert made == ["read_committed", "read_committed", "read_committed", "read_uncommitted"]
@@ -82,7 +82,9 @@ def test_a_kept_consumer_reads_one_log_after_the_other(
     assert made == ["read_committed", "read_committed"]
 
 
-def test_opening_a_task_asks_little(kafka: str, unique: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_opening_a_task_makes_few_requests(
+    kafka: str, unique: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     world = TaskWorld(kafka, unique, tmp_path, None)
     world.open()
     world.commit({b"k": b"1"})
@@ -98,11 +100,11 @@ def test_opening_a_task_asks_little(kafka: str, unique: str, tmp_path: Path, cap
     assert 10 < len(sent) <= REQUESTS_MAX, sent
 
 
-def test_a_caller_may_take_longer_than_kafka_may(config: KafkaConfig, topic: str) -> None:
+def test_a_slow_caller_does_not_trigger_the_request_timeout(config: KafkaConfig, topic: str) -> None:
     reader = Reader(config)
     reader._config = replace(config, request_timeout_s=1)
     found = []
-    # Some chunks, each of which takes the caller longer than that.
+    # There are several chunks, and the caller takes longer than the timeout for each.
     for messages in reader._messages(topic, 0, 0, None, "read_committed", 2):
         found += [message.value() for message in messages]
         time.sleep(1.1)

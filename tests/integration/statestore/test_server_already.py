@@ -1,4 +1,4 @@
-"""A batch that a task has committed already, run again: the server says so to every client, also to a slow one."""
+"""When a committed batch runs again, the server tells every client that it is already committed, even a slow one."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ KEYS = keys_of(0, 1, 3)
 _LATE_S = 0.3
 
 
-class Late:
-    """A connection whose client sends its first bytes when the server could have answered and left."""
+class SlowConnection:
+    """A connection whose client sends its first bytes only after the server could have replied and ended the call."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -38,7 +38,7 @@ class Late:
 
 @pytest.fixture
 def server(kafka: str, unique: str, tmp_path: Path) -> Iterator[tuple[Path, int]]:
-    """Where a server listens whose task has committed batch 0, and the driver's epoch."""
+    """The address of a server whose task has committed batch 0, and the driver's epoch."""
     world = TaskWorld(kafka, unique, tmp_path / "state", None)
     address = tmp_path / "s.sock"
     server = StoreServer(ServerConfig("s", str(address), world.kafka, RocksConfig(), states=tmp_path / "states"))
@@ -65,11 +65,11 @@ def rows() -> pa.RecordBatch:
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["prompt", "late"])
-def test_it_is_read_and_written_without_an_error(server: tuple[Path, int], late: bool) -> None:
+def test_a_committed_batch_is_read_and_written_without_an_error(server: tuple[Path, int], late: bool) -> None:
     address, epoch = server
     with StoreClient(address, timeout_s=30) as client:
         if late:
-            client._client = Late(client._client)
+            client._client = SlowConnection(client._client)
         for attempt in range(2, 5):
             reading = client.read("q-0", epoch=epoch, batch=0)
             assert reading.already

@@ -1,4 +1,4 @@
-"""A store server ends when it is told to, also while a client has a call open, and leaves nothing behind."""
+"""A store server exits on request, even while a client has a call open, and leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.task import TaskWorld, keys_of
 from tests.support.waiting import await_, require_within
 
 ENDS_S = 5.0
-# It waits for a call that hangs, and for a store that cannot be closed.
+# The server first waits for a hanging call, and then for a store that cannot be closed.
 ENDS_UNCLOSED_S = 8.0
 Process = subprocess.Popen[bytes]
 
@@ -37,7 +37,7 @@ def address(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def server(world: TaskWorld, address: Path, request: pytest.FixtureRequest) -> Iterator[Process]:
-    """With the modules that a test is parametrized with."""
+    """A server process that imports the modules given by the test's parameter."""
     fields = {
         "name": "s",
         "address": str(address),
@@ -67,11 +67,13 @@ def told_by_its_driver_s_end(process: Process) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("tell", [told_by_signal, told_by_its_driver_s_end])
-def test_a_server_ends(world: TaskWorld, server: Process, address: Path, tell: Callable[[Process], None]) -> None:
+def test_a_server_exits_on_request(
+    world: TaskWorld, server: Process, address: Path, tell: Callable[[Process], None]
+) -> None:
     epoch = world.start_driver()
     with StoreClient(address, timeout_s=30) as client:
         client.open_task(world.spec, epoch)
-        # Of a worker that hangs.
+        # An open call of a worker that hangs.
         reading = client.read("q-0", epoch=epoch, batch=0)
         reading.states(pa.array(keys_of(0, 1, 1)))
         started = time.monotonic()
@@ -83,7 +85,7 @@ def test_a_server_ends(world: TaskWorld, server: Process, address: Path, tell: C
 
 
 @pytest.mark.parametrize("server", [["tests.support.held_tasks"]], indirect=True)
-def test_a_server_ends_though_a_task_is_held(world: TaskWorld, server: Process, address: Path) -> None:
+def test_a_server_exits_even_if_a_task_lock_is_held(world: TaskWorld, server: Process, address: Path) -> None:
     with StoreClient(address, timeout_s=30) as client:
         client.open_task(world.spec, world.start_driver())
         started = time.monotonic()
@@ -91,5 +93,5 @@ def test_a_server_ends_though_a_task_is_held(world: TaskWorld, server: Process, 
         assert os.EX_OK == server.wait(60)
         require_within(ENDS_UNCLOSED_S, started)
     assert not address.exists()
-    # What was not closed is in nobody's way.
+    # The store that was not closed does not block the next owner.
     world.open()

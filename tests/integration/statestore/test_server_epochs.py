@@ -1,4 +1,4 @@
-"""A server that outlives drivers serves the newest one alone, whatever an older one still asks."""
+"""A standalone server serves only the newest driver, and rejects the requests of older ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def world(new_world: TaskWorld) -> TaskWorld:
 
 @pytest.fixture
 def client(world: TaskWorld, tmp_path: Path) -> Iterator[StoreClient]:
-    """Of a server that no driver has started."""
+    """A client of a standalone server."""
     address = tmp_path / "s.sock"
     config = ServerConfig("s", str(address), world.kafka, RocksConfig(), states=tmp_path / "states")
     server = StoreServer(config)
@@ -43,7 +43,7 @@ def rows(value: bytes) -> pa.RecordBatch:
 
 
 def stage(client: StoreClient, epoch: int, value: bytes) -> None:
-    """Attempt 1 of batch 0, complete."""
+    """Stage all of attempt 1 of batch 0."""
     reading = client.read("q-0", epoch=epoch, batch=0)
     _, token = reading.states(pa.array([KEY]))
     reading.close()
@@ -67,7 +67,7 @@ def test_an_older_driver_cannot_commit_an_attempt_of_the_newer(world: TaskWorld,
     stage(client, older, b"older")
     newer = world.start_driver()
     client.open_task(world.spec, newer)
-    # Of the same number as the older one's, since every driver counts its attempts from 0.
+    # This attempt has the same number as the older driver's, because every driver counts attempts from 0.
     stage(client, newer, b"newer")
     for request in (
         lambda: commit(client, older),
@@ -80,14 +80,14 @@ def test_an_older_driver_cannot_commit_an_attempt_of_the_newer(world: TaskWorld,
     assert stored(client, newer) == bytes(8) + b"newer"
 
 
-def test_a_task_waits_for_the_driver_that_opens_it(world: TaskWorld, client: StoreClient) -> None:
+def test_a_newer_driver_must_open_the_task_before_using_it(world: TaskWorld, client: StoreClient) -> None:
     older = world.start_driver()
     client.open_task(world.spec, older)
     with pytest.raises(Unavailable, match="still open under an older driver's epoch"):
         stage(client, older + 1, b"newer")
 
 
-def test_a_pipeline_that_was_dropped_and_deployed_again_begins_with_small_epochs(
+def test_a_redeployed_pipeline_starts_again_with_low_epochs(
     world: TaskWorld, client: StoreClient, kafka: str, tmp_path: Path
 ) -> None:
     world.start_driver()
@@ -96,7 +96,7 @@ def test_a_pipeline_that_was_dropped_and_deployed_again_begins_with_small_epochs
     again = TaskWorld(kafka, f"{world.spec.pipeline}-again", tmp_path / "again", None)
     epoch = again.start_driver()
     assert epoch < newest and again.spec.name == world.spec.name
-    # Its batches topic is another one: who was first there says nothing here.
+    # It has a new batches topic, so the old epochs are not comparable.
     client.open_task(replace(again.spec, pipeline=world.spec.pipeline), epoch)
     stage(client, epoch, b"again")
     assert commit(client, epoch)
@@ -104,7 +104,7 @@ def test_a_pipeline_that_was_dropped_and_deployed_again_begins_with_small_epochs
     again.close()
 
 
-def test_a_task_of_another_pipeline_is_not_taken_for_one_s_own(
+def test_a_task_of_another_pipeline_with_the_same_name_is_not_used(
     world: TaskWorld, client: StoreClient, kafka: str, tmp_path: Path
 ) -> None:
     epoch = world.start_driver()
@@ -131,7 +131,7 @@ def test_a_task_of_another_pipeline_is_not_taken_for_one_s_own(
     other.close()
 
 
-def test_a_task_is_let_go_for_its_driver_and_newer_ones(world: TaskWorld, client: StoreClient) -> None:
+def test_only_the_owning_driver_or_a_newer_one_can_close_a_task(world: TaskWorld, client: StoreClient) -> None:
     older = world.start_driver()
     newer = world.start_driver()
     client.open_task(world.spec, newer)
@@ -145,7 +145,7 @@ def test_a_task_is_let_go_for_its_driver_and_newer_ones(world: TaskWorld, client
     assert commit(client, newer)
 
 
-def test_where_kafka_was_put_back_the_newest_driver_may_have_the_smaller_epoch(
+def test_after_kafka_was_restored_the_newest_driver_may_have_the_lower_epoch(
     world: TaskWorld, client: StoreClient
 ) -> None:
     _, _, lost = (world.start_driver() for _ in range(3))
@@ -162,7 +162,8 @@ def test_where_kafka_was_put_back_the_newest_driver_may_have_the_smaller_epoch(
     stage(client, newest, b"newest")
     with pytest.raises(Unavailable):
         commit(client, lost)
-    # It opens the task then, and must not take it from its owner, here or on a server where nobody has it.
+    # The old driver then reopens the task. It must not take it from the owner, here or on a server that does not host
+    # it.
     with pytest.raises(Fenced, match="Kafka has lost this driver's start record"):
         client.open_task(world.spec, lost)
     with pytest.raises(Fenced, match="Kafka has lost this driver's start record"):

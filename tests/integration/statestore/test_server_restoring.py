@@ -1,4 +1,4 @@
-"""What a store server answers, and logs, while one of its tasks is restored."""
+"""What a store server reports and logs while one of its tasks is being restored."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def world(new_world: TaskWorld) -> TaskWorld:
 
 @pytest.fixture
 def address(world: TaskWorld, tmp_path: Path) -> Iterator[Path]:
-    """Of a server in this process."""
+    """The address of a server in this process."""
     address = tmp_path / "s.sock"
     server = StoreServer(ServerConfig("s", str(address), world.kafka, RocksConfig(), states=tmp_path / "states"))
     yield address
@@ -35,7 +35,7 @@ def address(world: TaskWorld, tmp_path: Path) -> Iterator[Path]:
     server.shutdown()
 
 
-def test_a_server_says_how_far_a_restore_is_while_it_goes_on(
+def test_a_server_reports_the_progress_of_a_running_restore(
     world: TaskWorld, address: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.open()
@@ -51,7 +51,7 @@ def test_a_server_says_how_far_a_restore_is_while_it_goes_on(
 
     def reach(point: str) -> None:
         met.append(point)
-        # The sixth chunk is written and not told yet.
+        # The sixth chunk is written, but not reported yet.
         if met.count("recover.in-replay") == 6 and not half.is_set():
             half.set()
             assert go_on.wait(WAIT_S)

@@ -1,4 +1,4 @@
-"""What a task reads is what its store has committed, however much of it the cache of entries knows."""
+"""A task's reads return the committed state, however much of it is in the entry cache."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ THREE = KEYS[2]
 
 @pytest.fixture(params=[0, 4_000, ROCKS.entry_cache_bytes], ids=["no-cache", "small-cache", "cache"])
 def sized(request: pytest.FixtureRequest, kafka: str, unique: str, tmp_path: Path) -> Iterator[TaskWorld]:
-    """A task that runs, with room for no entry, some, or all."""
+    """A running task whose cache has room for no entries, some or all."""
     rocks = replace(ROCKS, entry_cache_bytes=request.param)
     world = TaskWorld(kafka, unique, tmp_path / "state", None, rocks=rocks)
     world.open()
@@ -33,7 +33,7 @@ def sized(request: pytest.FixtureRequest, kafka: str, unique: str, tmp_path: Pat
 
 
 def states(world: TaskWorld) -> dict[bytes, bytes]:
-    """Of every key, as the engine reads them before a batch: without their times."""
+    """The values of all keys without their timestamps, read as the engine does before a batch."""
     found = world.running.read(pa.array(KEYS, pa.binary()))[0].to_pylist()
     return {key: state[8:] for key, state in zip(KEYS, found, strict=True) if state is not None}
 
@@ -47,7 +47,7 @@ def test_every_batch_is_read_as_it_was_committed(sized: TaskWorld) -> None:
         assert states(sized) == expected == sized.entries()
 
 
-def test_what_another_owner_has_changed_is_read(sized: TaskWorld) -> None:
+def test_changes_by_another_owner_are_read(sized: TaskWorld) -> None:
     sized.commit({ONE: b"1", TWO: b"2"})
     sized.commit_elsewhere({ONE: b"other", TWO: None, THREE: b"3"})
     sized.open()
@@ -73,7 +73,7 @@ def test_committed_entries_are_read_from_memory(world: TaskWorld, monkeypatch: p
 
 
 @pytest.mark.parametrize("written", [False, True], ids=["before-write", "after-write"])
-def test_nothing_is_known_of_a_batch_that_could_not_be_applied(
+def test_a_batch_that_could_not_be_applied_is_not_cached(
     world: TaskWorld, monkeypatch: pytest.MonkeyPatch, written: bool
 ) -> None:
     task = world.running
@@ -105,7 +105,7 @@ def test_an_attempt_that_is_not_committed_is_not_read(world: TaskWorld) -> None:
     assert states(world) == {ONE: b"1", TWO: b"2"} == world.entries()
 
 
-def test_windows_out_of_retention_are_not_known(kafka: str, unique: str, tmp_path: Path) -> None:
+def test_expired_windows_are_not_served_from_the_cache(kafka: str, unique: str, tmp_path: Path) -> None:
     minute, begin = 60_000, 1_700_000_040_000
     world = TaskWorld(kafka, unique, tmp_path / "state", None)
     world.spec = replace(world.spec, store=replace(world.spec.store, retention_ms=2 * minute))
@@ -124,6 +124,6 @@ def test_windows_out_of_retention_are_not_known(kafka: str, unique: str, tmp_pat
 
 
 @pytest.mark.parametrize("size", [-1, 1 << 31])
-def test_a_cache_larger_than_a_column_is_refused(size: int) -> None:
+def test_a_cache_larger_than_an_arrow_column_is_refused(size: int) -> None:
     with pytest.raises(ValueError, match="entry_cache_bytes"):
         RocksConfig(entry_cache_bytes=size)

@@ -1,4 +1,4 @@
-"""What fails within a task in a way that nobody has thought of must not leave a store that says it is right."""
+"""An unexpected error inside a task must not leave a wrong store that appears valid."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def memory_is_short(*_: Any, **__: Any) -> None:
     raise MemoryError
 
 
-def test_a_batch_that_could_not_be_applied_is_found_again(world: TaskWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_batch_that_could_not_be_applied_is_recovered(world: TaskWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     task = world.running
     with monkeypatch.context() as patch:
         patch.setattr(task.store, "commit", memory_is_short)
@@ -29,7 +29,9 @@ def test_a_batch_that_could_not_be_applied_is_found_again(world: TaskWorld, monk
     assert world.entries() == {ONE: b"1", TWO: b"2"}
 
 
-def test_half_of_an_attempt_is_not_committed_as_another(world: TaskWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_partly_staged_attempt_is_not_committed_as_an_earlier_one(
+    world: TaskWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     task = world.running
     whole = task.begin_stage(batch=1, attempt=1, token=task.token)
     task.close_stage(whole)
@@ -43,7 +45,7 @@ def test_half_of_an_attempt_is_not_committed_as_another(world: TaskWorld, monkey
     assert world.entries() == {ONE: b"1", TWO: b"2"}
 
 
-def test_an_opening_that_fails_in_its_last_step_lets_everything_go(
+def test_an_open_that_fails_in_its_last_step_releases_everything(
     world: TaskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = world.running
@@ -59,10 +61,10 @@ def test_an_opening_that_fails_in_its_last_step_lets_everything_go(
         second.close()
 
 
-def test_a_task_whose_position_kafka_has_lost_goes_back_before_it_writes(world: TaskWorld) -> None:
+def test_a_task_whose_commit_record_kafka_has_lost_recovers_before_it_writes(world: TaskWorld) -> None:
     task = world.running
     world.commit({TWO: b"2"})
-    # So it seems: Kafka has less than what the task has committed.
+    # Make it look as if Kafka had less than the task has committed.
     task._position_end += 2
     ends = world.reader.begins_and_ends(world.spec.store.changelog_topic, [0])
     with pytest.raises(Unavailable, match=r"batch was not committed .*kafka has lost committed records"):

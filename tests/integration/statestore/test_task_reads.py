@@ -1,4 +1,4 @@
-"""Readers of a task's windows see one committed version, whole, and wait for no batch that is under way."""
+"""Readers of a windowed task see one complete committed version, and do not wait for a batch in progress."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from statestore.store import Entry, Isolation
 from tests.support.task import PLAN, TaskWorld, keys_of, stage_windows, window_rows
 
 MINUTE = 60_000
-RETENTION = 2 * MINUTE  # segments of a minute
-BEGIN = 1_700_000_040_000  # begins a minute
+RETENTION = 2 * MINUTE  # gives one-minute segments
+BEGIN = 1_700_000_040_000  # the start of a minute
 WAIT_S = 20
 A, B = keys_of(0, 1, 2)
 Windows = dict[tuple[bytes, int], bytes]
 OLD: Windows = {(A, BEGIN): b"old", (B, BEGIN + MINUTE): b"old"}
-# By its stream time the first window of `OLD` cannot be read any more, though its segment is still there.
+# At this batch's stream time the first window of `OLD` has expired, but its segment still exists.
 CHANGES: Windows = {(B, BEGIN + MINUTE): b"new", (A, BEGIN + 2 * MINUTE): b"new"}
 NEW: Windows = CHANGES
 OLD_ORDER, NEW_ORDER = StreamProgress(BEGIN + MINUTE), StreamProgress(BEGIN + 2 * MINUTE + 30_000)
@@ -39,7 +39,7 @@ OLD_ORDER, NEW_ORDER = StreamProgress(BEGIN + MINUTE), StreamProgress(BEGIN + 2 
 
 @pytest.fixture
 def world(kafka: str, unique: str, tmp_path: Path) -> Iterator[TaskWorld]:
-    """A task with windows of which `OLD` is committed."""
+    """A windowed task that has committed `OLD`."""
     world = TaskWorld(kafka, unique, tmp_path / "state", None)
     world.spec = replace(world.spec, store=replace(world.spec.store, retention_ms=RETENTION))
     yield world
@@ -73,7 +73,7 @@ def content(task: Task, isolation: Isolation = Isolation.READ_COMMITTED) -> Wind
 
 @contextmanager
 def held_at(point: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Event]:
-    """Within, whoever comes to the failpoint says so and waits there."""
+    """Inside the block, a thread that reaches the failpoint signals that and then waits there."""
     there, go_on = Event(), Event()
 
     def reach(name: str) -> None:
@@ -107,7 +107,7 @@ def test_a_reader_does_not_wait_for_a_commit_and_sees_one_version(
         committing = pool.submit(task.commit, batch=batch, attempt=1, plan=PLAN)
         assert there.wait(WAIT_S)
         assert expected == pool.submit(content, task).result(WAIT_S)
-        # What is staged and what is committed of it look the same to whoever wants both.
+        # A READ_UNCOMMITTED reader sees the changes once, whether they are staged or already applied.
         uncommitted = pool.submit(content, task, Isolation.READ_UNCOMMITTED).result(WAIT_S)
         assert CHANGES == {window: value for window, value in uncommitted.items() if window in CHANGES}
         assert not committing.done()
@@ -131,7 +131,7 @@ def test_a_commit_between_two_segments_is_seen_whole(task: Task, monkeypatch: py
     assert opened[:1] == opened[2:3]
 
 
-def test_whoever_wants_staged_rows_gets_all_of_a_batch_or_none(
+def test_an_uncommitted_read_sees_all_of_a_staged_batch_or_none(
     task: Task, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put_all, reading = task.store.put_all, list[Future[Windows]]()
@@ -140,7 +140,7 @@ def test_whoever_wants_staged_rows_gets_all_of_a_batch_or_none(
         put_all(space, changes)
         if not reading:
             reading.append(pool.submit(content, task, Isolation.READ_UNCOMMITTED))
-            # Time to read, if nothing keeps it from that.
+            # Give the reader time to finish, in case nothing blocks it.
             with pytest.raises(TimeoutError):
                 reading[0].result(0.3)
 
@@ -151,7 +151,7 @@ def test_whoever_wants_staged_rows_gets_all_of_a_batch_or_none(
 
 @pytest.fixture
 def client(world: TaskWorld, tmp_path: Path) -> Iterator[StoreClient]:
-    """Of a server in this process; a call that waits longer than `WAIT_S` fails."""
+    """A client of a server in this process. A call that waits longer than `WAIT_S` fails."""
     address = tmp_path / "s.sock"
     server = StoreServer(ServerConfig("s", str(address), world.kafka, RocksConfig(), states=tmp_path / "states"))
     with StoreClient(address, timeout_s=WAIT_S) as client:
@@ -161,7 +161,7 @@ def client(world: TaskWorld, tmp_path: Path) -> Iterator[StoreClient]:
 
 
 class Driver:
-    """Commits batches over a server's own calls, and queries it."""
+    """Commits batches and runs queries through the server's API."""
 
     def __init__(self, world: TaskWorld, client: StoreClient) -> None:
         self.client, self.epoch = client, world.start_driver()
@@ -208,7 +208,7 @@ def test_a_query_of_the_committed_version_never_shows_a_staged_batch(
     assert NEW == driver.query(Isolation.READ_COMMITTED) == driver.query(Isolation.READ_UNCOMMITTED)
 
 
-def test_an_attempt_that_is_made_again_does_not_hold_what_the_one_before_has_read(
+def test_a_retried_attempt_drops_the_hashes_that_the_previous_one_read(
     world: TaskWorld, client: StoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made: list[Watched] = []

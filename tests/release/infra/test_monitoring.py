@@ -1,4 +1,4 @@
-"""Prometheus and Alertmanager as part of the stack: fetched without root, started, repeated, stopped without a rest."""
+"""Prometheus and Alertmanager in the stack: they are fetched without root, start idempotently and stop completely."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_both_start_with_our_rules_and_find_drivers_by_their_files(
 
 
 @pytest.mark.full
-def test_a_machine_without_them_is_told_how_to_get_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_programs_give_an_installation_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     stack = Stack(tmp_path / "home", cache=tmp_path / "cache")
     assert not stack.monitoring.installed()

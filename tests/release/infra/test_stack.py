@@ -1,4 +1,4 @@
-"""The stack: `up` is harmless to repeat and safe to race, `down` leaves nothing whatever has happened before."""
+"""The local stack: `up` is idempotent and safe to run concurrently, and `down` always stops every process."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def kill(pid: int | None) -> None:
 
 
 @pytest.mark.full
-def test_stack_comes_up_once_and_goes_down_whole(
+def test_stack_starts_once_and_stops_completely(
     stack: Stack, leftovers: Leftovers, record_property: Callable[[str, object], None]
 ) -> None:
     steps: list[tuple[str, str]] = []
@@ -83,7 +83,7 @@ def test_stack_comes_up_once_and_goes_down_whole(
 
 
 @pytest.mark.full
-def test_failing_component_is_told_and_what_was_started_is_stopped(stack: Stack, leftovers: Leftovers) -> None:
+def test_failing_component_is_reported_and_the_started_ones_are_stopped(stack: Stack, leftovers: Leftovers) -> None:
     with pytest.raises(StartFailed, match="broken on purpose"):
         stack.up(components=["s3", "dagster"], **with_dagster("broken_definitions"))
     assert [] == leftovers()
@@ -91,7 +91,7 @@ def test_failing_component_is_told_and_what_was_started_is_stopped(stack: Stack,
 
 
 @pytest.mark.full
-def test_failing_component_leaves_alone_what_ran_before(stack: Stack, leftovers: Leftovers) -> None:
+def test_failing_component_does_not_stop_those_that_were_already_running(stack: Stack, leftovers: Leftovers) -> None:
     before = stack.up(components=["kafka"])
     with pytest.raises(InfraError, match="configuration cannot be read"):
         stack.up(dagster_module="tiny_definitions", dagster_yaml=stack.home / "none.yaml")
@@ -140,7 +140,7 @@ def test_two_ups_at_once_start_one_broker(stack: Stack, leftovers: Leftovers) ->
 
 
 @pytest.mark.full
-def test_wipe_deletes_a_home_of_ours_and_not_the_cache(stack: Stack) -> None:
+def test_wipe_deletes_a_home_that_up_created_but_not_the_cache(stack: Stack) -> None:
     stack.up(components=["kafka"])
     assert ENTRIES == {path.name for path in stack.home.iterdir()}
     stack.down(wipe=True)
@@ -151,7 +151,7 @@ def test_wipe_deletes_a_home_of_ours_and_not_the_cache(stack: Stack) -> None:
 
 
 @pytest.mark.full
-def test_wipe_of_a_home_that_was_not_ours_deletes_only_our_entries(stack: Stack) -> None:
+def test_wipe_of_a_preexisting_home_deletes_only_our_entries(stack: Stack) -> None:
     stack.home.mkdir()
     (stack.home / "letter.txt").touch()
     stack.up(components=["s3"])
@@ -165,11 +165,13 @@ def test_wipe_of_a_home_that_was_not_ours_deletes_only_our_entries(stack: Stack)
     [
         (["backups"], ["backups"]),
         (["letter.txt", "metastore.db", "state"], ["letter.txt", "state"]),
-        # An operator's own, beside what a deploy before the first `up` has made.
+        # An operator's own entry, next to those that a deploy created before the first `up`.
         (["backups", "metastore.db", "metastore.db-wal"], ["backups"]),
     ],
 )
-def test_wipe_leaves_what_may_be_of_others_and_says_so(stack: Stack, theirs: list[str], left: list[str]) -> None:
+def test_wipe_keeps_and_reports_entries_that_may_belong_to_others(
+    stack: Stack, theirs: list[str], left: list[str]
+) -> None:
     for name in theirs:
         (stack.home / name).mkdir(parents=True)
     stack.up(components=[])
@@ -180,7 +182,7 @@ def test_wipe_leaves_what_may_be_of_others_and_says_so(stack: Stack, theirs: lis
 
 
 @pytest.mark.full
-def test_of_many_that_a_wipe_leaves_some_are_named(tmp_path: Path) -> None:
+def test_wipe_names_only_some_of_many_remaining_entries(tmp_path: Path) -> None:
     assert "" == what_is_left(tmp_path)
     for number in range(12):
         (tmp_path / f"{number:02}").touch()
@@ -189,7 +191,7 @@ def test_of_many_that_a_wipe_leaves_some_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_wipe_deletes_the_database_first_and_its_own_mark_and_lock_last(
+def test_wipe_deletes_the_database_first_and_its_marker_and_lock_last(
     stack: Stack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stack.up(components=[])
@@ -206,13 +208,13 @@ def test_a_wipe_deletes_the_database_first_and_its_own_mark_and_lock_last(
 
     monkeypatch.setattr(Path, "unlink", noted)
     stack.down(wipe=True)
-    # What `down` itself deletes goes before.
+    # The files that `down` always deletes go first.
     assert "stack.json" == deleted[0]
     assert [*database, "api-token", "zoo", ".made-by-up", "stack.lock"] == deleted[1:]
 
 
 @pytest.mark.full
-def test_status_of_nothing_is_stopped_and_makes_nothing(stack: Stack) -> None:
+def test_status_of_a_missing_home_is_stopped_and_creates_nothing(stack: Stack) -> None:
     status = stack.status()
     assert {"stopped"} == {component.state for component in status.components}
     assert (None, None) == (status.bootstrap_servers, status.dagster_url)
@@ -229,7 +231,7 @@ def start_sleeping(stack: Stack) -> ProcessRecord:
 
 
 @pytest.mark.full
-def test_copy_of_a_home_that_runs_is_refused_and_ends_nothing(stack: Stack, tmp_path: Path) -> None:
+def test_copy_of_a_running_home_is_refused_and_stops_nothing(stack: Stack, tmp_path: Path) -> None:
     started = start_sleeping(stack)
     shutil.copytree(stack.home, tmp_path / "copy")
     copy = Stack(tmp_path / "copy")
@@ -244,7 +246,7 @@ def test_copy_of_a_home_that_runs_is_refused_and_ends_nothing(stack: Stack, tmp_
 
 
 @pytest.mark.full
-def test_moved_home_runs_on_and_goes_down_whole(stack: Stack, tmp_path: Path, leftovers: Leftovers) -> None:
+def test_moved_home_keeps_running_and_stops_completely(stack: Stack, tmp_path: Path, leftovers: Leftovers) -> None:
     started = start_sleeping(stack)
     stack.home.rename(tmp_path / "moved")
     moved = Stack(tmp_path / "moved")
@@ -260,7 +262,7 @@ def mode_of(path: Path) -> str:
 
 
 @pytest.mark.full
-def test_home_and_what_is_in_it_are_for_their_user_alone(tmp_path: Path) -> None:
+def test_home_and_its_contents_are_private_to_their_user(tmp_path: Path) -> None:
     stack = Stack(tmp_path / "new")
     with FileLock(stack.home / "stack.lock"):
         start_sleeping(stack)
@@ -270,7 +272,9 @@ def test_home_and_what_is_in_it_are_for_their_user_alone(tmp_path: Path) -> None
 
 @pytest.mark.full
 @pytest.mark.parametrize(("made_by_up", "mode"), [(True, "0o700"), (False, "0o755")])
-def test_home_that_up_made_once_is_closed_and_another_folder_left(tmp_path: Path, made_by_up: bool, mode: str) -> None:
+def test_home_that_up_created_is_made_private_and_another_folder_is_not(
+    tmp_path: Path, made_by_up: bool, mode: str
+) -> None:
     stack = Stack(tmp_path / "old")
     stack.home.mkdir()
     stack.home.chmod(0o755)

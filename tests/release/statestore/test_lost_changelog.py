@@ -1,4 +1,4 @@
-"""What has lost its end is not written to, as long as it can be seen that it lacks something, nor taken for all there was."""
+"""A log that has lost its last records is not treated as complete, and is not written to while the loss is detectable."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.full
 
 @pytest.fixture(scope="module")
 def own(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
-    """A broker that may lose something."""
+    """A separate broker whose logs the test may truncate."""
     with own_broker(tmp_path_factory.mktemp("broker")) as stack:
         yield stack
 
@@ -37,7 +37,7 @@ def kafka(own: Stack) -> str:
 
 
 class Log:
-    """Partition 0 of a topic, and the file that it is in."""
+    """Partition 0 of a topic, and its segment file."""
 
     def __init__(self, stack: Stack, reader: Reader, topic: str) -> None:
         self._stack, self._reader, self._topic = stack, reader, topic
@@ -47,22 +47,22 @@ class Log:
         return self._reader.begin_and_end(self._topic, 0)[1]
 
     def size(self) -> int:
-        """In bytes, with the end of every transaction."""
+        """The file's size in bytes, once every transaction marker is written."""
         await_("settled", lambda: self._reader.stable_end(self._topic, 0) == self.end())
         return self._segment.stat().st_size
 
     def lose(self, size: int) -> None:
-        """All behind that size: what had not yet reached the broker's disk."""
+        """Truncate the file to this size, as if the rest had never reached the broker's disk."""
         self.size()
         lose_end(self._stack, self._segment, size)
 
 
-def test_a_pipeline_s_task_stops_and_fills_no_hole(own: Stack, world: TaskWorld) -> None:
+def test_a_pipeline_task_stops_and_does_not_reuse_the_lost_offsets(own: Stack, world: TaskWorld) -> None:
     log = Log(own, world.reader, world.spec.store.changelog_topic)
     size, end = log.size(), log.end()
     world.commit({TWO: b"2"})
     log.lose(size)
-    # As long as what is lost: behind it nobody could tell.
+    # A batch as long as the lost part. If it were written, the loss would be undetectable.
     with pytest.raises(Unrecoverable, match="changelog was truncated"):
         world.commit({ONE: b"3"})
     assert world.running.state is not TaskState.RUNNING
@@ -71,7 +71,7 @@ def test_a_pipeline_s_task_stops_and_fills_no_hole(own: Stack, world: TaskWorld)
         world.open()
 
 
-def test_going_back_fills_no_hole(own: Stack, world: TaskWorld) -> None:
+def test_a_rewind_does_not_reuse_the_lost_offsets(own: Stack, world: TaskWorld) -> None:
     log = Log(own, world.reader, world.spec.store.changelog_topic)
     size, end = log.size(), log.end()
     world.commit({TWO: b"2"})
@@ -92,7 +92,7 @@ def test_going_back_fills_no_hole(own: Stack, world: TaskWorld) -> None:
 
 @pytest.fixture
 def snapshotted(kafka: str, unique: str, tmp_path: Path) -> Iterator[TaskWorld]:
-    """A pipeline's task that nobody has opened yet, with snapshots."""
+    """An unopened pipeline task with snapshots."""
     config = config_of(tmp_path / "objects", pin_life_s=600, minimum_age_s=1200)
     world = TaskWorld(kafka, unique, tmp_path / "state", config)
     yield world
@@ -104,9 +104,9 @@ def older_of(world: TaskWorld) -> Path:
 
 
 def written(own: Stack, world: TaskWorld) -> tuple[tuple[Log, int], tuple[Log, int]]:
-    """Three batches, a snapshot of the last and a copy of the store as of the first.
+    """Commit three batches, snapshot the last, and copy the store after the first.
 
-    Gives the task's positions and its changelog, and how long each was after the first.
+    Returns the task's commit log and changelog, and their sizes after the first batch.
     """
     world.open()
     world.commit({ONE: b"1"})
@@ -122,7 +122,7 @@ def written(own: Stack, world: TaskWorld) -> tuple[tuple[Log, int], tuple[Log, i
 
 
 @pytest.mark.parametrize("loses", ["nothing else", "the disk"])
-def test_batches_that_are_done_and_lost_of_a_task_are_not_given_up(
+def test_finished_batches_that_kafka_lost_for_one_task_are_not_discarded(
     own: Stack, snapshotted: TaskWorld, loses: str
 ) -> None:
     world = snapshotted
@@ -141,7 +141,7 @@ def test_batches_that_are_done_and_lost_of_a_task_are_not_given_up(
         checkpoint = database.checkpoint()
         database.close()
         assert checkpoint is not None and 2 == checkpoint.batch
-    # Nor when nothing has them any more but the changelog: whoever replays what comes behind them would apply them.
+    # The same holds if only the changelog still has them, because a replay of later batches would apply them.
     shutil.rmtree(world.spec.folder, ignore_errors=True)
     world.repository.objects.delete([world.repository.layout.manifest(2)])
     with pytest.raises(Unrecoverable, match="Kafka has lost committed batches of this task") as raised:
@@ -150,7 +150,7 @@ def test_batches_that_are_done_and_lost_of_a_task_are_not_given_up(
 
 
 @pytest.mark.parametrize("has_older_store", [True, False])
-def test_where_the_changelog_has_lost_them_as_well_a_task_can_go_on_from_its_position(
+def test_a_task_can_continue_from_its_commit_record_if_the_changelog_lost_the_batches_too(
     own: Stack, snapshotted: TaskWorld, has_older_store: bool
 ) -> None:
     world = snapshotted
@@ -161,7 +161,7 @@ def test_where_the_changelog_has_lost_them_as_well_a_task_can_go_on_from_its_pos
         log.lose(size)
     shutil.rmtree(world.spec.folder)
     if has_older_store:
-        # The machine has lost its power, and with it what had not been synced.
+        # The machine lost power, and with it the unsynced writes.
         shutil.copytree(older_of(world), world.spec.folder)
     with pytest.raises(Unrecoverable, match="Kafka has lost committed batches of this task") as raised:
         world.open()
@@ -170,14 +170,14 @@ def test_where_the_changelog_has_lost_them_as_well_a_task_can_go_on_from_its_pos
     assert 0 == world.open().plan.batch
     assert {ONE: b"1"} == world.entries()
     commit_batch(world.running, 3, {TWO: b"4"}, plan=PLAN, ends={"0": 4})
-    # However often it is brought up from here on.
+    # Every later recovery gives the same state.
     world.close()
     shutil.rmtree(world.spec.folder)
     assert 3 == world.open().plan.batch
     assert {ONE: b"1", TWO: b"4"} == world.entries()
 
 
-def test_a_running_task_does_not_go_on_without_batches_that_are_done(own: Stack, snapshotted: TaskWorld) -> None:
+def test_a_running_task_does_not_continue_without_finished_batches(own: Stack, snapshotted: TaskWorld) -> None:
     (positions, size), _ = written(own, snapshotted)
     snapshotted.finish(2)
     positions.lose(size)
@@ -187,7 +187,7 @@ def test_a_running_task_does_not_go_on_without_batches_that_are_done(own: Stack,
     assert [2] == snapshotted.repository.batches()
 
 
-def test_batches_that_are_lost_and_come_again_are_dropped(own: Stack, snapshotted: TaskWorld) -> None:
+def test_lost_batches_that_will_run_again_are_dropped(own: Stack, snapshotted: TaskWorld) -> None:
     (positions, size), _ = written(own, snapshotted)
     snapshotted.close()
     positions.lose(size)
@@ -196,7 +196,9 @@ def test_batches_that_are_lost_and_come_again_are_dropped(own: Stack, snapshotte
     assert [] == snapshotted.repository.batches()
 
 
-def test_a_program_s_task_stops_and_fills_no_hole(own: Stack, kafka: str, unique: str, tmp_path: Path) -> None:
+def test_a_stream_task_stops_and_does_not_reuse_the_lost_offsets(
+    own: Stack, kafka: str, unique: str, tmp_path: Path
+) -> None:
     feed, program = Input(kafka, unique), Counting(config_for(kafka, unique, tmp_path / "state"), ("indexed",))
     program.task.open()
     feed.send(1)

@@ -1,7 +1,7 @@
-"""Random lives of a store: writes, reads at both isolations, commits, deaths at every point; each equals its model.
+"""Runs random writes, reads at both isolation levels, commits and crashes on a store, and compares it with a model.
 
-The run prints its seed; ROLLFORWARD_SEED replays it, ROLLFORWARD_SEED=random takes a new one. A failure is shown as it
-was found, and as the smallest such life with ROLLFORWARD_SHRINK=1.
+The run prints its seed. ROLLFORWARD_SEED replays it, and ROLLFORWARD_SEED=random picks a new one. With
+ROLLFORWARD_SHRINK=1 a failure is shrunk to the shortest failing sequence.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Model = dict[bytes, bytes]
 
 
 class KeyValueMachine(StoreMachine):
-    """Puts, deletions, range deletions; reads by key, by range, in both directions; scans held over commits."""
+    """Puts, deletes and range deletes; point and range reads in both directions; scans that stay open across commits."""
 
     store: KeyValue
     scans = Bundle("scans")
@@ -76,7 +76,7 @@ class KeyValueMachine(StoreMachine):
         self.wrote(models[1:])
 
     def delete_range(self, bounds: Bounds) -> None:
-        """The changelog has no deletion by range: it gets a tombstone for every key."""
+        """A changelog has no range deletes, so it gets a tombstone for every key."""
         lower, upper = bounds
         self.store.transaction.delete_range("s", lower, upper)
         models = [self.models[-1]]
@@ -115,7 +115,7 @@ class KeyValueMachine(StoreMachine):
 
     @rule(scan=consumes(scans))
     def finish_scan(self, scan: Any) -> None:
-        """A scan shows what was there when it began, if its store is still open."""
+        """A scan returns the entries as of its start, if its store is still open."""
         store, entries, expected = scan
         if store is self.store:
             assert expected == list(entries)
@@ -125,7 +125,7 @@ MACHINES: list[type[StoreMachine]] = [KeyValueMachine, WindowMachine, SessionMac
 
 
 def chosen_seed() -> int:
-    """From ROLLFORWARD_SEED; printed, so that a failure can be replayed."""
+    """The seed from ROLLFORWARD_SEED. It is printed so that a failure can be replayed."""
     given = os.environ.get("ROLLFORWARD_SEED", "20261121")
     number = random.randrange(2**32) if given == "random" else int(given)
     print(f"seed {number}; replay with ROLLFORWARD_SEED={number}")
@@ -133,7 +133,7 @@ def chosen_seed() -> int:
 
 
 def live(machine: type[StoreMachine], setup: Setup, *, lives: int, length: int) -> int:
-    """Run a machine so many times, for about so many steps each; returns how many steps there were."""
+    """Run a state machine this many times, for about this many steps each. Returns the total number of steps."""
     under_test = type(machine.__name__, (machine,), {"setup": replace(setup, uncommitted_bytes_max=BYTES_MAX)})
     before = StoreMachine.steps
     run_state_machine_as_test(
@@ -144,8 +144,7 @@ def live(machine: type[StoreMachine], setup: Setup, *, lives: int, length: int) 
             deadline=None,
             database=None,
             suppress_health_check=list(HealthCheck),
-            # Shrinking takes many minutes, for every step may open a database: ask for it when there is something to
-            # shrink.
+            # Shrinking takes many minutes, because every step may open a database. Turn it on only after a failure.
             phases=(Phase.generate, Phase.shrink) if os.environ.get("ROLLFORWARD_SHRINK") else (Phase.generate,),
         ),
     )
@@ -155,7 +154,7 @@ def live(machine: type[StoreMachine], setup: Setup, *, lives: int, length: int) 
 @pytest.mark.full
 @pytest.mark.parametrize("setup", SETUPS, ids=str)
 @pytest.mark.parametrize("machine", MACHINES)
-def test_every_life_of_a_store_equals_its_model(machine: type[StoreMachine], setup: Setup) -> None:
+def test_a_store_equals_its_model_after_any_sequence_of_steps(machine: type[StoreMachine], setup: Setup) -> None:
     live(machine, setup, lives=6, length=30)
 
 

@@ -1,4 +1,4 @@
-"""What the tests of the local stack share: one Java, one cache of jars, and a check that no test leaves a process."""
+"""Fixtures for the local stack's tests: a shared Java and jar cache, and a check for leaked processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from infra.stack import Stack
 
 
 def marked_below(folder: Path) -> list[int]:
-    """The pids of live processes whose record lies below a folder."""
+    """The pids of the live processes whose process record is under a folder."""
     found = []
     for process in psutil.process_iter():
         try:
@@ -40,7 +40,7 @@ def kafka_jars(java: JavaHome) -> list[Path]:
 
 @pytest.fixture
 def leftovers(tmp_path: Path) -> Iterator[Callable[[], list[int]]]:
-    """Asks for processes that were started below the test's folder; none may be there at the end."""
+    """Lists the processes started under the test's folder, and asserts at teardown that none is left."""
     yield lambda: marked_below(tmp_path)
     left = marked_below(tmp_path)
     for pid in left:

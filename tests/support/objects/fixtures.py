@@ -1,4 +1,4 @@
-"""One prefix a test on the session's servers."""
+"""Gives each test its own key prefix on the session's object storage servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A task of its own on the session's broker, with snapshots in a folder."""
+"""Gives each test its own task on the session's broker, with snapshots in a local folder."""
 
 from __future__ import annotations
 

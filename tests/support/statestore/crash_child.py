@@ -1,11 +1,12 @@
-"""The process that crash tests kill: `python -m tests.support.statestore.crash_child <folder> <mechanism> <seed> <rounds>`.
+"""The process that crash tests kill: `python -m tests.support.statestore.crash_child <folder> <mechanism> <seed>
+<rounds>`.
 
-It lives one task with a key-value and a window store, round by round. Kafka is played by a folder: before it commits,
-a round is written there and synced (what it sends to the changelogs, what the stores hold after it), and from then on
-it is committed, whatever the stores know of it. A new process brings its stores there by the changelog and goes on.
+It runs one task with a key-value store and a window store, in rounds. A directory stands in for Kafka. Before the
+stores commit, the round's changelog records and the expected store contents are written there and synced. From then on
+the round is committed, whatever the stores hold. A new process restores its stores from those records and continues.
 
-    <folder>/task/             the task
-    <folder>/rounds/<round>    the committed rounds, JSON
+    <folder>/task/            the task
+    <folder>/rounds/<round>   the committed rounds, JSON
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ Content = list[list[str]]
 
 @dataclass
 class Round:
-    """`records` are the round's own; offsets and contents are those of the stores after it."""
+    """One committed round: its changelog `records`, and the stores' offsets and contents after it."""
 
     number: int = 0
     records: list[tuple[str, str, str | None]] = field(default_factory=list)
@@ -44,13 +45,13 @@ class Round:
 
 
 def committed_rounds(folder: Path) -> list[Round]:
-    """From round 0, which is empty, to the last committed one."""
+    """All committed rounds, starting with the empty round 0."""
     paths = sorted(path for path in (folder / "rounds").glob("*") if path.suffix != ".tmp")
     return [Round(), *(Round(**json.loads(path.read_text())) for path in paths)]
 
 
 def commit_round(folder: Path, done: Round) -> None:
-    """The stand-in for Kafka's commit: the file appears whole, and is on the disk when this returns."""
+    """Stands in for Kafka's commit: writes the round's file atomically and durably."""
     path = folder / "rounds" / f"{done.number:06}"
     with path.with_suffix(".tmp").open("w") as file:
         json.dump(done.__dict__, file)
@@ -69,13 +70,13 @@ def stores(mechanism: TransactionalMechanism | None) -> dict[str, Kind]:
 
 
 def content(store: Kind) -> Content:
-    """Everything in a store, as texts."""
+    """All entries of a store, as strings."""
     assert isinstance(store, KeyValue | Window)
     return [[str(key), value.hex()] for key, value in store.all()]
 
 
-class Life:
-    """One process."""
+class TaskProcess:
+    """The work of one process, from recovery until it exits or is killed."""
 
     def __init__(self, folder: Path, mechanism: TransactionalMechanism | None, seed: int) -> None:
         self.folder, self.seed = folder, seed
@@ -108,7 +109,7 @@ class Life:
         return rounds[-1]
 
     def round(self, last: Round) -> Round:
-        """Write, commit in the stand-in for Kafka, commit in the stores."""
+        """Write a round, commit it to the stand-in for Kafka, and then commit the stores."""
         number = last.number + 1
         choose = random.Random(f"{self.seed} {number}")
         self.sent.clear()
@@ -135,7 +136,7 @@ class Life:
 def main() -> None:
     folder, mechanism, seed, rounds = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
     (folder / "rounds").mkdir(exist_ok=True)
-    life = Life(folder, None if mechanism == "direct" else TransactionalMechanism(mechanism), seed)
+    life = TaskProcess(folder, None if mechanism == "direct" else TransactionalMechanism(mechanism), seed)
     done = life.recover()
     print("recovered", flush=True)
     for _ in range(rounds):

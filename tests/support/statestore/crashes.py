@@ -1,6 +1,6 @@
-"""Death inside one process: the folder is copied at the moment, as `kill -9` would leave it, and the call ends there.
+"""Simulates a crash inside the test process: copies the folder as `kill -9` would leave it, and aborts the call.
 
-The operating system keeps what a killed process has written, so a copy of the files is what the next process finds.
+The operating system keeps what a killed process has written, so the copy is what the next process would find.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from statestore import failpoints
 
 
 class Killed(BaseException):
-    """The process died at this point. No `except Exception` may stop it."""
+    """Signals a simulated crash. `except Exception` must not catch it."""
 
     def __init__(self, point: str) -> None:
         super().__init__(point)
         self.point = point
 
 
-def photograph(folder: Path, copy: Path) -> None:
-    """Copy a task's folder as it is at this moment, though RocksDB may be at work in the background."""
+def copy_live_folder(folder: Path, copy: Path) -> None:
+    """Copy a task's folder consistently, even while RocksDB's background threads are changing it."""
     while True:
         shutil.rmtree(copy, ignore_errors=True)
         try:
@@ -39,7 +39,7 @@ def photograph(folder: Path, copy: Path) -> None:
 
 
 def _sizes(folder: Path) -> dict[str, int]:
-    # The info log tells what RocksDB does, and is not part of the state.
+    # The info log only describes RocksDB's activity, and is not part of the state.
     return {
         str(path.relative_to(folder)): path.stat().st_size
         for path in folder.rglob("*")
@@ -49,7 +49,9 @@ def _sizes(folder: Path) -> dict[str, int]:
 
 @contextmanager
 def dying(points: Iterable[str], folder: Path, copy: Path, *, passes: int = 0) -> Iterator[None]:
-    """Within, when one of the points is reached for the `passes + 1`-th time, the folder is copied and `Killed` raised."""
+    """Inside the block, copy the folder and raise `Killed` when one of the failpoints is reached after `passes` earlier
+    visits.
+    """
     left = passes
     dead: Killed | None = None
     with TemporaryDirectory() as armed, pytest.MonkeyPatch.context() as patch:
@@ -57,11 +59,12 @@ def dying(points: Iterable[str], folder: Path, copy: Path, *, passes: int = 0) -
         def die(_by: signal.Signals) -> None:
             nonlocal left, dead
             if dead is not None:
-                # Only here is anything cleaned up on the way out: a killed process comes to no further point.
+                # Cleanup code runs only in this simulation. A process that was really killed reaches no further
+                # failpoint.
                 raise dead
             (point,) = (point for point in points if not failpoints.is_armed(Path(armed), point))
             if left == 0:
-                photograph(folder, copy)
+                copy_live_folder(folder, copy)
                 dead = Killed(point)
                 raise dead
             left -= 1

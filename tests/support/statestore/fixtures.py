@@ -1,4 +1,4 @@
-"""Every store's contract runs over every mechanism, on disk and in memory, through the fixtures `setup` and `task`.
+"""The fixtures `setup` and `task` run a store test with every mechanism, on disk and in memory.
 
 def test_x(task: TaskUnderTest):
     store = task.open(KeyValue("s", **task.setup.options))
@@ -19,14 +19,17 @@ from statestore.store import TransactionalMechanism
 from statestore.taskstores import TaskStores
 from tests.support.task import TaskWorld, keys_of
 
-# Two keys of task 0, which is alone.
+# Two keys of task 0, the only task.
 ONE, TWO = keys_of(0, 1, 2)
 K = TypeVar("K", bound=Kind)
 
 
 @dataclass(frozen=True)
 class Setup:
-    """How a store under test keeps its writes. The bounds are small enough to spill, and to copy in pieces."""
+    """The mechanism and backend of a store under test.
+
+    The memory limits are small, to force spills and copies in pieces.
+    """
 
     mechanism: TransactionalMechanism | None
     persistent: bool = True
@@ -35,7 +38,7 @@ class Setup:
 
     @property
     def options(self) -> dict[str, Any]:
-        """Keyword arguments of every store kind."""
+        """The keyword arguments that every store type accepts."""
         return {"mechanism": self.mechanism, "persistent": self.persistent}
 
     @property
@@ -61,7 +64,7 @@ PERSISTENT = [setup for setup in SETUPS if setup.persistent]
 
 @dataclass
 class TaskUnderTest:
-    """A real task in a folder of its own. `logged` is what its stores have sent to their changelogs."""
+    """A real task in its own folder. `logged` holds the records that its stores have sent to their changelogs."""
 
     setup: Setup
     folder: Path
@@ -88,11 +91,11 @@ class TaskUnderTest:
         return store
 
     def at(self, offset: int, *, time_ms: int = 0, topic: str = "", partition: int = 0) -> None:
-        """The writes that follow come from this input record."""
+        """Set the input record that the following writes come from."""
         self.stores.record = RecordContext(topic, partition, offset, time_ms)
 
     def restart(self, store: K, *, wipe: bool = False) -> K:
-        """Close the task, with all that is not committed, and open the same store (a new object) in a new one."""
+        """Close the task, discarding uncommitted writes, and open a new instance of the same store in a new task."""
         self.stores.close()
         self.stores = self._opened()
         if wipe:
@@ -111,7 +114,7 @@ def setup(request: pytest.FixtureRequest) -> Setup:
 
 @pytest.fixture
 def task(setup: Setup, tmp_path: Path) -> Iterator[TaskUnderTest]:
-    """A task that takes what it finds, so that tests of stores may commit as they like; see `exactly_once`."""
+    """A task that accepts its stores as it finds them, so that tests can commit freely; see `exactly_once`."""
     opened = TaskUnderTest(setup, tmp_path / "task")
     yield opened
     opened.stores.close()
@@ -119,7 +122,7 @@ def task(setup: Setup, tmp_path: Path) -> Iterator[TaskUnderTest]:
 
 @pytest.fixture
 def new_world(kafka: str, unique: str, tmp_path: Path) -> Iterator[TaskWorld]:
-    """A pipeline's task that nobody has opened yet."""
+    """An unopened pipeline task."""
     world = TaskWorld(kafka, unique, tmp_path / "state", None)
     yield world
     world.close()
@@ -127,7 +130,7 @@ def new_world(kafka: str, unique: str, tmp_path: Path) -> Iterator[TaskWorld]:
 
 @pytest.fixture
 def world(new_world: TaskWorld) -> TaskWorld:
-    """A pipeline's task that runs and has committed a batch of key `ONE`."""
+    """A running pipeline task that has committed one batch with key `ONE`."""
     new_world.open()
     new_world.commit({ONE: b"1"})
     return new_world

@@ -1,4 +1,7 @@
-"""The state machines of stores whose entries have times: windows, sessions, versions of a key. Time moves on and drops."""
+"""State machines for the stores with timestamps: window, session and versioned.
+
+Stream time advances and expires entries.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +24,22 @@ INTERVAL_MS = 40
 LENGTH_MS = 5
 keys = st.sampled_from([b"", b"a", b"a\0"])
 LAST_MS = 600
-# From the stream time, so that it moves on slowly and many writes are just not, or just, too late.
+# Offsets from stream time, chosen so that it advances slowly and many writes are barely on time or barely late.
 delays = st.one_of(st.integers(-14, 0), st.integers(1, 4)).map(lambda number: number * 10)
 values = st.one_of(st.binary(max_size=2), st.none())
 Entry = tuple[tuple[bytes, int, int], bytes]
 
 
 def after(stream_time_ms: int, delay_ms: int) -> int:
-    """A time of an entry."""
+    """A timestamp for an entry."""
     return min(max(stream_time_ms, 0) + max(delay_ms, -max(stream_time_ms, 0)), LAST_MS)
 
 
 class WindowedMachine(StoreMachine):
-    """What windows and sessions share. `expires_by` says which part of an entry's name its expiry goes by."""
+    """The base of the window and session machines.
+
+    `expires_by` selects the part of an entry's key that determines its expiry.
+    """
 
     expires_by: Literal[1, 2]
 
@@ -96,13 +102,16 @@ class SessionMachine(WindowedMachine):
 
 @dataclass
 class Versions:
-    """Per key the values by the time from which they are valid, and the stream time."""
+    """The model of a versioned store: each key's values by their valid-from time, and the stream time."""
 
     values: dict[bytes, dict[int, bytes | None]] = field(default_factory=dict)
     stream_time_ms: int = -1
 
     def at(self, key: bytes, time_ms: int) -> tuple[bytes, int] | None:
-        """The value valid then, and since when; None if it is too old to be told."""
+        """The value that is valid at this time, and its valid-from time.
+
+        None if the time is outside the history retention.
+        """
         history = self.values.get(key, {})
         since = max((known for known in history if known <= time_ms), default=None)
         if since is None:
@@ -113,7 +122,7 @@ class Versions:
 
 
 class VersionedMachine(StoreMachine):
-    """Versions of few keys at few times, each key asked for at many."""
+    """Writes a few keys at a few timestamps, and reads each key as of many timestamps."""
 
     store: Versioned
     operations = st.tuples(st.just("put"), keys, values, delays)
@@ -140,8 +149,8 @@ class VersionedMachine(StoreMachine):
         time_ms = after(model.stream_time_ms, delay_ms)
         history = model.values.setdefault(key, {})
         if value is None and time_ms == max(history, default=None):
-            # As in Kafka Streams, a tombstone that replaces the newest version may be forgotten: what comes late then
-            # depends on more than the versions.
+            # As in Kafka Streams, a tombstone that replaces the newest version may be forgotten. The effect of a later
+            # out-of-order put then depends on more than the model's versions.
             value = b""
         late = time_ms < model.stream_time_ms - RETENTION_MS
         assert late == (self.store.put(key, value, time_ms) == NOT_PUT)

@@ -1,8 +1,8 @@
-"""A store and everything that can happen to it, against a model: the state machine that every store kind runs through.
+"""The base state machine for all store types. It applies every operation and failure to a store, and checks a model.
 
-The model is a list: what the store holds after each record of its changelog. A version is a place in that list, so a
-store is right if it equals the model at the offset it says it stands at; a crash may choose between versions where the
-protocol leaves the choice, and never between parts of them.
+The model lists the store's contents after each changelog record, so a version is an index into that list. A store is
+correct if it equals the model at the offset that it reports. A crash may leave any version that the protocol allows,
+but never a mixture of versions.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from statestore.spaces.base import Changes
 from statestore.store import Isolation, TransactionalMechanism
 from statestore.transactions.base import noting_failure
 from statestore.transactions.secondary_store import SecondaryStoreTransaction
-from tests.support.statestore.crashes import Killed, dying, photograph
+from tests.support.statestore.crashes import Killed, copy_live_folder, dying
 from tests.support.statestore.fixtures import Setup, TaskUnderTest
 
 COMMITTED = Isolation.READ_COMMITTED
@@ -57,24 +57,27 @@ COMMIT_POINTS = {
     TransactionalMechanism.SECONDARY_STORE: SECONDARY_POINTS + DROP_POINTS,
     TransactionalMechanism.AUTO: SPILL_POINTS + INDEXED_POINTS + SECONDARY_POINTS + DROP_POINTS,
 }
-# Dying at one of these leaves the version before the commit; at any other, the new one.
+# A crash at one of these failpoints leaves the version before the commit. Any other leaves the new one.
 BEFORE_COMMIT = {*SPILL_POINTS, "indexed.before-write", "secondary.synced", "secondary.commit-file-unnamed"}
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """What does not depend on the kind. `steps` counts the rules run by all machines, so that a run can say its length."""
+    """The rules that all store types share.
+
+    `steps` counts the rules run by all machines, so that a run can report its length.
+    """
 
     setup: ClassVar[Setup]
     steps: ClassVar[int] = 0
 
-    # For the kinds.
+    # Implemented for each store type.
 
     operations: ClassVar[st.SearchStrategy[tuple[Any, ...]]]
     """Writes: the name of a method and its arguments. The method writes, and tells `wrote` what the models are then."""
 
     @abstractmethod
     def made(self) -> Kind:
-        """A store, not opened, named `s`."""
+        """A new, unopened store named `s`."""
 
     @abstractmethod
     def nothing(self) -> Any:
@@ -82,7 +85,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @abstractmethod
     def expected(self, model: Any) -> list[Any]:
-        """What `found` gives if the store equals the model."""
+        """What `found` returns if the store equals the model."""
 
     @abstractmethod
     def found(self, isolation: Isolation) -> list[Any]:
@@ -113,14 +116,17 @@ class StoreMachine(RuleBasedStateMachine):
         return TaskUnderTest(self.setup, folder, self.logged, exactly_once=True, positions_in_changelog=True)
 
     def wrote(self, models: list[Any], *, taken: bool = True) -> None:
-        """The store has logged one record for each of these models. `taken`: its position is at their input record now."""
+        """Record that the store has logged one record for each of these models.
+
+        If `taken`, its position has advanced to their input record.
+        """
         self.models += models
         position = Position({"in": {0: self.inputs}}) if taken else self.positions[-1]
         self.positions += [position] * len(models)
         assert len(self.models) == len(self.logged) + 1
 
     def next_input(self) -> None:
-        """The writes that follow come from the next input record."""
+        """Advance to the next input record for the following writes."""
         self.inputs += 1
         self.task.at(self.inputs, topic="in")
 
@@ -136,7 +142,7 @@ class StoreMachine(RuleBasedStateMachine):
         """The version that a read at that isolation sees."""
         return (self.committed or 0) if isolation is COMMITTED and self.transactional else len(self.logged)
 
-    # What is always true.
+    # Invariants.
 
     @invariant()
     def reads_equal_the_model(self) -> None:
@@ -147,7 +153,7 @@ class StoreMachine(RuleBasedStateMachine):
             assert self.positions[version] == self.store.position(isolation)
         assert self.committed == self.store.committed_offset()
 
-    # Writing, and what ends a transaction.
+    # Writes, commits and rollbacks.
 
     @rule(data=st.data())
     def write(self, data: st.DataObject) -> None:
@@ -178,7 +184,7 @@ class StoreMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.setup.mechanism is TransactionalMechanism.AUTO)
     @rule(data=st.data(), passes=st.integers(0, 2))
     def fail_in_spill(self, data: st.DataObject, passes: int) -> None:
-        """The disk is full when that many spaces are copied, or later when the transaction has spilled."""
+        """Simulate a full disk after `passes` writes to the secondary store, during the spill or after it."""
         operations, calls = self._drawn(data), count()
         put_all = SecondaryStoreTransaction.put_all
 
@@ -203,7 +209,7 @@ class StoreMachine(RuleBasedStateMachine):
     def flush(self) -> None:
         self.store.transaction.base.flush()
 
-    # What ends a process.
+    # Closes and crashes.
 
     @rule(data=st.data())
     def close_and_reopen(self, data: st.DataObject) -> None:
@@ -215,11 +221,11 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(data=st.data(), lost=st.booleans())
     def die_and_reopen(self, data: st.DataObject, lost: bool) -> None:
-        """`lost`: the disk goes with the machine."""
+        """Crash and reopen. If `lost`, the local disk is lost too."""
         self._write(self._drawn(data, least=0))
         copy = self._folder()
         if not lost:
-            photograph(self.task.folder, copy) if self.setup.persistent else copy.mkdir()
+            copy_live_folder(self.task.folder, copy) if self.setup.persistent else copy.mkdir()
         self._leave()
         self.forget_uncommitted()
         self._open_at(copy, [None if lost else self.committed])
@@ -227,7 +233,10 @@ class StoreMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.setup.persistent and self.transactional)
     @rule(data=st.data(), again=st.lists(st.integers(0, 2), max_size=2))
     def die_in_commit(self, data: st.DataObject, again: list[int]) -> None:
-        """Kafka has committed when the store begins to, so dying there loses nothing; `again`: the openings die, too."""
+        """Crash during the store's commit, which loses nothing because Kafka has already committed.
+
+        With `again`, the reopens crash too.
+        """
         points = COMMIT_POINTS[self.setup.mechanism]
         operations, before = self._drawn(data), self.committed
         passes = data.draw(st.integers(0, len(points) - 1), "passes")
@@ -253,13 +262,17 @@ class StoreMachine(RuleBasedStateMachine):
         self.task = self._task(self._folder())
         self.store = self.task.open(self.made())
         if self._dies(STORE_RESTORE_POINTS, lambda: self._replay(0), passes=passes):
-            # A batch is in or it is not; the points are reached in turn, the first before each and the others after it.
+            # Each batch is applied atomically. The failpoints alternate: the first is reached before a batch, and the
+            # others after it.
             done = -(-passes // len(STORE_RESTORE_POINTS))
             at = min(done * BATCH, self.committed or 0) if done else None
             self._open_at(self.task.folder, [at if self.transactional else None])
 
     def _dies(self, points: Iterable[str], act: Callable[[], object], *, passes: int = 0) -> str | None:
-        """The point at which `act` died, if it did. Then the task is a dead one, in the folder that is found after it."""
+        """Run `act`, and return the failpoint at which it crashed, if any.
+
+        After a crash, continue in the folder that it left.
+        """
         copy = self._folder()
         try:
             with dying(points, self.task.folder, copy, passes=passes):
@@ -276,7 +289,7 @@ class StoreMachine(RuleBasedStateMachine):
             self._leave(keep=True)
 
     def _leave(self, *, keep: bool = False) -> None:
-        """Let go of the dead process's files."""
+        """Release the files of the crashed process."""
         with suppress(Exception):
             self.store.close()
         with suppress(Exception):
@@ -284,10 +297,10 @@ class StoreMachine(RuleBasedStateMachine):
         if not keep:
             shutil.rmtree(self.task.folder, ignore_errors=True)
 
-    # What begins one.
+    # Opening.
 
     def _open_at(self, folder: Path, versions: list[int | None]) -> None:
-        """Open what is in the folder. It stands at one of these versions; the changelog brings it to the last."""
+        """Open the store in the folder, check that it is at one of these versions, and restore it to the latest."""
         if not self.setup.persistent:
             versions = [None]
         self.task = self._task(folder)

@@ -1,11 +1,16 @@
-"""The process whose memory is measured; it prints as JSON how much that grew, at its highest.
+"""The process whose memory is measured. It prints its peak memory growth as JSON.
 
-python -m tests.support.statestore.memory_child transaction <folder> <bytes> <mechanism>
-    Writes so many bytes in one transaction, reads some back, and commits.
-python -m tests.support.statestore.memory_child task <folder> <bytes> <bootstrap servers> <application>
-    Writes so many bytes in small entries through a `StreamTask`, which commits when it has to.
-python -m tests.support.statestore.memory_child flush <folder> <bytes>
-    Fills memtables with so many bytes, between which other things are allocated that stay, and flushes, three times.
+    python -m tests.support.statestore.memory_child transaction <folder> <bytes> <mechanism>
+
+Writes this many bytes in one transaction, reads some back, and commits.
+
+    python -m tests.support.statestore.memory_child task <folder> <bytes> <bootstrap servers> <application>
+
+Writes this many bytes in small entries through a `StreamTask`, which commits when its budget is used up.
+
+    python -m tests.support.statestore.memory_child flush <folder> <bytes>
+
+Three times, fills memtables with this many bytes, interleaved with long-lived allocations, and flushes them.
 """
 
 from __future__ import annotations
@@ -41,13 +46,13 @@ _AT_ONCE = 100
 
 
 def resident(field: str) -> int:
-    """Bytes: `VmRSS` is now, `VmHWM` the most so far."""
+    """Resident memory in bytes. `VmRSS` is the current size, and `VmHWM` the peak."""
     lines = Path("/proc/self/status").read_text().splitlines()
     return next(int(line.split()[1]) * 1024 for line in lines if line.startswith(field))
 
 
 def transaction(folder: Path, total: int, mechanism: str) -> dict[str, int]:
-    """What it takes until before the commit, and over all."""
+    """Measure the memory growth before the commit, and overall."""
     task = TaskStores(folder, rocks=CONFIG, uncommitted_bytes_max=UNCOMMITTED_BYTES_MAX, copy_bytes_max=COPY_BYTES_MAX)
     store = KeyValue("s", mechanism=TransactionalMechanism(mechanism))
     store.init(task)
@@ -66,7 +71,10 @@ def transaction(folder: Path, total: int, mechanism: str) -> dict[str, int]:
 
 
 def task(folder: Path, total: int, bootstrap: str, application: str) -> dict[str, int]:
-    """What it takes over all, and how often it committed for that reason; the interval never ends."""
+    """Measure the overall memory growth, and count the commits that the budget forces.
+
+    The commit interval never passes.
+    """
     config = config_for(bootstrap, application, folder, commit_interval_ms=10**9, rocks=CONFIG)
     store = KeyValue("s", mechanism=TransactionalMechanism.INDEXED_BATCH)
     stream = StreamTask(config, [store], budget=UncommittedBudget(total // 10))
@@ -85,14 +93,14 @@ def task(folder: Path, total: int, bootstrap: str, application: str) -> dict[str
 
 
 def given_back(full: int, *, at_least: float) -> int | Literal[False]:
-    """By how much the process is smaller than when it was full; False while it is by no more than that."""
+    """How much the process has shrunk since its memtables were full, or False while that is not above the threshold."""
     allocator.trim()
     back = full - resident("VmRSS")
     return back > at_least and back
 
 
 def flush(folder: Path, total: int) -> dict[str, int]:
-    """What the memtables took before the last flush, and by how much the process is smaller behind it."""
+    """Measure the memtables before the last flush, and how much the process shrinks after it."""
     database = Database(folder, ["s"], RocksConfig(log_bytes_max=10 * total))
     stays = []
     for _ in range(3):
@@ -102,7 +110,7 @@ def flush(folder: Path, total: int) -> dict[str, int]:
             stays.append(bytes(40_000))
         full, memtables = resident("VmRSS"), database.memory()["memtables"]
         database.flush()
-        # They are freed behind the flush, in RocksDB's own thread.
+        # RocksDB frees them in a background thread after the flush.
         back = await_("memory comes back", partial(given_back, full, at_least=0.8 * memtables), 5)
     database.close()
     return {"memtables": memtables, "back": back, "kept": sum(map(len, stays))}

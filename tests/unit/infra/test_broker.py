@@ -1,4 +1,4 @@
-"""The broker: up in seconds, keeps its data and its address through kill -9, says who has its port."""
+"""The local broker starts in seconds, keeps its data and address through kill -9, and reports port conflicts."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_broker_starts_and_stops_in_seconds_and_keeps_what_is_committed_when_it_
     address = broker.address
     create_topic(broker, "kept")
     commit(broker, "kept", [b"a", b"b", b"c"])
-    # The broker has answered the commit, and writes the transaction's end after that: see docs/reference/faults.md.
+    # The broker writes the commit marker after it has replied to the commit.
     assert [b"a", b"b", b"c"] == read(broker, "kept", 3)
     os.kill(record.pid, signal.SIGKILL)
     psutil.wait_procs([psutil.Process(record.pid)], timeout=60)
@@ -102,7 +102,7 @@ def test_broker_that_cannot_start_shows_its_log(broker: Broker, java: JavaHome, 
     assert not broker.record.exists()
 
 
-def test_server_of_another_kind_is_no_broker() -> None:
+def test_a_server_of_another_protocol_is_not_mistaken_for_a_broker() -> None:
     with socket.create_server((ports.HOST, 0)) as server:
         server.settimeout(0)
         assert not answers(server.getsockname()[1])

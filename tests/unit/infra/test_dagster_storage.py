@@ -1,4 +1,7 @@
-"""Dagster's storage is made by one process: two that make it at once can leave it with two revisions, for good."""
+"""One process creates Dagster's storage.
+
+Two concurrent ones can leave it permanently stamped with two schema revisions.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ def begun(dagster: Dagster) -> bool:
 
 
 @pytest.mark.full
-def test_the_storage_is_made_once_for_each_configuration_and_before_the_two_start(
+def test_the_storage_is_created_once_per_configuration_before_webserver_and_daemon_start(
     dagster: Dagster, tmp_path: Path
 ) -> None:
     assert [DAEMON, WEBSERVER] == start(dagster)
@@ -71,7 +74,7 @@ def test_the_storage_is_made_once_for_each_configuration_and_before_the_two_star
 
 
 @pytest.mark.full
-def test_the_storage_is_whole_after_its_maker_and_the_command_were_killed(dagster: Dagster) -> None:
+def test_the_storage_is_complete_after_its_creation_was_killed_and_repeated(dagster: Dagster) -> None:
     command = multiprocessing.get_context("spawn").Process(target=start, args=(dagster,))
     command.start()
     await_("the making of the storage", lambda: begun(dagster))
@@ -96,7 +99,7 @@ def test_a_storage_that_cannot_be_opened_stops_the_start_and_says_why(dagster: D
         start(dagster)
 
 
-def test_the_marker_of_the_first_release_makes_way_for_dagsters_output_directory(dagster, monkeypatch):
+def test_the_marker_file_of_the_first_release_is_moved_aside_for_dagsters_output_directory(dagster, monkeypatch):
     dagster.home.mkdir()
     (dagster.home / "storage").write_text("1.13.27 digest\n")
     monkeypatch.setattr(Dagster, "is_alive", lambda _self, _name: True)

@@ -1,4 +1,6 @@
-"""Detached processes: found by identity, not by number; ended whatever they do and whoever else has died."""
+"""Detached processes are identified by more than their pid, and are stopped even if they ignore signals or are
+orphaned.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,10 @@ def spec_of(folder: Path, *command: str) -> ProcessSpec:
 
 
 def start_python(folder: Path, code: str, *args: str) -> tuple[ProcessSpec, ProcessRecord, str]:
-    """Starts a script that writes its first argument's file when it is ready; returns that file's text too."""
+    """Start a script that signals readiness by writing the file named in its first argument.
+
+    Also returns that file's text.
+    """
     ready = folder / "ready"
     spec = spec_of(folder, sys.executable, "-c", code, str(ready), *args)
     record = process.start(spec)
@@ -104,7 +109,7 @@ def test_pipe_of_the_starter_is_not_inherited(tmp_path: Path) -> None:
     process.stop(spec.record)
 
 
-def test_stubborn_process_is_killed_after_the_grace(tmp_path: Path) -> None:
+def test_process_that_ignores_sigterm_is_killed_after_the_grace_period(tmp_path: Path) -> None:
     spec, record, _ = start_python(tmp_path, STUBBORN)
     began = time.monotonic()
     assert process.stop(spec.record, grace_s=0.3)
@@ -135,7 +140,7 @@ def test_child_started_by_this_module_outlives_its_starter(tmp_path: Path) -> No
     assert process.stop(tmp_path / "other" / "own.json")
 
 
-def test_reused_pid_is_neither_taken_for_ours_nor_ended(tmp_path: Path) -> None:
+def test_process_that_reuses_the_pid_is_not_recognized_or_stopped(tmp_path: Path) -> None:
     other = process.start(spec_of(tmp_path / "other", "/bin/sleep", "600"))
     stale = dataclasses.replace(other, since_boot_s=other.since_boot_s - 100)
     write_json(tmp_path / "stale.json", dataclasses.asdict(stale))
@@ -146,13 +151,13 @@ def test_reused_pid_is_neither_taken_for_ours_nor_ended(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("moved_s", [-86_400, 3, 1_700_000_000])
-def test_process_is_known_when_the_clock_has_been_set(
+def test_process_is_recognized_after_the_clock_was_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moved_s: int
 ) -> None:
     spec = spec_of(tmp_path, "/bin/sleep", "600")
     record = process.start(spec)
     moved, now = psutil.boot_time() + moved_s, time.time() + moved_s
-    # The kernel computes the time of its boot from the clock.
+    # The kernel derives the boot time from the wall clock.
     with monkeypatch.context() as clock:
         clock.setattr(psutil._psplatform, "boot_time", lambda: moved)
         clock.setattr(time, "time", lambda: now)
@@ -163,14 +168,14 @@ def test_process_is_known_when_the_clock_has_been_set(
     assert not process.is_alive(record)
 
 
-def test_process_of_another_boot_is_not_taken_for_ours(tmp_path: Path) -> None:
+def test_process_of_another_boot_is_not_recognized(tmp_path: Path) -> None:
     spec = spec_of(tmp_path, "/bin/sleep", "600")
     record = process.start(spec)
     assert not process.is_alive(dataclasses.replace(record, boot="another"))
     process.stop(spec.record)
 
 
-def test_record_of_an_earlier_build_is_understood(tmp_path: Path) -> None:
+def test_record_of_an_earlier_release_is_understood(tmp_path: Path) -> None:
     spec = spec_of(tmp_path, "/bin/sleep", "600")
     record = process.start(spec)
     old = {"pid": record.pid, "create_time": record.create_time, "command": ["/bin/sleep", "600"], "log": record.log}
@@ -183,7 +188,7 @@ def test_record_of_an_earlier_build_is_understood(tmp_path: Path) -> None:
     assert process.stop(spec.record)
 
 
-def test_moved_record_is_still_that_of_its_process_and_children(tmp_path: Path, leftovers: Leftovers) -> None:
+def test_moved_record_still_identifies_its_process_and_children(tmp_path: Path, leftovers: Leftovers) -> None:
     (tmp_path / "home").mkdir()
     _, record, child = start_python(tmp_path / "home", PARENT, "own session")
     assert {record.pid, int(child)} == set(leftovers())
@@ -198,7 +203,7 @@ def test_record_reached_by_another_path_is_the_same(tmp_path: Path) -> None:
     (tmp_path / "home").mkdir()
     spec = spec_of(tmp_path / "home", "/bin/sleep", "600")
     record = process.start(spec)
-    # As with another mount of the folder, resolving the path does not give that of the start.
+    # As with a second mount of the folder, resolving the path does not give the original one.
     other = tmp_path / "test.json"
     os.link(spec.record, other)
     found = process.read_record(other)
@@ -207,7 +212,7 @@ def test_record_reached_by_another_path_is_the_same(tmp_path: Path) -> None:
     assert not psutil.pid_exists(record.pid)
 
 
-def test_copied_record_speaks_of_nothing_and_ends_nothing(tmp_path: Path) -> None:
+def test_copied_record_identifies_and_stops_no_process(tmp_path: Path) -> None:
     spec = spec_of(tmp_path / "home", "/bin/sleep", "600")
     record = process.start(spec)
     copy = tmp_path / "copy" / "test.json"
@@ -251,7 +256,7 @@ def test_process_that_ends_while_starting_shows_its_last_lines(tmp_path: Path) -
         process.await_ready(spec, process.start(spec), lambda: False, timeout_s=60)
 
 
-def test_process_that_never_answers_is_given_up(tmp_path: Path) -> None:
+def test_process_that_never_answers_times_out(tmp_path: Path) -> None:
     spec = spec_of(tmp_path, "/bin/sleep", "600")
     with pytest.raises(StartFailed, match="did not answer in time"):
         process.await_ready(spec, process.start(spec), lambda: False, timeout_s=0.1)
@@ -263,7 +268,7 @@ def test_missing_program_is_named(tmp_path: Path) -> None:
         process.start(spec_of(tmp_path, "no-such-program"))
 
 
-def test_long_log_is_set_aside(tmp_path: Path) -> None:
+def test_long_log_is_rotated(tmp_path: Path) -> None:
     spec = spec_of(tmp_path, "/bin/sh", "-c", "echo new")
     spec.log.parent.mkdir()
     with spec.log.open("wb") as file:

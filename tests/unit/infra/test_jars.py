@@ -1,4 +1,4 @@
-"""Jars: complete and pinned, or refused; nothing is started when they are there."""
+"""Jar sets are complete and match their pinned checksums. A complete cache needs no JVM."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NO_JAVA = JavaHome(Path("/nonexistent"), 17, "test")
 
 @pytest.fixture
 def cache(tmp_path: Path, java: JavaHome) -> Path:
-    """A cache of its own with the connector's jars in it."""
+    """A separate cache that holds the connector's jars."""
     folder = jars.resolve("connector", java)[0].parent
     shutil.copytree(folder, tmp_path / "jars" / folder.name)
     return tmp_path
@@ -41,7 +41,7 @@ def test_complete_cache_starts_no_java(cache: Path) -> None:
     assert all(path.is_file() for path in found)
 
 
-def test_tampered_and_missing_jars_alone_are_fetched_again(cache: Path, java: JavaHome) -> None:
+def test_only_tampered_and_missing_jars_are_fetched_again(cache: Path, java: JavaHome) -> None:
     small, other, *_ = sorted(jars.resolve("connector", NO_JAVA, cache=cache), key=lambda path: path.stat().st_size)
     small.write_bytes(b"not a jar")
     other.unlink()

@@ -1,4 +1,4 @@
-"""Ports: a free one can be bound, a taken one is named with its owner."""
+"""A free port can be bound, and the owner of a taken port is reported."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_free_port_can_be_bound_and_lies_in_the_range() -> None:
     assert ports.is_free(port)
 
 
-def test_owner_of_a_listener_is_told() -> None:
+def test_owner_of_a_listening_port_is_reported() -> None:
     with socket.create_server((ports.HOST, 0)) as server:
         port = server.getsockname()[1]
         found = ports.owner(port)
@@ -29,5 +29,5 @@ def test_owner_of_a_listener_is_told() -> None:
             ports.require_free(port, component="kafka")
 
 
-def test_port_of_nobody_has_no_owner() -> None:
+def test_unused_port_has_no_owner() -> None:
     assert ports.owner(ports.free_port()) is None

@@ -1,4 +1,4 @@
-"""Dagster's pages, queries and websockets work, and another site's page in the same browser can do nothing there."""
+"""Dagster's pages, queries and websockets work, and cross-site requests from the same browser are rejected."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ OWN, EVIL = "127.0.0.1:3000", "https://evil.example"
 
 
 def told(method: str = "GET", path: str = "/", *, operators: str = "", **headers: str) -> int:
-    """The status that the gate gives, 200 for what it lets through; `WS` opens a websocket. Host is ours unless named."""
+    """The gate's status for a request, 200 if it passes.
+
+    Method `WS` opens a websocket. The Host header defaults to ours.
+    """
     named = {"host": OWN, **{name.lower(): value for name, value in headers.items()}}
     is_socket = method == "WS"
     scope: dict[str, Any] = {
@@ -56,7 +59,7 @@ def told(method: str = "GET", path: str = "/", *, operators: str = "", **headers
 
 
 @pytest.mark.parametrize("host", [OWN, "localhost:3000", "LOCALHOST", "[::1]:8080"])
-def test_the_names_of_loopback_are_let_in(host: str) -> None:
+def test_loopback_host_names_are_allowed(host: str) -> None:
     assert 200 == told(host=host)
     assert 200 == told("POST", "/graphql", host=host, origin=f"http://{host}")
     assert 200 == told("WS", "/graphql", host=host, origin=f"http://{host}")
@@ -65,7 +68,7 @@ def test_the_names_of_loopback_are_let_in(host: str) -> None:
 @pytest.mark.parametrize(
     "host", ["evil.example:3000", "127.0.0.1.evil.example", "evil.example@evil.example", "", "[", "0.0.0.0", "127.1"]
 )
-def test_another_name_that_leads_here_is_refused(host: str) -> None:
+def test_another_host_name_that_resolves_here_is_refused(host: str) -> None:
     for path in ("/", "/graphql", "/server_info"):
         for method in ("GET", "POST", "WS"):
             assert 403 == told(method, path, host=host, origin=f"http://{host}")
@@ -78,7 +81,7 @@ def test_a_page_of_another_origin_changes_nothing(origin: str) -> None:
         assert 403 == told(method, "/report_asset_check/a", origin=origin)
 
 
-def test_a_program_without_an_origin_is_let_in() -> None:
+def test_a_request_without_an_origin_is_allowed() -> None:
     assert 200 == told("POST", "/graphql")
     assert 200 == told("WS", "/graphql")
 
@@ -91,7 +94,7 @@ def test_graphql_is_not_executed_by_get() -> None:
 
 
 @pytest.mark.parametrize("host", ["ui.example.com", OWN])
-def test_a_name_that_the_operator_gives_is_let_in(host: str) -> None:
+def test_a_configured_host_name_is_allowed(host: str) -> None:
     operators = " UI.example.com,other.example.com"
     for method in ("POST", "WS"):
         assert 200 == told(method, "/graphql", operators=operators, host=host, origin="https://ui.example.com")
@@ -100,7 +103,7 @@ def test_a_name_that_the_operator_gives_is_let_in(host: str) -> None:
 
 
 @pytest.mark.parametrize("named", ["ui.example.com:8443", "ui.example.com", "[2001:db8::1]:8443", "2001:db8::1"])
-def test_a_name_that_is_given_with_its_port_is_let_in(named: str) -> None:
+def test_a_configured_host_name_with_a_port_is_allowed(named: str) -> None:
     host = "ui.example.com:8443" if "ui" in named else "[2001:db8::1]:8443"
     assert 200 == told("POST", "/graphql", operators=named, host=host, origin=f"https://{host}")
     assert 403 == told("POST", "/graphql", operators=named, host="evil.example:8443", origin=EVIL)
@@ -116,7 +119,7 @@ def dagster(tmp_path: Path, leftovers: Callable[[], list[int]]) -> Iterator[Dags
 
 
 def ask(url: str, body: bytes | None = None, **headers: str) -> tuple[int, str]:
-    """Status and text of one request; with a body it is a POST."""
+    """Send one request, a POST if it has a body, and return the status and text."""
     named = {name.replace("_", "-"): value for name, value in headers.items()}
     try:
         with urllib.request.urlopen(urllib.request.Request(url, body, named), timeout=60) as response:
@@ -127,7 +130,7 @@ def ask(url: str, body: bytes | None = None, **headers: str) -> tuple[int, str]:
 
 def test_dagsters_own_pages_work_and_other_sites_are_kept_out(dagster: Dagster) -> None:
     url, query = f"{dagster.url}/graphql", urlencode({"query": MUTATION})
-    # As its page does: the document, what it loads, a query, a change.
+    # The requests that Dagster's page makes: the document, its assets, a query and a mutation.
     code, page = ask(f"{dagster.url}/overview", Accept="text/html")
     assert 200 == code
     script = re.search(r'src="(/[^"]+\.js)"', page)
@@ -148,7 +151,7 @@ def test_dagsters_own_pages_work_and_other_sites_are_kept_out(dagster: Dagster) 
 
 
 def subscribed(dagster: Dagster, *, origin: str = "", host: str = ports.HOST) -> str:
-    """What is wrong with a subscription, asked through a websocket as Dagster's page opens it."""
+    """Open a subscription through a websocket as Dagster's page does, and return the error, if any."""
     with (
         create_connection((ports.HOST, dagster.port or 0)) as connection,
         connect(

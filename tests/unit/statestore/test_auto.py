@@ -1,4 +1,4 @@
-"""A transaction that begins in memory and goes on on disk loses no write, however it ends."""
+"""A transaction that starts in memory and spills to disk loses no write, however it ends."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def opened(folder: Path, bytes_max: int) -> AutoTransaction:
 
 
 def write_after(transaction: AutoTransaction) -> None:
-    """One by one, so that the spill comes somewhere between."""
+    """Write the changes one by one, so that the spill happens partway through."""
     transaction.drop("s.old")
     transaction.put("s", b"k031", b"deleted by the range")
     transaction.delete_range("s", b"k030", b"k050")
@@ -46,14 +46,14 @@ def transaction(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Auto
     transaction.base.close()
 
 
-def test_reads_are_the_same_wherever_the_changes_are(transaction: AutoTransaction) -> None:
+def test_reads_are_the_same_before_and_after_a_spill(transaction: AutoTransaction) -> None:
     assert sorted(AFTER.items()) == list(transaction.scan("s"))
     assert BEFORE == dict(transaction.scan("s", isolation=COMMITTED))
     assert (["s"], ["s", "s.old"]) == (transaction.spaces(), transaction.spaces(COMMITTED))
     assert [None, b"new002", b"old"] == transaction.get_many("s", [b"k000", b"k002", b"k003"])
 
 
-def test_commit_begins_a_transaction_in_memory_again(transaction: AutoTransaction) -> None:
+def test_the_transaction_after_a_commit_starts_in_memory_again(transaction: AutoTransaction) -> None:
     transaction.commit("checkpoint", [(b"version", b"2")])
     assert (False, 0) == (transaction.spilled, transaction.uncommitted_bytes)
     assert AFTER == dict(transaction.scan("s", isolation=COMMITTED))
@@ -122,9 +122,7 @@ def test_a_spill_that_fails_leaves_nothing_for_later_transactions(
     transaction.base.close()
 
 
-def test_where_a_failed_spill_cannot_be_undone_the_store_does_not_go_on(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_store_stops_if_a_failed_spill_cannot_be_undone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     transaction = opened(tmp_path, 1)
     with monkeypatch.context() as broken:
         broken.setattr(transaction._large, "put_all", disk_full)

@@ -1,4 +1,7 @@
-"""A store that is read beside its owner: what that deletes meanwhile is no damage."""
+"""A read-only open while the owner is writing.
+
+Files that the owner deletes meanwhile are not mistaken for corruption.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from statestore.errors import TaskCorrupted
 from statestore.local.checkpoint import TaskDatabase
 from tests.support.task import ROCKS
 
-# Each flush makes a file, and each compaction deletes those of before.
+# Each flush creates a file, and each compaction deletes the earlier ones.
 OWNER = """
 import sys
 from pathlib import Path
@@ -29,7 +32,7 @@ while True:
 """
 
 
-def test_what_its_owner_deletes_is_no_damage(tmp_path: Path) -> None:
+def test_files_that_the_owner_deletes_are_not_corruption(tmp_path: Path) -> None:
     folder = tmp_path / "0"
     with subprocess.Popen([sys.executable, "-c", OWNER, str(folder)], stdout=subprocess.PIPE) as owner:
         try:
@@ -48,7 +51,7 @@ def test_what_its_owner_deletes_is_no_damage(tmp_path: Path) -> None:
             owner.kill()
 
 
-def test_damage_that_stays_is_told(tmp_path: Path) -> None:
+def test_lasting_corruption_is_reported(tmp_path: Path) -> None:
     database = TaskDatabase(tmp_path / "0", ["s"], ROCKS)
     database.database.write({"s": [(b"a", b"1")]})
     database.database.flush()

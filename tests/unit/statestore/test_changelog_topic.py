@@ -23,7 +23,7 @@ def test_windowed_stores_are_compacted_and_deleted_a_day_after_their_retention()
     assert expected == topics.windowed(500)
 
 
-def test_the_retention_never_passes_the_largest_number() -> None:
+def test_the_retention_is_capped_at_the_largest_timestamp() -> None:
     assert str(MAX_TIME_MS) == topics.windowed(MAX_TIME_MS - 1)["retention.ms"]
 
 
@@ -37,7 +37,7 @@ def test_versioned_stores_are_compacted_after_their_history() -> None:
     assert expected == topics.versioned(500)
 
 
-def test_a_topic_s_own_setting_goes_over_the_global_one_and_that_over_the_library_s() -> None:
+def test_topic_settings_override_global_ones_which_override_the_library_defaults() -> None:
     library = {"cleanup.policy": "compact", "a": "library", "b": "library"}
     expected = {"cleanup.policy": "compact", "a": "global", "b": "topic"}
     assert expected == topics.configured(library, everywhere={"a": "global", "b": "global"}, topic={"b": "topic"})

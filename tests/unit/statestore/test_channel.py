@@ -1,4 +1,4 @@
-"""Between machines: only over TLS, only with the token, only where the secrets are in the environment."""
+"""A remote store server requires TLS and the token, and reads its secrets from the environment."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def ping(address: str) -> dict:
         return client.act("ping")
 
 
-def test_who_has_token_and_authority_is_served(address: str) -> None:
+def test_a_client_with_the_token_and_the_ca_certificate_is_served(address: str) -> None:
     assert ping(address)["pid"] > 0
     with StoreClient(address) as client:
         assert client.restoring() == []
@@ -46,7 +46,7 @@ def test_another_token_is_refused(address: str, monkeypatch: pytest.MonkeyPatch)
         client.read("q-0", epoch=0, batch=0)
 
 
-def test_a_server_of_another_authority_is_not_trusted(
+def test_a_server_signed_by_another_ca_is_not_trusted(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(channel.CA, secrets(tmp_path / "other")[channel.CA])

@@ -1,4 +1,4 @@
-"""Another process reads a task's stores while its owner writes and commits: always one committed version, never more."""
+"""Another process reads a task's stores while the owner commits, and always sees exactly one committed version."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from tests import ROOT
 
 KEYS = 300
 MINUTE_MS = 60_000
-# Commits batches for ever: every key has the batch's number, and the next batch's is always there, uncommitted.
+# Commits batches forever. Every key holds the batch number, and the next batch's values are always written but
+# uncommitted.
 OWNER = """
 import sys
 from itertools import count
@@ -58,7 +59,7 @@ def opened(task: TaskStores, mechanism: str) -> tuple[KeyValue, Window]:
 
 @pytest.fixture(params=["INDEXED_BATCH", "SECONDARY_STORE", "AUTO"])
 def owner(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Path, str]]:
-    """A process that has committed once at the least; gives the task's folder and the mechanism."""
+    """Start an owner process and wait for its first commit. Returns the task's folder and the mechanism."""
     folder = tmp_path / "task"
     command = [sys.executable, "-c", OWNER, str(folder), request.param]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT)
@@ -72,7 +73,7 @@ def owner(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Path
         process.communicate()
 
 
-def test_every_opening_shows_one_committed_version_and_later_ones_later(owner: tuple[Path, str]) -> None:
+def test_every_open_shows_one_committed_version_and_never_an_older_one(owner: tuple[Path, str]) -> None:
     folder, mechanism = owner
     seen: list[int] = []
     deadline = time.monotonic() + 60
@@ -88,7 +89,7 @@ def test_every_opening_shows_one_committed_version_and_later_ones_later(owner: t
         assert newest is not None
         starts = dict(windows.fetch(b"7", 0, newest * MINUTE_MS // 10))
         assert int(starts[max(starts)]) == newest
-        # The stores of a task without a loop around them commit one after the other.
+        # Without a `StreamTask`, the stores commit one after the other.
         assert seen[-1] - newest in (0, 1)
         stores.close()
     assert seen == sorted(seen)
@@ -130,7 +131,7 @@ def test_writing_is_refused(owner: tuple[Path, str]) -> None:
     stores.close()
 
 
-def test_a_folder_without_stores_is_told(tmp_path: Path) -> None:
+def test_a_folder_without_stores_is_reported(tmp_path: Path) -> None:
     with pytest.raises(InvalidInput, match="folder has no stores"):
         opened(CommittedStores(tmp_path), "INDEXED_BATCH")
     assert os.listdir(tmp_path) == []

@@ -1,4 +1,4 @@
-"""Compiled functions are kept for other processes, and work where there is no place for that, too."""
+"""Compiled functions are cached for other processes, and still work if the cache cannot be written."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ def total(count):
 
 
 def run(folder: Path, before: str = "") -> str:
-    """What the program prints, which takes the function from its module: its result and how often its code was kept."""
+    """Run a program that imports the compiled function. Returns its output: the result and the number of cache hits."""
     env = {
         **os.environ,
         "NUMBA_CACHE_DIR": str(folder / "kept"),
         "PYTHONPATH": os.pathsep.join(sys.path),
-        # Where files can have no room Python itself would leave a part of the module's bytecode, and fail of it next time.
+        # With a file size limit Python itself would write truncated bytecode, and fail to load it next time.
         "PYTHONDONTWRITEBYTECODE": "1",
     }
     ended = subprocess.run(
@@ -52,7 +52,7 @@ def run(folder: Path, before: str = "") -> str:
     return ended.stdout.strip().splitlines()[-1]
 
 
-def test_machine_code_is_kept_for_other_processes(tmp_path: Path) -> None:
+def test_machine_code_is_cached_for_other_processes(tmp_path: Path) -> None:
     (tmp_path / "loop.py").write_text(LOOP)
     assert run(tmp_path) == "45 0"
     assert run(tmp_path) == "45 1"
@@ -61,7 +61,7 @@ def test_machine_code_is_kept_for_other_processes(tmp_path: Path) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("ending", ["nbi", "nbc"])
 @pytest.mark.parametrize("damage", [b"", b"\0" * 3_000, b"rubbish"])
-def test_damaged_machine_code_is_made_again(tmp_path: Path, ending: str, damage: bytes) -> None:
+def test_a_corrupt_cache_is_recompiled(tmp_path: Path, ending: str, damage: bytes) -> None:
     (tmp_path / "loop.py").write_text(LOOP)
     assert run(tmp_path) == "45 0"
     [kept] = tmp_path.rglob(f"*.{ending}")
@@ -70,21 +70,21 @@ def test_damaged_machine_code_is_made_again(tmp_path: Path, ending: str, damage:
     assert run(tmp_path) == "45 1"
 
 
-def test_machine_code_that_nobody_has_room_for_is_made_each_time(tmp_path: Path) -> None:
+def test_machine_code_is_recompiled_each_time_if_the_disk_is_full(tmp_path: Path) -> None:
     (tmp_path / "loop.py").write_text(LOOP)
     full = "import resource; resource.setrlimit(resource.RLIMIT_FSIZE, (100, 100))"
     assert run(tmp_path, before=full) == "45 0"
     assert run(tmp_path, before=full) == "45 0"
 
 
-def test_a_function_that_no_file_can_be_kept_for_is_compiled() -> None:
+def test_a_function_that_cannot_be_cached_is_still_compiled() -> None:
     found: dict[str, Callable[[int], int]] = {}
     exec("def double(number):\n    return 2 * number\n", {}, found)
     double = compiled(found["double"])
     assert double(21) == 42
 
 
-def test_what_is_fixed_is_the_same_array_that_nobody_writes_to() -> None:
+def test_read_only_returns_an_unwritable_view_of_the_same_array() -> None:
     written = np.arange(3)
     same = read_only(written)
     written[0] = 7

@@ -1,6 +1,7 @@
-"""A process killed at any step leaves each store at one committed version, with its offset, and the next goes on.
+"""A kill at any step leaves each store at one committed version with its offset, and the next process continues.
 
-Every failpoint of the stores, and random moments: ROLLFORWARD_SEED replays those as far as a clock can.
+The tests kill at every failpoint of the stores, and at random times. ROLLFORWARD_SEED replays those times as closely as
+a clock allows.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ POINTS = [
     *(("direct", point) for point in _RESTORE),
 ]
 TRANSACTIONAL = ("indexed_batch", "secondary_store", "auto")
-# What has to have happened before for an opening to come to the point.
+# The earlier crash that is needed for an open to reach each failpoint.
 BEFORE = {
     "secondary.roll-forward": ["secondary.in-copy"],
     "secondary.discarded": ["secondary.synced"],
@@ -56,7 +57,7 @@ BEFORE = {
 
 
 class Child:
-    """The task of `crash_child`, one process after the other."""
+    """Runs the task of `crash_child` in one process after another."""
 
     def __init__(self, folder: Path, mechanism: str, seed: int) -> None:
         self.folder, self.mechanism, self.seed = folder, mechanism, seed
@@ -74,7 +75,10 @@ class Child:
         return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True)
 
     def dies_at(self, points: list[str], *, passes: int = 0) -> bool:
-        """Run with these points armed; True if it died at one, False if it lived through all its rounds."""
+        """Run with these failpoints armed.
+
+        Returns True if the process was killed at one, and False if it finished its rounds.
+        """
         for point in points:
             arm(self.points, point, passes=passes)
         with self.start() as process:
@@ -85,9 +89,11 @@ class Child:
         return process.returncode != 0
 
     def check(self, *, restored: bool = False) -> None:
-        """Each store is at one committed version: at the last round, or, if that died on the way, at the one before.
+        """Assert that each store is at one committed version.
 
-        If it died while it was `restored` from nothing, at any. One without transactions says that it is of no version, or was never opened.
+        That is the last round, or the one before it if the last was interrupted. After a kill during a full restore
+        (`restored`), any round is valid. A non-transactional store must report that it matches no commit, unless it was
+        never opened.
         """
         rounds = committed_rounds(self.folder)
         mechanism = None if self.mechanism == "direct" else TransactionalMechanism(self.mechanism)
@@ -111,7 +117,7 @@ class Child:
         shutil.rmtree(copy)
 
     def goes_on(self) -> None:
-        """A process that nobody kills does its rounds, and everything ends at the last of them."""
+        """Run a process to completion, and assert that every store ends at its last round."""
         last = committed_rounds(self.folder)[-1].number
         assert not self.dies_at([])
         self.check()
@@ -120,18 +126,18 @@ class Child:
 
 @pytest.mark.parametrize(
     ("mechanism", "point"),
-    # Of "auto" spilling is its own; its other points are those of the mechanism that it chooses.
+    # Only the spill failpoints are specific to "auto". Its others belong to the mechanism that it delegates to.
     [
         pytest.param(*at, marks=pytest.mark.slow if at[0] == "auto" and at[1] not in SPILL_POINTS else ())
         for at in POINTS
     ],
 )
-def test_a_store_killed_at_a_failpoint_is_at_one_version_and_goes_on(
+def test_a_store_killed_at_a_failpoint_is_at_one_version_and_continues(
     tmp_path: Path, mechanism: str, point: str
 ) -> None:
     child = Child(tmp_path, mechanism, seed=1)
     if mechanism == "direct":
-        # Only an opening that finds nothing restores it.
+        # Only an open that finds no local data restores the store.
         assert not child.dies_at([])
         shutil.rmtree(tmp_path / "task")
     elif point in BEFORE:
@@ -145,16 +151,16 @@ def test_a_store_killed_at_a_failpoint_is_at_one_version_and_goes_on(
 @pytest.mark.full
 @pytest.mark.parametrize("point", _RESTORE)
 @pytest.mark.parametrize("mechanism", ["", *(pytest.param(one, marks=pytest.mark.slow) for one in TRANSACTIONAL)])
-def test_a_store_killed_while_it_is_restored_from_nothing_is_at_one_version_and_goes_on(
+def test_a_store_killed_during_a_full_restore_is_at_one_version_and_continues(
     tmp_path: Path, mechanism: str, point: str
 ) -> None:
-    # In turns, so that each has some of the points.
+    # The cases take turns, so that each covers some of the failpoints.
     turn = _RESTORE.index(point) + chosen_seed()
     mechanism = mechanism or TRANSACTIONAL[turn % len(TRANSACTIONAL)]
     child = Child(tmp_path, mechanism, seed=2)
     assert not child.dies_at([])
     shutil.rmtree(tmp_path / "task")
-    # Segments are dropped after the write that leaves them behind.
+    # Segments are dropped after the write that expires them.
     assert child.dies_at([point], passes=1)
     child.check(restored=True)
     child.goes_on()
@@ -162,7 +168,7 @@ def test_a_store_killed_while_it_is_restored_from_nothing_is_at_one_version_and_
 
 @pytest.mark.full
 @pytest.mark.parametrize("kills", [10, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])])
-def test_a_store_killed_at_random_moments_is_at_one_version_and_goes_on(tmp_path: Path, kills: int) -> None:
+def test_a_store_killed_at_random_times_is_at_one_version_and_continues(tmp_path: Path, kills: int) -> None:
     choose = random.Random(chosen_seed())
     mechanisms = ["direct", *TRANSACTIONAL]
     children = []
@@ -175,7 +181,7 @@ def test_a_store_killed_at_random_moments_is_at_one_version_and_goes_on(tmp_path
             if choose.random() < 0.8:
                 assert process.stdout is not None
                 assert "recovered\n" == process.stdout.readline()
-            # The moment is what is random here: nothing is waited for.
+            # This sleep chooses the random time of the kill. It does not wait for anything.
             time.sleep(choose.uniform(0, 0.4))
             process.kill()
         assert -signal.SIGKILL == process.returncode

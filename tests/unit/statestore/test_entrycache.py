@@ -1,4 +1,4 @@
-"""The cache in front of RocksDB says what the store has, or nothing."""
+"""The read cache in front of RocksDB returns either the stored value or a miss."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ BATCHES = st.lists(st.dictionaries(KEYS, st.none() | st.binary(max_size=40), max
 
 
 def column(items: Sequence[bytes | None]) -> pa.BinaryArray:
-    # A slice: what comes over the wire does not begin at 0.
+    # Use a slice, because arrays received from a client need not start at offset 0.
     return pa.array([b"before", None, *items], pa.binary()).slice(2)
 
 
 @settings(deadline=None)
 @given(BATCHES, st.lists(KEYS, max_size=40), st.sampled_from([0, 300, 2_000, 1 << 20]))
-def test_states_are_those_of_the_store(
+def test_cached_reads_equal_the_store(
     batches: list[dict[bytes, bytes | None]], asked: list[bytes], bytes_max: int
 ) -> None:
     cache, store = EntryCache(bytes_max), {b"old": b"1", b"": b"2"}
@@ -44,7 +44,7 @@ def test_states_are_those_of_the_store(
             assert [store.get(key) for key in keys] == cache.states(column(keys), read).to_pylist()
 
 
-def test_what_was_written_is_not_read_again_and_the_rest_is() -> None:
+def test_only_cache_misses_are_read_from_the_store() -> None:
     cache, asked = EntryCache(1 << 20), []
 
     def read(keys: pa.BinaryArray) -> pa.BinaryArray:
@@ -62,7 +62,7 @@ def test_what_was_written_is_not_read_again_and_the_rest_is() -> None:
 
 
 @pytest.mark.parametrize("size", range(100, 6_000, 100))
-def test_the_newest_entries_stay_when_there_are_too_many(size: int) -> None:
+def test_the_newest_entries_stay_when_the_cache_is_full(size: int) -> None:
     cache = EntryCache(20_000)
     unread: list[bytes] = []
 
@@ -81,7 +81,7 @@ def test_the_newest_entries_stay_when_there_are_too_many(size: int) -> None:
 
 @settings(deadline=None)
 @given(st.sets(KEYS), st.lists(KEYS))
-def test_keys_are_found_in_sorted_ones(known: set[bytes], keys: list[bytes]) -> None:
+def test_keys_are_found_in_a_sorted_column(known: set[bytes], keys: list[bytes]) -> None:
     ordered = sorted(known)
     wanted = np.array([len(key) != 1 for key in keys], np.bool_)
     expected = [
@@ -92,5 +92,5 @@ def test_keys_are_found_in_sorted_ones(known: set[bytes], keys: list[bytes]) -> 
 
 @settings(deadline=None)
 @given(st.lists(KEYS))
-def test_ascending_keys_are_told(keys: list[bytes]) -> None:
+def test_ascending_keys_are_recognized(keys: list[bytes]) -> None:
     assert (sorted(set(keys)) == keys) == ascending(pa.array(keys, pa.binary()))

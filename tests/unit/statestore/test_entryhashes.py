@@ -1,4 +1,4 @@
-"""Hashes of columns are those of single entries, and rows are found where keys come in the order of the others."""
+"""Column hashes equal the hashes of single entries, and written keys are matched with read keys in order."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from statestore.checksums.column_hashes import column_hashes, rows_of
 from statestore.errors import InvariantBroken
 from statestore.server.read_hashes import CommittedHashes
 
-# The hash has a way of its own for each range of lengths: up to 16, 128, 240, 1024 bytes and above.
+# xxh3 has a separate code path for each range of lengths: up to 16, 128, 240 and 1024 bytes, and above.
 LENGTHS = (0, 1, 3, 4, 8, 9, 16, 17, 64, 128, 129, 240, 241, 1_024, 1_025, 5_000)
 KEYS = st.binary(max_size=4)
 
@@ -24,7 +24,7 @@ def binary(items: Sequence[bytes | None]) -> pa.BinaryArray:
     return pa.array(list(items), pa.binary())
 
 
-def test_each_length_has_the_hash_of_the_other_implementation() -> None:
+def test_both_implementations_give_the_same_hash_for_every_length() -> None:
     keys = [bytes(range(size % 256)) for size in LENGTHS for _ in LENGTHS]
     values: list[bytes | None] = [bytes([size % 256]) * size for _ in LENGTHS for size in LENGTHS]
     values[7] = None
@@ -41,10 +41,10 @@ def test_a_slice_hashes_its_own_rows() -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(known=st.lists(KEYS), keys=st.lists(KEYS), cut=st.integers(0, 3))
-def test_rows_are_those_of_the_next_equal_key(known: list[bytes], keys: list[bytes], cut: int) -> None:
+def test_each_key_matches_the_next_equal_key(known: list[bytes], keys: list[bytes], cut: int) -> None:
     expected, start = [], 0
     for key in keys[cut:]:
-        # One that is not there ends the search.
+        # A missing key ends the search.
         start = known.index(key, start) + 1 if start >= 0 and key in known[start:] else -1
         expected.append(start - 1 if start > 0 else -1)
     assert expected == rows_of(binary(keys).slice(cut), binary(known)).tolist()
@@ -56,7 +56,7 @@ def test_rows_are_those_of_the_next_equal_key(known: list[bytes], keys: list[byt
     reads=st.lists(st.lists(KEYS, max_size=6), max_size=4),
     written=st.lists(KEYS, unique=True),
 )
-def test_whatever_was_read_hashes_are_of_what_is_committed(
+def test_hashes_are_those_of_the_committed_entries_whatever_was_read(
     store: dict[bytes, bytes], reads: list[list[bytes]], written: list[bytes]
 ) -> None:
     def read(keys: pa.BinaryArray) -> pa.BinaryArray:
@@ -73,7 +73,7 @@ def test_whatever_was_read_hashes_are_of_what_is_committed(
     assert not np.any(known.of(binary(written), read))
 
 
-def test_what_was_read_is_not_read_again() -> None:
+def test_remembered_keys_are_not_read_again() -> None:
     asked: list[bytes] = []
 
     def read(keys: pa.BinaryArray) -> pa.BinaryArray:
@@ -85,7 +85,7 @@ def test_what_was_read_is_not_read_again() -> None:
     known.add(binary([b"c"]), binary([None]))
     assert entry_hashes([b"b", b"c"], [b"2", None]) == known.of(binary([b"b", b"c"]), read).tolist()
     assert [] == asked
-    # In another order neither, and of what was not read that alone.
+    # That also holds in another order. Only keys that were never read are fetched.
     again = known.of(binary([b"c", b"a", b"b"]), read)
     assert entry_hashes([b"c", b"a", b"b"], [None, b"1", b"2"]) == again.tolist()
     assert [] == asked

@@ -1,4 +1,4 @@
-"""The bytes of superseded versions, and how a row changes."""
+"""The encoding of a key's superseded versions, and the operations on such a row."""
 
 from __future__ import annotations
 
@@ -38,20 +38,20 @@ def test_a_row_is_read_back_as_it_was(drawn: tuple) -> None:
     assert row == History.from_bytes(row.to_bytes())
 
 
-def test_bytes_that_are_no_row_are_refused() -> None:
+def test_bytes_that_are_not_a_row_are_refused() -> None:
     raw = History(30, ((20, b"new"), (10, b"old"))).to_bytes()
     for broken in (b"", raw[:20], raw[:-1], raw + b"x"):
         with pytest.raises(DataCorrupted):
             History.from_bytes(broken)
 
 
-def test_versions_are_valid_up_to_the_one_above() -> None:
+def test_a_version_is_valid_until_the_next_newer_one() -> None:
     row = History(30, ((20, b"b"), (10, b"a")))
     assert (1, 20) == (row.at(19), row.valid_to(1))
     assert (0, 30) == (row.at(20), row.valid_to(0))
 
 
-def test_a_gap_below_a_new_version_becomes_a_tombstone() -> None:
+def test_a_gap_before_a_new_version_becomes_a_tombstone() -> None:
     assert History(40, ((30, b"c"), (20, None), (10, b"a"))) == History.of(b"a", 10, 20).with_newest(b"c", 30, 40)
     assert History(30, ((20, b"b"), (10, b"a"))) == History.of(b"a", 10, 20).with_newest(b"b", 20, 30)
 
@@ -63,7 +63,7 @@ def test_a_marker_is_replaced_by_its_first_neighbour() -> None:
     assert History(40, ((30, b"c"), (20, None))) == marker.with_newest(b"c", 30, 40)
 
 
-def test_half_a_put_is_cut_off_by_the_put_that_follows_it() -> None:
+def test_an_interrupted_put_is_truncated_by_the_next_put() -> None:
     half = History(30, ((20, b"b"), (10, b"a")))
     assert History(40, ((20, b"b"), (10, b"a"))) == half.with_newest(b"b", 20, 40)
     assert History(40, ((10, b"x"),)) == History.of(b"x", 10, 30).with_newest(b"x", 10, 40)

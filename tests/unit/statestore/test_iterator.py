@@ -1,4 +1,4 @@
-"""Iterators: pieces that a loop goes through, looking ahead on the way, and an end that comes from elsewhere."""
+"""Store iterators: reading in pieces, peeking, and closing from elsewhere."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def opened(*, ends_with_store: bool = False) -> StoreIterator[int, str]:
     st.lists(st.integers(0, 4), max_size=8),
     st.lists(st.sampled_from(["look", "step", "loop", "another loop"]), max_size=40),
 )
-def test_loops_steps_and_looks_ahead_share_one_place(lengths: list[int], steps: list[str]) -> None:
+def test_loops_next_and_peek_share_one_position(lengths: list[int], steps: list[str]) -> None:
     pieces = [[(10 * number + row, "v") for row in range(length)] for number, length in enumerate(lengths)]
     expected = [entry for piece in pieces for entry in piece]
     entries = StoreIterator(iter(pieces))
@@ -50,13 +50,13 @@ def test_loops_steps_and_looks_ahead_share_one_place(lengths: list[int], steps: 
             next(end)
 
 
-def test_pieces_grow_and_are_no_larger_than_a_reader_can_hold() -> None:
+def test_piece_sizes_grow_up_to_a_limit() -> None:
     sizes = [len(piece) for piece in in_pieces(range(5000))]
     assert [16, 64, 256, 1024] == sizes[:4]
     assert 1024 == max(sizes)
 
 
-def test_pieces_that_are_there_are_taken_as_they_are() -> None:
+def test_existing_pieces_are_reused_unchanged() -> None:
     pieces = [[1, 2], [], [3]]
     assert [1, 2, 3] == list(Flat.of(iter(pieces)))
     taken = list(in_pieces(Flat.of(iter(pieces))))
@@ -65,7 +65,7 @@ def test_pieces_that_are_there_are_taken_as_they_are() -> None:
 
 
 @pytest.mark.parametrize("taken", [0, 1, 15, 16, 17, 1000, 2000])
-def test_a_loop_fails_at_the_very_step_after_its_store_was_closed(taken: int) -> None:
+def test_a_loop_fails_at_the_first_step_after_its_store_was_closed(taken: int) -> None:
     entries, found = opened(), []
     loop = iter(entries)
     found += [next(loop) for _ in range(taken)]
@@ -90,7 +90,7 @@ def test_a_windowed_loop_ends_with_its_store(taken: int) -> None:
         entries.has_next()
 
 
-def test_a_closed_store_shows_through_a_mapped_iterator() -> None:
+def test_a_mapped_iterator_notices_that_its_store_was_closed() -> None:
     entries = opened()
     mapped = entries.map(lambda number, value: (str(number), value))
     loop = iter(mapped)
@@ -103,7 +103,7 @@ def test_a_closed_store_shows_through_a_mapped_iterator() -> None:
 
 
 @pytest.mark.parametrize("end", [StoreIterator.close, StoreIterator.store_closed])
-def test_a_piece_that_is_read_while_another_thread_closes_is_not_given(
+def test_a_piece_read_during_a_concurrent_close_is_not_returned(
     end: Callable[[StoreIterator[int, str]], None],
 ) -> None:
     def pieces():  # type: ignore[no-untyped-def]
@@ -118,7 +118,7 @@ def test_a_piece_that_is_read_while_another_thread_closes_is_not_given(
         next(loop)
 
 
-def test_iterators_that_nobody_holds_are_forgotten() -> None:
+def test_unreferenced_iterators_are_forgotten() -> None:
     open_ones = OpenIterators()
     held = [opened() for _ in range(3)]
     for entries in held:

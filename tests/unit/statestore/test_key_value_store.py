@@ -1,4 +1,4 @@
-"""What a transactional key-value store promises: one contract for every mechanism."""
+"""The contract of a transactional key-value store, which is the same for every mechanism."""
 
 from __future__ import annotations
 
@@ -175,9 +175,7 @@ def test_merged_view_equals_a_dict(base: dict[bytes, bytes], changed: list, reve
     batches=st.lists(st.dictionaries(st.binary(max_size=2), st.none() | st.binary(max_size=2)), max_size=3),
     asked=st.booleans(),
 )
-def test_changes_that_come_in_order_are_those_that_come_one_by_one(
-    batches: list[dict[bytes, bytes | None]], asked: bool
-) -> None:
+def test_a_sorted_bulk_write_equals_single_writes(batches: list[dict[bytes, bytes | None]], asked: bool) -> None:
     overlay, model = WriteBuffer(), {}
     assert [] == overlay.slice(None, None)[0]
     for batch in batches:

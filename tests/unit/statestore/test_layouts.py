@@ -1,4 +1,4 @@
-"""Keys of windowed stores: bytes by hand, order, bounds and segments."""
+"""The stored keys of windowed stores: their exact bytes, order, scan bounds and segments."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class TestSegments:
         segments = Segments("s", 120_000, 60_000)
         assert [0, 0, 0, 1, 5] == [segments.oldest_live(time) for time in (-1, 0, 179_999, 180_000, 420_000)]
 
-    def test_reads_begin_one_after_the_retention(self) -> None:
+    def test_reads_start_one_millisecond_after_the_retention_boundary(self) -> None:
         segments = Segments("s", 120_000, 60_000)
         assert [0, 0, 1, 380_001] == [segments.readable_from(time) for time in (-1, 119_999, 120_000, 500_000)]
 

@@ -1,4 +1,4 @@
-"""How far a restore is: amount, percent, rate and time left, as it goes, and nothing when it has ended."""
+"""Restore progress: amount, percent, rate and remaining time while a restore runs, and nothing after it has ended."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from statestore.listener import RestoreLog, RestoreMeter, Restoring, reporting_r
 
 
 class Clock:
-    """Seconds that a test sets."""
+    """A clock in seconds that the test sets."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -24,7 +24,7 @@ class Clock:
 RESTORING = Restoring("s", "s-changelog", 0, start=1000, end=3000)
 
 
-def test_records_are_told_with_their_rate_and_the_time_left() -> None:
+def test_records_are_reported_with_their_rate_and_the_remaining_time() -> None:
     clock = Clock()
     meter = RestoreMeter(clock)
     with reporting_restore(meter, RESTORING) as on_batch:
@@ -39,7 +39,7 @@ def test_records_are_told_with_their_rate_and_the_time_left() -> None:
     assert meter.figures() is None
 
 
-def test_a_snapshot_is_told_in_bytes_and_its_tail_in_records() -> None:
+def test_a_snapshot_is_reported_in_bytes_and_its_tail_in_records() -> None:
     clock = Clock()
     meter = RestoreMeter(clock)
     meter.on_snapshot_downloaded(done=0, total=400)
@@ -52,7 +52,7 @@ def test_a_snapshot_is_told_in_bytes_and_its_tail_in_records() -> None:
         assert "records" == (meter.figures() or {})["unit"]
 
 
-def test_a_suspended_restore_is_over_for_now() -> None:
+def test_a_suspended_restore_reports_no_progress() -> None:
     meter = RestoreMeter(Clock())
     with pytest.raises(OSError, match="gone"), reporting_restore(meter, RESTORING) as on_batch:
         on_batch(1001, 1)
@@ -66,7 +66,7 @@ def lines(logged: list[MutableMapping[str, Any]], event: str) -> list[dict[str, 
     ]
 
 
-def test_a_long_restore_is_told_in_the_log_every_few_seconds() -> None:
+def test_a_long_restore_logs_its_progress_every_few_seconds() -> None:
     clock = Clock()
     with capture_logs() as logged:
         meter = RestoreMeter(clock, task="q-0")
@@ -85,7 +85,7 @@ def test_a_long_restore_is_told_in_the_log_every_few_seconds() -> None:
     ] == lines(logged, "restore in progress")
 
 
-def test_a_short_restore_has_no_line_of_its_progress() -> None:
+def test_a_short_restore_logs_no_progress() -> None:
     clock = Clock()
     with capture_logs() as logged, reporting_restore(RestoreMeter(clock), RESTORING) as on_batch:
         clock.now += 4
@@ -93,7 +93,7 @@ def test_a_short_restore_has_no_line_of_its_progress() -> None:
     assert [] == logged
 
 
-def test_the_log_of_a_program_s_restore_has_its_progress_too() -> None:
+def test_restore_log_reports_progress_too() -> None:
     clock = Clock()
     with capture_logs() as logged, reporting_restore(RestoreLog(clock), RESTORING) as on_batch:
         clock.now += 5
@@ -103,7 +103,7 @@ def test_the_log_of_a_program_s_restore_has_its_progress_too() -> None:
     assert ("s", "s-changelog", 50, 200) == (told_["store"], told_["topic"], told_["percent"], told_["per_second"])
 
 
-def test_a_snapshot_begun_again_is_measured_from_there() -> None:
+def test_a_restarted_snapshot_download_is_measured_from_its_restart() -> None:
     clock = Clock()
     meter = RestoreMeter(clock)
     meter.on_snapshot_downloaded(done=0, total=400)

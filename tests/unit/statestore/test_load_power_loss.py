@@ -1,6 +1,7 @@
-"""Power loss while a changelog is loaded: what was not synced is lost, and what is left is the old or the new version.
+"""A power loss during a bulk load drops unsynced data, and leaves either the old or the new version.
 
-A folder has the names that it had when this process last synced it; RocksDB's own syncs do not count. Logs are empty.
+In this model a folder keeps the entries that it had when this process last synced it. RocksDB's own syncs do not count,
+and write-ahead logs are empty.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ from statestore.taskstores import TaskStores
 from tests.support.statestore.crashes import Killed, dying
 
 KEYS = [b"%04d" % number for number in range(3_000)]
-# `load.in-build` is met where Kafka is read.
+# `load.in-build` is reached only when reading from Kafka.
 POINTS = [point for point in (*LOAD_COPY_POINTS, *LOAD_POINTS) if point != "load.in-build"]
 
 
 class Disk:
-    """What is on the disk of everything below a folder."""
+    """Models which files under a folder are durable."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -47,13 +48,13 @@ class Disk:
         self._names[folder.stat().st_ino] = {path.name: path.stat().st_ino for path in folder.iterdir()}
 
     def fsync(self, descriptor: int) -> None:
-        """In the place of `os.fsync`."""
+        """Replaces `os.fsync`."""
         self._sync(descriptor)
         if stat.S_ISDIR(os.fstat(descriptor).st_mode):
             self._remember(Path(os.readlink(f"/proc/self/fd/{descriptor}")))
 
     def left(self, copy: Path) -> None:
-        """Make `copy` what the next start finds."""
+        """Write to `copy` what would survive a power loss."""
         self._copied(self.root, copy, {path.stat().st_ino: path for path in self.root.rglob("*")})
 
     def _copied(self, folder: Path, copy: Path, where: dict[int, Path]) -> None:
@@ -98,7 +99,7 @@ class Task:
         values, windows = self.stores
         with replacement_database(self.task.committed, RocksConfig(), copied=self.task.database) as database:
             self._load(database, values, KEYS)
-            # The segments are new ones, and the old one expires.
+            # These segments are new, and the old one expires.
             self._load(database, windows, [layout.pack(key, 200 + row % 60) for row, key in enumerate(KEYS)])
         self.task.close()
         swap_in(self.task.committed, points="load")
@@ -111,7 +112,7 @@ class Task:
         database.write(store.loaded(offset=2, topic_id="t"), sync=True)
 
     def found(self, folder: Path) -> int | None:
-        """Which commit is there, whole."""
+        """Which commit the stores hold. Asserts that it is complete."""
         task = TaskStores(folder)
         values, windows = self._opened(task)
         offset = values.committed_offset()
@@ -141,11 +142,11 @@ def test_power_loss_at_each_step_of_a_load_leaves_the_old_or_the_new_version(
         task.load()
     unsynced.left(tmp_path / "left")
     assert (2 if point == "load.renamed" else 1) == task.found(tmp_path / "left")
-    # Death of the process alone loses nothing of what was written.
+    # A process crash without a power loss loses nothing that was written.
     assert (2 if point in ("load.before-rename", "load.renamed") else 1) == task.found(tmp_path / "killed")
 
 
-def test_what_was_loaded_outlives_power_loss(disk: tuple[Task, Disk], tmp_path: Path) -> None:
+def test_a_finished_load_survives_power_loss(disk: tuple[Task, Disk], tmp_path: Path) -> None:
     task, unsynced = disk
     task.load()
     unsynced.left(tmp_path / "left")

@@ -1,4 +1,4 @@
-"""A store server that hangs and holds a task's folder is ended by the next one, and nobody else is."""
+"""A new store server kills a hung one that holds a task's directory lock, and never kills any other process."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def folder(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def zombie(folder: Path) -> Iterator[psutil.Process]:
-    """A process that is called as a store server is, holds the folder and is stopped."""
-    # What it is called by stands behind its code.
+    """A stopped process that holds the directory lock and has a store server's command line."""
+    # The store server's module name is passed as an argument after the code.
     command = [sys.executable, "-c", HOLDER, str(folder), "statestore.server"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None and child.stdout.readline() == "held\n"
@@ -80,7 +80,7 @@ def test_close_releases_the_lock_while_a_copy_of_its_descriptor_is_open(folder: 
         FolderLock(folder).close()
 
 
-def test_a_zombie_is_ended_and_the_folder_is_free(folder: Path, zombie: psutil.Process) -> None:
+def test_a_zombie_is_killed_and_the_lock_is_released(folder: Path, zombie: psutil.Process) -> None:
     with pytest.raises(LockHeld):
         FolderLock(folder)
     assert kill_zombie(folder)
@@ -89,19 +89,19 @@ def test_a_zombie_is_ended_and_the_folder_is_free(folder: Path, zombie: psutil.P
 
 
 @pytest.mark.parametrize("moved_s", [-86_400, -1, 1, 30])
-def test_a_zombie_is_known_when_the_clock_has_been_set(
+def test_a_zombie_is_recognized_after_the_clock_was_changed(
     folder: Path, zombie: psutil.Process, monkeypatch: pytest.MonkeyPatch, moved_s: int
 ) -> None:
     moved = psutil.boot_time() + moved_s
     created = zombie.create_time()
-    # The kernel computes the time of its boot from the clock.
+    # The kernel derives the boot time from the wall clock.
     monkeypatch.setattr(psutil._psplatform, "boot_time", lambda: moved)
     assert psutil.Process(zombie.pid).create_time() == pytest.approx(created + moved_s)
     assert kill_zombie(folder)
     FolderLock(folder).close()
 
 
-def test_another_process_of_the_same_number_is_left_alone(folder: Path, zombie: psutil.Process) -> None:
+def test_another_process_with_the_same_pid_is_left_alone(folder: Path, zombie: psutil.Process) -> None:
     path = folder.with_name(f"{folder.name}.owner")
     about = json.loads(path.read_text())
     path.write_text(json.dumps({**about, "started_s": about["started_s"] - 100}))
@@ -113,7 +113,7 @@ def test_another_process_of_the_same_number_is_left_alone(folder: Path, zombie: 
     assert zombie.is_running()
 
 
-def test_a_lock_on_a_full_disk_is_not_held_by_who_did_not_get_it(folder: Path) -> None:
+def test_a_lock_attempt_that_fails_on_a_full_disk_releases_the_lock(folder: Path) -> None:
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, before[1]))
     try:
@@ -122,5 +122,5 @@ def test_a_lock_on_a_full_disk_is_not_held_by_who_did_not_get_it(folder: Path) -
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
     FolderLock(folder).close()
-    # Alive until here, and with it whatever the one that failed still had open.
+    # Keep the exception alive until here, and with it anything that the failed attempt left open.
     assert kept.value.errno

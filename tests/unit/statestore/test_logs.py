@@ -1,4 +1,4 @@
-"""The structured log outlives a stderr that was lent to it."""
+"""Structured logging keeps working after a temporary stderr is closed."""
 
 import io
 import json
@@ -18,7 +18,7 @@ def log_as_before() -> Iterator[None]:
     structlog.configure(**before)
 
 
-def test_a_closed_stderr_does_not_hold_the_log(capsys: pytest.CaptureFixture[str]) -> None:
+def test_logging_works_after_a_temporary_stderr_was_closed(capsys: pytest.CaptureFixture[str]) -> None:
     lent = io.StringIO()
     with redirect_stderr(lent):
         logs.json_to_stderr()
@@ -46,7 +46,7 @@ def test_an_unexpected_error_has_its_traceback_and_no_local_variable(capsys: pyt
     assert "hunter2" not in line["exception"]
 
 
-def test_a_log_that_cannot_be_written_ends_nothing() -> None:
+def test_a_failed_log_write_raises_nothing() -> None:
     full = open("/dev/full", "w", buffering=1)  # noqa: SIM115 - closing it fails, too
     with redirect_stderr(full):
         with pytest.raises(OSError, match="No space left"):

@@ -1,4 +1,4 @@
-"""Rates over the last windows, totals and latencies over the whole life; and which figures a store gives."""
+"""Store metrics: rates over recent windows, lifetime totals and latencies, and which metrics a store has."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_an_event_and_an_operation_of_one_name_are_counted_apart() -> None:
     assert 90 == metrics.totals()["restore-total", "s"]
 
 
-def test_a_gauge_is_read_when_somebody_looks_and_can_be_taken_away() -> None:
+def test_a_gauge_is_evaluated_on_read_and_can_be_removed() -> None:
     metrics, value = Metrics(Clock()), [1]
     metrics.gauge("uncommitted-bytes", "s", lambda: value[0])
     value[0] = 2
@@ -117,7 +117,7 @@ def test_a_store_without_transactions_has_nothing_uncommitted(tmp_path: Path) ->
     task.close()
 
 
-def test_commit_flush_restore_and_recover_have_figures_of_their_own(tmp_path: Path) -> None:
+def test_commit_flush_restore_and_recover_have_their_own_metrics(tmp_path: Path) -> None:
     task = TaskStores(tmp_path)
     store = opened(task, TransactionalMechanism.INDEXED_BATCH)
     assert {"uncommitted-bytes"} == set(task.metrics.figures("s"))
@@ -128,7 +128,7 @@ def test_commit_flush_restore_and_recover_have_figures_of_their_own(tmp_path: Pa
     store.store.restore(records[:2], offset=9)
     figures = task.metrics.figures("s")
     assert {"uncommitted-bytes", "restore-total"} | latencies("recover") | latencies("restore") == set(figures)
-    # Records are what is counted, and the two writes what takes time.
+    # The total counts records, and the latency measures the two writes.
     assert (9.0, 9 / WINDOW_S, 1 / WINDOW_S) == tuple(
         figures[f] for f in ("restore-total", "restore-rate", "recover-rate")
     )

@@ -117,7 +117,7 @@ def test_a_rejected_client_setting_is_invalid_config_without_its_value(
     assert raised.value.__context__ is None
 
 
-def test_a_record_size_that_is_no_number_is_invalid_config() -> None:
+def test_a_non_numeric_record_size_is_invalid_config() -> None:
     with pytest.raises(InvalidConfig, match=r"message\.max\.bytes must be an integer"):
         message_bytes(KafkaConfig("", {"message.max.bytes": SECRET}))
 
@@ -159,7 +159,7 @@ class TestACommitFileUnderAnotherMechanism:
         context.close()
         assert (3_000, 3_000, b"v") == self.committed(folder)
 
-    def test_it_is_finished_for_a_store_that_the_task_no_longer_has(self, folder: Path) -> None:
+    def test_the_commit_is_finished_for_a_store_that_the_task_no_longer_has(self, folder: Path) -> None:
         context = TaskStores(folder)
         context.restored()
         context.close()

@@ -1,4 +1,4 @@
-"""The task of a key is what Spark's own hash says."""
+"""A key's task is chosen by the same hash that Spark uses."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_hashes_are_sparks() -> None:
 
 
 @given(st.lists(st.binary(max_size=20), min_size=1), st.integers(1, 64))
-def test_a_key_alone_goes_where_it_goes_among_others(keys: list[bytes], tasks: int) -> None:
+def test_a_single_key_gets_the_same_task_as_in_a_batch(keys: list[bytes], tasks: int) -> None:
     together = tasks_of(pa.array(keys, pa.binary()), tasks).tolist()
     assert [task_of(key, tasks) for key in keys] == together
     assert all(0 <= task < tasks for task in together)

@@ -1,4 +1,4 @@
-"""Where entries of a task's store lie: by time, expired by segment, read as one."""
+"""How a task's entries are mapped to segments by time, expire by segment, and are read as one store."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ WINDOWED = Placement(StoreSpec("s", "t", "id", retention_ms=2 * MINUTE))
 
 @pytest.fixture
 def stored() -> MemoryBackend:
-    """Keys a, ab and b in three minutes each, and a space that is not the store's."""
+    """Keys a, ab and b in three one-minute windows each, and a column family that belongs to another store."""
     base = MemoryBackend()
     changes = [(pack(key, n * MINUTE), b"%d" % n) for n in range(3) for key in (b"b", b"a", b"ab")]
     base.write({**WINDOWED.placed(changes), "checkpoint": [(b"x", b"y")]})
     return base
 
 
-def test_without_windows_all_is_one_space_and_nothing_expires() -> None:
+def test_a_plain_store_has_one_column_family_and_nothing_expires() -> None:
     keys = pa.array([b"a"], pa.binary())
     assert {"s": [(b"a", b"1")]} == PLAIN.placed([(b"a", b"1")])
     assert keys == PLAIN.routing_keys(keys)
@@ -38,7 +38,7 @@ def test_without_windows_all_is_one_space_and_nothing_expires() -> None:
     assert {-1: records} == PLAIN.results(records, 3)
 
 
-def test_a_result_goes_where_its_key_without_a_window_goes_and_keeps_the_window_s_start() -> None:
+def test_a_result_is_partitioned_by_its_key_without_the_window_and_keeps_the_window_start() -> None:
     keys = [b"k%d" % n for n in range(20)]
     timed: list[Timed] = [(pack(key, n), None if n % 3 else b"%d" % n, n) for n, key in enumerate(keys)]
     found = WINDOWED.results(records_of(timed), 3)
@@ -51,7 +51,7 @@ def test_a_result_goes_where_its_key_without_a_window_goes_and_keeps_the_window_
     assert {-1: nothing} == WINDOWED.results(nothing, 3)
 
 
-def test_a_key_s_windows_belong_to_the_key_and_lie_by_their_time(stored: MemoryBackend) -> None:
+def test_windows_are_routed_by_their_key_and_stored_by_their_start_time(stored: MemoryBackend) -> None:
     keys = pa.array([pack(b"a", 5), pack(b"a", 10**12)], pa.binary())
     assert [b"a", b"a"] == WINDOWED.routing_keys(keys).to_pylist()
     assert ["s.0", "s.60000", "s.120000"] == WINDOWED.spaces(stored.spaces())
@@ -67,8 +67,8 @@ def test_a_scan_goes_through_all_segments_in_the_order_of_keys(stored: MemoryBac
     assert [b"1", b"2"] == some
 
 
-def test_what_is_readable_is_exact_and_what_is_kept_goes_by_segment(stored: MemoryBackend) -> None:
-    # At two minutes and a half the first window is out of retention; its segment may hold others that are not.
+def test_reads_expire_by_exact_time_and_storage_expires_by_segment(stored: MemoryBackend) -> None:
+    # At two and a half minutes the first window has expired, but its segment may hold others that have not.
     now = 2 * MINUTE + 30_000
     assert {b"1", b"2"} == {value for _, value in WINDOWED.scan(stored, stream_time_ms=now)}
     assert [] == WINDOWED.expired(stored.spaces(), now)
@@ -78,9 +78,9 @@ def test_what_is_readable_is_exact_and_what_is_kept_goes_by_segment(stored: Memo
 
 
 @given(windows=st.lists(st.tuples(st.binary(max_size=3), st.integers(0, 5 * MINUTE))), now=st.integers(0, 9 * MINUTE))
-def test_columns_lie_where_their_rows_do(windows: list[tuple[bytes, int]], now: int) -> None:
+def test_columns_are_placed_like_single_rows(windows: list[tuple[bytes, int]], now: int) -> None:
     keys = [pack(key, start) for key, start in windows]
-    # A slice, as Arrow's columns may be, beside keys that are asked for and not stored.
+    # Use a slice, as Arrow columns may be, and include keys that are not stored.
     column = pa.array([pack(b"not", 1), *keys, pack(b"none", MINUTE)], pa.binary()).slice(1)
     changes = [(key, None if n % 5 == 4 else b"%d" % n) for n, key in enumerate(keys)]
     placed = WINDOWED.placed(changes)
@@ -91,7 +91,7 @@ def test_columns_lie_where_their_rows_do(windows: list[tuple[bytes, int]], now: 
     assert [base.get(WINDOWED.space(key), key) for key in column.to_pylist()] == WINDOWED.states(
         base, column
     ).to_pylist()
-    # A batch without rows asks all the same: for the version, not for states.
+    # A batch without rows still reads, to get the state version.
     assert [] == WINDOWED.states(base, column.slice(0, 0)).to_pylist()
     dead = WINDOWED.expired(list(placed), now)
     assert [WINDOWED.space(key) not in dead for key in keys] == WINDOWED.live(column, now).tolist()[: len(keys)]

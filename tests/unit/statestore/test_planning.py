@@ -1,4 +1,4 @@
-"""Which way a task takes to its committed version, what each costs, and which are refused and why."""
+"""Which recovery strategy a task chooses, what each costs, and why some are rejected."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_a_store_at_the_committed_batch_needs_nothing() -> None:
     assert (Strategy.NOTHING, 50, 50, False) == plan()
 
 
-def test_unfinished_work_beside_a_store_at_the_committed_batch_is_rolled_back() -> None:
+def test_leftovers_next_to_an_up_to_date_store_are_rolled_back() -> None:
     assert (Strategy.ROLL_BACK, 50, 50, False) == plan(leftovers=("folder.recovering",))
 
 
@@ -118,13 +118,13 @@ def test_a_local_store_is_discarded_when(reason: str, changed: dict[str, object]
     )
 
 
-def test_a_local_store_whose_tail_was_cut_is_discarded() -> None:
+def test_a_local_store_whose_tail_was_truncated_is_discarded() -> None:
     found = made(checkpoint=at(4, 40), changelog_first=41, snapshots=(snapshot(5, 50),))
     assert (Strategy.SNAPSHOT, 50, 50) == (found.way, found.start, found.end)
     assert "changelog starts after the local store's offset" == option(found, Strategy.ROLL_FORWARD).refused
 
 
-def test_a_local_store_of_this_plan_and_count_or_of_before_they_were_written_down_is_used() -> None:
+def test_a_local_store_with_matching_or_missing_plan_and_task_count_is_used() -> None:
     assert (Strategy.ROLL_FORWARD, 40, 50, False) == plan(checkpoint=replace(at(4, 40), plan="plan", tasks=4))
     assert (Strategy.ROLL_FORWARD, 40, 50, False) == plan(checkpoint=at(4, 40))
 
@@ -141,7 +141,7 @@ def test_a_store_without_committed_batch_is_discarded() -> None:
     assert (Strategy.NOTHING, 0, 0, True) == plan(position=None)
 
 
-def test_a_changelog_created_again_is_unrecoverable() -> None:
+def test_a_recreated_changelog_is_unrecoverable() -> None:
     with pytest.raises(Unrecoverable, match="deleted and recreated"):
         plan(changelog_topic_id="new")
 
@@ -168,19 +168,19 @@ def test_an_empty_disk_takes_the_newest_snapshot_and_the_tail() -> None:
     assert "no local store: snapshot of batch 4 and 10 offsets after it" == found.reason
 
 
-def test_a_far_tail_gives_way_to_a_snapshot_and_a_near_one_does_not() -> None:
+def test_a_snapshot_beats_a_long_tail_but_not_a_short_one() -> None:
     offered = (snapshot(5, 50),)
     assert Strategy.SNAPSHOT is made(checkpoint=at(1, 10), snapshots=offered).way
     assert Strategy.ROLL_FORWARD is made(checkpoint=at(4, 49), snapshots=(snapshot(4, 49, size=10_000),)).way
 
 
-def test_a_huge_snapshot_gives_way_to_a_short_changelog() -> None:
+def test_a_short_changelog_beats_a_huge_snapshot() -> None:
     found = made(**EMPTY_DISK, snapshots=(snapshot(4, 40, size=10_000_000),))
     assert Strategy.FULL_REPLAY is found.way
     assert "slower than full replay" == option(found, Strategy.SNAPSHOT).refused
 
 
-def test_costs_are_bytes_and_records_by_measured_rates() -> None:
+def test_costs_are_computed_from_bytes_records_and_measured_rates() -> None:
     found = made(**EMPTY_DISK, snapshots=(snapshot(4, 40, size=100),))
     assert pytest.approx(RATES.begin_restore_s + 100 / 1000 + 1 + 10 / 10) == option(found, Strategy.SNAPSHOT).seconds
     assert pytest.approx(1 + 1 + 50 / 10) == option(found, Strategy.FULL_REPLAY).seconds
@@ -215,7 +215,7 @@ def test_a_snapshot_is_refused_when(reason: str, offered: SnapshotCandidate, cha
     assert reason in option(found, Strategy.SNAPSHOT).refused
 
 
-def test_a_snapshot_whose_tail_was_cut_is_refused() -> None:
+def test_a_snapshot_whose_tail_was_truncated_is_refused() -> None:
     found = made(**EMPTY_DISK, changelog_first=41, snapshots=(snapshot(4, 40), snapshot(3, 41)))
     assert "key 3" == found.snapshot
     assert "changelog starts after the snapshot's offset" == option(found, Strategy.SNAPSHOT).refused
@@ -233,12 +233,12 @@ def test_a_snapshot_whose_tail_was_cut_is_refused() -> None:
         ("", [position(3, 40), replace(position(4, 40), digest="a"), position(5, 40)]),
         # A batch that was committed twice, as without transactions.
         ("", [replace(position(4, 40), digest="b"), replace(position(4, 40), digest="a")]),
-        # Of before there was this changelog.
+        # Commit records of another store or an earlier changelog topic are ignored.
         ("", [replace(position(4, 41), stores={"other": ChangelogPosition("id", 41)})]),
         ("", [replace(position(4, 41), stores={"s": ChangelogPosition("old", 41)})]),
     ],
 )
-def test_a_snapshot_is_of_a_lost_timeline_where_the_positions_say_so(
+def test_a_snapshot_that_contradicts_the_commit_records_has_diverged(
     reason: str, positions: list[CommitRecord]
 ) -> None:
     found = made(**EMPTY_DISK, snapshots=(snapshot(4, 40, digest="a"),), positions=tuple(positions))
@@ -248,8 +248,8 @@ def test_a_snapshot_is_of_a_lost_timeline_where_the_positions_say_so(
     ).refused
 
 
-def test_a_snapshot_of_a_batch_gone_back_to_is_not_compared_with_the_newest_one_s_digest() -> None:
-    """The batch that is asked for stands in the place of the newest, and its own position may be compacted away."""
+def test_a_snapshot_of_a_past_batch_is_not_compared_with_the_newest_digest() -> None:
+    """The requested batch takes the place of the newest one, and its own commit record may have been compacted away."""
     asked = replace(position(5, 50), digest="of the newest")
     found = made(
         checkpoint=None, position=asked, snapshots=(snapshot(5, 50, digest="of 5"),), positions=(position(7, 70),)
@@ -296,14 +296,14 @@ def test_a_changelog_that_begins_after_the_committed_position_is_not_replayed() 
     assert "changelog records before offset 51 were deleted" == option(found, Strategy.FULL_REPLAY).refused
 
 
-def test_without_any_way_all_refusals_are_told() -> None:
+def test_all_rejections_are_reported_if_no_strategy_is_possible() -> None:
     with pytest.raises(Unrecoverable, match="no recovery strategy can restore the committed state") as raised:
         made(**EMPTY_DISK, changelog_first=5)
     for part in ("no local store", "there is no snapshot", "records before offset 5 were deleted"):
         assert part in str(raised.value)
 
 
-def test_where_there_is_no_way_each_one_still_says_why() -> None:
+def test_each_strategy_has_a_reason_if_none_is_possible() -> None:
     found = replace(FOUND, **EMPTY_DISK, changelog_first=5)  # type: ignore[arg-type]
     assert [
         "nothing: no local store",
@@ -318,7 +318,7 @@ def test_where_there_is_no_way_each_one_still_says_why() -> None:
     assert () == all_strategies(SPEC, replace(FOUND, position=None))
 
 
-def test_a_plan_s_ways_are_told_with_their_costs() -> None:
+def test_a_plan_lists_its_strategies_with_their_costs() -> None:
     found = made(**EMPTY_DISK, snapshots=(snapshot(4, 40, size=100),))
     assert [
         "snapshot: 2.3 s, 100 bytes, 10 offsets: chosen",
@@ -343,7 +343,7 @@ def test_measured_rates_are_kept_and_small_measurements_are_not(tmp_path: Path) 
     assert rates == rates.with_replay(10, 5.0).with_rebuild(10, 5.0).with_restore(10, 5.0, "s3")
     rebuilt = rates.with_rebuild(1_000_000, 1.0)
     assert (500_000, 1_000_000) == (rebuilt.replay_records_per_s, rebuilt.rebuild_records_per_s)
-    # Small ones go the way of tails.
+    # A small changelog is estimated as an ordinary replay.
     assert pytest.approx(0.4 + 5_000 / 500_000) == rebuilt.full_replay_s(5_000)
     assert pytest.approx(0.4 + 50_000 / 1_000_000) == rebuilt.full_replay_s(50_000)
     save_rates(tmp_path, rebuilt)
@@ -351,12 +351,12 @@ def test_measured_rates_are_kept_and_small_measurements_are_not(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"replay_records_per_s": "x"}'])
-def test_an_unreadable_file_of_rates_is_a_first_start(content: str, tmp_path: Path) -> None:
+def test_an_unreadable_rates_file_gives_the_initial_values(content: str, tmp_path: Path) -> None:
     (tmp_path / "rates.json").write_text(content)
     assert Rates() == load_rates(tmp_path)
 
 
-def test_tasks_of_one_process_may_finish_at_once(tmp_path: Path) -> None:
+def test_tasks_of_one_process_can_save_rates_concurrently(tmp_path: Path) -> None:
     rates = Rates().with_replay(1_000_000, 2.0).with_rebuild(1_000_000, 1.0)
     with ThreadPoolExecutor(max_workers=8) as threads:
         list(threads.map(lambda _: save_rates(tmp_path, rates), range(400)))

@@ -1,7 +1,7 @@
-"""What power loss and failing disks leave: an older version, complete, with its offset; or a clear error, never a mixture.
+"""A power loss or a failing disk leaves a complete older version with its offset, or a clear error, never a mixture.
 
-After power loss a log is shorter than it was written, cut anywhere behind its last sync. Beyond that, files are cut and
-bytes flipped that no power loss would touch.
+A power loss truncates a write-ahead log anywhere after its last sync. The tests also truncate files and flip bytes in
+ways that no power loss would.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from statestore.rocks.errors import LockHeld
 from statestore.store import Isolation, TransactionalMechanism
 from statestore.taskstores import TaskStores
 from tests.release.statestore.test_state_machine import chosen_seed
-from tests.support.statestore.crashes import Killed, dying, photograph
+from tests.support.statestore.crashes import Killed, copy_live_folder, dying
 
 INDEXED = TransactionalMechanism.INDEXED_BATCH
 SECONDARY = TransactionalMechanism.SECONDARY_STORE
@@ -53,7 +53,7 @@ class Task:
         return stores
 
     def reopen(self, folder: Path) -> None:
-        """Go on with a photograph, as another process does after a kill."""
+        """Continue from a copy of the folder, as another process does after a kill."""
         self.task.close()
         shutil.rmtree(self.folder)
         shutil.move(folder, self.folder)
@@ -61,7 +61,7 @@ class Task:
         self.stores = self._opened(self.task)
 
     def write(self) -> None:
-        """One transaction of both stores: not committed yet, but already a version."""
+        """Write one transaction to both stores, and record it as a version without committing it."""
         self.commits += 1
         choose = random.Random(self.commits)
         totals, windows = self.stores
@@ -77,7 +77,10 @@ class Task:
             store.commit(self.commits)
 
     def found(self, folder: Path) -> tuple[int | None, ...] | str:
-        """Open what is there and read everything in every way; the offsets of the stores, or that damage was told."""
+        """Open the stores and run every type of read.
+
+        Returns their offsets, or `DAMAGED` if corruption was reported.
+        """
         task = TaskStores(folder)
         try:
             offsets = []
@@ -113,7 +116,10 @@ def logs(folder: Path) -> list[Path]:
 
 
 def record_ends(log: bytes) -> Iterator[int]:
-    """Where the physical records of a log end: 7 bytes of checksum, length and type, then the data; none spans a block."""
+    """The end offsets of a log's physical records.
+
+    Each has 7 bytes of checksum, length and type, then data, and none spans a block.
+    """
     at = 0
     while at + 7 <= len(log):
         length, kind = struct.unpack_from("<HB", log, at + 4)
@@ -126,19 +132,19 @@ def record_ends(log: bytes) -> Iterator[int]:
 
 @pytest.fixture
 def indexed(tmp_path: Path) -> Iterator[tuple[Task, Path]]:
-    """Twelve commits, the first four of them flushed to files, and the folder as power loss finds it."""
+    """Twelve commits, the first four flushed to SST files, and the folder as a power loss would find it."""
     task, copy = Task(tmp_path / "task", INDEXED), tmp_path / "copy"
     for number in range(12):
         task.write()
         task.commit()
         if number == 3:
             task.task.database.flush()
-    photograph(task.folder, copy)
+    copy_live_folder(task.folder, copy)
     task.task.close()
     yield task, copy
 
 
-def test_a_log_cut_at_or_in_any_record_is_an_older_version(indexed: tuple[Task, Path]) -> None:
+def test_a_log_truncated_anywhere_gives_an_older_version(indexed: tuple[Task, Path]) -> None:
     task, folder = indexed
     (*_, path) = logs(folder)
     log, name = path.read_bytes(), str(path.relative_to(folder))
@@ -156,7 +162,7 @@ def test_a_log_cut_at_or_in_any_record_is_an_older_version(indexed: tuple[Task, 
     assert len(set(offsets)) > 3
 
 
-def test_a_byte_flipped_in_the_log_is_an_older_version(indexed: tuple[Task, Path]) -> None:
+def test_a_flipped_byte_in_the_log_gives_an_older_version(indexed: tuple[Task, Path]) -> None:
     task, folder = indexed
     (*_, path) = logs(folder)
     log, name = path.read_bytes(), str(path.relative_to(folder))
@@ -170,7 +176,7 @@ def flipped(content: bytes, at: int) -> bytes:
 
 
 def without_spares(folder: Path) -> None:
-    """What RocksDB deletes some time after it is of no use any more, deleted now: logs that are in files."""
+    """Delete the logs that are already flushed to SST files, which RocksDB would delete later."""
     manifest = files.read_manifest(folder / "committed")
     for path in logs(folder):
         if int(path.stem) < manifest.keep:
@@ -178,10 +184,11 @@ def without_spares(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["running", "reopened", "flushed"])
-def test_a_manifest_cut_at_or_in_any_record_is_told_or_an_older_version(tmp_path: Path, kind: str) -> None:
-    """Its newer records tell of files whose logs are gone, of spaces that came or went, and of what opening found.
+def test_a_manifest_truncated_anywhere_is_reported_or_gives_an_older_version(tmp_path: Path, kind: str) -> None:
+    """Its newer records list SST files whose logs are gone, created and dropped column families, and what the last open
+    found.
 
-    Without a record after the last flush, RocksDB opens some of what is left as a version that never was.
+    Without a record after the last flush, RocksDB opens some of the remains as a version that never existed.
     """
     task, copy = Task(tmp_path / "task", INDEXED), tmp_path / "copy"
     for number in range(16):
@@ -190,9 +197,9 @@ def test_a_manifest_cut_at_or_in_any_record_is_told_or_an_older_version(tmp_path
         if number in (5, 10) or (kind == "flushed" and number == 15):
             task.task.database.flush()
         if kind == "reopened" and number in (2, 8):
-            photograph(task.folder, copy)
+            copy_live_folder(task.folder, copy)
             task.reopen(copy)
-    photograph(task.folder, copy)
+    copy_live_folder(task.folder, copy)
     task.task.close()
     without_spares(copy)
     (path,) = (copy / "committed").glob("MANIFEST-*")
@@ -207,7 +214,9 @@ def test_a_manifest_cut_at_or_in_any_record_is_told_or_an_older_version(tmp_path
     assert outcomes.count(DAMAGED) > len(ends) // 2
 
 
-def test_an_older_log_that_is_cut_damaged_or_lost_is_told_or_an_older_version(indexed: tuple[Task, Path]) -> None:
+def test_a_truncated_corrupt_or_missing_older_log_is_reported_or_gives_an_older_version(
+    indexed: tuple[Task, Path],
+) -> None:
     task, folder = indexed
     choose = random.Random(chosen_seed())
     outcomes = []
@@ -224,8 +233,8 @@ def test_an_older_log_that_is_cut_damaged_or_lost_is_told_or_an_older_version(in
     assert DAMAGED in outcomes
 
 
-def test_a_folder_with_holes_that_another_owner_writes_is_locked(indexed: tuple[Task, Path]) -> None:
-    """What one sees of a folder that is being written may not fit together: that is no damage."""
+def test_an_inconsistent_folder_that_another_owner_is_writing_is_reported_as_locked(indexed: tuple[Task, Path]) -> None:
+    """The files of a folder that is being written can look inconsistent, which is not corruption."""
     _, folder = indexed
     owner = TaskStores(folder)
     assert owner.database.is_open
@@ -250,7 +259,7 @@ def state_files(folder: Path) -> list[Path]:
     ]
 
 
-def test_a_data_file_cut_or_lost_is_told(indexed: tuple[Task, Path]) -> None:
+def test_a_truncated_or_missing_data_file_is_reported(indexed: tuple[Task, Path]) -> None:
     task, folder = indexed
     for path in [*sorted((folder / "committed").glob("*.sst")), folder / "committed" / "CURRENT"]:
         content, name = path.read_bytes(), str(path.relative_to(folder))
@@ -262,7 +271,7 @@ def test_a_data_file_cut_or_lost_is_told(indexed: tuple[Task, Path]) -> None:
 
 
 @pytest.mark.parametrize("pattern", ["*.sst", "MANIFEST-*"])
-def test_a_flipped_byte_is_told_or_changes_nothing(indexed: tuple[Task, Path], pattern: str) -> None:
+def test_a_flipped_byte_is_reported_or_changes_nothing(indexed: tuple[Task, Path], pattern: str) -> None:
     task, folder = indexed
     choose = random.Random(chosen_seed())
     told = 0
@@ -290,7 +299,7 @@ SECONDARY_POINTS = {
 def test_power_loss_while_a_secondary_store_is_copied_leaves_the_old_or_the_new_version(
     tmp_path: Path, point: str
 ) -> None:
-    """The log is cut anywhere behind its last sync, which was at the end of the commit before."""
+    """The log is truncated anywhere after its last sync, which was at the end of the previous commit."""
     task, copy = Task(tmp_path / "task", SECONDARY), tmp_path / "copy"
     task.write()
     task.commit()
@@ -307,7 +316,7 @@ def test_power_loss_while_a_secondary_store_is_copied_leaves_the_old_or_the_new_
 
 
 @pytest.mark.full
-def test_a_committed_secondary_store_that_is_damaged_is_told(tmp_path: Path) -> None:
+def test_a_corrupt_committed_secondary_store_is_reported(tmp_path: Path) -> None:
     task, copy = Task(tmp_path / "task", SECONDARY), tmp_path / "copy"
     task.write()
     with pytest.raises(Killed), dying(["secondary.commit-file-written"], task.folder, copy):

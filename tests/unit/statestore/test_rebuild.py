@@ -1,4 +1,4 @@
-"""Changes loaded as sorted files give what the same changes give written one after the other."""
+"""Bulk-loading changes as sorted files gives the same store as writing them one by one."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def stored_window(key: bytes, start_ms: int) -> bytes:
     return key + start_ms.to_bytes(8, "big") + bytes(4)
 
 
-# Few keys, so that most come again; some begin others, some end in zeros, some are of one width.
+# Few keys, so that most repeat. Some are prefixes of others, some end in zero bytes, and some have equal length.
 plain_keys = st.one_of(
     st.sampled_from([b"", b"a", b"a\0", b"a\0\0", b"b", b"\xff", b"\xff\xff"]),
     st.binary(min_size=2, max_size=2),
@@ -49,20 +49,20 @@ STORES = {
 
 @settings(deadline=None)
 @given(st.lists(st.one_of(plain_keys, window_keys)))
-def test_the_last_of_each_key_comes_in_the_order_of_the_keys(keys: list[bytes]) -> None:
+def test_the_last_change_of_each_key_is_returned_in_key_order(keys: list[bytes]) -> None:
     last = {key: row for row, key in enumerate(keys)}
     assert [last[key] for key in sorted(last)] == last_in_order(column(keys)).tolist()
 
 
 @settings(deadline=None)
 @given(st.integers(1, 20).flatmap(lambda width: st.lists(st.binary(min_size=width, max_size=width), max_size=40)))
-def test_keys_of_one_width_are_ordered_likewise(keys: list[bytes]) -> None:
+def test_fixed_width_keys_are_sorted_the_same_way(keys: list[bytes]) -> None:
     last = {key: row for row, key in enumerate(keys)}
     assert [last[key] for key in sorted(last)] == last_in_order(column(keys)).tolist()
 
 
 def content(database: Database) -> dict[str, list[tuple[bytes, bytes]]]:
-    """Every space with its entries, in both directions."""
+    """Every column family with its entries, read in both directions."""
     found = {space: list(database.scan(space)) for space in database.spaces() if space != "checkpoint"}
     assert found == {space: list(database.scan(space, reverse=True))[::-1] for space in found}
     return {space: entries for space, entries in found.items() if entries}
@@ -99,7 +99,7 @@ def test_loaded_changes_equal_written_ones(kind: str, data: st.DataObject) -> No
                 loaded.database.load(place, columns)
         assert len(records) == (pieces[-1].end if pieces else 0) == sum(map(len, pieces))
         assert content(written) == content(loaded.database)
-        # The checkpoint comes last, and then the folder is what any other process may open.
+        # The checkpoint is written last. After that any other process can open the folder.
         place, entries = loaded.entries(Checkpoint(3))
         loaded.database.write({place: entries}, sync=True)
         loaded.database.flush()
@@ -109,7 +109,7 @@ def test_loaded_changes_equal_written_ones(kind: str, data: st.DataObject) -> No
         checkpoint = again.checkpoint()
         assert checkpoint is not None and 3 == checkpoint.batch
         assert content(written) == content(again.database)
-        # What is written later wins.
+        # Later writes override loaded entries.
         again.database.write(
             {place: [(key, b"later") for key, _ in found] for place, found in content(written).items()}
         )

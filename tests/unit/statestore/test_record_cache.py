@@ -1,6 +1,6 @@
-"""What stands between a put and its store: the last value of a key per flush, and reads that see it at once.
+"""The record cache writes only the last value of a key per flush, and reads see cached values at once.
 
-Old values are what the store had before the flush. `inner` is what the store beneath holds.
+An old value is the one that the store had before the flush. `inner` returns the contents of the underlying store.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class TestCache:
         assert small.size_bytes <= small.max_bytes
         assert [b"k0", b"k1", b"k2", b"k3", b"k4"] == [key for key, _ in store.all()]
 
-    def test_one_bound_holds_for_all_stores_together(self, task: TaskUnderTest) -> None:
+    def test_all_stores_share_one_size_limit(self, task: TaskUnderTest) -> None:
         small = RecordCache(2 * (CacheEntry(b"v").size_bytes + 2))
         one = task.open(CachedKeyValue("one", cache=small, **task.setup.options))
         two = task.open(CachedKeyValue("two", cache=small, **task.setup.options))
@@ -114,7 +114,7 @@ class TestCache:
             assert 0 == len(store.cached)
         assert [(b"1", b"a", UNKNOWN), (b"1", b"b", UNKNOWN), (b"1", None, UNKNOWN)] == task.records()
 
-    def test_a_bound_below_zero_and_a_name_taken_are_refused(self, cache: RecordCache) -> None:
+    def test_a_negative_size_and_a_duplicate_name_are_refused(self, cache: RecordCache) -> None:
         with pytest.raises(ValueError, match="negative"):
             RecordCache(-1)
         cache.namespace("s", lambda *_: None)
@@ -204,7 +204,7 @@ class TestForwarding:
         assert (b"again", 0) == (store.get(b"1"), len(store.cached))
         assert [(b"1", b"a", UNKNOWN), (b"1", b"again", UNKNOWN)] == task.records()
 
-    def test_what_could_not_be_written_is_written_by_the_next_flush(
+    def test_an_entry_that_could_not_be_written_is_written_by_the_next_flush(
         self, store: CachedKeyValue, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         def fail(*_: object) -> None:
@@ -268,7 +268,7 @@ class TestReads:
         assert b"bread" == store.put_if_absent(b"oven", b"pie")
         assert b"bread" == store.get(b"oven")
 
-    def test_what_is_flushed_has_the_order_in_which_it_was_written_last(self, store: CachedKeyValue) -> None:
+    def test_entries_are_flushed_in_the_order_of_their_last_write(self, store: CachedKeyValue) -> None:
         forwarded: list[tuple[bytes, bytes | None]] = []
         store.set_flush_listener(lambda key, change, _: forwarded.append((key, change.new)))
         for key, value in ((b"1", b"a"), (b"2", b"b"), (b"1", b"c")):
@@ -282,7 +282,7 @@ class TestReads:
         assert [(b"a", b"3"), (b"b", b"2")] == list(store.all())
 
     @pytest.mark.parametrize("setup", TRANSACTIONAL, ids=str)
-    def test_committed_reads_go_past_the_cache(self, store: CachedKeyValue) -> None:
+    def test_committed_reads_bypass_the_cache(self, store: CachedKeyValue) -> None:
         committed = Isolation.READ_COMMITTED
         put(store, b"a", flush=False)
         assert (None, []) == (store.get(b"1", committed), list(store.all(committed)))
@@ -376,7 +376,7 @@ class TestLifecycle:
         assert Position({"": {0: 2}}) == store.position() == store._position
 
     @pytest.mark.parametrize("setup", TRANSACTIONAL, ids=str)
-    def test_a_rollback_forgets_what_is_cached(self, task: TaskUnderTest, store: CachedKeyValue) -> None:
+    def test_a_rollback_discards_cached_writes(self, task: TaskUnderTest, store: CachedKeyValue) -> None:
         task.at(1)
         put(store, b"a")
         store.commit(1)

@@ -69,7 +69,10 @@ class Run:
         return compacted(log, prefix, drop_tombstone=lambda: drops and self.random.random() < 0.7)
 
     def restore(self, stores: list[Kind], *, tail: bool = False) -> None:
-        """As a task does: in chunks, then the stream time of the commit. A tail is read before tombstones are dropped."""
+        """Restore as a task does: in chunks, then the commit's stream time.
+
+        A tail is read before tombstones are dropped.
+        """
         for store, live in zip(stores, self.stores, strict=True):
             log = self.changelog(store, start=(store.committed_offset() or 0) if tail else 0, drops=not tail)
             while log:
@@ -146,12 +149,16 @@ def every_pair() -> list[object]:
 
 
 @pytest.mark.parametrize(("store_type", "each"), every_pair(), ids=str)
-def test_it_does_with_every_mechanism(store_type: str, each: Setup, tmp_path: Path) -> None:
+def test_a_restored_store_equals_the_live_one_with_every_mechanism(
+    store_type: str, each: Setup, tmp_path: Path
+) -> None:
     for seed in range(SEEDS // 50 or 1):
         check(store_type, each, tmp_path / str(seed), 1_000 * SETUPS.index(each) + seed, transactions=3)
 
 
-def test_it_does_while_expired_segments_are_partly_swept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restored_store_equals_the_live_one_while_expired_segments_are_partly_swept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(version_expiry, "TOMBSTONES_PER_PUT", 1)
     for seed in range(SEEDS or 20):
         check("versioned", IN_MEMORY, tmp_path, seed, transactions=8)

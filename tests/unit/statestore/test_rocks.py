@@ -1,4 +1,6 @@
-"""RocksDB as a base: spaces that come and go under readers, views, and damage that must not pass for an end."""
+"""The RocksDB backend: column families created and dropped during reads, views, and corruption that must not look like
+the end of a scan.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ def database(tmp_path: Path) -> Iterator[Database]:
 
 
 @pytest.mark.parametrize("flushed", [False, True])
-def test_a_dropped_space_stays_readable_for_who_reads_it_and_for_nobody_else(database: Database, flushed: bool) -> None:
+def test_a_dropped_space_stays_readable_only_for_existing_readers(database: Database, flushed: bool) -> None:
     if flushed:
         database.flush()
     scan, view = database.scan("s"), database.view(["s"])
@@ -43,7 +45,7 @@ def test_a_dropped_space_stays_readable_for_who_reads_it_and_for_nobody_else(dat
     view.close()
 
 
-def test_flushing_goes_beside_writes_drops_copies_and_the_end(database: Database, tmp_path: Path) -> None:
+def test_a_flush_can_run_concurrently_with_writes_drops_copies_and_close(database: Database, tmp_path: Path) -> None:
     ended = threading.Event()
 
     def flush() -> int:
@@ -71,7 +73,7 @@ def test_flushing_goes_beside_writes_drops_copies_and_the_end(database: Database
         found.close()
 
 
-def test_what_was_written_before_a_flush_beside_writers_is_in_files(database: Database) -> None:
+def test_a_concurrent_flush_includes_all_earlier_writes(database: Database) -> None:
     assert [] == list(database.folder.glob("*.sst"))
     database.flush_concurrently()
     assert [] != list(database.folder.glob("*.sst"))
@@ -90,7 +92,7 @@ def test_spaces_come_back_after_reopening(database: Database, tmp_path: Path) ->
 @pytest.mark.parametrize("inclusive", [True, False])
 @pytest.mark.parametrize("reverse", [True, False])
 @pytest.mark.parametrize(("lower", "upper"), [(0, 4999), (10, 20), (4990, 6000), (None, 7), (4000, None), (None, None)])
-def test_a_view_and_a_scan_cut_ranges_alike(
+def test_a_view_and_a_scan_apply_bounds_alike(
     database: Database, lower: int | None, upper: int | None, reverse: bool, inclusive: bool
 ) -> None:
     view = database.view(["s"])
@@ -119,7 +121,7 @@ def test_a_view_sees_no_later_write(database: Database) -> None:
     assert len(ENTRIES) - 1 - 3901 == len(list(database.scan("s")))
 
 
-def test_closing_ends_everything_that_reads(database: Database, tmp_path: Path) -> None:
+def test_close_ends_all_readers(database: Database, tmp_path: Path) -> None:
     scan, view = database.scan("s"), database.view(["s"])
     viewed = view.scan("s")
     next(scan), next(viewed)
@@ -143,7 +145,7 @@ small_keys = st.binary(min_size=1, max_size=2)
     entries=st.dictionaries(small_keys, st.binary(max_size=2), max_size=200),
     steps=st.lists(st.one_of(st.tuples(small_keys, small_keys), st.tuples(small_keys, st.none())), max_size=40),
 )
-def test_a_few_entries_are_those_that_a_scan_gives(
+def test_a_short_scan_returns_the_same_entries_as_a_scan(
     tmp_path_factory: pytest.TempPathFactory,
     entries: dict[bytes, bytes],
     steps: list[tuple[bytes, bytes] | tuple[bytes, None]],
@@ -161,7 +163,7 @@ def test_a_few_entries_are_those_that_a_scan_gives(
     database.close()
 
 
-def test_a_few_entries_are_of_the_present_version(database: Database) -> None:
+def test_a_short_scan_sees_the_current_version(database: Database) -> None:
     ends = b"00010", b"00012"
     assert ENTRIES[10:13] == database.short_scan("s", *ends)
     database.put("s", b"00011", b"put")
@@ -177,18 +179,18 @@ def test_a_few_entries_are_of_the_present_version(database: Database) -> None:
         database.short_scan("s", *ends)
 
 
-def test_more_than_a_few_entries_are_for_a_scan(database: Database) -> None:
+def test_a_short_scan_declines_a_long_range(database: Database) -> None:
     assert ENTRIES[:60] == database.short_scan("s", b"", b"00059")
     assert None is database.short_scan("s", b"", b"00080")
     assert ENTRIES[5:7] == database.short_scan("s", b"00005", b"00006")
 
 
-def test_a_few_of_an_inverted_range_leave_nothing_out_of_the_next(database: Database) -> None:
+def test_a_short_scan_of_an_inverted_range_does_not_affect_the_next(database: Database) -> None:
     assert [] == database.short_scan("s", b"00020", b"00010")
     assert ENTRIES[15:17] == database.short_scan("s", b"00015", b"00016")
 
 
-def test_an_iterator_for_a_few_is_kept_between_writes_and_not_within_one(database: Database) -> None:
+def test_the_short_scan_iterator_is_cached_between_writes_but_not_during_one(database: Database) -> None:
     def kept() -> object:
         database.short_scan("s", b"00001", b"00001")
         return (database._present.pinned or {}).get("s")
@@ -198,13 +200,13 @@ def test_an_iterator_for_a_few_is_kept_between_writes_and_not_within_one(databas
     assert first is kept()
     with database._present:
         assert None is kept()
-        # The write is through, and the one who makes it has not returned from it.
+        # The write has taken effect, but the writer has not returned from it yet.
         database._families["s"].put(b"00001", b"new")
         assert [(b"00001", b"new")] == database.short_scan("s", b"00001", b"00001")
     assert kept() not in (None, first)
 
 
-def test_a_flipped_byte_is_corruption_and_not_the_end_of_a_few(database: Database, tmp_path: Path) -> None:
+def test_a_flipped_byte_is_corruption_and_not_the_end_of_a_short_scan(database: Database, tmp_path: Path) -> None:
     database.flush()
     database.close()
     file = max((tmp_path / "db").glob("*.sst"), key=lambda path: path.stat().st_size)

@@ -1,4 +1,6 @@
-"""A transaction in a temporary store: committed by its commit file, copied in pieces, finished however often it died."""
+"""A secondary store's transaction is committed by its commit file, copied in pieces, and finished after any number of
+crashes.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +76,7 @@ def test_commit_copies_everything_with_its_metadata(transaction: SecondaryStoreT
     assert b"again" == transaction.get("s", b"k000")
 
 
-def test_committed_reads_keep_to_the_old_version_while_the_base_is_being_changed(
+def test_committed_reads_see_the_old_version_during_the_copy(
     transaction: SecondaryStoreTransaction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_after(transaction)
@@ -124,7 +126,7 @@ def test_leftovers_without_commit_file_are_deleted(tmp_path: Path) -> None:
     again.base.close()
 
 
-def test_a_commit_file_without_its_store_or_damaged_is_corruption(tmp_path: Path) -> None:
+def test_a_damaged_commit_file_or_one_without_its_store_is_corruption(tmp_path: Path) -> None:
     file = CommitFile(tmp_path / "s.commit")
     file.write(Metadata("checkpoint", METADATA))
     transaction = opened(tmp_path)
@@ -138,7 +140,7 @@ def test_a_commit_file_without_its_store_or_damaged_is_corruption(tmp_path: Path
     transaction.base.close()
 
 
-# What is committed when a process dies at a point: the old version before the commit file has its name.
+# The committed version after a crash at each failpoint. It is the old one until the commit file is renamed into place.
 POINTS = {
     "secondary.synced": BEFORE,
     "secondary.commit-file-unnamed": BEFORE,
@@ -154,7 +156,7 @@ AGAIN = ("secondary.roll-forward", "secondary.in-copy", "secondary.before-last-w
 
 
 def dies(folder: Path, point: str, act: str, module: str = __name__) -> None:
-    """`act` runs in a process of its own until the armed point kills it."""
+    """Run `act` in a separate process until the armed failpoint kills it."""
     points = folder / "points"
     points.mkdir(exist_ok=True)
     arm(points, point)

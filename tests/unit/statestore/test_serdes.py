@@ -1,4 +1,4 @@
-"""Bytes of typed keys and values are those of Kafka's serializers."""
+"""Typed keys and values are encoded as Kafka's serializers encode them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from statestore.typed.serdes import BYTES, DOUBLE, INTEGER, JSON, LONG, STRING, 
         (timestamped(STRING), ValueAndTimestamp("x", -1), "ffffffffffffffff78"),
     ],
 )
-def test_values_become_bytes_and_come_back(serde: Serde[Any], value: object, raw: str) -> None:
+def test_values_survive_a_round_trip(serde: Serde[Any], value: object, raw: str) -> None:
     assert bytes.fromhex(raw) == serde.serialize(value)
     assert value == serde.deserialize(bytes.fromhex(raw))
 

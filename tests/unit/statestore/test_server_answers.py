@@ -1,4 +1,4 @@
-"""What fails while a store server answers reaches its client as what it is."""
+"""An error during a store server's reply reaches the client with its original class."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def server(tmp_path: Path) -> Iterator[StoreServer]:
 
 @pytest.fixture
 def task(server: StoreServer, tmp_path: Path) -> Task:
-    """On the server, though it was never opened."""
+    """A task that is registered on the server without being opened."""
     folder = tmp_path / "q" / "0"
     folder.mkdir(parents=True)
     spec = TaskSpec("p", "q", 0, 1, "p-q-batches", "p-q", "p-dead", StoreSpec("q", "p-q-changelog", "id"), folder)
@@ -37,13 +37,13 @@ def task(server: StoreServer, tmp_path: Path) -> Task:
 
 
 def asked(tmp_path: Path, **command: str) -> list[int]:
-    """How many rows each piece of the answer has."""
+    """Query the entries, and return the number of rows in each piece of the reply."""
     with StoreClient(tmp_path / "s.sock", timeout_s=20) as client:
         return [len(piece) for piece in client.entries("q-0", isolation="read_committed", **command)]
 
 
 def fails(task: Task, error: RollforwardError, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When a whole piece of the entries has been read."""
+    """Make the query fail after one full piece of entries has been read."""
 
     def entries(lower: bytes | None, upper: bytes | None, isolation: Isolation) -> Iterator[Entry]:
         yield from ((b"%d" % number, b"v") for number in range(_QUERY_ROWS))
@@ -52,17 +52,17 @@ def fails(task: Task, error: RollforwardError, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(task, "entries", entries)
 
 
-def test_an_error_on_the_way_is_told_by_its_class(task: Task, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_in_mid_stream_keeps_its_class(task: Task, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fails(task, InvalidStateStore("store was closed under an iterator"), monkeypatch)
     with pytest.raises(InvalidStateStore, match="closed under an iterator"):
         asked(tmp_path)
-    # So is one before the first entry.
+    # So does an error before the first entry.
     monkeypatch.undo()
     with pytest.raises(Unavailable, match="task is not running"):
         asked(tmp_path, key="00")
 
 
-def test_damage_that_a_query_meets_is_told_and_the_store_made_again(
+def test_corruption_found_by_a_query_is_reported_and_the_store_is_rebuilt(
     task: Task, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fails(task, TaskCorrupted("rocksdb failed", error="Corruption: block checksum mismatch"), monkeypatch)
@@ -72,7 +72,7 @@ def test_damage_that_a_query_meets_is_told_and_the_store_made_again(
     assert corruption_marker(task.spec.folder).exists()
 
 
-def test_what_a_query_fails_of_for_the_moment_is_no_matter_of_its_task(
+def test_a_transient_query_error_does_not_break_the_task(
     task: Task, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said = "IO error: While open a file for random read: 000012.sst: Too many open files"

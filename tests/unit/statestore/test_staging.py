@@ -1,4 +1,4 @@
-"""What an attempt stages: changes and results in the order of their rows, whatever batches they came in."""
+"""An attempt stages changes and results in row order, however the rows were split into batches."""
 
 from __future__ import annotations
 
@@ -62,13 +62,15 @@ def staged_of(batches: list[list[Row]], bytes_max: int = 1 << 20) -> StagedAttem
 
 
 def timed(batches: list[pa.RecordBatch]) -> list[Timed]:
-    # The last row of the last batch is the one whose offset is waited for.
+    # The commit waits for the offset of the last row of the last batch.
     assert all(len(batch) for batch in batches)
     return [tuple(row.values()) for batch in batches for row in batch.to_pylist()]
 
 
 @given(BATCHES, st.booleans(), st.sampled_from([0, 150, 1 << 20]))
-def test_rows_are_taken_apart_in_their_order(batches: list[list[Row]], expires: bool, bytes_max: int) -> None:
+def test_rows_are_split_by_destination_and_keep_their_order(
+    batches: list[list[Row]], expires: bool, bytes_max: int
+) -> None:
     staged = staged_of(batches, bytes_max)
     rows = [row for batch in batches for row in batch]
     assert staged.rows == len(rows)

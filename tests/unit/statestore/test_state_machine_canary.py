@@ -1,4 +1,4 @@
-"""The state machine finds what it is there to find: each transaction broken on purpose is caught."""
+"""The state machine catches each deliberately broken transaction, which shows that it can detect bugs."""
 
 from __future__ import annotations
 

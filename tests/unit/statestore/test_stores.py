@@ -61,7 +61,7 @@ TRANSACTIONAL_FACTORIES: list[tuple[Make, tuple[Any, ...], type]] = [
 
 class TestFactories:
     @pytest.mark.parametrize(("make", "options", "kind", "persistent"), FACTORIES)
-    def test_a_store_is_transactional_if_it_says_so_and_else_as_the_pipeline_has_it(
+    def test_a_store_setting_for_transactions_overrides_the_default(
         self, make: Make, options: tuple[Any, ...], kind: type, persistent: bool
     ) -> None:
         for said, default, expected in [
@@ -76,14 +76,14 @@ class TestFactories:
             assert expected == supplier.transactional(default) == store.transactional()
 
     @pytest.mark.parametrize(("make", "options", "kind"), TRANSACTIONAL_FACTORIES)
-    def test_the_transactional_factories_do_not_ask_the_pipeline(
+    def test_the_transactional_factories_ignore_the_default(
         self, make: Make, options: tuple[Any, ...], kind: type
     ) -> None:
         supplier = make("s", *options)
         assert (True, kind) == (supplier.transactional(StoreDefaults()), type(supplier.get()))
 
     @pytest.mark.parametrize(("make", "options", "kind", "persistent"), FACTORIES)
-    def test_the_mechanism_is_the_stores_or_the_pipelines(
+    def test_a_store_setting_for_the_mechanism_overrides_the_default(
         self, make: Make, options: tuple[Any, ...], kind: type, persistent: bool
     ) -> None:
         secondary, auto = TransactionalMechanism.SECONDARY_STORE, TransactionalMechanism.AUTO
@@ -123,7 +123,7 @@ class TestFactories:
         with pytest.raises(ValueError, match=r"."):
             make()
 
-    def test_lengths_of_time_are_timedeltas_or_ms(self) -> None:
+    def test_durations_are_timedeltas_or_milliseconds(self) -> None:
         assert (60_000, 60_000, 1) == (to_ms(MINUTE), to_ms(60_000), to_ms(timedelta(microseconds=1999)))
         assert 60_000 == stores.persistent_session_store("s", MINUTE).get().retention_ms
         window = stores.persistent_window_store("s", 2 * MINUTE, 60_000, True).get()
@@ -248,7 +248,7 @@ class TestBuilders:
 
 
 class TestMaterialized:
-    def test_it_decides_over_supplier_and_pipeline(self) -> None:
+    def test_materialized_overrides_the_supplier_and_the_defaults(self) -> None:
         for said, supplier_said, default, expected in [
             (None, None, False, False),
             (None, None, True, True),
@@ -269,14 +269,14 @@ class TestMaterialized:
             made = present(materialized.store_supplier())
             assert expected == materialized.transactional(defaults) == made.transactional(defaults)
 
-    def test_by_name_it_makes_the_store_that_the_operation_chooses(self) -> None:
+    def test_a_named_materialized_builds_the_store_type_that_the_operation_chooses(self) -> None:
         materialized = Materialized[str, int].named("totals").with_transactionality_enabled().with_retention(MINUTE)
         supplier = present(materialized.store_supplier(Session))
         assert ("totals", True, 60_000) == (supplier.name, supplier.transactional(), supplier.get().retention_ms)
         assert Materialized().store_supplier() is None
         assert Materialized[str, int].named("t").transactional(ON)
 
-    def test_every_change_gives_a_new_one(self) -> None:
+    def test_every_with_method_returns_a_copy(self) -> None:
         first = Materialized[str, int].named("s")
         changed = (
             first.with_key_serde(STRING)
@@ -295,7 +295,7 @@ class TestMaterialized:
         assert (False, {}, True) == (off.logging_enabled, off.topic_config, off.caching_enabled)
         assert first == Materialized[str, int].named("s")
 
-    def test_what_cannot_be_is_refused(self) -> None:
+    def test_invalid_settings_are_refused(self) -> None:
         nothing: Any = None
         with pytest.raises(TypeError):
             Materialized.named(nothing)
@@ -304,7 +304,7 @@ class TestMaterialized:
         with pytest.raises(ValueError, match="negative"):
             Materialized.named("s").with_retention(-1)
 
-    def test_a_builder_has_all_that_is_said(self) -> None:
+    def test_the_builder_gets_all_settings(self) -> None:
         said = (
             Materialized[str, int]
             .named("visits")
@@ -325,7 +325,7 @@ class TestMaterialized:
         assert (Window, False, False) == (type(store.store), store.transactional(), store.store.logged)
         assert {} == builder.log_config()
 
-    def test_a_builder_follows_the_supplier_and_leaves_the_rest_to_the_pipeline(self) -> None:
+    def test_a_builder_follows_the_supplier_and_uses_the_defaults_for_the_rest(self) -> None:
         def said(supplier: StoreSupplier[Any]) -> Any:
             serdes = Materialized[str, str].with_supplier(supplier).with_key_serde(STRING).with_value_serde(STRING)
             make = stores.versioned_key_value_store_builder
@@ -335,7 +335,7 @@ class TestMaterialized:
         assert (True, False) == (plain.caching_enabled, plain.with_caching_disabled().build().transactional())
         assert plain.with_caching_disabled().build(ON).transactional()
         assert not plain.build(cache=RecordCache(1_000)).persistent()
-        # Kafka Streams leaves the cache away there, too.
+        # Kafka Streams does not cache such a store either.
         versioned = said(stores.in_memory_versioned_key_value_store("s", MINUTE, transactional=False))
         assert (False, False) == (versioned.caching_enabled, versioned.build(ON).transactional())
 
@@ -345,7 +345,7 @@ class TestMaterialized:
             with pytest.raises(TypeError, match="builder needs"):
                 lacking.store_builder(stores.key_value_store_builder)
 
-    def test_a_joins_stores_are_transactional_alike(self) -> None:
+    def test_both_stores_of_a_join_have_the_same_transactional_setting(self) -> None:
         this, other = (stores.persistent_window_store(name, MINUTE, MINUTE, True) for name in ("this", "other"))
         joined = StreamJoined(this, other)
         for changed, expected in [
@@ -358,10 +358,10 @@ class TestMaterialized:
 
 
 class TestDefaultsOfATask:
-    """Builders given to a `StreamTask` follow its configuration, and each may say otherwise."""
+    """Builders passed to a `StreamTask` use its default settings, unless they override them."""
 
     @pytest.mark.parametrize("default", [StoreDefaults(), ON, StoreDefaults(True, TransactionalMechanism.AUTO)])
-    def test_a_store_follows_them_unless_it_says_otherwise(self, tmp_path: Path, default: StoreDefaults) -> None:
+    def test_a_store_uses_the_defaults_unless_it_overrides_them(self, tmp_path: Path, default: StoreDefaults) -> None:
         secondary = TransactionalMechanism.SECONDARY_STORE
         given = [
             stores.key_value_store_builder(supplier, STRING, STRING)
@@ -382,7 +382,7 @@ class TestDefaultsOfATask:
         with pytest.raises(KeyError):
             task.store("unknown")
 
-    def test_caching_and_the_topics_settings_are_the_builders(self, tmp_path: Path) -> None:
+    def test_caching_and_topic_settings_come_from_the_builder(self, tmp_path: Path) -> None:
         builder = stores.key_value_store_builder(stores.persistent_key_value_store("s"), STRING, STRING)
         cached = builder.with_caching_enabled().with_logging_enabled({"segment.bytes": "9", "segment.ms": "8"})
         config = StreamConfig("a", KafkaConfig("unused:1"), ("in",), 0, tmp_path)

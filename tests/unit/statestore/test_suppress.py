@@ -1,4 +1,4 @@
-"""What leaves a suppression, and when."""
+"""Which changes a suppression emits, and when."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ def test_a_session_is_emitted_once_when_it_closes_and_merged_sessions_never(task
     assert [("web/100/100", None, 100), ("app/140/140", None, 140)] == [change for change in raw if change[1] is None]
 
 
-def test_a_rollback_takes_the_time_back_that_has_passed(tmp_path: Path) -> None:
+def test_a_rollback_undoes_the_advance_of_stream_time(tmp_path: Path) -> None:
     task = TaskUnderTest(Setup(TransactionalMechanism.INDEXED_BATCH, persistent=False), tmp_path)
     buffer = task.open(SuppressionBuffer("s"))
     finals: list[tuple[bytes, bytes | None]] = []

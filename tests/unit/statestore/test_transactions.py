@@ -1,4 +1,4 @@
-"""What a transaction promises, whichever mechanism keeps it (KIP-844), and what a task does about stores without."""
+"""The contract of a transaction with every mechanism (KIP-844), and how a task handles non-transactional stores."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ class TestStaging:
         store.commit(12)
         assert ["s"] == transaction.spaces(COMMITTED)
 
-    def test_a_space_written_after_its_drop_has_the_new_content_alone(self, store: KeyValue) -> None:
+    def test_a_space_written_after_its_drop_has_only_the_new_content(self, store: KeyValue) -> None:
         store.transaction.drop("s")
         store.put(b"new", b"1")
         store.commit(11)
@@ -227,7 +227,7 @@ class TestCrashes:
         assert {b"a": b"committed", b"b": b"on"} == dict(store.all())
         self.stores.close()
 
-    def test_a_wipe_that_is_cut_leaves_no_offset_without_the_data(
+    def test_an_interrupted_wipe_leaves_no_offset_without_the_data(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         self.written(tmp_path, TransactionalMechanism.INDEXED_BATCH)
@@ -253,7 +253,7 @@ class TestCrashes:
     ) -> None:
         self.written(tmp_path, mechanism)
         self.die()
-        # Here the dead one's temporary store is still open; its folder is deleted all the same.
+        # The crashed task's temporary store is still open here, but its folder is deleted anyway.
         temporary = tmp_path / "s.uncommitted" / "LOCK"
         assert (mechanism is TransactionalMechanism.SECONDARY_STORE) == temporary.exists()
         store = self.opened(tmp_path, mechanism=mechanism)
@@ -340,7 +340,7 @@ class TestCrashes:
             self.stores.close()
 
 
-def test_an_indexed_batch_keeps_nothing_of_the_spaces_of_transactions_before() -> None:
+def test_an_indexed_batch_keeps_no_buffers_of_earlier_transactions() -> None:
     transaction = IndexedBatchTransaction("s", MemoryBackend())
     for number in range(3):
         transaction.put(f"s.{number}", b"k", b"v")
@@ -386,7 +386,7 @@ class TestCheckpoints:
         store.commit(None)
         found = stores.version("s", persistent=True)
         assert (None, None) == (store.committed_offset(), self.entry(stores, "s")["offset"])
-        # What is unknown is the offset, not the store: an entry that says so is no missing entry.
+        # The checkpoint exists and records an unknown offset. That differs from a missing checkpoint.
         assert found is not None and (KeyValue.layout, None) == (found.layout, found.offset)
         assert stores.version("another", persistent=True) is None
         stores.close()
@@ -421,7 +421,9 @@ class TestCheckpoints:
             KeyValue(name).init(stores)
 
     @pytest.mark.parametrize("name", sorted(OWN_SPACES))
-    def test_a_pipelines_task_refuses_it_before_a_commit_could_lose_its_state(self, tmp_path: Path, name: str) -> None:
+    def test_a_pipeline_task_refuses_a_reserved_name_before_a_commit_could_lose_its_state(
+        self, tmp_path: Path, name: str
+    ) -> None:
         with pytest.raises(InvalidConfig, match=f"store=`{name}`"):
             TaskDatabase(tmp_path / "task", [name], RocksConfig())
         assert not (tmp_path / "task").exists()
@@ -462,7 +464,7 @@ class TestCheckpoints:
         stores.database.close()
 
 
-def test_a_closed_task_gives_its_folder_free_although_iterators_are_held(tmp_path: Path) -> None:
+def test_a_closed_task_releases_its_folder_even_if_iterators_are_still_referenced(tmp_path: Path) -> None:
     task = TaskUnderTest(DISK, tmp_path)
     store = task.open(KeyValue("s"))
     store.put_all([(b"a", b"1"), (b"b", b"2")])

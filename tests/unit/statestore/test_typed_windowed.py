@@ -1,4 +1,4 @@
-"""Typed window and session stores: types in and out, missing keys, inverted ranges, figures."""
+"""Typed window and session stores: serialization, missing keys, inverted ranges and metrics."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LENGTHS: dict[str, Any] = {"retention_ms": 100_000, "window_size_ms": 500}
 
 
 def refused(*reads: Callable[[], object]) -> None:
-    """Each finds bytes that its serde does not read."""
+    """Assert that each read fails on bytes that its serde cannot decode."""
     for read in reads:
         with pytest.raises(InvalidInput, match="cannot deserialize"):
             read()
@@ -50,7 +50,7 @@ def sessions(task: TaskUnderTest) -> TypedSessionStore[str, int]:
 
 
 class TestWindows:
-    def test_types_go_in_and_come_out(self, windows: TypedWindowStore[int, str]) -> None:
+    def test_typed_keys_and_values_survive_a_round_trip(self, windows: TypedWindowStore[int, str]) -> None:
         for key, value, start in ((1, "one", 0), (2, "two", 1), (2, "three", 2)):
             windows.put(key, value, start)
         windows.put(1, None, 5)
@@ -86,7 +86,7 @@ class TestWindows:
         windows.fetch(1, 0, 0)
         assert {"put-rate", "fetch-rate"} <= task.stores.metrics.figures("w").keys()
 
-    def test_bytes_of_another_format_are_told_from_an_iterator_as_from_a_single_read(
+    def test_undecodable_bytes_raise_in_an_iterator_as_in_a_single_read(
         self, windows: TypedWindowStore[int, str]
     ) -> None:
         windows.store.put(present(INTEGER.serialize(1)), b"\xff", 0)
@@ -100,7 +100,7 @@ class TestWindows:
 
 
 class TestTimestampedWindows:
-    def test_values_come_with_their_times(self, task: TaskUnderTest) -> None:
+    def test_values_are_returned_with_their_timestamps(self, task: TaskUnderTest) -> None:
         kind = TimestampedWindow("t", **LENGTHS, **task.setup.options)
         store = TypedTimestampedWindowStore(kind, INTEGER, STRING)
         store.init(task.stores)
@@ -121,7 +121,7 @@ class TestTimestampedWindows:
 
 
 class TestWithoutWindows:
-    def test_bytes_of_another_format_in_a_key_value_store(self, task: TaskUnderTest) -> None:
+    def test_undecodable_bytes_raise_in_a_key_value_store(self, task: TaskUnderTest) -> None:
         store = TypedKeyValueStore(KeyValue("k", **task.setup.options), STRING, LONG)
         store.init(task.stores)
         store.store.put(b"a", b"short")
@@ -133,7 +133,7 @@ class TestWithoutWindows:
             lambda: list(by_prefix.ask(store, Isolation.READ_UNCOMMITTED)),
         )
 
-    def test_bytes_of_another_format_in_a_versioned_store(self, task: TaskUnderTest) -> None:
+    def test_undecodable_bytes_raise_in_a_versioned_store(self, task: TaskUnderTest) -> None:
         store = TypedVersionedStore(Versioned("v", history_retention_ms=10_000, **task.setup.options), STRING, LONG)
         store.init(task.stores)
         store.store.put(b"a", b"short", 1)
@@ -141,7 +141,7 @@ class TestWithoutWindows:
 
 
 class TestSessions:
-    def test_types_go_in_and_come_out(self, sessions: TypedSessionStore[str, int]) -> None:
+    def test_typed_keys_and_values_survive_a_round_trip(self, sessions: TypedSessionStore[str, int]) -> None:
         entries = [(Windowed("a", 0, 5), 1), (Windowed("a", 7, 9), 2), (Windowed("b", 8, 10), 3)]
         for session, value in entries:
             sessions.put(session, value)
@@ -156,7 +156,7 @@ class TestSessions:
         sessions.remove(Windowed("a", 7, 9))
         assert sessions.fetch_session("a", 7, 9) is None
 
-    def test_bytes_of_another_format_are_told_from_an_iterator_as_from_a_single_read(
+    def test_undecodable_bytes_raise_in_an_iterator_as_in_a_single_read(
         self, sessions: TypedSessionStore[str, int]
     ) -> None:
         sessions.store.put(Windowed(b"a", 0, 5), b"short")

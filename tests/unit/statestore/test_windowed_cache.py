@@ -57,7 +57,7 @@ class TestWindow:
 
     @pytest.mark.full
     @pytest.mark.timeout(120)
-    def test_a_reader_and_what_lets_segments_expire_do_not_wait_for_each_other(self, tmp_path: Path) -> None:
+    def test_a_reader_and_a_write_that_expires_segments_do_not_deadlock(self, tmp_path: Path) -> None:
         task = TaskUnderTest(Setup(TransactionalMechanism.INDEXED_BATCH, persistent=False), tmp_path)
         store = task.open(
             CachedWindow("w", cache=RecordCache(10**7), retention_ms=120_000, window_size_ms=1_000, persistent=False)
@@ -164,7 +164,7 @@ class TestWindow:
         assert [(stored, b"b", UNKNOWN), (stored, None, UNKNOWN)] == task.records()
         assert [Change(b"b", None), Change(None, b"b")] == forwarded
 
-    def test_what_is_late_when_it_is_flushed_is_dropped(self, task: TaskUnderTest, store: CachedWindow) -> None:
+    def test_a_write_that_is_late_at_flush_time_is_dropped(self, task: TaskUnderTest, store: CachedWindow) -> None:
         store.put(b"k", b"on time", RETENTION + SEGMENT)
         store.put(b"k", b"late", 0)
         store.flush_cache()

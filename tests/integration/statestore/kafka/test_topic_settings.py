@@ -1,4 +1,4 @@
-"""Topic settings and ids on clusters that differ from ours."""
+"""Topic settings and topic ids on clusters that are configured differently from the local broker."""
 
 from dataclasses import replace
 
@@ -17,7 +17,7 @@ WEEK = "604800000"
 
 
 @pytest.mark.parametrize(("policy", "retention"), [("compact", "-1"), ("compact,delete", WEEK), ("delete", WEEK)])
-def test_results_are_kept_as_long_as_their_source_really_keeps_records(kafka, unique, policy, retention):
+def test_the_result_topic_gets_the_effective_retention_of_its_source(kafka, unique, policy, retention):
     admin = Admin(KafkaConfig(kafka))
     admin.create(unique, partitions=1, settings={"cleanup.policy": policy, "retention.ms": WEEK})
     sql = f"CREATE STREAM s (n INT) WITH (kafka_topic='{unique}', value_format='json'); CREATE STREAM c AS SELECT n FROM s;"
@@ -26,7 +26,7 @@ def test_results_are_kept_as_long_as_their_source_really_keeps_records(kafka, un
     assert keep_old_results(unique, admin) == (retention == WEEK)
 
 
-def test_a_refused_optional_setting_is_left_out_and_a_required_one_is_an_error(kafka, unique):
+def test_a_rejected_optional_setting_is_left_out_and_a_rejected_required_one_is_an_error(kafka, unique):
     admin = Admin(KafkaConfig(kafka))
     admin.create(unique, partitions=1, settings={**compacted(), "min.cleanable.dirty.ratio": "7", "segment.bytes": "5"})
     found = admin.configs(unique)
@@ -36,7 +36,7 @@ def test_a_refused_optional_setting_is_left_out_and_a_required_one_is_an_error(k
         admin.create(f"{unique}-2", partitions=1, settings={"cleanup.policy": "never"})
 
 
-def test_what_a_broker_puts_in_place_of_a_setting_is_no_drift():
+def test_a_value_that_the_broker_substitutes_for_a_setting_is_not_drift():
     wanted = {**compacted(), RECORD_BYTES: "8454144"}
     old = {"cleanup.policy": "compact", "message.timestamp.type": "CreateTime", RECORD_BYTES: "8388608"}
     assert differences(wanted, old) == differences(wanted, old | {TIMESTAMP_LIMIT: "9223372036854"}) == {}
@@ -44,7 +44,7 @@ def test_what_a_broker_puts_in_place_of_a_setting_is_no_drift():
     assert differences(wanted, old | wrong).keys() == wrong.keys()
 
 
-def test_a_task_goes_on_when_its_cluster_gains_topic_ids(kafka, unique, tmp_path):
+def test_a_task_continues_when_its_cluster_gains_topic_ids(kafka, unique, tmp_path):
     world = TaskWorld(kafka, unique, tmp_path / "state", config_of(tmp_path / "objects"))
     world.spec = replace(world.spec, store=replace(world.spec.store, changelog_topic_id=NO_TOPIC_ID))
     world.open()

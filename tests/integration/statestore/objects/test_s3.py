@@ -1,4 +1,6 @@
-"""S3 alone: credentials, addressing, encryption, doubt, throttling, and a server that is killed in the middle."""
+"""S3-specific behaviour: credentials, addressing, encryption, lost replies, throttling and a server killed
+mid-transfer.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ def test_a_wrong_secret_is_refused_with_a_hint(s3proxy: S3ProxyServer, tmp_path:
         store_of(s3proxy, credentials_file=str(wrong)).put("a", b"")
 
 
-def test_no_credentials_at_all_are_told(
+def test_missing_credentials_are_reported(
     s3proxy: S3ProxyServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_PROFILE"):
@@ -65,7 +67,7 @@ def test_credentials_come_from_the_environment(s3proxy: S3ProxyServer, monkeypat
 
 
 @pytest.mark.parametrize("profile", ["", "production"])
-def test_the_key_of_a_file_that_is_named_signs_whatever_the_environment_says(
+def test_a_configured_credentials_file_overrides_the_environment(
     s3proxy: S3ProxyServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, profile: str
 ) -> None:
     theirs = tmp_path / "config"
@@ -84,7 +86,7 @@ def test_the_key_of_a_file_that_is_named_signs_whatever_the_environment_says(
     assert b"x" == store.get("a")
 
 
-def test_a_missing_bucket_is_told(s3proxy: S3ProxyServer) -> None:
+def test_a_missing_bucket_is_reported(s3proxy: S3ProxyServer) -> None:
     with pytest.raises(InvalidConfig, match="NoSuchBucket"):
         S3Objects("nowhere", "", s3proxy.config).put("a", b"")
 
@@ -105,8 +107,8 @@ def test_buckets_are_addressed_by_path_or_by_host(
 
 
 @pytest.mark.parametrize("operation", ["PutObject", "CreateMultipartUpload", "CopyObject", "conditional PutObject"])
-def test_encryption_is_asked_for_on_every_write(s3proxy: S3ProxyServer, operation: str, tmp_path: Path) -> None:
-    """A part has none of its own: it is encrypted as its upload was begun."""
+def test_encryption_is_requested_on_every_write(s3proxy: S3ProxyServer, operation: str, tmp_path: Path) -> None:
+    """A part has no encryption setting: it inherits that of its multipart upload."""
     config = replace(s3proxy.config, attempts=1, part_bytes=PART, encryption="aws:kms", kms_key_id="key 1")
     store = S3Objects(BUCKET, "p", config)
     calls = _every_call(store, tmp_path)
@@ -118,7 +120,7 @@ def test_encryption_is_asked_for_on_every_write(s3proxy: S3ProxyServer, operatio
 
 
 def _requests(store: S3Objects, operation: str, call: Callable[[], object] | None = None) -> dict[str, Any]:
-    """The request that a call, by default a put, would send; it is stopped on its way out."""
+    """Capture the request that a call (by default a put) makes, and stop it before it is sent."""
     seen: dict[str, Any] = {}
 
     def stop(request: Any, **_: Any) -> None:
@@ -136,7 +138,7 @@ def _text(value: Any) -> str:
 
 
 @pytest.mark.parametrize("lost", ["request", "answer"])
-def test_a_conditional_put_whose_answer_is_lost_is_settled_by_reading_back(server: RunningServer, lost: str) -> None:
+def test_a_conditional_put_whose_reply_is_lost_is_resolved_by_reading_back(server: RunningServer, lost: str) -> None:
     store = store_of(server, attempts=1)
     _lose(store, lost)
     if lost == "answer":
@@ -149,7 +151,7 @@ def test_a_conditional_put_whose_answer_is_lost_is_settled_by_reading_back(serve
 
 
 def _lose(store: S3Objects, what: str) -> None:
-    """Lose the next conditional put, or its answer, as a broken connection does."""
+    """Drop the next conditional put or its reply, as a broken connection would."""
     pending = [True]
 
     def before(request: Any, **_: Any) -> None:
@@ -164,11 +166,11 @@ def _lose(store: S3Objects, what: str) -> None:
     store._client.meta.events.register("after-call.s3.PutObject", after)
 
 
-def test_our_own_repeated_request_that_meets_our_first_is_a_success(server: RunningServer) -> None:
+def test_a_retried_conditional_put_that_finds_its_own_first_write_succeeds(server: RunningServer) -> None:
     store = store_of(server)
     body = b"write id 7"
     store.put("a", body)
-    # What botocore's second attempt would be told after an answer that was lost.
+    # The reply that botocore's retry would get after the first reply was lost.
     assert store.put_if_absent("a", body)
 
 
@@ -190,7 +192,7 @@ def test_transfers_survive_a_server_killed_in_the_middle(server: RunningServer, 
 
 
 def _killing(server: RunningServer, work: Callable[[], None]) -> None:
-    """Do the work; kill the server while it runs and start it again. Work that died of it is begun again, as callers do."""
+    """Run the work, and kill and restart the server meanwhile. Failed work is retried, as real callers do."""
     outcome: list[BaseException | None] = []
 
     def run() -> None:
@@ -212,7 +214,7 @@ def _killing(server: RunningServer, work: Callable[[], None]) -> None:
     assert outcome and outcome[-1] is None, outcome
 
 
-def test_a_server_that_is_away_is_unavailable(s3proxy: S3ProxyServer) -> None:
+def test_an_unreachable_server_raises_unavailable(s3proxy: S3ProxyServer) -> None:
     store = store_of(s3proxy, endpoint_url="http://127.0.0.1:9", attempts=2)
     started = time.monotonic()
     for call in (lambda: store.get("a"), lambda: store.head("a"), lambda: list(store.list("a"))):
@@ -221,8 +223,11 @@ def test_a_server_that_is_away_is_unavailable(s3proxy: S3ProxyServer) -> None:
     assert time.monotonic() - started < 60
 
 
-class _Meeting:
-    """Lets requests of an operation go in pairs only: one that is alone for too long is an error, after the first `alone`."""
+class _PairedRequests:
+    """Lets an operation's requests pass only in concurrent pairs, except for the first `alone`.
+
+    An unpaired request times out with an error.
+    """
 
     def __init__(self, store: S3Objects, operation: str, *, alone: int = 0) -> None:
         self.ranges: list[str] = []
@@ -246,16 +251,16 @@ def _counted(store: S3Objects) -> Counter[str]:
     return counts
 
 
-def test_a_large_file_goes_in_parts_several_at_once(server: RunningServer, tmp_path: Path) -> None:
+def test_the_parts_of_a_large_file_are_transferred_concurrently(server: RunningServer, tmp_path: Path) -> None:
     store = store_of(server, part_bytes=PART, parallel=1)
     body = os.urandom(5 * PART)
     (tmp_path / "in").write_bytes(body)
     counts = _counted(store)
-    _Meeting(store, "UploadPart", alone=1)
+    _PairedRequests(store, "UploadPart", alone=1)
     store.upload(tmp_path / "in", "large")
     assert {"CreateMultipartUpload": 1, "UploadPart": 5, "CompleteMultipartUpload": 1} == counts
-    # The first part's answer tells the size.
-    got = _Meeting(store, "GetObject", alone=1)
+    # The first part is fetched alone, because its reply gives the object's size.
+    got = _PairedRequests(store, "GetObject", alone=1)
     store.download("large", tmp_path / "out", len(body))
     assert [f"bytes={n * PART}-{'' if n == 4 else (n + 1) * PART - 1}" for n in range(5)] == sorted(
         got.ranges, key=lambda text: int(text[6:].partition("-")[0])
@@ -263,23 +268,21 @@ def test_a_large_file_goes_in_parts_several_at_once(server: RunningServer, tmp_p
     assert body == (tmp_path / "out").read_bytes()
 
 
-def test_files_go_several_at_once(server: RunningServer, tmp_path: Path) -> None:
+def test_files_are_transferred_concurrently(server: RunningServer, tmp_path: Path) -> None:
     store = store_of(server, parallel=2)
     names = ["a", "b", "c", "d"]
     for name in names:
         (tmp_path / name).write_bytes(name.encode() * 70_000)
-    _Meeting(store, "PutObject")
+    _PairedRequests(store, "PutObject")
     store.upload_all([(tmp_path / name, name) for name in names], lambda _path, _key: None)
-    _Meeting(store, "GetObject")
+    _PairedRequests(store, "GetObject")
     store.download_all([(tmp_path / f"{name}.back", name, 70_000) for name in names], lambda _path, _key: None)
     assert names == [(tmp_path / f"{name}.back").read_text()[-1] for name in names]
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("direction", ["up", "down"])
-def test_the_bandwidth_limit_holds_for_all_transfers_together(
-    s3proxy: S3ProxyServer, direction: str, tmp_path: Path
-) -> None:
+def test_concurrent_transfers_share_one_bandwidth_limit(s3proxy: S3ProxyServer, direction: str, tmp_path: Path) -> None:
     unlimited = store_of(s3proxy)
     store = S3Objects(BUCKET, unlimited._prefix, replace(s3proxy.config, bandwidth_bytes_per_s=3 * 1024 * 1024))
     files = [(tmp_path / name, name) for name in ("a", "b", "c")]
@@ -291,7 +294,7 @@ def test_the_bandwidth_limit_holds_for_all_transfers_together(
         store.upload_all(files, lambda _path, _key: None)
     else:
         store.download_all([(path, key, 3 * 1024 * 1024) for path, key in files], lambda _path, _key: None)
-    # Three seconds; the limit is that of a moving average, and what the first moment lets through is not much.
+    # Three seconds of data. The limit applies to a moving average, and allows only a small initial burst.
     assert time.monotonic() - started > 2.0
 
 
@@ -309,12 +312,12 @@ def test_the_bandwidth_limit_holds_for_many_small_files(s3proxy: S3ProxyServer, 
         store.upload_all(files, lambda _path, _key: None)
     else:
         store.download_all([(path, key, 50_000) for path, key in files], lambda _path, _key: None)
-    # All but the first wait for their turn.
+    # Every file but the first is delayed.
     assert time.monotonic() - started > 12 * 50_000 / 400_000
 
 
 def _every_call(store: S3Objects, folder: Path) -> dict[str, Callable[[], object]]:
-    """One call of each sort, each on objects of its own but for those that read `there`."""
+    """One call of each type. Each uses its own objects, except for the reads of `there`."""
     (folder / "large").write_bytes(b"x" * (PART + 1))
     return {
         "put": lambda: store.put("put", b"x"),
@@ -337,8 +340,8 @@ OPERATIONS = {
 
 
 @pytest.mark.full
-def test_calls_outlast_a_throttled_bucket_by_waiting(server: RunningServer, tmp_path: Path) -> None:
-    """A client that asked again at once would have used up its attempts long before the bucket takes requests again."""
+def test_calls_back_off_until_a_throttled_bucket_recovers(server: RunningServer, tmp_path: Path) -> None:
+    """Without backoff, the client would use up its attempts long before the bucket accepts requests again."""
     store = store_of(server, part_bytes=PART)
     store.put("there", b"x")
     slow = SlowDowns(store, for_s=1.0)
@@ -366,22 +369,22 @@ def test_a_bucket_that_stays_throttled_is_unavailable_in_bounded_time(s3proxy: S
     started = time.monotonic()
     with ThreadPoolExecutor(len(calls)) as workers:
         messages = list(workers.map(refused, calls.values()))
-    # Two pauses of at most one and two seconds; a conditional put reads back.
+    # Two backoffs of at most one and two seconds. A conditional put also reads the object back.
     assert time.monotonic() - started < 30
     assert all("is throttling" in message and "snapshot_parallel" in message for message in messages), messages
-    # Put and the conditional one; get, the reading back, and the download.
+    # Two puts (plain and conditional) and three gets (plain, the read-back and the download).
     assert dict.fromkeys(OPERATIONS, 3) | {"PutObject": 6, "GetObject": 9} == slow.refused
 
 
 def _begin(store: S3Objects, key: str) -> str:
-    """An uploader begins, sends a part and dies; gives the upload's id."""
+    """Start a multipart upload, send one part and abandon it. Returns the upload's id."""
     where = {"Bucket": BUCKET, "Key": store._prefix + key}
     upload: str = store._client.create_multipart_upload(**where)["UploadId"]
     store._client.upload_part(**where, UploadId=upload, PartNumber=1, Body=b"x" * PART)
     return upload
 
 
-def test_an_upload_that_nobody_finishes_is_found_and_freed(server: RunningServer) -> None:
+def test_an_abandoned_upload_is_listed_and_can_be_aborted(server: RunningServer) -> None:
     store = store_of(server)
     begun = {key: _begin(store, key) for key in ("t-1/files/a", "t-1/files/b", "t-10/files/a")}
     assert [] == list(store.list(""))
@@ -404,7 +407,7 @@ def _parts(store: S3Objects, upload: UnfinishedUpload) -> int:
         return 0
 
 
-def test_collection_aborts_old_uploads_and_leaves_the_one_that_runs(server: RunningServer, tmp_path: Path) -> None:
+def test_garbage_collection_aborts_old_uploads_and_keeps_a_running_one(server: RunningServer, tmp_path: Path) -> None:
     store = store_of(server, part_bytes=PART)
     repository = Repository(store, TaskLayout("p/q/id/0/", "id"))
     config = SnapshotConfig(ObjectsConfig("file:///unused"), minimum_age_s=1200, pin_life_s=600)
@@ -413,7 +416,7 @@ def test_collection_aborts_old_uploads_and_leaves_the_one_that_runs(server: Runn
     listed = store.unfinished
 
     def aged(prefix: str) -> Iterator[UnfinishedUpload]:
-        """Some as if their uploaders had died an hour ago."""
+        """List some uploads as if they had been abandoned an hour ago."""
         return (replace(u, begun_at_s=u.begun_at_s - 3600 * (u.id in {*old, elsewhere})) for u in listed(prefix))
 
     store.unfinished = aged  # type: ignore[method-assign]
@@ -438,7 +441,7 @@ def test_collection_aborts_old_uploads_and_leaves_the_one_that_runs(server: Runn
     assert 0 == collect_garbage(repository, config).uploads_aborted
 
 
-def test_collection_goes_on_where_uploads_may_not_be_listed(s3proxy: S3ProxyServer) -> None:
+def test_garbage_collection_continues_if_listing_uploads_is_denied(s3proxy: S3ProxyServer) -> None:
     store = store_of(s3proxy)
 
     def deny(request: Any, **_: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Commits that fail, are answered late or not at all, or come too late: every record still counts once."""
+"""Every record is counted exactly once when commits fail, time out, get no reply or come from a fenced task."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_randomly_failing_commits_count_each_record_once(start: Start, feed: Inp
 
 @pytest.mark.case("TX-20")
 def test_several_failed_commits_in_a_row_count_each_record_once(start: Start, feed: Input) -> None:
-    # Every failed commit is followed by an opening, whose claim succeeds.
+    # After each failed commit the task reopens, and the commit with which it claims ownership succeeds.
     in_a_row = chain.from_iterable(zip(repeat(ABORTABLE, 6), repeat(None)))
     program = start(make_producer=failing(*in_a_row))
     feed.send(126, keys=7)
@@ -107,7 +107,7 @@ def test_a_fenced_task_stops_and_its_new_owner_continues(start: Start, feed: Inp
     exact(newer, feed)
 
 
-def test_a_zombie_that_does_not_know_its_outcome_does_not_evict_the_new_owner(start: Start, feed: Input) -> None:
+def test_a_zombie_with_an_unknown_commit_outcome_does_not_fence_the_new_owner(start: Start, feed: Input) -> None:
     newer: list[Counting] = []
 
     def faults() -> Iterator[Fault | None]:
@@ -123,7 +123,7 @@ def test_a_zombie_that_does_not_know_its_outcome_does_not_evict_the_new_owner(st
     exact(newer[0], feed)
 
 
-def test_a_task_whose_group_gave_it_away_is_fenced(start: Start, feed: Input, kafka: str) -> None:
+def test_a_task_whose_partition_was_reassigned_is_fenced(start: Start, feed: Input, kafka: str) -> None:
     settings = {"bootstrap.servers": kafka, "group.id": feed.application, "auto.offset.reset": "earliest"}
     consumer = ck.Consumer({**settings, "enable.auto.commit": False})
     consumer.subscribe([f"{feed.application}-in"])
@@ -142,7 +142,7 @@ def test_a_task_whose_group_gave_it_away_is_fenced(start: Start, feed: Input, ka
     exact(again, feed)
 
 
-def test_going_on_without_asking_where_is_refused_after_a_failed_commit(start: Start, feed: Input) -> None:
+def test_after_a_failed_commit_take_is_refused_until_next_offset_is_called(start: Start, feed: Input) -> None:
     program = start(make_producer=failing(ABORTABLE))
     feed.send(10)
     with pytest.raises(Unavailable):
@@ -162,7 +162,7 @@ def test_a_task_over_its_share_of_the_memory_budget_commits_early(start: Start, 
             largest = max(largest, program.task.uncommitted_bytes)
     totals = program.task.context.metrics.totals()
     assert totals["early-commit-total", program.config.transactional_id] > 2
-    # What one record adds comes on top. Its keys and values alone would be a fifth of the budget by the end.
+    # The last record may exceed the limit. Keys and values alone would reach only a fifth of the budget.
     assert 5_000 < largest < 12_000
     program.task.commit()
     exact(program, feed)
@@ -193,7 +193,7 @@ def test_a_closed_task_leaves_its_share_to_the_others(start: Start, feed: Input)
     assert 500 == budget.share_bytes
 
 
-def test_the_interval_commits_and_an_idle_loop_has_nothing_to_commit(start: Start, feed: Input) -> None:
+def test_the_commit_interval_triggers_a_commit_unless_the_task_is_idle(start: Start, feed: Input) -> None:
     now = [0.0]
     program = start(of=("indexed",), clock=lambda: now[0])
     program.commit_every = 1_000
@@ -209,7 +209,7 @@ def test_the_interval_commits_and_an_idle_loop_has_nothing_to_commit(start: Star
     now[0] = 120.0
     program.task.commit_if_due()
     changelog = f"{feed.application}-indexed-changelog"
-    # The broker ends a transaction after it has answered: its end is there when its records can be read.
+    # The broker writes the commit marker after it has replied. Once the records are readable, the marker exists.
     written = [record.offset for chunk in program.reader.read(changelog, 0, start=0) for record in chunk]
     end = program.reader.begin_and_end(changelog, 0)
     now[0] = 180.0
@@ -219,7 +219,7 @@ def test_the_interval_commits_and_an_idle_loop_has_nothing_to_commit(start: Star
     exact(program, feed)
 
 
-def test_an_idle_task_commits_the_same_again_before_kafka_forgets_it(start: Start, feed: Input) -> None:
+def test_an_idle_task_recommits_its_offsets_before_kafka_expires_them(start: Start, feed: Input) -> None:
     now = [0.0]
     program = start(of=("indexed",), clock=lambda: now[0])
     feed.send(3)
@@ -231,12 +231,12 @@ def test_an_idle_task_commits_the_same_again_before_kafka_forgets_it(start: Star
         assert {(program.input, 0): 3} == committed.offsets
         assert committed.note is not None
         numbers.append(committed.note.number)
-    # The claim is the first, the three records are the second.
+    # The first commit claims the task, and the second has the three records.
     assert [2, 3, 3, 4] == numbers
     exact(program, feed)
 
 
-def test_an_idle_task_s_commit_does_not_stand_for_asking_for_the_next_offset(start: Start, feed: Input) -> None:
+def test_an_idle_commit_does_not_replace_the_call_of_next_offset(start: Start, feed: Input) -> None:
     now = [0.0]
     program = start(of=("indexed",), clock=lambda: now[0])
     feed.send(3)
@@ -246,14 +246,14 @@ def test_an_idle_task_s_commit_does_not_stand_for_asking_for_the_next_offset(sta
     with pytest.raises(InvariantBroken, match="call next_offset"):
         program.task.take(RecordContext(program.input, 0, 1, 0))
     program.run()
-    # Who had asked need not ask again.
+    # A program that has already called `next_offset` need not call it again.
     now[0] = 7_320.0
     program.task.commit_if_due()
     program.task.take(RecordContext(program.input, 0, 3, 0))
 
 
 class TestAFailedWrite:
-    """A disk that is full while a record is processed: one store has its effect, another has not."""
+    """The disk fills up while a record is processed, so one store has the record's write and another does not."""
 
     @pytest.fixture
     def program(self, start: Start, feed: Input, monkeypatch: pytest.MonkeyPatch) -> Counting:
@@ -273,12 +273,14 @@ class TestAFailedWrite:
         feed.send(34)
         return program
 
-    def test_the_record_is_processed_again_from_where_the_task_says(self, program: Counting, feed: Input) -> None:
+    def test_the_record_is_processed_again_from_next_offset(self, program: Counting, feed: Input) -> None:
         program.run()
         assert 1 == program.unavailable
         exact(program, feed)
 
-    def test_it_is_not_committed_by_a_program_that_goes_on(self, program: Counting, feed: Input) -> None:
+    def test_a_program_that_ignores_the_error_cannot_commit_the_partial_write(
+        self, program: Counting, feed: Input
+    ) -> None:
         program.commit_every = 1_000
         for chunk in program.reader.read(program.input, 0, start=program.task.next_offset(program.input)):
             for record in chunk:

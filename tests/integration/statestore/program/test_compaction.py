@@ -1,4 +1,6 @@
-"""The restore rule of `test_restore_equality.py` through a real task and broker, and the model of compaction against it."""
+"""Runs the property of `test_restore_equality.py` on a real task and broker, and checks the compaction model against
+the broker.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ from statestore.windows import MAX_TIME_MS
 from tests.support.counting import Input
 from tests.support.store_calls import RETENTION_MS, TYPES, Calls, compacted, reads
 
-# The calls use timestamps of 1970, which a broker would delete or compact before the test asks for it.
+# The calls use timestamps in 1970, which the broker would otherwise delete or compact too early.
 KEPT = {"retention.ms": "-1", "min.compaction.lag.ms": str(2**62)}
 
 
@@ -35,7 +37,7 @@ def task_of(config: StreamConfig) -> tuple[StreamTask, list[Kind]]:
 
 
 def work(config: StreamConfig, seed: int) -> dict[str, tuple[list[int], object]]:
-    """Random calls on every store type; gives the times to read at and the answers of each live store."""
+    """Make random calls on every store type. Returns the timestamps to read at, and each live store's answers."""
     task, stores = task_of(config)
     calls = {store.name: Calls(random.Random(f"{seed} {store.name}")) for store in stores}
     with task:
@@ -49,7 +51,7 @@ def work(config: StreamConfig, seed: int) -> dict[str, tuple[list[int], object]]
         task.store("timestamped").put(b"a", pack(b"before 1970", -5))
         task.store("timestamped").put(b"b", pack(b"end of time", MAX_TIME_MS))
         task.store("timestamped").put(b"", pack(b"", 0))
-        # Only a tombstone knows the stream time by which the first window has expired.
+        # Only a tombstone carries the stream time at which the first window has expired.
         windows = task.store("window")
         newest = min(windows.stream_time_ms + 2 * RETENTION_MS, MAX_TIME_MS)
         windows.put(b"a", None, newest)
@@ -84,8 +86,8 @@ def test_a_broker_compacts_as_the_model_does_and_every_store_is_restored(
     with StreamTask(replace(config, application=f"{config.application}-roller"), []) as roller:
         for topic in topics:
             admin.configure(topic, {**eager, "segment.ms": "1", "segment.bytes": str(1024 * 1024)})
-        # The cleaner leaves the active segment alone, and drops tombstones on its second pass. Records after the offset
-        # that the task has committed roll the segment: first by size, since some segments start in the far future.
+        # The log cleaner skips the active segment, and removes tombstones on its second pass. So records are added
+        # after the committed offset to roll the segment: first by size, because some segments start in the far future.
         fillers = [random.Random(0).randbytes(600_000)] * 2
         deadline, waiting = time.monotonic() + 300, set(topics)
         while waiting:

@@ -1,4 +1,4 @@
-"""Stores of the program's own in its task: committed, killed, wiped and restored as the library's are."""
+"""A task commits, wipes and restores custom stores like built-in ones, also after a kill."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Open = Callable[..., CustomProgram]
 
 @pytest.fixture
 def program(feed: Input, kafka: str, unique: str, tmp_path: Path) -> Iterator[Open]:
-    """An open program on the folder that all of a test have in common."""
+    """An open program. All programs of one test share a directory."""
     started: list[CustomProgram] = []
 
     def program(**changed: Any) -> CustomProgram:
@@ -44,8 +44,8 @@ def program(feed: Input, kafka: str, unique: str, tmp_path: Path) -> Iterator[Op
 
 @pytest.mark.full
 @pytest.mark.timeout(300)
-def test_killed_at_a_step_they_lose_and_repeat_nothing(feed: Input, tmp_path: Path, points: Path) -> None:
-    # Passes: into the middle of a commit, and past the first store of the second one.
+def test_a_kill_at_any_step_loses_and_repeats_nothing(feed: Input, tmp_path: Path, points: Path) -> None:
+    # The pass counts put the kill in the middle of a commit, and after the first store of the second commit.
     for point, passes in (
         ("program.taken", 30),
         ("program.in-send", 100),
@@ -64,7 +64,7 @@ def test_killed_at_a_step_they_lose_and_repeat_nothing(feed: Input, tmp_path: Pa
         assert feed.expected_outputs() == feed.outputs(), point
 
 
-def test_opened_after_a_clean_end_only_what_is_in_memory_is_restored(program: Open, feed: Input) -> None:
+def test_after_a_clean_close_only_in_memory_stores_are_restored(program: Open, feed: Input) -> None:
     first = program()
     feed.send(50)
     first.process()
@@ -74,7 +74,7 @@ def test_opened_after_a_clean_end_only_what_is_in_memory_is_restored(program: Op
     assert {"memory": 50, "appended": 0, "replaced": 0} == again.restored()
 
 
-def test_what_is_not_committed_is_gone_and_a_store_without_transactions_is_wiped(program: Open, feed: Input) -> None:
+def test_uncommitted_writes_are_lost_and_a_non_transactional_store_is_wiped(program: Open, feed: Input) -> None:
     first = program()
     feed.send(20)
     first.process()
@@ -91,7 +91,7 @@ def test_what_is_not_committed_is_gone_and_a_store_without_transactions_is_wiped
     )
 
 
-def test_a_transactional_store_is_believed_where_it_stands(program: Open, feed: Input) -> None:
+def test_the_offset_that_a_transactional_store_reports_is_trusted(program: Open, feed: Input) -> None:
     first = program()
     feed.send(20)
     first.process()
@@ -115,7 +115,7 @@ def test_under_at_least_once_nothing_is_wiped(program: Open, feed: Input) -> Non
     assert 0 == again.restored()["appended"]
 
 
-def test_the_same_store_opened_again_stands_at_the_last_commit(program: Open, feed: Input) -> None:
+def test_a_reopened_store_is_at_the_last_commit(program: Open, feed: Input) -> None:
     task = program()
     feed.send(30)
     task.process()
@@ -134,18 +134,18 @@ def test_a_store_whose_logging_is_disabled_has_no_changelog(
         task.store("appended").put("k", 1)
         assert {} == task.plans
     with StreamTask(config, [Appended()]) as task:
-        # Given as it is, it has one.
+        # A store that is passed without a builder has a changelog.
         assert ["appended"] == list(task.plans)
 
 
 class TestRefusals:
-    def test_a_store_that_is_none_or_another_one(self) -> None:
+    def test_a_factory_that_returns_no_store_or_the_wrong_one_is_rejected(self) -> None:
         with pytest.raises(TypeError, match="dict"):
             custom_store_builder("memory", dict)  # type: ignore[arg-type]
         with pytest.raises(ValueError, match="another name: memory"):
             custom_store_builder("other", Counts)
 
-    def test_a_logged_store_that_registers_no_callback(self, tmp_path: Path) -> None:
+    def test_a_logged_store_without_a_restore_callback_is_rejected(self, tmp_path: Path) -> None:
         class Silent(Counts):
             def init(self, context: StoreContext) -> None:
                 context.register(self)
@@ -158,7 +158,7 @@ class TestRefusals:
         assert not store.is_open()
         stores.close()
 
-    def test_a_record_for_the_changelog_of_another_store(self, tmp_path: Path) -> None:
+    def test_logging_to_the_changelog_of_another_store_is_rejected(self, tmp_path: Path) -> None:
         stores = TaskStores(tmp_path)
         store = custom_store_builder("memory", Counts).build()
         store.init(stores)
@@ -166,7 +166,7 @@ class TestRefusals:
             store.store.context.log(ChangelogRecord("other", b"k", b"v", 0))
         stores.close()
 
-    def test_a_store_within_the_store(self, tmp_path: Path) -> None:
+    def test_a_nested_store_is_rejected(self, tmp_path: Path) -> None:
         class Outer(Counts):
             def init(self, context: StoreContext) -> None:
                 Replaced().init(context)
@@ -176,7 +176,7 @@ class TestRefusals:
             custom_store_builder("memory", Outer).build().init(stores)
         stores.close()
 
-    def test_another_process_that_would_read_its_files(self, tmp_path: Path) -> None:
+    def test_reading_from_another_process_is_rejected(self, tmp_path: Path) -> None:
         stores = TaskStores(tmp_path)
         store = custom_store_builder("replaced", Replaced).build()
         store.init(stores)
@@ -187,7 +187,7 @@ class TestRefusals:
             custom_store_builder("replaced", Replaced).build().init(reading)
         reading.close()
 
-    def test_a_transactional_store_without_a_commit_or_recovery_of_its_own(self) -> None:
+    def test_a_transactional_store_must_implement_commit_and_recover(self) -> None:
         class Half(Counts):
             def transactional(self) -> bool:
                 return True

@@ -1,4 +1,4 @@
-"""docs/examples/clicks.py, run as a user runs it: killed, stopped, taken over, and with lost input."""
+"""Runs docs/examples/clicks.py as a user would, through a kill, a stop, a takeover and lost input."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Example:
         for topic in (self.source, self.target):
             self.admin.create(topic, partitions=1, settings={"retention.ms": "-1"})
         self.producer = ck.Producer({"bootstrap.servers": kafka})
-        # The broker deletes from a windowed changelog by its own clock, so the clicks are recent.
+        # The broker applies a windowed changelog's retention by its own clock, so the clicks need recent timestamps.
         self.first_ms = int(time.time()) // 60 * MINUTE_MS
         self.started: list[subprocess.Popen[str]] = []
 

@@ -1,4 +1,4 @@
-"""What a program sees of a versioned store's history changelog, on a real broker."""
+"""A versioned store's history changelog as a program sees it, on a real broker."""
 
 from dataclasses import replace
 
@@ -22,7 +22,7 @@ def write(config, *versions, others=()):
             task.store("s").put(b"k", value, time_ms)
 
 
-def test_it_collides_with_no_store_and_is_reported_under_its_owner(config, feed, tmp_path):
+def test_the_history_changelog_collides_with_no_store_and_is_reported_under_its_owner(config, feed, tmp_path):
     write(config, (b"a", 10), (b"b", 20), others=[KeyValue("s_history")])
     started = []
 

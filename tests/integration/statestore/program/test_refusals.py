@@ -1,4 +1,4 @@
-"""What a task does about lost input, rejected records, a second process and changed settings, on a real broker."""
+"""How a task handles lost input, rejected records, a second process and changed settings, on a real broker."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Opened = Callable[..., StreamTask]
 
 @pytest.fixture
 def opened(config: StreamConfig, feed: Input) -> Iterator[Opened]:
-    """An open task with one store `s`; keywords change its configuration."""
+    """Open a task with one store `s`. Keyword arguments override its configuration."""
     tasks: list[StreamTask] = []
 
     def open_task(supplier: Any = None, options: Any = None, **changed: Any) -> StreamTask:
@@ -85,7 +85,7 @@ class TestLostInput:
         where = (config.inputs[0], 0)
         assert 10 == GroupOffsets(config.kafka, config.application).committed([where])[where][0]
 
-    def test_accepting_it_does_not_skip_the_records_that_remain(self, running: Opened) -> None:
+    def test_accepting_the_loss_does_not_skip_the_remaining_records(self, running: Opened) -> None:
         task = running(accept_loss=True)
         take(task, 29)
         with pytest.raises(Unavailable):
@@ -96,7 +96,7 @@ class TestLostInput:
         task.commit()
         assert 18 == task.next_offset(task.config.inputs[0])
 
-    def test_an_input_that_ends_before_the_committed_offset(self, opened: Opened, feed: Input) -> None:
+    def test_an_input_that_ends_before_the_committed_offset_is_detected(self, opened: Opened, feed: Input) -> None:
         feed.send(3)
         task = opened()
         take(task, 7)
@@ -107,9 +107,7 @@ class TestLostInput:
         assert 3 == opened(accept_loss=True).next_offset(task.config.inputs[0])
 
     @pytest.mark.parametrize("offsets", ["deleted with the topic", "committed again"])
-    def test_an_input_that_was_deleted_and_created_again(
-        self, opened: Opened, config: StreamConfig, offsets: str
-    ) -> None:
+    def test_a_recreated_input_topic_is_detected(self, opened: Opened, config: StreamConfig, offsets: str) -> None:
         admin, [topic], other = Admin(config.kafka), config.inputs, f"{config.application}-other"
         admin.create(other, partitions=1, settings={})
         inputs = (topic, other) if offsets == "deleted with the topic" else (topic,)
@@ -155,7 +153,7 @@ class TestLostInput:
 
 class TestErrorsThatNoRetryFixes:
     @pytest.mark.parametrize("exactly_once", [True, False])
-    def test_a_value_that_is_too_large(self, opened: Opened, exactly_once: bool) -> None:
+    def test_an_oversized_value_is_rejected(self, opened: Opened, exactly_once: bool) -> None:
         task = opened(exactly_once=exactly_once)
         take(task, 0)
         task.store("s").put(b"1", random.Random(0).randbytes(2_000_000))
@@ -171,7 +169,7 @@ class TestErrorsThatNoRetryFixes:
         [({"cleanup.policy": "compact"}, {"key": None}), ({}, {"key": b"k", "timestamp_ms": 2**62})],
         ids=["no key", "timestamp"],
     )
-    def test_an_output_that_its_topic_rejects(self, opened: Opened, settings: Any, record: Any) -> None:
+    def test_an_output_that_its_topic_rejects_is_an_error(self, opened: Opened, settings: Any, record: Any) -> None:
         task = opened()
         topic = f"{task.config.application}-strict"
         Admin(task.config.kafka).create(topic, partitions=1, settings=settings)
@@ -180,7 +178,7 @@ class TestErrorsThatNoRetryFixes:
             task.commit()
 
     @pytest.mark.parametrize(("suffix", "partition"), [("missing", -1), ("out", 5)])
-    def test_an_output_that_has_no_place(
+    def test_an_output_to_a_missing_topic_or_partition_is_an_error(
         self, opened: Opened, config: StreamConfig, suffix: str, partition: int
     ) -> None:
         task = opened(kafka=replace(config.kafka, client={"topic.metadata.propagation.max.ms": "100"}))
@@ -201,13 +199,13 @@ class TestErrorsThatNoRetryFixes:
         task.commit()
         assert [0] == seen(task)
 
-    def test_settings_that_the_broker_rejects(self, opened: Opened, config: StreamConfig) -> None:
+    def test_settings_that_the_broker_rejects_are_an_error(self, opened: Opened, config: StreamConfig) -> None:
         with pytest.raises(InvalidConfig, match="s-changelog"):
             opened(options={"topic_configs": {"s": {"cleanup.policy": "never"}}})
         with pytest.raises(InvalidConfig, match=r"transaction\.max\.timeout\.ms"):
             opened(kafka=replace(config.kafka, transaction_timeout_ms=DAY_MS))
 
-    def test_a_state_folder_that_cannot_be_made(self, opened: Opened, tmp_path: Path) -> None:
+    def test_a_state_folder_that_cannot_be_created_is_an_error(self, opened: Opened, tmp_path: Path) -> None:
         (tmp_path / "file").touch()
         with pytest.raises(InvalidConfig, match="state folder"):
             opened(folder=tmp_path / "file")

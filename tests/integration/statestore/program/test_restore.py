@@ -1,4 +1,4 @@
-"""What opening a task does with what it finds: the cheapest correct way, and refusals instead of wrong stores."""
+"""Opening a task picks the cheapest correct restore strategy, and fails instead of producing a wrong store."""
 
 from __future__ import annotations
 
@@ -60,11 +60,11 @@ class TestPlan:
     def test_a_store_at_the_committed_offset_needs_nothing(self) -> None:
         assert Strategy.NOTHING is plan_restore("s", replace(LOCAL, offset=50), COMMITTED, CHANGELOG, NOW).way
 
-    def test_a_store_behind_takes_the_tail_up_to_the_commit_and_not_what_lies_behind_it(self) -> None:
+    def test_a_store_that_is_behind_replays_only_up_to_the_committed_offset(self) -> None:
         plan = plan_restore("s", LOCAL, COMMITTED, CHANGELOG, NOW)
         assert (Strategy.ROLL_FORWARD, 40, 50) == (plan.way, plan.start, plan.end)
 
-    def test_without_a_word_of_the_commit_all_there_is_counts(self) -> None:
+    def test_without_offset_metadata_the_restore_reads_to_the_end_of_the_changelog(self) -> None:
         plan = plan_restore("s", LOCAL, None, CHANGELOG, NOW)
         assert (Strategy.ROLL_FORWARD, 40, 60) == (plan.way, plan.start, plan.end)
 
@@ -84,25 +84,25 @@ class TestPlan:
         plan = plan_restore("s", local, COMMITTED, changelog, NOW)
         assert (Strategy.FULL_REPLAY, first, 50) == (plan.way, plan.start, plan.end)
 
-    def test_a_compacted_changelog_that_lost_its_head_does_not_give_a_store(self) -> None:
+    def test_a_compacted_changelog_with_a_truncated_start_is_not_replayed(self) -> None:
         beheaded = replace(CHANGELOG, first=41)
         for local in (StoreVersion(), LOCAL):
             with pytest.raises(Unrecoverable, match="before offset 41 were deleted"):
                 plan_restore("s", local, COMMITTED, beheaded, NOW)
         assert Strategy.ROLL_FORWARD is plan_restore("s", replace(LOCAL, offset=41), COMMITTED, beheaded, NOW).way
 
-    def test_an_old_store_that_misses_nothing_is_used(self) -> None:
+    def test_an_old_store_that_is_up_to_date_is_used(self) -> None:
         old = replace(LOCAL, offset=50, written_at_ms=NOW - 2 * DAY)
         assert Strategy.NOTHING is plan_restore("s", old, COMMITTED, CHANGELOG, NOW).way
 
     @pytest.mark.parametrize("changed", [{"topic_id": "other"}, {"end": 49}])
-    def test_a_changelog_that_lost_what_was_committed_is_refused(self, changed: dict[str, object]) -> None:
+    def test_a_changelog_that_lost_committed_records_is_refused(self, changed: dict[str, object]) -> None:
         with pytest.raises(Unrecoverable):
             plan_restore("s", LOCAL, COMMITTED, replace(CHANGELOG, **changed), NOW)  # type: ignore[arg-type]
 
 
 def asleep(monkeypatch: pytest.MonkeyPatch, seconds: int) -> None:
-    """The machine sleeps so long."""
+    """Simulate the machine being suspended for this long."""
     time_ns = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: time_ns() + seconds * 1_000_000_000)
 
@@ -120,7 +120,7 @@ def test_a_suppression_buffer_is_restored_from_its_records(tmp_path: Path) -> No
     buffer.init(before)
     buffer.put(7, b"k", Change(b"new", b"old"), RecordContext("t", 0, 0, 7))
     buffer.commit(1)
-    # As a log gives them back, without the name of a store.
+    # Records read from a changelog have no store name.
     records = [Record(r.key, r.value, at, r.timestamp_ms, r.headers) for at, r in enumerate(logged)]
     reader: Any = SimpleNamespace(read=lambda *_, **__: iter([records]))
     restored.init(after)
@@ -135,7 +135,7 @@ def test_a_suppression_buffer_is_restored_from_its_records(tmp_path: Path) -> No
 
 
 class TestAge:
-    """A version is as old as the moment from which on what follows it was committed, however late it is written."""
+    """A checkpoint's timestamp precedes every later commit, however late the checkpoint is written."""
 
     @pytest.fixture
     def stores(self, tmp_path: Path) -> Iterator[TaskStores]:
@@ -145,7 +145,7 @@ class TestAge:
 
     @pytest.fixture
     def store(self, stores: TaskStores) -> KeyValue:
-        """It stands at offset 40, for an hour."""
+        """A store at offset 40 whose checkpoint is an hour old."""
         store = KeyValue("s")
         store.init(stores)
         stores.version_at_ms = now_ms() - 3_600_000
@@ -156,17 +156,17 @@ class TestAge:
 
     @pytest.fixture
     def reader(self) -> Any:
-        """Of a changelog with two records behind that, each a chunk."""
+        """A reader of a changelog with two records after the store's offset, one per chunk."""
         chunks = [[Record(b"new", b"%d" % offset, offset, NOW)] for offset in (40, 45)]
         return SimpleNamespace(read=lambda *_, **__: iter(chunks))
 
     @pytest.mark.parametrize("way", [Strategy.ROLL_FORWARD, Strategy.FULL_REPLAY, Strategy.NOTHING])
-    def test_a_restored_store_is_as_old_as_the_question_and_until_then_as_old_as_it_was(
+    def test_a_store_keeps_its_old_timestamp_until_the_restore_ends_and_then_gets_the_read_time(
         self, stores: TaskStores, store: KeyValue, reader: Any, way: Strategy
     ) -> None:
         began_ms, asked, seen = store.committed_version.written_at_ms, a_moment_ago(), list[int]()
         stores.version_at_ms = asked.at_ms
-        asking = Asking(lambda: seen.append(store.committed_version.written_at_ms))
+        asking = QueryingListener(lambda: seen.append(store.committed_version.written_at_ms))
         restore_store(store, RestorePlan(way, "", 40, 50), CHANGELOG, reader, asking, asked)
         assert (50, asked.at_ms) == (store.committed_offset(), store.committed_version.written_at_ms)
         meanwhile = {
@@ -177,17 +177,17 @@ class TestAge:
         assert meanwhile[way] == seen
 
     @pytest.mark.parametrize("way", [Strategy.ROLL_FORWARD, Strategy.FULL_REPLAY])
-    def test_what_was_read_when_deletions_may_be_gone_does_not_go_into_the_store(
+    def test_records_read_after_the_tombstone_retention_are_not_applied(
         self, store: KeyValue, reader: Any, way: Strategy, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         # The local store was an hour old.
         age_s = DAY / 1000 - (3_500 if way is Strategy.ROLL_FORWARD else 0)
-        listener = Asking(lambda: monkeypatch.setattr(Moment, "age_s", lambda _: age_s))
+        listener = QueryingListener(lambda: monkeypatch.setattr(Moment, "age_s", lambda _: age_s))
         with pytest.raises(Unavailable, match="longer than the changelog keeps tombstones"):
             restore_store(store, RestorePlan(way, "", 40, 50), CHANGELOG, reader, listener, Moment())
         assert (41, b"40") == (store.committed_offset(), store.get(b"new"))
 
-    def test_nor_is_an_end_believed_before_which_a_deletion_may_be_gone(
+    def test_a_restore_that_ends_after_the_tombstone_retention_fails(
         self, store: KeyValue, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(Moment, "age_s", lambda _: DAY / 1000)
@@ -198,7 +198,7 @@ class TestAge:
         assert 40 == store.committed_offset()
 
     @pytest.mark.parametrize("is_late", [False, True])
-    def test_a_loaded_store_is_as_old_as_the_question(
+    def test_a_bulk_loaded_store_gets_the_read_time_as_its_timestamp(
         self, stores: TaskStores, store: KeyValue, is_late: bool, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         asked, written = a_moment_ago(), list[Any]()
@@ -219,7 +219,7 @@ class TestAge:
         version = dict([stores.version_entries("s", expected)])
         assert ([] if is_late else [version]) == written
 
-    def test_a_commit_is_as_old_as_its_transactions_begin(
+    def test_a_commit_is_timestamped_with_the_start_of_its_transaction(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         store, before_ms = KeyValue("s"), now_ms()
@@ -228,7 +228,7 @@ class TestAge:
         parts = TaskParts(config, [store], "owner", {}, RestoreListener(), None, lambda *_, **__: nothing)
         session = TaskSession(parts)
         assert before_ms <= (session.context.version_at_ms or 0) <= now_ms()
-        # The opening was long ago.
+        # Pretend that the task was opened long ago.
         session.context.version_at_ms = 1
         store.init(session.context)
         monkeypatch.setattr(session, "_commit_offsets", lambda: asleep(monkeypatch, 2 * 86_400))
@@ -240,8 +240,8 @@ class TestAge:
         assert before_ms <= store.committed_version.written_at_ms <= now_ms()
 
 
-class Told(RestoreListener):
-    """Remembers what it was told; `suspend_after` records it raises."""
+class RecordingListener(RestoreListener):
+    """A listener that records its calls, and raises after `suspend_after` records."""
 
     def __init__(self, suspend_after: int | None = None) -> None:
         self.events: list[tuple[str, str, int]] = []
@@ -262,8 +262,8 @@ class Told(RestoreListener):
         self.events.append(("suspended", restoring.store, records))
 
 
-class Asking(RestoreListener):
-    """Asks a store whenever a batch of another, or of it, is restored."""
+class QueryingListener(RestoreListener):
+    """A listener that queries a store after each restored batch of any store."""
 
     def __init__(self, ask: Callable[[], object]) -> None:
         self.ask = ask
@@ -274,7 +274,7 @@ class Asking(RestoreListener):
 
 
 def read_elsewhere(config: StreamConfig, name: str) -> dict[bytes, bytes]:
-    """What another process reads of a key-value store."""
+    """Read a key-value store as another process would."""
     stores = CommittedStores(config.task_folder)
     store = KeyValue(name)
     try:
@@ -288,43 +288,43 @@ def ways(program: object) -> dict[str, str]:
     return {name: plan.way.value for name, plan in program.task.plans.items()}  # type: ignore[attr-defined]
 
 
-def test_after_a_clean_close_only_memory_is_restored(start: Start, feed: Input) -> None:
+def test_after_a_clean_close_only_in_memory_stores_are_restored(start: Start, feed: Input) -> None:
     program = start()
     feed.send(30)
     program.run()
     program.task.close()
-    told = Told()
+    told = RecordingListener()
     again = start(listener=told)
     expected = dict.fromkeys((*program.of, "windows", "cached"), Strategy.NOTHING.value)
     assert {**expected, "memory": Strategy.FULL_REPLAY.value} == ways(again)
     first, *batches, last = told.events
     assert (("start", "memory", 0), ("end", "memory", 30)) == (first, last)
-    # Kafka decides in how many batches the records come.
+    # The number of batches depends on how Kafka delivers the records.
     assert {("batch", "memory")} == {(event, store) for event, store, _ in batches}
     assert 30 == sum(records for _, _, records in batches)
 
 
-def test_a_suspended_restore_goes_on_where_it_was(start: Start, feed: Input, config: StreamConfig) -> None:
+def test_a_suspended_restore_resumes_where_it_stopped(start: Start, feed: Input, config: StreamConfig) -> None:
     program = start(of=("indexed",))
     feed.send(30)
     program.run()
     program.task.close()
     shutil.rmtree(config.task_folder)
-    told = Told(suspend_after=1)
+    told = RecordingListener(suspend_after=1)
     with pytest.raises(Unavailable):
         start(of=("indexed",), listener=told)
     restored = told.events[1][2]
     assert [("start", "indexed", 0), ("batch", "indexed", restored), ("suspended", "indexed", restored)] == told.events
-    told = Told()
+    told = RecordingListener()
     again = start(of=("indexed",), listener=told)
     begun = {store: at for event, store, at in told.events if event == "start"}
-    # The others have not begun yet; the first goes on, unless Kafka gave all of its records at once.
+    # The other stores have not started. The first resumes, unless Kafka delivered all its records in one batch.
     assert (0, 0) == (begun.pop("windows"), begun.pop("cached"))
     assert (["indexed"] if restored < 30 else []) == [store for store, at in begun.items() if at > 0]
     assert feed.expected(again) == again.content()
 
 
-def test_progress_goes_from_nothing_to_everything(start: Start, feed: Input, config: StreamConfig) -> None:
+def test_progress_goes_from_zero_to_the_total(start: Start, feed: Input, config: StreamConfig) -> None:
     program = start(of=("indexed",))
     feed.send(30)
     program.run()
@@ -338,15 +338,15 @@ def test_progress_goes_from_nothing_to_everything(start: Start, feed: Input, con
 
 
 class TestReadersMeanwhile:
-    """A store that is being restored lacks keys that are committed: it does not answer as if there were none."""
+    """A store that is being restored lacks committed keys, so it must not answer reads as if those keys did not exist."""
 
     @pytest.fixture
-    def asking(self) -> Asking:
-        return Asking(lambda: None)
+    def asking(self) -> QueryingListener:
+        return QueryingListener(lambda: None)
 
     @pytest.fixture
-    def program(self, start: Start, feed: Input, asking: Asking) -> Counting:
-        """The store in memory is restored at every opening, the other one then stands where it did."""
+    def program(self, start: Start, feed: Input, asking: QueryingListener) -> Counting:
+        """A program whose in-memory store is restored at every open, while its persistent store is already up to date."""
         program = start(of=("memory", "indexed"), listener=asking)
         feed.send(30)
         program.run()
@@ -354,7 +354,7 @@ class TestReadersMeanwhile:
         return program
 
     @pytest.mark.parametrize("name", ["memory", "indexed"])
-    def test_a_query_is_not_answered(self, program: Counting, asking: Asking, name: str) -> None:
+    def test_a_query_is_not_answered(self, program: Counting, asking: QueryingListener, name: str) -> None:
         stores = QueryableStores()
         stores.add(program.counts[name])
         request = StateQueryRequest.in_store(name).with_query(KeyQuery[str, int]("k0"))
@@ -363,10 +363,8 @@ class TestReadersMeanwhile:
         assert {FailureReason.NOT_ACTIVE} == set(asking.answers)
         assert 5 == stores.query(request).partition_results[0].result
 
-    def test_an_answer_from_before_an_opening_does_not_count(
-        self, program: Counting, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        """The reader's thread may stand still between its looking at the store and its reading."""
+    def test_a_read_that_spans_a_reopen_is_rejected(self, program: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
+        """The reader's thread may be paused between checking the store and reading it."""
         stores, store = QueryableStores(), program.counts["memory"]
         stores.add(store)
 
@@ -377,7 +375,9 @@ class TestReadersMeanwhile:
         result = stores.query(StateQueryRequest("memory", KeyQuery[str, int]("k0"))).partition_results[0]
         assert FailureReason.NOT_ACTIVE is result.failure_reason
 
-    def test_a_store_in_hand_is_not_read_unless_it_may_be_stale(self, program: Counting, asking: Asking) -> None:
+    def test_an_existing_store_handle_is_not_readable_unless_stale_reads_are_enabled(
+        self, program: Counting, asking: QueryingListener
+    ) -> None:
         stores = QueryableStores()
         stores.add(program.counts["memory"])
         parameters = StoreQueryParameters("memory", QueryableStoreType.KEY_VALUE)
@@ -398,7 +398,7 @@ class TestReadersMeanwhile:
         self,
         program: Counting,
         feed: Input,
-        asking: Asking,
+        asking: QueryingListener,
         config: StreamConfig,
         tmp_path: Path,
         monkeypatch: pytest.MonkeyPatch,
@@ -425,7 +425,7 @@ class TestReadersMeanwhile:
         assert 9 == len(read_elsewhere(config, "indexed"))
 
     def test_another_process_does_not_wait_for_stores_in_memory(
-        self, program: Counting, asking: Asking, config: StreamConfig
+        self, program: Counting, asking: QueryingListener, config: StreamConfig
     ) -> None:
         asking.ask = lambda: restoring_file(config.task_folder).exists()
         program.task.open()
@@ -433,7 +433,9 @@ class TestReadersMeanwhile:
 
 
 class TestRefusals:
-    """With a tail or nothing to replay alike: what Kafka has lost is said, never made up by an empty store."""
+    """Data that Kafka has lost is reported, never replaced by an empty store, whether or not there is anything to
+    replay.
+    """
 
     @pytest.fixture
     def ended(self, start: Start, feed: Input) -> str:
@@ -443,12 +445,16 @@ class TestRefusals:
         program.task.close()
         return program.config.application
 
-    def test_a_missing_changelog_topic(self, start: Start, kafka: str, config: StreamConfig, ended: str) -> None:
+    def test_a_missing_changelog_topic_is_unrecoverable(
+        self, start: Start, kafka: str, config: StreamConfig, ended: str
+    ) -> None:
         Admin(config.kafka).delete([f"{ended}-indexed-changelog"])
         with pytest.raises(Unrecoverable, match="missing"):
             start(of=("indexed",))
 
-    def test_a_changelog_topic_made_again(self, start: Start, kafka: str, config: StreamConfig, ended: str) -> None:
+    def test_a_recreated_changelog_topic_is_unrecoverable(
+        self, start: Start, kafka: str, config: StreamConfig, ended: str
+    ) -> None:
         admin, topic = Admin(config.kafka), f"{ended}-indexed-changelog"
         admin.delete([topic])
         while topic in admin.describe([topic]):
@@ -457,10 +463,10 @@ class TestRefusals:
         with pytest.raises(Unrecoverable, match="created again"):
             start(of=("indexed",))
 
-    def test_what_is_on_disk_stays_as_it_is_and_may_be_read(
+    def test_local_data_stays_unchanged_and_readable(
         self, start: Start, feed: Input, config: StreamConfig, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """It may be the last copy, also of a store that would have been restored before the one that cannot be."""
+        """It may be the last copy. That includes a store that would have been restored before the unrecoverable one."""
         of = ("indexed", "auto")
         program = start(of=of)
         feed.send(10)
@@ -480,7 +486,7 @@ class TestRefusals:
         assert [7, 7] == [len(read_elsewhere(config, name)) for name in of]
 
     @pytest.mark.parametrize("damaged", ["its task", "the store"])
-    def test_what_is_damaged_is_not_deleted_either(
+    def test_corrupt_local_data_is_not_deleted_either(
         self, start: Start, config: StreamConfig, ended: str, monkeypatch: pytest.MonkeyPatch, damaged: str
     ) -> None:
         def refused(store: str, local: StoreVersion, *facts: Any) -> RestorePlan:
@@ -502,7 +508,9 @@ class TestRefusals:
                 start(of=("indexed",))
         assert not restoring_file(config.task_folder).exists()
 
-    def test_a_changelog_whose_head_was_deleted(self, start: Start, config: StreamConfig, ended: str) -> None:
+    def test_a_changelog_with_a_truncated_start_is_unrecoverable(
+        self, start: Start, config: StreamConfig, ended: str
+    ) -> None:
         admin, topic = Admin(config.kafka), f"{ended}-indexed-changelog"
         # Brokers refuse to delete records of a topic that is only compacted.
         admin.configure(topic, {"cleanup.policy": "compact,delete"})
@@ -512,11 +520,11 @@ class TestRefusals:
         shutil.rmtree(config.task_folder)
         with pytest.raises(Unrecoverable, match="before offset 5 were deleted"):
             start(of=("indexed",))
-        # What was never there is not taken for an empty store.
+        # The failed open must not leave behind something that looks like an empty store.
         with pytest.raises(InvalidInput, match="no such store"):
             read_elsewhere(config, "indexed")
 
-    def test_input_offsets_that_are_gone_beside_a_changelog_that_is_not(
+    def test_lost_input_offsets_are_detected_if_the_changelog_has_records(
         self, start: Start, kafka: str, ended: str
     ) -> None:
         admin = AdminClient({"bootstrap.servers": kafka})
@@ -524,7 +532,7 @@ class TestRefusals:
         with pytest.raises(Unrecoverable, match="input offsets"):
             start(of=("indexed",))
 
-    def test_input_offsets_that_are_gone_beside_a_changelog_whose_records_are_gone_too(
+    def test_lost_input_offsets_are_detected_if_the_changelog_records_were_deleted_too(
         self, start: Start, config: StreamConfig, ended: str
     ) -> None:
         admin, reader = Admin(config.kafka), Reader(config.kafka)
@@ -536,12 +544,12 @@ class TestRefusals:
         with pytest.raises(Unrecoverable, match="changelog is not new"):
             start(of=("indexed",))
 
-    def test_an_input_topic_that_does_not_exist(self, start: Start) -> None:
+    def test_a_missing_input_topic_is_an_error(self, start: Start) -> None:
         with pytest.raises(RollforwardError, match="input topic"):
             start(of=("indexed",), config={"inputs": ("nowhere",)})
 
 
-def test_a_folder_that_another_process_holds_is_not_waited_for(start: Start, feed: Input) -> None:
+def test_a_folder_locked_by_another_process_fails_without_waiting(start: Start, feed: Input) -> None:
     start(of=("indexed",))
     with pytest.raises(Unavailable, match="folder"):
         start(of=("indexed",))
@@ -564,7 +572,7 @@ def test_one_damaged_store_is_restored_and_results_stay_exact(
     program = start(of=("indexed", "direct"))
     feed.send(30)
     program.run()
-    # What a killed process leaves of a store without transactions: writes that belong to no commit.
+    # A killed process leaves uncommitted writes in a non-transactional store.
     program.task.next_offset(program.input)
     program.counts["direct"].put("k0", 999)
     program.task.close()
@@ -593,10 +601,10 @@ def test_an_unclean_close_costs_a_restore_only_without_transactions(
     assert feed.expected(again) == again.content()
 
 
-def test_a_version_that_is_written_late_is_as_old_as_its_commit(
+def test_a_checkpoint_written_late_has_the_time_of_its_commit(
     start: Start, feed: Input, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What was deleted meanwhile by a newer owner may be forgotten when it is rolled forward."""
+    """Tombstones that a newer owner wrote meanwhile may be compacted away before this store is rolled forward."""
     program = start(of=("indexed",))
     feed.send(10)
 
@@ -623,7 +631,7 @@ def test_a_version_that_is_written_late_is_as_old_as_its_commit(
 
 
 @pytest.mark.case("TX-27")
-def test_clean_restarts_one_after_the_other_restore_nothing(start: Start, feed: Input) -> None:
+def test_repeated_clean_restarts_restore_nothing(start: Start, feed: Input) -> None:
     of = ("direct", "indexed", "secondary", "auto")
     for _ in range(4):
         program = start(of=of)
@@ -660,6 +668,6 @@ def test_at_least_once_resumes_from_the_local_state(start: Start, feed: Input) -
     program.task.close()
     again = start(of=("direct",), config={"exactly_once": False})
     again.run()
-    # The five records were counted when the first process ended, and once more by the second.
+    # The five records were counted twice: by the first process before it ended, and again by the second.
     assert 10 + 5 + 5 == sum(again.content()["direct"].values())
     assert feed.sent.total() == sum(again.content()["windows"].values())

@@ -1,4 +1,4 @@
-"""A program's own loop on a real broker: what commits together, and what opening again finds."""
+"""A `StreamTask` in a program's own loop, on a real broker: what commits atomically, and what a reopen finds."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_outputs_stores_and_input_offsets_commit_together(start: Start, feed: In
     assert feed.expected(again) == again.content()
 
 
-def test_what_is_not_committed_is_gone(start: Start, feed: Input) -> None:
+def test_uncommitted_work_is_discarded(start: Start, feed: Input) -> None:
     program = start()
     feed.send(20)
     program.run()
@@ -51,7 +51,7 @@ def test_what_is_not_committed_is_gone(start: Start, feed: Input) -> None:
     assert feed.expected(again) == again.content()
 
 
-def test_records_are_taken_once_and_only_after_asking_where_to_begin(start: Start, feed: Input) -> None:
+def test_take_rejects_repeated_records_and_requires_next_offset_first(start: Start, feed: Input) -> None:
     program = start(of=("indexed",))
     with pytest.raises(InvariantBroken):
         program.task.take(RecordContext(program.input, 0, 0, 0))
@@ -63,7 +63,7 @@ def test_records_are_taken_once_and_only_after_asking_where_to_begin(start: Star
         program.task.take(RecordContext("another", 0, 6, 1))
 
 
-def test_a_task_that_is_closed_aborts_what_is_open_and_waits_seconds_for_a_kafka_that_is_away(
+def test_close_aborts_the_open_transaction_and_waits_only_seconds_for_an_unreachable_kafka(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program = start(of=("indexed",))
@@ -82,8 +82,11 @@ def test_a_task_that_is_closed_aborts_what_is_open_and_waits_seconds_for_a_kafka
     assert [ABORT_S] == limits
 
 
-def test_a_time_of_0_is_one_and_no_time_is_that_of_now(start: Start, kafka: str) -> None:
-    """In what is sent and in changelogs: what is of 1970 by mistake, brokers delete where they delete by time."""
+def test_timestamp_0_is_sent_as_1_and_a_missing_timestamp_as_the_current_time(start: Start, kafka: str) -> None:
+    """This holds for outputs and changelogs.
+
+    Time-based retention would delete a record that is dated 1970 by mistake.
+    """
     program = start(of=("indexed",))
     output, now = f"{program.config.application}-out", int(time.time() * 1000)
 

@@ -1,4 +1,6 @@
-"""Damage of a store's files that shows when they are read: the task begins without them, and without snapshots of them."""
+"""Corruption that a read discovers: the task recovers without the corrupt files, and without snapshots that contain
+them.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,10 @@ MANY = {b"key-%05d" % number: b"%d" % number for number in range(5_000)}
 
 
 def damage(folder: Path) -> None:
-    """Turn bytes of the store's first block round. What opening reads lies at the table's end, and in smaller tables."""
+    """Flip bytes in the store's first data block.
+
+    Opening does not notice, because it reads only the end of the table, and smaller tables.
+    """
     largest = max(folder.glob("*.sst"), key=lambda path: path.stat().st_size)
     with largest.open("r+b") as file:
         block = file.read(64)
@@ -28,7 +33,7 @@ def damage(folder: Path) -> None:
 
 
 def reopened_damaged(world: TaskWorld) -> None:
-    """A task whose entries lie in files that are damaged, and that has not noticed."""
+    """A reopened task whose SST files are corrupt, and that has not noticed yet."""
     world.open()
     world.commit(MANY)
     world.running._database.database.flush()  # type: ignore[union-attr]
@@ -48,9 +53,7 @@ def meets_damage(work: Callable[[], object], world: TaskWorld) -> None:
     assert corruption_marker(world.spec.folder).exists()
 
 
-def test_a_damaged_store_stays_where_nothing_can_take_its_place(
-    world: TaskWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_corrupt_store_is_kept_if_it_cannot_be_replaced(world: TaskWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     reopened_damaged(world)
     meets_damage(lambda: read(world), world)
     with monkeypatch.context() as patch:
@@ -63,7 +66,7 @@ def test_a_damaged_store_stays_where_nothing_can_take_its_place(
     assert MANY == world.entries()
 
 
-def test_damage_that_a_read_meets_is_answered_with_another_way(world: TaskWorld) -> None:
+def test_corruption_found_by_a_read_is_recovered_with_another_strategy(world: TaskWorld) -> None:
     reopened_damaged(world)
     meets_damage(lambda: read(world), world)
     plan = world.open().plan
@@ -73,7 +76,7 @@ def test_damage_that_a_read_meets_is_answered_with_another_way(world: TaskWorld)
     assert Strategy.NOTHING is world.open().plan.way
 
 
-def test_a_process_that_dies_behind_the_damage_leaves_word_of_it(world: TaskWorld) -> None:
+def test_the_corruption_marker_survives_a_crash(world: TaskWorld) -> None:
     reopened_damaged(world)
     meets_damage(lambda: read(world), world)
     world.close()
@@ -81,7 +84,7 @@ def test_a_process_that_dies_behind_the_damage_leaves_word_of_it(world: TaskWorl
     assert MANY == world.entries()
 
 
-def test_a_snapshot_of_damaged_files_is_met_once(world: TaskWorld) -> None:
+def test_a_snapshot_of_corrupt_files_is_tried_only_once(world: TaskWorld) -> None:
     reopened_damaged(world)
     world.snapshot()
     meets_damage(lambda: read(world), world)
@@ -92,7 +95,7 @@ def test_a_snapshot_of_damaged_files_is_met_once(world: TaskWorld) -> None:
     assert MANY == world.entries()
 
 
-def test_a_snapshot_from_before_the_damage_is_taken(world: TaskWorld) -> None:
+def test_a_snapshot_from_before_the_corruption_is_restored(world: TaskWorld) -> None:
     world.open()
     world.commit(MANY)
     world.snapshot()
@@ -104,9 +107,7 @@ def test_a_snapshot_from_before_the_damage_is_taken(world: TaskWorld) -> None:
     assert MANY == world.entries()
 
 
-def test_what_is_not_the_files_fault_leaves_them_where_they_are(
-    world: TaskWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_error_that_is_not_corruption_keeps_the_files(world: TaskWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     world.open()
     world.commit(MANY)
 

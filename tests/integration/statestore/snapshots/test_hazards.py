@@ -1,4 +1,4 @@
-"""Hazards of recovery on a real task: what is refused, with which words, and by which way the store comes back."""
+"""Recovery checks on a real task: what is rejected, with which message, and which strategy restores the store."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Edit = Callable[[dict[str, Any]], object]
 
 
 def rewrite(world: TaskWorld, edit: Edit) -> None:
-    """Change what the closed store says of itself."""
+    """Modify the checkpoint of the closed store."""
     database = TaskDatabase(world.spec.folder, ["s"], ROCKS)
     said = json.loads(database.database.get("checkpoint", b"checkpoint") or b"")
     edit(said)
@@ -40,7 +40,7 @@ def rewrite(world: TaskWorld, edit: Edit) -> None:
 
 
 def checkpoint(world: TaskWorld) -> Checkpoint:
-    """What the closed store says of itself."""
+    """Read the checkpoint of the closed store."""
     database = TaskDatabase(world.spec.folder, ["s"], ROCKS, read_only=True)
     try:
         said = database.checkpoint()
@@ -51,7 +51,7 @@ def checkpoint(world: TaskWorld) -> Checkpoint:
 
 
 def written(world: TaskWorld, *, snapshot: bool = False) -> None:
-    """Two batches, and the task closed."""
+    """Commit two batches and close the task."""
     world.open()
     world.commit({b"a": b"1"})
     world.commit({b"b": b"2"})
@@ -75,11 +75,11 @@ ANOTHER: dict[str, dict[str, Any]] = {
     ("snapshot", "way"), [(True, Strategy.SNAPSHOT), (False, Strategy.FULL_REPLAY)], ids=["s", "r"]
 )
 @pytest.mark.parametrize("reason", ANOTHER)
-def test_a_local_store_is_replaced_which(world: TaskWorld, reason: str, snapshot: bool, way: Strategy) -> None:
+def test_an_unusable_local_store_is_replaced(world: TaskWorld, reason: str, snapshot: bool, way: Strategy) -> None:
     written(world, snapshot=snapshot)
     rewrite(world, lambda said: said.update(ANOTHER[reason]))
     if snapshot:
-        # Replaying is slow here: so few records would be read before anything was downloaded.
+        # Make replay look slow. Otherwise replaying these few records would be cheaper than any download.
         (world.spec.folder.parent / "rates.json").write_text('{"replay_records_per_s": 1.0}')
     opened = world.open()
     assert way is opened.plan.way
@@ -93,7 +93,7 @@ def test_a_local_store_is_replaced_which(world: TaskWorld, reason: str, snapshot
 
 
 @pytest.mark.parametrize("way", ["commit", "tail", "replay", "load"])
-def test_a_store_says_of_what_it_is_however_it_was_made(
+def test_the_checkpoint_has_plan_and_task_count_after_every_recovery_strategy(
     world: TaskWorld, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written(world)
@@ -106,11 +106,11 @@ def test_a_store_says_of_what_it_is_however_it_was_made(
     world.close()
     said = checkpoint(world)
     assert ("plan", 1) == (said.plan, said.tasks)
-    # What was committed elsewhere has none.
+    # The batch that was committed elsewhere has no checksum.
     assert (said.digest is None) == (way == "tail")
 
 
-def test_a_local_store_of_a_lost_timeline_is_replaced_where_kafka_has_passed_it(world: TaskWorld) -> None:
+def test_a_diverged_local_store_is_replaced_when_kafka_is_ahead_of_it(world: TaskWorld) -> None:
     written(world)
     rewrite(world, lambda said: said.update(digest="0" * 16))
     world.commit_elsewhere({b"c": b"3"})
@@ -122,18 +122,18 @@ def test_a_local_store_of_a_lost_timeline_is_replaced_where_kafka_has_passed_it(
     assert {**KEPT, b"c": b"3"} == world.entries()
 
 
-def test_a_store_of_before_it_said_of_what_it_is_stays_in_use(world: TaskWorld) -> None:
+def test_a_checkpoint_without_plan_and_task_count_is_still_used(world: TaskWorld) -> None:
     written(world)
     rewrite(world, lambda said: (said.pop("plan"), said.pop("tasks"), said.pop("digest")))
     assert Strategy.NOTHING is world.open().plan.way
     assert KEPT == world.entries()
 
 
-# Kafka's side.
+# Data loss in Kafka.
 
 
 def test_a_changelog_with_records_and_no_committed_batch_is_unrecoverable(world: TaskWorld) -> None:
-    """As after the batches topic was deleted and made again: what is on the disk stays for whoever repairs it."""
+    """This happens after the batches topic was recreated. The local files are kept for the repair."""
     written(world)
     world.admin.delete([world.batches.name])
     world.admin.await_gone(world.batches.name)
@@ -153,7 +153,7 @@ def test_a_missing_changelog_is_unrecoverable(world: TaskWorld) -> None:
 
 
 @pytest.mark.parametrize("policy", ["compact", "compact,delete", "delete"])
-def test_a_changelog_that_has_lost_its_beginning_gives_no_store_whatever_its_policy(
+def test_a_changelog_with_a_truncated_start_is_not_replayed_whatever_its_cleanup_policy(
     world: TaskWorld, policy: str
 ) -> None:
     written(world)
@@ -161,7 +161,7 @@ def test_a_changelog_that_has_lost_its_beginning_gives_no_store_whatever_its_pol
     world.admin.configure(topic, {"cleanup.policy": "compact,delete"})
     world.admin.trim(topic, 0, before=1)
     world.admin.configure(topic, {"cleanup.policy": policy})
-    # The local store has all.
+    # The local store is complete, so it needs no replay.
     assert Strategy.NOTHING is world.open().plan.way
     world.close()
     shutil.rmtree(world.spec.folder)
@@ -170,7 +170,7 @@ def test_a_changelog_that_has_lost_its_beginning_gives_no_store_whatever_its_pol
 
 
 @pytest.mark.parametrize("way", ["tail", "replay", "load"])
-def test_a_replay_longer_than_deletions_are_kept_is_given_up(
+def test_a_replay_that_outlasts_the_tombstone_retention_is_aborted(
     world: TaskWorld, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("statestore.recovery.full_replay.LOAD_RECORDS_MIN", 1 if way == "load" else 1_000)
@@ -182,17 +182,19 @@ def test_a_replay_longer_than_deletions_are_kept_is_given_up(
         rewrite(world, lambda said: said.update(format=2))
     with pytest.raises(Unavailable, match="replay took longer than the changelog's tombstone retention"):
         world.open()
-    # What was read must not be taken for a store by the next opening.
+    # The next open must not mistake the partly replayed data for a store.
     assert not (staging_folder(world.spec.folder) if way == "load" else world.spec.folder).exists()
     monkeypatch.undo()
     assert Strategy.FULL_REPLAY is world.open().plan.way
     assert KEPT == world.entries()
 
 
-def test_a_version_that_grows_too_old_while_it_catches_up_is_given_up(
+def test_a_replay_is_aborted_if_its_starting_version_becomes_too_old_meanwhile(
     world: TaskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Young enough when the plan was made; by the end of the replay a deletion since then may have been dropped."""
+    """The version was recent enough at planning time, but a later tombstone may be compacted away before the replay
+    ends.
+    """
     written(world)
     world.commit_elsewhere({b"b": b"2"})
     gather = facts.collect_facts
@@ -211,10 +213,12 @@ def test_a_version_that_grows_too_old_while_it_catches_up_is_given_up(
     assert KEPT == world.entries()
 
 
-def test_whatever_the_owner_before_has_committed_by_init_is_seen(
+def test_commits_of_the_previous_owner_up_to_init_transactions_are_seen(
     world: TaskWorld, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Position and end are of after `init_transactions`: it is what ends the transactions of the owner before."""
+    """The commit record and the end offset are read after `init_transactions`, which ends the previous owner's
+    transactions.
+    """
     world.open()
     world.commit({b"a": b"1"})
     before, init = world.running, TransactionalProducer.init
@@ -236,10 +240,10 @@ def test_whatever_the_owner_before_has_committed_by_init_is_seen(
         task.close()
 
 
-# What the log has before a way is gone.
+# What is logged before a strategy runs.
 
 
-def test_the_log_has_every_way_before_one_is_gone(world: TaskWorld) -> None:
+def test_every_strategy_is_logged_before_one_runs(world: TaskWorld) -> None:
     written(world)
     with capture_logs() as logged:
         world.open()
@@ -251,7 +255,7 @@ def test_the_log_has_every_way_before_one_is_gone(world: TaskWorld) -> None:
     assert logged.index(planned) < [line["event"] for line in logged].index("task opened")
 
 
-def test_the_log_has_every_refusal_where_there_is_no_way(world: TaskWorld) -> None:
+def test_every_rejection_is_logged_if_no_strategy_is_possible(world: TaskWorld) -> None:
     written(world)
     topic = world.spec.store.changelog_topic
     world.admin.delete([topic])
@@ -281,11 +285,11 @@ def test_a_manifest_of_another_format_is_refused(world: TaskWorld) -> None:
     assert KEPT == world.entries()
 
 
-def test_a_position_makes_the_checkpoint_of_a_store_that_stands_there() -> None:
+def test_a_commit_record_converts_to_the_checkpoint_of_its_batch() -> None:
     assert Checkpoint(3, {}, 77, plan="p", tasks=4) == CommitRecord(3, 1, "p").checkpoint(4, 77)
 
 
-# How old a version is.
+# The timestamp of a version.
 
 
 def test_a_checkpoint_has_the_time_that_it_was_given(tmp_path: Path) -> None:
@@ -297,15 +301,15 @@ def test_a_checkpoint_has_the_time_that_it_was_given(tmp_path: Path) -> None:
 
 
 def asleep(monkeypatch: pytest.MonkeyPatch, seconds: int) -> None:
-    """The machine sleeps so long."""
+    """Simulate the machine being suspended for this long."""
     time_ns = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: time_ns() + seconds * 1_000_000_000)
 
 
-def test_a_version_that_is_written_late_is_as_old_as_its_commit(
+def test_a_checkpoint_written_late_has_the_time_of_its_commit(
     world: TaskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What was deleted meanwhile by a newer owner may be forgotten when it is rolled forward."""
+    """Tombstones that a newer owner wrote meanwhile may be compacted away before this store is rolled forward."""
     world.open()
 
     def reached(point: str) -> None:
@@ -318,7 +322,7 @@ def test_a_version_that_is_written_late_is_as_old_as_its_commit(
     monkeypatch.undo()
     world.close()
     assert checkpoint(world).written_at_ms <= now_ms()
-    # By then another has deleted what this store still has, and the changelog has forgotten that.
+    # Meanwhile another owner has deleted a key that this store still has, and compaction has removed the tombstone.
     world.commit_elsewhere({b"a": None, b"b": b"2"})
     asleep(monkeypatch, 2 * 86_400)
     plan = world.open().plan
@@ -327,7 +331,7 @@ def test_a_version_that_is_written_late_is_as_old_as_its_commit(
 
 
 @pytest.mark.parametrize("way", ["tail", "replay", "load"])
-def test_a_version_that_was_caught_up_with_is_as_old_as_the_look_at_its_position(
+def test_a_replayed_version_has_the_time_at_which_its_commit_record_was_read(
     world: TaskWorld, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("statestore.recovery.full_replay.LOAD_RECORDS_MIN", 1 if way == "load" else 1_000)

@@ -1,5 +1,7 @@
-"""Killed at every step of a snapshot, a restore and a collection, with the objects in a folder or on an S3 server: every
-manifest that exists can be restored, and the store comes back with exactly what was committed."""
+"""Kills the process at every step of a snapshot, a restore and a garbage collection, on a local folder and on S3.
+
+Every manifest that exists can still be restored, and the store recovers exactly the committed state.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ COUNT = 400
 
 
 def changes(batch: int) -> dict[str, str]:
-    """Half of a batch's keys are those of the batch before."""
+    """A batch's changes. Half of its keys are also in the previous batch."""
     return {f"key-{batch * COUNT // 2 + number:06}": f"{batch}-{number}" * 20 for number in range(COUNT)}
 
 
@@ -42,13 +44,13 @@ def commit(batch: int) -> dict[str, Any]:
 
 @dataclass
 class Storage:
-    """Where the objects are, and the folder that they are files of, whoever serves them."""
+    """An object store, and the directory that holds its objects as files, whichever server serves them."""
 
     config: ObjectsConfig
     folder: Path
 
     def age(self, seconds: float) -> None:
-        """Make every object older, as if nobody had looked for so long."""
+        """Backdate every object by this long."""
         for path in self.folder.rglob("*"):
             if path.is_file():
                 about = path.stat()
@@ -57,7 +59,7 @@ class Storage:
 
 @pytest.fixture
 def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Storage:
-    """A folder, unless a test wants S3."""
+    """A local folder, unless the test asks for S3."""
     if getattr(request, "param", "folder") == "folder":
         return Storage(ObjectsConfig((tmp_path / "objects").as_uri()), tmp_path / "objects")
     server, prefix = request.getfixturevalue("s3proxy"), uuid.uuid4().hex
@@ -65,7 +67,7 @@ def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Storage:
 
 
 def at_each(points: Sequence[str], *, quick: Sequence[str]) -> pytest.MarkDecorator:
-    """Every point with a folder and with S3; of those with S3 all but the quick ones are for a longer run."""
+    """Parameters for every failpoint on a folder and on S3. Of the S3 cases, only the quick ones run by default."""
     s3 = [pytest.param("s3", point, marks=() if point in quick else pytest.mark.slow) for point in points]
     return pytest.mark.parametrize(
         ("storage", "point"), [*(("folder", point) for point in points), *s3], indirect=["storage"]
@@ -77,16 +79,16 @@ OPEN, SNAPSHOT, COLLECT = {"do": "open"}, {"do": "snapshot"}, {"do": "collect"}
 
 @pytest.fixture
 def world(kafka: str, unique: str, tmp_path: Path, storage: Storage) -> Iterator[TaskWorld]:
-    """Collections delete everything beyond the newest snapshot, however young, once the killed one's leases are over."""
+    """A task whose garbage collection keeps only the newest snapshot, once the killed process's leases have expired."""
     config = config_of(tmp_path, objects=storage.config, keep=1, retention_s=0.0, minimum_age_s=0.002, pin_life_s=0.001)
-    # A child needs longer than its leases may live here, so it gets its own.
+    # A child process runs for longer than these leases last, so it gets its own settings.
     world = TaskWorld(kafka, unique, tmp_path / "state", replace(config, pin_life_s=60, minimum_age_s=120))
     yield world
     world.close()
 
 
 def require_sound(world: TaskWorld, tmp_path: Path, *, committed: int) -> None:
-    """Every manifest restores to its batch, and the task opens at the last committed one."""
+    """Assert that every manifest restores to its batch, and that the task opens at the last committed batch."""
     for batch in world.repository.batches():
         assert model_at(batch) == world.restored(batch, tmp_path / "check")
         shutil.rmtree(tmp_path / "check")
@@ -99,15 +101,15 @@ def require_sound(world: TaskWorld, tmp_path: Path, *, committed: int) -> None:
 @at_each(SNAPSHOT_POINTS, quick=("snapshot.pinned", "snapshot.in-upload", "snapshot.manifest-put"))
 def test_killed_while_taking_a_snapshot(world: TaskWorld, point: str, tmp_path: Path) -> None:
     steps = [OPEN, commit(0), SNAPSHOT, commit(1), SNAPSHOT]
-    # Every point is met by each snapshot once; an upload's more often.
+    # A snapshot reaches each failpoint once, except the one in the upload, which it reaches per file.
     answers, killed = run_child(world, steps, tmp_path / "points", kill_at=point, passes=1)
     assert killed
     first_only = len(answers) < 3
     require_sound(world, tmp_path, committed=0 if first_only else 1)
-    # The work goes on: the next snapshot is taken, and the killed one's copy is gone.
+    # The next snapshot succeeds, and removes the local copy that the killed one left.
     world.snapshot()
     assert not world.spec.folder.with_name("0.copy").exists()
-    # After the killed one's pin has ended, nothing of it stays.
+    # Once the killed snapshot's pin has expired, nothing of it remains.
     _collect_after_leases(world)
     newest = world.repository.batches()
     assert 1 == len(newest)
@@ -117,7 +119,7 @@ def test_killed_while_taking_a_snapshot(world: TaskWorld, point: str, tmp_path: 
 
 
 def _collect_after_leases(world: TaskWorld) -> None:
-    """A collection at a time when every lease and every minimum age is over."""
+    """Run a garbage collection at a time when every lease has expired and every file is past the minimum age."""
     from unittest.mock import patch
 
     assert world.config is not None
@@ -155,7 +157,7 @@ def test_killed_while_rebuilding_from_the_whole_changelog(world: TaskWorld, poin
         {"do": "commit", "changes": dict.fromkeys(list(model)[::3], "new")},
     ]
     prepare(world, steps)
-    # A store of another version is in the way: it goes when the new one is complete, and not before.
+    # A store of another version exists. It must be deleted only after its replacement is complete.
     shutil.rmtree(world.spec.folder)
     world.spec.folder.mkdir()
     (world.spec.folder / "CURRENT").write_text("nothing of RocksDB")
@@ -168,7 +170,7 @@ def test_killed_while_rebuilding_from_the_whole_changelog(world: TaskWorld, poin
     assert between is not world.spec.folder.exists()
     assert (renamed or between) is world.spec.folder.with_name("0.replaced").exists()
     opened = world.open()
-    # What was complete is not made again.
+    # A rebuild that had completed is not repeated.
     assert (Strategy.NOTHING if renamed or between else Strategy.FULL_REPLAY) is opened.plan.way
     expected = model | dict.fromkeys(list(model)[::3], "new")
     assert {key.encode(): value.encode() for key, value in expected.items()} == world.entries()
@@ -200,7 +202,7 @@ def test_killed_while_collecting(kafka: str, unique: str, storage: Storage, poin
     answers, killed = run_child(world, [COLLECT], tmp_path / "points", kill_at=point)
     assert killed and [] == answers
     require_sound(world, tmp_path, committed=2)
-    # The next collection ends what the killed one began.
+    # The next garbage collection finishes the work of the killed one.
     storage.age(3600)
     collected = collect_garbage(world.repository, config)
     assert (2,) == collected.snapshots_kept

@@ -1,4 +1,6 @@
-"""Named stores and notes go wherever the primary store goes: recovery, snapshots, verification and time travel."""
+"""Named stores and operator notes are covered like the primary store by recovery, snapshots, verification and time
+travel.
+"""
 
 import shutil
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Versions of the past: every batch is exactly what it was, or refused with its reason and what can be had."""
+"""Point-in-time reads: a past batch is rebuilt exactly, or refused with the reason and the nearest available batches."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def applied(model: Model, changes: Mapping[bytes, bytes | None]) -> Model:
 
 
 def history(world: TaskWorld, batches: int, *, snapshots: tuple[int, ...]) -> list[Model]:
-    """Batches that put, change and delete; gives the store's content after each."""
+    """Commit batches that insert, update and delete keys. Returns the store's contents after each."""
     models: list[Model] = []
     model: Model = {}
     world.open()
@@ -58,21 +58,24 @@ def history(world: TaskWorld, batches: int, *, snapshots: tuple[int, ...]) -> li
     return models
 
 
-def test_every_batch_is_what_it_was_beside_the_running_task(world: TaskWorld, tmp_path: Path) -> None:
+def test_every_past_batch_is_rebuilt_exactly_while_the_task_runs(world: TaskWorld, tmp_path: Path) -> None:
     models = history(world, 8, snapshots=(2, 5))
     live = world.entries()
     for batch, model in enumerate(models):
         assert model == world.past(tmp_path / "past", batch=batch), batch
     assert models[-1] == world.past(tmp_path / "past")
-    # The live task is as it was, still the owner, and goes on.
+    # The running task is unchanged, is still the owner, and can commit.
     assert live == world.entries()
     world.commit({b"more": b"1"})
     with pytest.raises(InvalidInput, match="batch is not finished"):
         world.past(tmp_path / "past", batch=8)
 
 
-def test_attempts_that_were_given_up_hide_no_version(kafka: str, unique: str, tmp_path: Path) -> None:
-    """Killed behind its position's record, before the commit: that one is in the topic, and was never there."""
+def test_aborted_attempts_hide_no_version(kafka: str, unique: str, tmp_path: Path) -> None:
+    """The attempt is killed after sending its commit record and before committing.
+
+    The topic then has an aborted commit record.
+    """
     world = TaskWorld(kafka, unique, tmp_path / "state", None)
     models: list[Model] = [{}]
     for batch in range(3):
@@ -93,7 +96,7 @@ def test_attempts_that_were_given_up_hide_no_version(kafka: str, unique: str, tm
         assert model == world.past(tmp_path / "past", batch=batch), batch
 
 
-def test_a_time_names_the_newest_batch_that_was_committed_then(world: TaskWorld, tmp_path: Path) -> None:
+def test_a_time_selects_the_newest_batch_committed_by_then(world: TaskWorld, tmp_path: Path) -> None:
     world.open()
     times: list[int] = []
     models: list[dict[bytes, bytes]] = []
@@ -113,7 +116,7 @@ def test_a_time_names_the_newest_batch_that_was_committed_then(world: TaskWorld,
     assert {} == world.past(tmp_path / "past", at_ms=times[0] - 3_600_000)
 
 
-def test_the_input_of_a_batch_is_known(world: TaskWorld) -> None:
+def test_the_source_offsets_of_a_past_batch_are_known(world: TaskWorld) -> None:
     world.open()
     for batch in range(3):
         world.commit(some(batch))
@@ -123,7 +126,9 @@ def test_the_input_of_a_batch_is_known(world: TaskWorld) -> None:
 
 @pytest.mark.full
 @pytest.mark.timeout(240)
-def test_a_compacted_tail_is_refused_with_the_batches_that_can_be_had(kafka: str, unique: str, tmp_path: Path) -> None:
+def test_a_compacted_tail_is_refused_with_the_nearest_available_batches(
+    kafka: str, unique: str, tmp_path: Path
+) -> None:
     config = config_of(tmp_path / "objects", pin_life_s=600, minimum_age_s=1200)
     world = TaskWorld(kafka, unique, tmp_path / "state", config, changelog=EAGER)
     world.open()
@@ -133,7 +138,7 @@ def test_a_compacted_tail_is_refused_with_the_batches_that_can_be_had(kafka: str
     world.commit(model)
     newest = world.commit({b"a": b"2"})
     deadline = time.monotonic() + 180
-    # The record a=1 goes once a newer one of its key is in an older segment than the newest.
+    # The record a=1 is compacted away once a newer record of its key is outside the active segment.
     while any((b"a", b"1") == record for record in records(world)):
         assert time.monotonic() < deadline, records(world)
         time.sleep(1)
@@ -149,7 +154,7 @@ def test_a_compacted_tail_is_refused_with_the_batches_that_can_be_had(kafka: str
 
 
 @pytest.mark.parametrize("damage", ["snapshots gone", "newest snapshot's files gone"])
-def test_the_next_older_way_is_taken(world: TaskWorld, tmp_path: Path, damage: str) -> None:
+def test_the_next_older_starting_point_is_used_if_one_fails(world: TaskWorld, tmp_path: Path, damage: str) -> None:
     models = history(world, 5, snapshots=(1, 3))
     objects, layout = world.repository.objects, world.repository.layout
     if damage == "snapshots gone":
@@ -160,7 +165,7 @@ def test_the_next_older_way_is_taken(world: TaskWorld, tmp_path: Path, damage: s
     assert models[4] == world.past(tmp_path / "past", batch=4)
 
 
-def test_what_an_attempt_before_has_left_is_not_in_the_version(world: TaskWorld, tmp_path: Path) -> None:
+def test_leftovers_of_an_earlier_attempt_are_not_in_the_rebuilt_version(world: TaskWorld, tmp_path: Path) -> None:
     models = history(world, 2, snapshots=())
     left = TaskDatabase(tmp_path / "past", [world.spec.store.name], world.rocks)
     left.database.write({world.spec.store.name: [(b"left", pack(b"behind", 1))]})
@@ -168,7 +173,7 @@ def test_what_an_attempt_before_has_left_is_not_in_the_version(world: TaskWorld,
     assert models[1] == world.past(tmp_path / "past", batch=1)
 
 
-def test_a_changelog_made_again_gives_no_tail(world: TaskWorld, tmp_path: Path) -> None:
+def test_a_recreated_changelog_is_not_replayed(world: TaskWorld, tmp_path: Path) -> None:
     models = history(world, 5, snapshots=(1, 3))
     topic = world.spec.store.changelog_topic
     world.close()
@@ -212,7 +217,7 @@ def test_a_rewrite_that_is_interrupted_leaves_no_transaction_open(world: TaskWor
     assert some(0) == world.entries()
 
 
-def test_states_of_time_0_are_rewritten_as_their_changelog_gives_them_back(world: TaskWorld) -> None:
+def test_states_with_timestamp_0_are_rewritten_as_a_replay_would_restore_them(world: TaskWorld) -> None:
     world.open()
     world.commit(some(0))
     world.finish(0)
@@ -232,7 +237,7 @@ def test_states_of_time_0_are_rewritten_as_their_changelog_gives_them_back(world
     assert digest_of(entries)[0] == position.digest
 
 
-def test_a_batch_between_two_that_may_have_one_between_them_is_not_certain() -> None:
+def test_a_batch_in_a_gap_of_the_commit_history_is_uncertain() -> None:
     known = CommitHistory(9)
     known.add([HistoryEntry(BEGIN, {"s": 0}, 0), step(1), step(4)])
     known.add([step(6), step(9)])
@@ -243,7 +248,7 @@ def test_a_batch_between_two_that_may_have_one_between_them_is_not_certain() -> 
 
 
 def aborted(world: TaskWorld) -> None:
-    """A transaction on the changelog that another owner begins and gives up."""
+    """Write a transaction to the changelog as another owner, and abort it."""
     world.close()
     producer = TransactionalProducer(world.kafka, world.spec.transactional_id)
     producer.init()
@@ -257,8 +262,8 @@ def aborted(world: TaskWorld) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", [1, 2])
-def test_any_order_of_what_a_task_lives_through(world: TaskWorld, seed: int, tmp_path: Path) -> None:
-    """Every batch is exact, those behind aborted transactions too: nothing is compacted here."""
+def test_every_batch_is_exact_after_any_sequence_of_task_events(world: TaskWorld, seed: int, tmp_path: Path) -> None:
+    """That includes batches after aborted transactions, because nothing is compacted here."""
     dice = random.Random(seed)
     models: list[Model] = []
 

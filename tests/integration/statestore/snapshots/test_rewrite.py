@@ -1,4 +1,4 @@
-"""A version of the past made the committed one, killed at every step: the old content or the new one, never a mixture."""
+"""Kills a rewind at every step. The committed state is then the old or the new one, never a mixture."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def driver_log(world: TaskWorld) -> DriverLog:
 
 
 def stands(world: TaskWorld) -> tuple[int, int, dict[str, int]]:
-    """The batch that is done, the task's position, and where its input is to go on."""
+    """The finished batch, the task's commit record, and the source offsets at which it resumes."""
     log, position = driver_log(world), world.log.position(0)
     assert log.planned is not None and position is not None
     assert log.done == log.planned.batch == position.batch
@@ -40,7 +40,7 @@ def group_offset(world: TaskWorld) -> int | None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("point", [*PAST_POINTS, *REWRITE_POINTS])
-def test_killed_while_going_back(world: TaskWorld, point: str, tmp_path: Path) -> None:
+def test_killed_while_rewinding(world: TaskWorld, point: str, tmp_path: Path) -> None:
     answers, killed = run_child(world, [*BEFORE, REWRITE], tmp_path / "points", kill_at=point)
     assert killed, answers
     shutil.rmtree(world.spec.folder.with_name("rewrite"))
@@ -52,7 +52,7 @@ def test_killed_while_going_back(world: TaskWorld, point: str, tmp_path: Path) -
     assert (Strategy.ROLL_FORWARD if went else Strategy.NOTHING) is opened.plan.way
     assert model_at(1 if went else 2) == world.entries()
     if not went:
-        # It can be done again, and an empty disk gives the same.
+        # The rewind can be repeated, and recovery on an empty disk gives the same state.
         world.rewrite(1, tmp_path / "again")
         shutil.rmtree(world.spec.folder)
         world.open()
@@ -60,14 +60,14 @@ def test_killed_while_going_back(world: TaskWorld, point: str, tmp_path: Path) -
         assert (3, 3, {"0": 2}) == stands(world)
 
 
-def test_going_back_fences_who_ran_and_the_work_goes_on_from_there(world: TaskWorld, tmp_path: Path) -> None:
+def test_a_rewind_fences_the_running_owner_and_processing_resumes_from_there(world: TaskWorld, tmp_path: Path) -> None:
     world.open()
     models = []
     for batch in range(3):
         world.commit({f"k{batch}".encode(): b"1", b"all": b"%d" % batch})
         models.append(world.entries())
     world.finish(2)
-    # An owner that was paused, on another disk, while somebody else went back.
+    # An owner on another disk was paused during the rewind.
     other = TaskWorld(world.kafka.bootstrap_servers, world.spec.pipeline, tmp_path / "elsewhere", world.config)
     done = other.rewrite(0, tmp_path / "past")
     assert (1, 2) == (done.puts, done.deletes)
@@ -77,7 +77,7 @@ def test_going_back_fences_who_ran_and_the_work_goes_on_from_there(world: TaskWo
     assert models[0] == world.entries()
     world.commit({b"next": b"1"})
     world.finish(4)
-    # Nothing of the past is lost by it: every batch is what it was, that of going back among them.
+    # The rewind loses no history: every batch is still readable, including the rewind's own.
     for batch, model in enumerate([*models, models[0], {**models[0], b"next": b"1"}]):
         assert model == world.past(tmp_path / "past", batch=batch), batch
     other.close()

@@ -1,4 +1,4 @@
-"""When snapshots are taken by themselves, and what is told of their age. The clock is the test's."""
+"""When scheduled snapshots are taken, and how their age is reported. The tests control the clock."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ CONFIG = config_of(Path("/unused"), interval_s=600, changelog_records=100)
         (1, 99, 600, "interval"),
         (1, 100, 599.9, "growth"),
         (1, 100, 600, "interval"),
-        # What has a snapshot already is never due.
+        # A batch that already has a snapshot is never due.
         (0, 0, 10_000, ""),
         (0, 100, 10_000, ""),
-        # A store that was thrown away stands before its newest snapshot.
+        # A store that was discarded can be at an earlier batch than its newest snapshot.
         (-1, 0, 10_000, ""),
     ],
 )
@@ -48,7 +48,7 @@ def test_clock_and_growth_can_be_turned_off() -> None:
 
 
 class Clock:
-    """Seconds that the test makes pass."""
+    """A clock in seconds that the test advances."""
 
     def __init__(self) -> None:
         self.now_s = 1_000.0
@@ -67,7 +67,7 @@ Make = Callable[[], Snapshotter]
 
 @pytest.fixture
 def due(world: TaskWorld, clock: Clock) -> Iterator[Make]:
-    """A server's snapshotter, every ten minutes and every hundred records; each one knows nothing of those before."""
+    """Creates fresh snapshotters that take a snapshot every ten minutes or every hundred records."""
     made: list[Snapshotter] = []
 
     def make() -> Snapshotter:
@@ -102,7 +102,7 @@ def test_a_running_task_is_snapshotted_when_it_is_due_and_not_before(world: Task
     clock.now_s += 1
     snapshotter.take_due()
     assert [0] == taken(world)
-    # Nothing new: not again. Something new: when its time has come, or when it is much.
+    # Without new batches no snapshot is due. With them, one is due after the interval or after enough records.
     clock.now_s += 600
     snapshotter.take_due()
     assert [0] == taken(world)
@@ -117,7 +117,7 @@ def test_a_running_task_is_snapshotted_when_it_is_due_and_not_before(world: Task
     assert [0, 1, 3] == taken(world)
 
 
-def test_the_clock_goes_on_where_another_server_left_it(world: TaskWorld, clock: Clock, due: Make) -> None:
+def test_the_interval_carries_over_from_another_server(world: TaskWorld, clock: Clock, due: Make) -> None:
     world.open()
     world.commit(some(10))
     world.snapshot()
@@ -134,14 +134,14 @@ def test_the_clock_goes_on_where_another_server_left_it(world: TaskWorld, clock:
 
 
 def older(world: TaskWorld, batch: int, *, by_s: int) -> None:
-    """Let the snapshot of a batch have been taken so much earlier."""
+    """Backdate the snapshot of a batch by this long."""
     repository = world.repository
     manifest = repository.read(batch)
     changed = replace(manifest, taken_at_ms=manifest.taken_at_ms - 1000 * by_s)
     repository.objects.put(repository.layout.manifest(batch), changed.encode())
 
 
-def test_one_that_fails_is_due_again_half_a_minute_later(
+def test_a_failed_snapshot_is_retried_after_half_a_minute(
     world: TaskWorld, clock: Clock, due: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.open()
@@ -154,7 +154,7 @@ def test_one_that_fails_is_due_again_half_a_minute_later(
 
     with monkeypatch.context() as patch:
         patch.setattr("statestore.server.snapshotter.take_snapshot", away)
-        # What is known of a task begins with its first look, and growth is counted from there.
+        # Changelog growth is counted from the snapshotter's first check of the task.
         snapshotter.take_due()
         world.commit(some(100))
         for _ in range(3):
@@ -170,7 +170,7 @@ def test_one_that_fails_is_due_again_half_a_minute_later(
     assert [1] == taken(world)
 
 
-def test_the_thread_takes_them_outlives_what_fails_and_ends(
+def test_the_thread_takes_snapshots_survives_errors_and_stops_on_close(
     world: TaskWorld, clock: Clock, due: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("statestore.server.snapshotter._POLL_INTERVAL_S", 0.01)
@@ -201,7 +201,7 @@ def test_the_thread_takes_them_outlives_what_fails_and_ends(
     assert not snapshotter._thread.is_alive()
 
 
-def test_an_unexpected_error_is_logged_with_what_it_says() -> None:
+def test_an_unexpected_error_is_logged_with_its_message() -> None:
     class Broken:
         spec = SimpleNamespace(name="counts-0")
 
@@ -217,7 +217,7 @@ def test_an_unexpected_error_is_logged_with_what_it_says() -> None:
     )
 
 
-# What is told of their age: an alert is made of it.
+# The reported snapshot age, on which an alert is based.
 
 
 def age(snapshotter: Snapshotter, world: TaskWorld) -> float | None:
@@ -242,7 +242,7 @@ def test_a_snapshot_s_age_is_known_after_a_restart(world: TaskWorld, clock: Cloc
     assert world.repository.read(0).total_bytes == figures["referenced_bytes"]
 
 
-def test_a_snapshot_that_never_comes_grows_old(
+def test_the_reported_age_grows_if_no_snapshot_is_ever_taken(
     world: TaskWorld, clock: Clock, due: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.open()
@@ -258,14 +258,14 @@ def test_a_snapshot_that_never_comes_grows_old(
         assert 0 == age(snapshotter, world)
         clock.now_s += 100
         assert 100 == age(snapshotter, world)
-    # Storage answers, and has none: still the same.
+    # The same holds if the storage is reachable and has no snapshot.
     clock.now_s += 100
     assert 200 == age(snapshotter, world)
     clock.now_s += 400
     assert 0 == age(snapshotter, world), "taken"
 
 
-def test_a_broken_manifest_does_not_keep_others_from_being_taken(world: TaskWorld, clock: Clock, due: Make) -> None:
+def test_a_corrupt_manifest_does_not_block_new_snapshots(world: TaskWorld, clock: Clock, due: Make) -> None:
     world.open()
     for _ in range(2):
         world.commit(some(10))

@@ -1,4 +1,6 @@
-"""Snapshots of a real task: taken beside its work, incremental, restored on an empty disk, refused where they lie."""
+"""Snapshots of a real task: they are taken while it runs, are incremental, restore an empty disk, and are rejected if
+wrong.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ def lose_disk(world: TaskWorld) -> None:
     shutil.rmtree(world.spec.folder)
 
 
-def test_an_empty_disk_comes_back_from_snapshot_and_tail(world: TaskWorld) -> None:
+def test_an_empty_disk_is_recovered_from_snapshot_and_tail(world: TaskWorld) -> None:
     world.open()
     model = some(2_000)
     world.commit(model)
@@ -44,7 +46,7 @@ def test_an_empty_disk_comes_back_from_snapshot_and_tail(world: TaskWorld) -> No
     assert Strategy.SNAPSHOT is opened.plan.way
     assert 500 == opened.records
     assert model == world.entries()
-    # The version is current: a restart now needs nothing.
+    # The store is up to date, so a restart needs no recovery.
     assert Strategy.NOTHING is world.open().plan.way
     assert model == world.entries()
 
@@ -62,7 +64,7 @@ def test_a_snapshot_holds_exactly_the_batch_that_it_names(world: TaskWorld, tmp_
         assert models[batch + 1] == world.restored(batch, tmp_path / f"restored-{batch}")
 
 
-def test_the_task_goes_on_while_its_copy_is_uploaded(world: TaskWorld, tmp_path: Path) -> None:
+def test_the_task_keeps_committing_while_its_copy_is_uploaded(world: TaskWorld, tmp_path: Path) -> None:
     world.open()
     model = some(1_000)
     world.commit(model)
@@ -86,8 +88,8 @@ def test_the_task_goes_on_while_its_copy_is_uploaded(world: TaskWorld, tmp_path:
     assert model == world.restored(0, tmp_path / "restored")
 
 
-def test_two_that_ask_at_once_do_not_take_each_others_copy_away(world: TaskWorld, tmp_path: Path) -> None:
-    """As a person and the watching thread do, when nothing is known of the task yet."""
+def test_concurrent_requests_do_not_delete_each_others_local_copy(world: TaskWorld, tmp_path: Path) -> None:
+    """A user's request and the scheduling thread can race like this on the first check of a task."""
     world.open()
     model = some(2_000)
     world.commit(model)
@@ -95,7 +97,7 @@ def test_two_that_ask_at_once_do_not_take_each_others_copy_away(world: TaskWorld
     both, batches, upload_all = threading.Barrier(2), repository.batches, repository.objects.upload_all
 
     def met() -> None:
-        # Whoever is alone here goes on: the other one waits for it.
+        # If only one thread gets here it continues, because the other is waiting for it.
         with suppress(threading.BrokenBarrierError):
             both.wait(0.5)
 
@@ -136,13 +138,13 @@ def test_a_batch_is_snapshotted_once(world: TaskWorld) -> None:
     assert not world.snapshot()["written"]
 
 
-def test_nothing_is_taken_of_a_task_without_commit(world: TaskWorld) -> None:
+def test_a_task_without_a_commit_has_no_snapshot(world: TaskWorld) -> None:
     world.open()
     with pytest.raises(Unavailable, match="no committed version"):
         world.snapshot()
 
 
-def test_the_copy_is_gone_afterwards(world: TaskWorld) -> None:
+def test_the_local_copy_is_deleted_afterwards(world: TaskWorld) -> None:
     world.open()
     world.commit(some(10))
     world.snapshot()
@@ -172,7 +174,7 @@ def test_a_damaged_file_is_refused_and_the_next_older_snapshot_taken(world: Task
 
 
 @pytest.mark.parametrize("damage", ["manifest cut short", "file missing", "file cut short", "all files missing"])
-def test_whatever_is_broken_in_storage_the_changelog_gives_the_store(world: TaskWorld, damage: str) -> None:
+def test_any_damage_in_storage_falls_back_to_the_changelog(world: TaskWorld, damage: str) -> None:
     world.open()
     model = some(500)
     world.commit(model)
@@ -193,7 +195,7 @@ def test_whatever_is_broken_in_storage_the_changelog_gives_the_store(world: Task
     assert model == world.entries()
 
 
-def test_storage_that_is_away_costs_the_snapshot_way_only(world: TaskWorld, tmp_path: Path) -> None:
+def test_unreachable_storage_rules_out_only_the_snapshot_strategy(world: TaskWorld, tmp_path: Path) -> None:
     world.open()
     model = some(100)
     world.commit(model)
@@ -207,7 +209,7 @@ def test_storage_that_is_away_costs_the_snapshot_way_only(world: TaskWorld, tmp_
     assert model == world.entries()
 
 
-def test_a_local_store_stays_until_its_replacement_is_whole(world: TaskWorld, tmp_path: Path) -> None:
+def test_a_local_store_is_kept_until_its_replacement_is_complete(world: TaskWorld, tmp_path: Path) -> None:
     world.open()
     model = some(500)
     world.commit(model)
@@ -223,7 +225,7 @@ def test_a_local_store_stays_until_its_replacement_is_whole(world: TaskWorld, tm
     shutil.copytree(tmp_path / "old disk", world.spec.folder)
     objects, layout = world.repository.objects, world.repository.layout
     objects.delete([o.key for o in objects.list(layout.files)][:1])
-    # However slow the tail seems, a snapshot that cannot be restored leaves the local store in use.
+    # Even if replay looks very slow, the local store is used when the snapshot cannot be restored.
     (world.spec.folder.parent / "rates.json").write_text(
         '{"replay_records_per_s": 1.0, "restore_bytes_per_s": {"file": 1e12}}'
     )
@@ -250,7 +252,7 @@ def test_a_snapshot_ahead_of_kafka_is_refused_and_removed(world: TaskWorld) -> N
     assert model == world.entries()
 
 
-def test_no_snapshot_begins_while_files_are_collected(world: TaskWorld) -> None:
+def test_no_snapshot_starts_during_garbage_collection(world: TaskWorld) -> None:
     world.open()
     world.commit(some(10))
     repository = world.repository
@@ -262,7 +264,7 @@ def test_no_snapshot_begins_while_files_are_collected(world: TaskWorld) -> None:
     assert world.snapshot()["written"]
 
 
-def test_a_snapshot_that_takes_longer_than_its_pin_is_given_up(kafka: str, unique: str, tmp_path: Path) -> None:
+def test_a_snapshot_that_outlasts_its_pin_is_aborted(kafka: str, unique: str, tmp_path: Path) -> None:
     world = TaskWorld(
         kafka, unique, tmp_path / "state", config_of(tmp_path / "objects", pin_life_s=0.0, minimum_age_s=1)
     )
@@ -274,7 +276,7 @@ def test_a_snapshot_that_takes_longer_than_its_pin_is_given_up(kafka: str, uniqu
     world.close()
 
 
-def test_a_manifest_cannot_name_a_file_elsewhere(world: TaskWorld) -> None:
+def test_a_manifest_cannot_name_a_file_outside_the_store(world: TaskWorld) -> None:
     world.open()
     world.commit(some(10))
     world.snapshot()

@@ -1,9 +1,9 @@
-"""Any order of writing, snapshots, collections, crashes and recoveries, to the newest version and to those of the
-past, over storage that fails, against a model of all committed versions.
+"""Runs random writes, snapshots, garbage collections, crashes and recoveries over failing storage, against a model.
 
-Storage is a folder or a real S3 server; a changelog in memory follows Kafka's rules. Recovery is the product's own:
-planner, restore, replay, and the way to a batch of the past. After every step: each manifest that reads back restores
-to exactly its batch. While a request is delayed, somebody else collects, or takes a snapshot.
+The model holds every committed version. Storage is a folder or a real S3 server, and the changelog is an in-memory
+imitation of Kafka. Recovery uses the product's own planner, restore, replay and point-in-time code. After each step,
+every readable manifest must restore to exactly its batch. While a request is delayed, a concurrent garbage collection
+or snapshot may run.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ some_changes = st.dictionaries(
     st.sampled_from([b"a", b"b", b"c", b"d", b"e"]), st.one_of(st.none(), st.binary(max_size=3)), max_size=4
 )
 some_faults = st.sets(st.sampled_from(KINDS))
-# Of those who only read.
+# Faults for read-only operations.
 reading_faults = st.sets(st.sampled_from(("before", "truncated", "delayed", "throttled")))
 some_seed = st.integers(0, 2**16)
 
@@ -91,7 +91,7 @@ class SnapshotMachine(RuleBasedStateMachine):
         self.database = self._open()
         self.is_compacted = False
         self.checked: list[object] = []
-        # Leases end by the clock that the delays move.
+        # Leases expire by the fake clock, which delayed requests advance.
         self.clock = patch("statestore.snapshots.leases.Moment", self.objects.moment)
         self.clock.start()
 
@@ -127,7 +127,7 @@ class SnapshotMachine(RuleBasedStateMachine):
         self.steps.add(position)
 
     def _commit(self, changes: Changes) -> CommitRecord:
-        """In Kafka alone. A batch ends behind its last record, where its marker stands."""
+        """Commit a batch in Kafka only. Its end offset is that of the commit marker after its last record."""
         offset = 0 if self.position is None else self.position.stores["s"].offset
         if changes:
             offset = self.logs.end(*CHANGES) + len(changes)
@@ -156,7 +156,10 @@ class SnapshotMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.batch >= 0)
     @rule(faults=some_faults, seed=some_seed)
     def snapshot(self, faults: set[str], seed: int) -> None:
-        """The newest version is snapshotted, or the attempt fails somewhere; a collection may come in between."""
+        """Take a snapshot of the newest version.
+
+        It may fail at any point, and a garbage collection may run concurrently.
+        """
         self._attempt(faults, seed, lambda: self._take("copy", self.hashes), self._collect)
 
     def _take(self, name: str, hashes: FileHashes) -> None:
@@ -174,7 +177,7 @@ class SnapshotMachine(RuleBasedStateMachine):
 
     @rule(faults=some_faults, seed=some_seed)
     def collect(self, faults: set[str], seed: int) -> None:
-        """A collection, or a part of one; a snapshot may be begun in between."""
+        """Run a garbage collection. It may fail at any point, and a snapshot may start concurrently."""
         beside = (lambda: self._take("beside", FileHashes())) if self.batch >= 0 else None
         self._attempt(faults, seed, self._collect, beside)
 
@@ -184,13 +187,13 @@ class SnapshotMachine(RuleBasedStateMachine):
     def _attempt(
         self, faults: set[str], seed: int, work: Callable[[], None], beside: Callable[[], None] | None
     ) -> None:
-        """What an attempt that fails has left behind is what this test is about."""
+        """Run the work and ignore its failure. The test is about what a failed attempt leaves behind."""
         with self._failing(faults, seed, beside), suppress(RollforwardError, ValueError):
             work()
 
     @contextmanager
     def _failing(self, faults: set[str], seed: int, beside: Callable[[], None] | None) -> Iterator[None]:
-        """Storage fails within; `beside` happens while a request is delayed."""
+        """Inject storage faults inside the block. `beside` runs while a request is delayed."""
 
         def quietly() -> None:
             assert beside is not None
@@ -225,7 +228,9 @@ class SnapshotMachine(RuleBasedStateMachine):
     def crash_and_recover(
         self, unapplied: list[Changes], loses_disk: bool, prefers_snapshots: bool, faults: set[str], seed: int
     ) -> None:
-        """The owner dies, the disk with it or not, after batches that committed and were not applied."""
+        """Crash the owner after batches that were committed but not applied, with or without losing the disk, and
+        recover.
+        """
         self.database.close()
         self.hashes, self.steps = FileHashes(), BatchHistory()
         for changes in unapplied:
@@ -238,7 +243,7 @@ class SnapshotMachine(RuleBasedStateMachine):
         self.steps.begin(self.position, self.database.checkpoint())
 
     def _recover(self, *, prefers_snapshots: bool, transactions: bool = True) -> None:
-        """As an opened task does."""
+        """Recover as a task does when it is opened."""
         database = self._open() if (self.folder / "0").exists() else None
         checkpoint = None if database is None else database.checkpoint()
         progress = BatchesLog(self.logs, "batches", tasks=1).task_progress(0)  # type: ignore[arg-type]
@@ -260,7 +265,7 @@ class SnapshotMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.batch >= 0)
     @rule(back=st.integers(0, 12), faults=reading_faults, seed=some_seed)
     def recover_to_the_past(self, back: int, faults: set[str], seed: int) -> None:
-        """Any older version is exactly what it was, or refused with the nearest ones that can be had."""
+        """Check that an older version is rebuilt exactly, or refused with the nearest available batches."""
         batch = max(0, self.batch - back)
         with self._failing(faults, seed, self._collect):
             try:
@@ -295,7 +300,7 @@ class SnapshotMachine(RuleBasedStateMachine):
             shutil.rmtree(folder)
 
     def _content(self, database: TaskDatabase) -> Model:
-        """Without times."""
+        """The entries without their timestamps."""
         return {key: value[8:] for key, value in database.database.scan("s")}
 
     @invariant()
@@ -318,13 +323,13 @@ class SnapshotMachine(RuleBasedStateMachine):
 
 
 def run(machine: type[SnapshotMachine], **changed: Any) -> None:
-    """Any order of steps; what fails is printed with what repeats it."""
+    """Run random sequences of steps. A failure is printed with the means to reproduce it."""
     base = {"deadline": None, "suppress_health_check": list(HealthCheck), "print_blob": True}
     run_state_machine_as_test(machine, settings=settings(**{**base, **changed}))
 
 
 def over(server: RunningServer) -> type[SnapshotMachine]:
-    """The machine on an S3 server, transfers at once, and one answer in twenty says that there are too many requests."""
+    """The state machine on an S3 server, with concurrent transfers and one request in twenty throttled."""
 
     class OverS3(SnapshotMachine):
         parallel = 4
@@ -339,7 +344,7 @@ def over(server: RunningServer) -> type[SnapshotMachine]:
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The S3 client's pauses take no time; that it makes them is tested elsewhere."""
+    """Skip the S3 client's backoff delays. Other tests cover them."""
     monkeypatch.setattr("botocore.endpoint.time", SimpleNamespace(sleep=lambda _seconds: None))
 
 
@@ -368,13 +373,13 @@ def test_any_order_of_steps_over_a_failing_s3_server_at_length(name: str, reques
 
 @pytest.mark.parametrize("bug", ["whatever is listed is deleted", "half uploaded counts"])
 def test_the_machine_finds_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If it could not, passing would mean nothing."""
+    """Shows that the state machine can fail, so that its passing means something."""
     if bug == "half uploaded counts":
         monkeypatch.setattr("statestore.snapshots.take._upload", lambda *_: {})
     else:
         monkeypatch.setattr("statestore.snapshots.collect._is_garbage", lambda *_: True)
         monkeypatch.setattr("statestore.snapshots.collect._is_still_old", lambda *_: True)
-    # A file is gone, or with it a version that there must be. Found after some tens of examples, whichever come first.
+    # A file is missing, or a version that needs it. The search finds that within a few dozen examples.
     with pytest.raises((ObjectMissing, AssertionError)):
         run(
             SnapshotMachine,
@@ -389,17 +394,20 @@ def test_the_machine_finds_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPat
 
 @pytest.fixture
 def machine() -> Iterator[SnapshotMachine]:
-    """One whose steps a test chooses: a search would meet these rarely."""
+    """A state machine whose steps the test chooses, for cases that a random search would rarely reach."""
     machine = SnapshotMachine()
     yield machine
     machine.teardown()
 
 
 @pytest.mark.parametrize("is_planted", [False, True])
-def test_the_machine_sees_a_deletion_come_back(
+def test_the_machine_detects_a_resurrected_key(
     machine: SnapshotMachine, is_planted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Were a snapshot taken that is older than the changelog keeps deletions; as it is, another way is taken."""
+    """That would happen if recovery used a snapshot older than the tombstone retention.
+
+    The real planner picks another strategy.
+    """
     if is_planted:
         forever = {"cleanup.policy": "compact", "delete.retention.ms": str(1 << 62)}
         monkeypatch.setattr(MemoryLogs, "configs", lambda *_: forever)
@@ -414,10 +422,10 @@ def test_the_machine_sees_a_deletion_come_back(
 
 
 @pytest.mark.parametrize("is_planted", [False, True])
-def test_the_machine_sees_a_version_that_never_was(
+def test_the_machine_detects_a_version_that_never_existed(
     machine: SnapshotMachine, is_planted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Were a tail that compaction has cut taken for a whole one; as it is, the version is refused."""
+    """That would happen if a compacted tail were accepted as complete. The real code refuses the version."""
     if is_planted:
         monkeypatch.setattr("statestore.timetravel.task_version._first_lost", lambda *_: None)
     machine.write({b"a": b"1"})
@@ -430,19 +438,22 @@ def test_the_machine_sees_a_version_that_never_was(
         machine.recover_to_the_past(back=1, faults=set(), seed=0)
 
 
-# What Kafka has lost: a search would leave nothing to compare with.
+# Data loss in Kafka. These steps are scripted, because a random search would leave nothing to compare with.
 
-# Offsets of one batch in its logs.
+# The number of offsets that one batch takes in the logs.
 A_BATCH = 2
 
 
 @pytest.mark.parametrize("holds", ["store", "snapshot", "snapshot and older store"])
 @pytest.mark.parametrize("kept", [0, 1])
 @pytest.mark.parametrize("unfinished", [0, 1])
-def test_committed_batches_that_kafka_has_lost_of_one_task_alone_are_not_given_up(
+def test_batches_that_kafka_lost_for_one_task_only_are_not_discarded(
     machine: SnapshotMachine, unfinished: int, kept: int, holds: str
 ) -> None:
-    """The driver's partition says that they are done, so nobody runs them again: what is ahead is their last copy."""
+    """The driver's partition marks them as done, so they never run again.
+
+    The store or snapshot that is ahead is their last copy.
+    """
     folder, older = machine.spec.folder, machine.folder / "older"
     for number in range(3):
         machine.write({b"a": b"%d" % number})
@@ -452,17 +463,17 @@ def test_committed_batches_that_kafka_has_lost_of_one_task_alone_are_not_given_u
         machine.snapshot(set(), 0)
     machine.logs.lose(*BATCHES, end=kept * A_BATCH)
     machine.logs.lose("batches", 1, end=(3 - unfinished) * A_BATCH)
-    # Else it shows in the changelog.
+    # Otherwise the changelog reveals the loss.
     machine.logs.lose(*CHANGES, end=kept * A_BATCH)
     machine.database.close()
     if holds != "store":
         shutil.rmtree(folder)
     if holds == "snapshot and older store":
-        # The machine has lost its power as well, and what had not been synced.
+        # The machine also lost power, and with it the unsynced writes.
         shutil.copytree(older, folder)
     with pytest.raises(Unrecoverable, match="Kafka has lost committed batches of this task") as raised:
         machine._recover(prefers_snapshots=True)
-    # Only what has them is to be moved away.
+    # The error lists only the files that hold the lost batches.
     is_local_ahead = holds == "store" or (holds == "snapshot and older store" and kept == 0)
     assert (folder if is_local_ahead else None) == raised.value.fields.get("local")
     assert "move away" in raised.value.hint
@@ -472,8 +483,8 @@ def test_committed_batches_that_kafka_has_lost_of_one_task_alone_are_not_given_u
     assert holds != "store" or machine.models[2] == machine._content(machine.database)
 
 
-def test_records_of_a_changelog_behind_the_position_tell_that_positions_were_lost(machine: SnapshotMachine) -> None:
-    """A next batch would come behind them, and whoever replays it would apply them. So there is no way on."""
+def test_changelog_records_after_the_commit_record_show_that_commit_records_were_lost(machine: SnapshotMachine) -> None:
+    """The next batch would be appended after them, and a replay would apply them. So the task cannot continue."""
     for number in range(3):
         machine.write({b"a": b"%d" % number})
     machine.logs.lose(*BATCHES, end=A_BATCH)
@@ -487,8 +498,8 @@ def test_records_of_a_changelog_behind_the_position_tell_that_positions_were_los
 
 
 @pytest.mark.parametrize("transactions", [True, False])
-def test_a_task_without_rows_of_late_has_lost_nothing(machine: SnapshotMachine, transactions: bool) -> None:
-    """What was given up lies behind its position; without transactions, too, what a crash has left of a batch."""
+def test_a_task_without_recent_rows_has_lost_nothing(machine: SnapshotMachine, transactions: bool) -> None:
+    """The records after its commit record are aborted ones or, without transactions, part of a batch that crashed."""
     machine.write({b"a": b"0"})
     machine.logs.transaction({CHANGES: [(b"a", b"1")]}, commits=not transactions)
     machine.logs.transaction({("batches", 1): [(DONE, encode_fields(batch=2))]})
@@ -497,7 +508,7 @@ def test_a_task_without_rows_of_late_has_lost_nothing(machine: SnapshotMachine, 
     assert machine.models[0] == machine._content(machine.database)
 
 
-def test_committed_batches_that_kafka_has_lost_as_a_whole_come_again(machine: SnapshotMachine) -> None:
+def test_batches_that_all_of_kafka_has_lost_run_again(machine: SnapshotMachine) -> None:
     for number in range(3):
         machine.write({b"a": b"%d" % number})
     machine.snapshot(set(), 0)

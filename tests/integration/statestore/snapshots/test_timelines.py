@@ -1,4 +1,4 @@
-"""Snapshots that are not of what was committed: of batches that Kafka has lost, and beside a newer owner's own."""
+"""Snapshots that do not match the committed history: those of batches that Kafka has lost, and those of a newer owner."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ LOST = "snapshot does not match the committed history"
 
 
 def lose_disk(world: TaskWorld) -> None:
-    """Replaying is slow afterwards, so that whatever snapshot may be used is."""
+    """Delete the local store, and make replay look slow so that any usable snapshot is chosen."""
     world.close()
     shutil.rmtree(world.spec.folder)
     (world.spec.folder.parent / "rates.json").write_text(
@@ -44,16 +44,16 @@ def put(world: TaskWorld, manifest: Manifest) -> None:
 
 
 def refusals(world: TaskWorld, batch: int) -> list[str]:
-    """Opens the task; gives why the snapshot of a batch was refused."""
+    """Open the task, and return why the snapshot of a batch was rejected."""
     key = world.repository.layout.manifest(batch)
     return [option.refused for option in world.open().plan.ways if option.snapshot == key]
 
 
-# Ahead of what is committed.
+# Snapshots ahead of the last commit.
 
 
 def other_owner(world: TaskWorld, folder: Path) -> Task:
-    """Of a newer driver, on another machine."""
+    """The same task under a newer driver, on another machine."""
     spec = replace(world.spec, folder=folder / "0")
     task = Task(spec, world.start_driver(), world.kafka, ROCKS, transactions=True, snapshots=world.snapshots)
     task.open()
@@ -61,7 +61,7 @@ def other_owner(world: TaskWorld, folder: Path) -> Task:
 
 
 def before_listing(monkeypatch: pytest.MonkeyPatch, happens: Callable[[], object]) -> None:
-    """It happens once, when the task that opens is the owner already and has not looked for snapshots yet."""
+    """Run a callback once, after the opening task has taken ownership and before it lists snapshots."""
     still = [happens]
 
     def listed(*about: Any, timeout_s: float) -> RecoveryFacts:
@@ -72,7 +72,7 @@ def before_listing(monkeypatch: pytest.MonkeyPatch, happens: Callable[[], object
     monkeypatch.setattr("statestore.server.opening.with_snapshots", listed)
 
 
-def test_an_owner_that_was_paused_deletes_no_snapshot_of_the_newer_one(
+def test_a_paused_owner_deletes_no_snapshot_of_the_newer_owner(
     world: TaskWorld, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.open()
@@ -109,12 +109,12 @@ def test_an_owner_deletes_nothing_once_a_newer_driver_has_started(
     assert [0, 7] == world.repository.batches()
 
 
-def test_a_silent_storage_holds_up_nobody_who_only_asks_it_for_what_kafka_may_have_lost(
+def test_hanging_storage_does_not_block_a_recovery_that_only_checks_for_data_loss(
     world: TaskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.open()
     world.commit({b"a": b"1"})
-    # A batch without a row for the task, as far as anybody can tell.
+    # The batch looks like one that had no rows for this task.
     world.finish(5)
     asked, silent = threading.Event(), threading.Event()
     monkeypatch.setattr("statestore.recovery.planner._EVIDENCE_TIMEOUT_S", 0.5)
@@ -129,7 +129,7 @@ def test_a_silent_storage_holds_up_nobody_who_only_asks_it_for_what_kafka_may_ha
     assert Strategy.NOTHING is opened.plan.way
 
 
-def test_all_snapshots_ahead_of_kafka_are_removed_and_hide_none_that_is_not(world: TaskWorld) -> None:
+def test_all_snapshots_ahead_of_kafka_are_removed_and_do_not_hide_usable_ones(world: TaskWorld) -> None:
     world.open()
     world.commit({b"a": b"1"})
     world.snapshot()
@@ -143,11 +143,14 @@ def test_all_snapshots_ahead_of_kafka_are_removed_and_hide_none_that_is_not(worl
     assert {b"a": b"1"} == world.entries()
 
 
-# Of a timeline that Kafka has lost, with the number of a batch that was committed since.
+# Snapshots of a history that Kafka has lost, whose batch number has since been reused.
 
 
 def with_lost_snapshot(world: TaskWorld, **edit: object) -> None:
-    """Batches 0 and 1, and of each a snapshot; that of batch 1 has another content and says so with `edit`."""
+    """Commit and snapshot batches 0 and 1.
+
+    The snapshot of batch 1 has different contents, and `edit` changes its manifest to show that.
+    """
     world.open()
     world.commit({b"a": b"1"})
     world.snapshot()
@@ -161,7 +164,7 @@ def with_lost_snapshot(world: TaskWorld, **edit: object) -> None:
     put(world, replace(world.repository.read(1), **edit))  # type: ignore[arg-type]
 
 
-def test_a_snapshot_of_another_digest_than_its_batch_is_refused(world: TaskWorld) -> None:
+def test_a_snapshot_whose_digest_differs_from_the_commit_record_is_refused(world: TaskWorld) -> None:
     with_lost_snapshot(world, digest="0" * 16)
     lose_disk(world)
     with capture_logs() as logged:
@@ -176,20 +179,20 @@ def test_the_past_is_not_built_from_a_batch_that_kafka_has_lost(world: TaskWorld
     with_lost_snapshot(world, digest="0" * 16)
     world.finish(1)
     assert {b"a": b"1", b"b": b"2"} == world.past(tmp_path / "past", batch=1)
-    # Nor do its steps count.
+    # Its batch history is ignored too.
     lost = world.repository.read(1)
     put(world, replace(lost, steps=(replace(lost.steps[-1], at_ms=0),)))
     assert 0 < world.look_back(batch=1).tasks[0].history.steps[1].at_ms
 
 
 def without_older_positions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Compaction has left the newest position only."""
+    """Simulate compaction that has left only the newest commit record."""
     positions = BatchesLog.positions
     monkeypatch.setattr(BatchesLog, "positions", lambda log, task: positions(log, task)[-1:])
 
 
 def with_lost_snapshot_alone(world: TaskWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`with_lost_snapshot`, another batch behind it, and neither a store nor a position that tells what the snapshot is."""
+    """`with_lost_snapshot` plus a later batch, with no local store and no commit record to check the snapshot against."""
     with_lost_snapshot(world, digest="0" * 16)
     world.commit({b"c": b"3"})
     lose_disk(world)
@@ -204,12 +207,12 @@ def test_a_snapshot_that_does_not_lead_to_the_committed_digest_is_refused(
         [refused] = refusals(world, 1)
     assert "checksum after replay differs from the committed checksum" in refused
     assert ["error"] == [line["log_level"] for line in logged if line["event"] == LOST]
-    # From the snapshot before it.
+    # Recovery used the previous snapshot.
     assert {b"a": b"1", b"b": b"2", b"c": b"3"} == world.entries()
     assert Strategy.NOTHING is world.open().plan.way
 
 
-def test_an_opening_that_ends_before_the_digest_is_compared_leaves_nothing_to_be_taken_for_right(
+def test_a_crash_before_the_digest_is_compared_leaves_no_trusted_store(
     world: TaskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with_lost_snapshot_alone(world, monkeypatch)
@@ -218,7 +221,7 @@ def test_an_opening_that_ends_before_the_digest_is_compared_leaves_nothing_to_be
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        # Behind the tail: the store stands at the committed batch, and nobody has looked at it.
+        # The crash comes after the replay: the store is at the committed batch, but has not been verified.
         patch.setattr("statestore.recovery.executor.digest_of", killed)
         world.open()
     assert world.spec.folder.exists()
@@ -229,9 +232,7 @@ def test_an_opening_that_ends_before_the_digest_is_compared_leaves_nothing_to_be
 
 
 @pytest.mark.parametrize("position", ["there", "compacted away, and the store is large"])
-def test_a_store_is_not_read_for_its_digest_where(
-    world: TaskWorld, position: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_verifying_scan_is_skipped_when(world: TaskWorld, position: str, monkeypatch: pytest.MonkeyPatch) -> None:
     world.open()
     world.commit({b"a": b"1"})
     world.snapshot()
@@ -246,7 +247,7 @@ def test_a_store_is_not_read_for_its_digest_where(
 
 
 def described(world: TaskWorld, folder: Path) -> Manifest:
-    """What the next snapshot's manifest would say, without its files."""
+    """The manifest that the next snapshot would have, without its file list."""
     about = world.running.copy(folder)
     shutil.rmtree(folder)
     return about
@@ -256,7 +257,7 @@ ELSEWHERE = {"s": ChangelogPosition("another topic", 1)}
 
 
 @pytest.mark.parametrize("lost", [{"epoch": 10**6}, {"digest": "0" * 16}, {"stores": ELSEWHERE}, {"files": None}])
-def test_a_snapshot_takes_the_place_of_one_of_another_version(
+def test_a_snapshot_replaces_one_of_the_same_batch_and_another_version(
     world: TaskWorld, lost: dict[str, Any], tmp_path: Path
 ) -> None:
     world.open()
@@ -271,7 +272,7 @@ def test_a_snapshot_takes_the_place_of_one_of_another_version(
 
 
 @pytest.mark.parametrize("same", [{}, {"digest": None}])
-def test_a_snapshot_leaves_one_of_its_version_where_it_is(
+def test_a_snapshot_keeps_an_existing_one_of_the_same_version(
     world: TaskWorld, same: dict[str, Any], tmp_path: Path
 ) -> None:
     world.open()

@@ -1,5 +1,8 @@
-"""The hazard of lost deletions, shown with a real broker that compacts: a key is deleted, its deletion is compacted
-away, and an older snapshot is offered. It must be refused, and the deleted key must not come back."""
+"""Lost tombstones, on a real broker with compaction.
+
+A key is deleted, its tombstone is compacted away, and an older snapshot is available. Recovery must reject that
+snapshot, or the deleted key would come back.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from statestore.recovery.planner import Strategy
 from tests.support.task import COMPACT, TaskWorld, config_of
 
-# Longer than an opening takes, which counts from before it asks who owns the task.
+# Longer than opening a task takes, measured from before it takes ownership.
 RETENTION_MS = 5_000
 EAGER = {
     **COMPACT,
@@ -28,7 +31,7 @@ EAGER = {
 
 @pytest.fixture
 def eager(kafka: str) -> Iterator[None]:
-    """The broker's cleaner looks after half a second for what it can clean; by default it waits for fifteen."""
+    """Make the broker's log cleaner check for work every half second, instead of every fifteen."""
     admin = AdminClient({"bootstrap.servers": kafka})
     (broker,) = admin.list_topics(timeout=20).brokers
 
@@ -51,7 +54,7 @@ def world(kafka: str, eager: None, unique: str, tmp_path: Path) -> Iterator[Task
 
 
 def records(world: TaskWorld) -> list[tuple[bytes | None, bytes | None]]:
-    """What is left of the changelog."""
+    """The records that remain in the changelog."""
     topic, number = world.spec.store.changelog_topic, world.spec.number
     first, _ = world.reader.begin_and_end(topic, number)
     return [(r.key, r.value) for chunk in world.reader.read(topic, number, start=first) for r in chunk]
@@ -65,13 +68,13 @@ def test_a_deletion_that_was_compacted_away_does_not_bring_its_key_back(world: T
     world.commit_elsewhere({b"deleted": None, b"kept": b"2"})
     batch = 1
     deadline = time.monotonic() + 180
-    # The cleaner keeps a deletion for its retention after it first sees it, and never cleans the newest segment: other
-    # keys make new ones.
+    # The log cleaner keeps a tombstone for the retention after it first sees it, and never cleans the active segment.
+    # Writing other keys rolls new segments.
     while any(key == b"deleted" for key, _ in records(world)):
         assert time.monotonic() < deadline, records(world)
         time.sleep(0.5)
         batch = world.commit_elsewhere({b"other": b"%d" % batch})
-    # The disk is lost; what is left is the old snapshot, which has the key, and a changelog that forgot it.
+    # The disk is lost. The old snapshot still has the key, and the changelog no longer has its tombstone.
     shutil.rmtree(world.spec.folder)
     opened = world.open()
     assert Strategy.FULL_REPLAY is opened.plan.way
@@ -82,7 +85,7 @@ def test_a_deletion_that_was_compacted_away_does_not_bring_its_key_back(world: T
 
 
 def test_an_open_transaction_never_hides_committed_records(world: TaskWorld) -> None:
-    """The changelog's end is read with open transactions in it, and reading up to it waits for them."""
+    """The changelog's end offset includes open transactions, and a read up to it waits for them."""
     from statestore.errors import Unavailable
     from statestore.kafka.producer import TransactionalProducer
     from statestore.kafka.reader import Reader
@@ -90,7 +93,7 @@ def test_an_open_transaction_never_hides_committed_records(world: TaskWorld) -> 
     world.open()
     world.commit({b"a": b"1"})
     topic, number = world.spec.store.changelog_topic, world.spec.number
-    # The broker ends a transaction after it has answered: its end is there when its records can be read.
+    # The broker writes the commit marker after it has replied. Once the records are readable, the marker exists.
     assert [b"a"] == [record.key for chunk in world.reader.read(topic, number, start=0) for record in chunk]
     _, before = world.reader.begin_and_end(topic, number)
     other = TransactionalProducer(world.kafka, f"{world.spec.pipeline}-other")

@@ -1,4 +1,4 @@
-"""A store against its changelog: equal, or named key by key."""
+"""Verifies a store against its changelog, snapshot or checksum, and checks that differing keys are listed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def by_digest(world: TaskWorld) -> VerificationResult | None:
 
 
 def with_error(world: TaskWorld, change: tuple[bytes, bytes | None]) -> None:
-    """Commit a hundred keys, then change the closed store as a defect would."""
+    """Commit a hundred keys, then modify the closed store as a bug would."""
     world.open()
     world.commit(some(100))
     world.close()
@@ -48,7 +48,7 @@ def some(count: int) -> dict[bytes, bytes]:
     return {b"key-%04d" % number: b"%d" % number for number in range(count)}
 
 
-def test_an_equal_store_is_equal_beside_its_running_task(world: TaskWorld, tmp_path: Path) -> None:
+def test_a_correct_store_verifies_while_its_task_runs(world: TaskWorld, tmp_path: Path) -> None:
     world.open()
     world.commit(some(500))
     world.commit({b"key-0001": b"again", b"new": b""})
@@ -62,7 +62,9 @@ def test_an_equal_store_is_equal_beside_its_running_task(world: TaskWorld, tmp_p
     ("kind", "change"),
     [("another value", (b"key-0007", b"wrong")), ("missing", (b"key-0007", None)), ("unexpected", (b"nobody", b"x"))],
 )
-def test_a_difference_is_named(world: TaskWorld, kind: str, change: tuple[bytes, bytes | None], tmp_path: Path) -> None:
+def test_a_differing_key_is_listed(
+    world: TaskWorld, kind: str, change: tuple[bytes, bytes | None], tmp_path: Path
+) -> None:
     with_error(world, change)
     found = verified(world, tmp_path)
     assert [(change[0].hex(), kind)] == [(m.key, m.kind) for m in found.mismatches]
@@ -77,7 +79,7 @@ def test_keys_that_were_changed_since_are_left_out(world: TaskWorld, tmp_path: P
     assert (0, 98, 3, 0) == (found.batch, found.keys, found.changed_since, found.mismatch_count)
 
 
-def test_a_sample_takes_about_so_many_keys_and_the_same_each_time(world: TaskWorld, tmp_path: Path) -> None:
+def test_a_sample_has_about_the_requested_size_and_is_repeatable(world: TaskWorld, tmp_path: Path) -> None:
     world.open()
     world.commit(some(1_000))
     found = verified(world, tmp_path, percent=10)
@@ -86,7 +88,7 @@ def test_a_sample_takes_about_so_many_keys_and_the_same_each_time(world: TaskWor
     assert found == VerificationResult(**{**vars(verified(world, tmp_path, percent=10)), "seconds": found.seconds})
 
 
-def test_a_snapshot_that_would_give_another_store_is_told(world: TaskWorld, tmp_path: Path) -> None:
+def test_a_snapshot_that_would_restore_a_different_store_is_reported(world: TaskWorld, tmp_path: Path) -> None:
     world.open()
     world.commit(some(100))
     world.snapshot()
@@ -137,7 +139,7 @@ class Compared:
             assert not self._work.exists()
 
     def rewrite(self, **changed: object) -> None:
-        """Change the manifest of batch 0; None takes a field away."""
+        """Modify the manifest of batch 0. A value of None removes the field."""
         objects, key = self._world.repository.objects, self._world.repository.layout.manifest(0)
         fields = {**json.loads(objects.get(key)), **changed}
         objects.put(key, json.dumps({name: value for name, value in fields.items() if value is not None}).encode())
@@ -145,7 +147,7 @@ class Compared:
 
 @pytest.fixture
 def compared(world: TaskWorld, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Compared:
-    """Of a store of a hundred keys that stands at its snapshot."""
+    """A comparison for a store of a hundred keys that is at the batch of its snapshot."""
     world.open()
     world.commit(some(100))
     world.snapshot()
@@ -176,7 +178,7 @@ def test_a_digest_that_differs_from_the_snapshot_s_names_keys(world: TaskWorld, 
     assert compared.downloads > 0
 
 
-def test_a_snapshot_whose_digest_no_key_explains_is_told(compared: Compared) -> None:
+def test_a_digest_mismatch_is_reported_even_if_no_key_differs(compared: Compared) -> None:
     compared.rewrite(digest=EMPTY)
     found = compared()
     assert (0, True) == (found.mismatch_count, found.differs)
@@ -190,10 +192,10 @@ def test_a_manifest_from_before_digests_is_compared_key_by_key(world: TaskWorld,
     assert compared.downloads > 0
 
 
-def test_a_snapshot_that_is_not_whole_is_not_equal_by_its_digest(world: TaskWorld, compared: Compared) -> None:
+def test_a_snapshot_with_missing_files_does_not_pass_by_its_digest(world: TaskWorld, compared: Compared) -> None:
     repository = world.repository
     repository.objects.delete([repository.layout.file(repository.read(0).files[0].sha256)])
-    # The changelog's beginning leads to the batch as well.
+    # The batch can also be rebuilt from the start of the changelog.
     assert "changelog" == compared().against
 
 
@@ -207,7 +209,7 @@ def test_every_commit_has_its_store_s_digest(world: TaskWorld) -> None:
     assert 501 == found.keys
 
 
-def test_a_digest_outlives_owners_disks_and_rewrites(world: TaskWorld, tmp_path: Path) -> None:
+def test_the_digest_survives_owner_changes_disk_loss_and_rewrites(world: TaskWorld, tmp_path: Path) -> None:
     world.open()
     world.commit(some(100))
     world.snapshot()
@@ -230,14 +232,14 @@ def test_a_digest_outlives_owners_disks_and_rewrites(world: TaskWorld, tmp_path:
 
 
 @pytest.mark.parametrize("change", [(b"key-0007", b"wrong"), (b"key-0007", None), (b"nobody", b"x")])
-def test_a_digest_tells_any_difference(world: TaskWorld, change: tuple[bytes, bytes | None]) -> None:
+def test_any_difference_changes_the_digest(world: TaskWorld, change: tuple[bytes, bytes | None]) -> None:
     with_error(world, change)
     found = by_digest(world)
     assert found is not None
     assert found.differs
 
 
-def test_a_version_of_an_owner_that_kept_no_digest_has_none(world: TaskWorld) -> None:
+def test_a_version_committed_without_a_digest_has_none(world: TaskWorld) -> None:
     world.open()
     world.commit(some(10))
     world.commit_elsewhere({b"key-0001": b"newer"})
@@ -248,7 +250,7 @@ def test_a_version_of_an_owner_that_kept_no_digest_has_none(world: TaskWorld) ->
 
 
 @given(st.lists(st.tuples(st.binary(max_size=2), st.one_of(st.none(), st.binary(max_size=2))), max_size=40))
-def test_a_digest_is_that_of_the_entries_however_they_came(changes: list[tuple[bytes, bytes | None]]) -> None:
+def test_the_digest_does_not_depend_on_the_order_of_writes(changes: list[tuple[bytes, bytes | None]]) -> None:
     entries: dict[bytes, bytes] = {}
     digest = EMPTY
     for key, value in changes:
@@ -261,5 +263,5 @@ def test_a_digest_is_that_of_the_entries_however_they_came(changes: list[tuple[b
     assert (digest, len(entries)) == digest_of(reversed(entries.items()))
 
 
-def test_a_byte_that_passes_from_a_key_to_its_value_changes_the_digest() -> None:
+def test_moving_a_byte_from_the_key_to_the_value_changes_the_digest() -> None:
     assert digest_of([(b"ab", b"c")]) != digest_of([(b"a", b"bc")])

@@ -1,4 +1,4 @@
-"""The past of a windowed task: every batch is what could be read then, and one can be made the newest again."""
+"""Point-in-time reads and rewinds of a windowed task. Each past batch shows the windows that were readable then."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.killed import run_child
 from tests.support.task import ROCKS, TaskWorld
 
 Model = dict[bytes, bytes]
-# Of today, at the beginning of a minute: records of long ago would be a segment of their own each, and be compacted.
+# The start of a minute of today. Old records would each get their own log segment, and be compacted.
 BEGIN = int(time.time()) // 60 * MINUTE - 120 * MINUTE
 AT = [BEGIN + n * MINUTE for n in range(9)]
 HALF = MINUTE // 2
@@ -38,7 +38,7 @@ def windowed(world: TaskWorld) -> TaskWorld:
 
 
 class History:
-    """A task's batches, and the model of each: what can be read is less old than the retention, by stream time."""
+    """A task's batches, and a model of the windows that are within retention by stream time after each."""
 
     def __init__(self, world: TaskWorld) -> None:
         self.world = world
@@ -59,19 +59,19 @@ class History:
         self.orders.append(order)
 
     def back(self, batch: int, folder: Path) -> None:
-        """Make the version at a batch the newest one."""
+        """Rewind to a batch."""
         self.world.finish(len(self.models) - 1)
         self.world.rewrite(batch, folder)
         self.went_back(batch)
 
     def went_back(self, batch: int) -> None:
-        """Somebody has made the version at a batch the newest one."""
+        """Update the model after a rewind to a batch."""
         self.models.append(self.models[batch])
         self.orders.append(self.orders[batch])
         self._windows = {(key[:-12], int.from_bytes(key[-12:-4], "big")): v for key, v in self.models[batch].items()}
 
     def require(self, folder: Path) -> None:
-        """Every batch is what it was."""
+        """Assert that every past batch equals its model."""
         self.world.finish(len(self.models) - 1)
         for batch, (model, order) in enumerate(zip(self.models, self.orders, strict=True)):
             assert model == self.world.past(folder, batch=batch), batch
@@ -80,28 +80,31 @@ class History:
 
 @pytest.fixture
 def history(windowed: TaskWorld) -> History:
-    """Five batches, a snapshot at the second. All but the first end windows, most of them within a live segment."""
+    """Five batches, with a snapshot at the second.
+
+    Each batch but the first expires windows, mostly within a live segment.
+    """
     history, world = History(windowed), windowed
     world.open()
     history.commit({(b"a", AT[0]): b"0", (b"a", AT[0] + HALF + 5): b"1", (b"b", AT[1]): b"2"}, AT[1], dropped=2)
     history.commit({(b"b", AT[1]): b"3", (b"c", AT[2]): b"4"}, AT[2])
     world.snapshot()
-    # Of the first segment one window can still be read, of two that are still there.
+    # The first segment still stores two windows, of which one is readable.
     history.commit({(b"a", AT[2] + 1): b"5"}, AT[2] + HALF)
     history.commit({(b"d", AT[4]): b"6"}, AT[4] + HALF, dropped=1)
     history.commit({(b"d", AT[4]): b"7", (b"e", AT[6]): b"8"}, AT[6])
     return history
 
 
-def test_every_batch_is_what_could_be_read_then(history: History, tmp_path: Path) -> None:
+def test_every_batch_shows_the_windows_that_were_readable_then(history: History, tmp_path: Path) -> None:
     assert [3, 3, 4, 1, 1] == [len(model) for model in history.models]
     history.require(tmp_path / "past")
-    # Without the snapshot all comes from the changelog.
+    # Without the snapshot, everything is replayed from the changelog.
     shutil.rmtree(tmp_path / "objects")
     history.require(tmp_path / "past")
 
 
-def test_going_back_brings_windows_and_their_time_back(history: History, tmp_path: Path) -> None:
+def test_a_rewind_restores_windows_and_stream_time(history: History, tmp_path: Path) -> None:
     world, before = history.world, history.orders[1]
     zombie = TaskWorld(world.kafka.bootstrap_servers, world.spec.pipeline, tmp_path / "zombie", world.config)
     zombie.spec = replace(world.spec, folder=zombie.spec.folder)
@@ -118,7 +121,7 @@ def test_going_back_brings_windows_and_their_time_back(history: History, tmp_pat
             shutil.rmtree(tmp_path / "objects")
         world.open()
         assert (history.models[1], before) == (world.entries(), world.running.order), lost
-    # On it goes: what was too late before the way back is in time again, and ends as it did.
+    # Processing continues: a record that was late before the rewind is on time again, and expires as it did before.
     history.commit({(b"a", AT[1] + 1): b"9"}, AT[2] + HALF, dropped=1)
     history.commit({(b"d", AT[5]): b"10"}, AT[5])
     assert {pack(b"d", AT[5]): b"10"} == world.entries()
@@ -131,7 +134,7 @@ def test_going_back_brings_windows_and_their_time_back(history: History, tmp_pat
 
 @pytest.mark.full
 @pytest.mark.parametrize("point", [*PAST_POINTS, *REWRITE_POINTS])
-def test_killed_while_going_back_windows_and_time_are_of_one_version(
+def test_a_killed_rewind_leaves_windows_and_stream_time_of_one_version(
     history: History, point: str, tmp_path: Path
 ) -> None:
     world = history.world
@@ -151,7 +154,7 @@ def test_killed_while_going_back_windows_and_time_are_of_one_version(
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", [1, 2])
-def test_any_order_of_batches_snapshots_and_ways_back(windowed: TaskWorld, seed: int, tmp_path: Path) -> None:
+def test_any_sequence_of_batches_snapshots_and_rewinds(windowed: TaskWorld, seed: int, tmp_path: Path) -> None:
     dice, world, history = random.Random(seed), windowed, History(windowed)
     world.open()
     for _ in range(25):
@@ -172,7 +175,7 @@ def test_any_order_of_batches_snapshots_and_ways_back(windowed: TaskWorld, seed:
     history.require(tmp_path / "past")
 
 
-def test_a_batch_whose_stream_time_nobody_recorded_is_refused(windowed: TaskWorld, tmp_path: Path) -> None:
+def test_a_batch_without_a_recorded_stream_time_is_refused(windowed: TaskWorld, tmp_path: Path) -> None:
     world = windowed
     world.open()
     commit(world, {(b"a", AT[0]): b"0"}, None)
@@ -188,7 +191,7 @@ def test_a_batch_whose_stream_time_nobody_recorded_is_refused(windowed: TaskWorl
     assert {pack(b"a", AT[0]): b"0", pack(b"a", AT[1]): b"1"} == world.past(tmp_path / "past", batch=1)
 
 
-def test_a_manifest_keeps_orders_and_one_without_is_read(history: History) -> None:
+def test_a_manifest_keeps_stream_times_and_can_be_read_without_them(history: History) -> None:
     manifest = history.world.repository.read(1)
     assert history.orders[:2] == [step.order for step in manifest.steps]
     fields = json.loads(manifest.encode())
@@ -199,7 +202,7 @@ def test_a_manifest_keeps_orders_and_one_without_is_read(history: History) -> No
 
 
 @pytest.mark.parametrize("first", ["older build", "newer build"])
-def test_of_two_records_of_a_batch_the_order_that_was_recorded_counts(first: str) -> None:
+def test_merged_history_entries_keep_the_recorded_stream_time(first: str) -> None:
     unrecorded, recorded = HistoryEntry(4, {"s": 9}, 50), HistoryEntry(4, {"s": 9}, 60, order=StreamProgress(7, 1))
     known = CommitHistory(4)
     for step in (unrecorded, recorded) if first == "older build" else (recorded, unrecorded):

@@ -1,4 +1,4 @@
-"""A task with a windowed store: what expires, and what comes back from a snapshot, a tail and the whole changelog."""
+"""A task with a windowed store: window expiry, and recovery from a snapshot, a changelog tail or a full replay."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from tests.support.present import present
 from tests.support.task import PLAN, ROCKS, TaskWorld, stage_windows
 
 MINUTE = 60_000
-RETENTION = 2 * MINUTE  # segments of a minute
-BEGIN = 1_700_000_040_000  # begins a minute
+RETENTION = 2 * MINUTE  # gives one-minute segments
+BEGIN = 1_700_000_040_000  # the start of a minute
 Window = tuple[bytes, int]
 
 
@@ -33,7 +33,10 @@ def windowed(world: TaskWorld) -> TaskWorld:
 
 
 def commit(world: TaskWorld, windows: dict[Window, bytes], stream_time_ms: int | None, dropped: int = 0) -> None:
-    """Stage and commit the next batch: state and result of each window. Without a stream time none is recorded."""
+    """Stage and commit the next batch, with a state and a result per window.
+
+    Stream time is recorded only if it is given.
+    """
     order = None if stream_time_ms is None else StreamProgress(stream_time_ms, dropped)
     batch = stage_windows(world.running, windows, order)
     assert world.running.commit(batch=batch, attempt=1, plan=PLAN, ends={"0": batch + 1})
@@ -51,27 +54,25 @@ def segments(world: TaskWorld) -> list[str]:
     return [space for space in world.task._database.database.spaces() if space.startswith("s.")]
 
 
-def test_windows_expire_by_stream_time_and_stay_so_whatever_the_store_comes_from(
-    windowed: TaskWorld, tmp_path: Path
-) -> None:
+def test_windows_expire_by_stream_time_and_stay_expired_after_any_recovery(windowed: TaskWorld, tmp_path: Path) -> None:
     world, at = windowed, [BEGIN + n * MINUTE for n in range(6)]
     world.open()
     commit(world, {(b"a", at[0]): b"1", (b"a", at[0] + 5): b"2", (b"b", at[1]): b"3"}, at[1], dropped=2)
     assert {(b"a", at[0]): b"1", (b"a", at[0] + 5): b"2", (b"b", at[1]): b"3"} == content(world)
     assert 2 == len(segments(world))
     world.snapshot()
-    # Half a minute later nothing of the first segment can be read, and it is still there for what is left of it.
+    # Half a minute later no window of the first segment is readable, but the segment has not expired yet.
     commit(world, {(b"a", at[2]): b"4"}, at[2] + 30_000)
     assert {(b"b", at[1]): b"3", (b"a", at[2]): b"4"} == content(world)
     assert 3 == len(segments(world))
-    # A window that is out of retention when its batch ends is a result and no state.
+    # A window that has expired by the end of its batch gives a result, but is not stored.
     commit(world, {(b"c", at[1] + 7): b"5", (b"a", at[5]): b"6"}, at[5], dropped=1)
     expected, order = {(b"a", at[5]): b"6"}, StreamProgress(at[5], 3)
     assert (expected, order) == (content(world), world.running.order)
     assert [f"s.{at[5]}"] == segments(world)
 
     ways = []
-    # Replaying is slow: so few records would be read from the beginning before anything was downloaded.
+    # Make replay look slow. Otherwise replaying these few records would be cheaper than any download.
     save_rates(world.spec.folder.parent, Rates(replay_records_per_s=1.0))
     for lost in ("nothing", "folder", "folder and snapshots"):
         world.close()
@@ -82,7 +83,7 @@ def test_windows_expire_by_stream_time_and_stay_so_whatever_the_store_comes_from
         ways.append(world.open().plan.way.value)
         assert (expected, order) == (content(world), world.running.order), lost
     assert ["nothing", "snapshot", "full replay"] == ways
-    # Late as before: a batch of nothing but late records moves the count alone.
+    # The late count survives recovery. A batch of only late records changes only the late count.
     commit(world, {}, at[5], dropped=4)
     assert (expected, StreamProgress(at[5], 7)) == (content(world), world.running.order)
 
@@ -96,7 +97,7 @@ def test_windows_expire_by_stream_time_and_stay_so_whatever_the_store_comes_from
 
 
 @pytest.mark.parametrize("lost", ["nothing", "memory", "folder", "attempt"])
-def test_so_many_windows_expire_in_a_batch_that_its_transaction_ends_in_time(
+def test_expiry_per_batch_is_limited_so_that_the_transaction_ends_in_time(
     windowed: TaskWorld, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, lost: str
 ) -> None:
     monkeypatch.setattr("statestore.server.task_store.EXPIRED_PER_BATCH", 4)
@@ -106,11 +107,11 @@ def test_so_many_windows_expire_in_a_batch_that_its_transaction_ends_in_time(
     old = {(b"k%d" % n, BEGIN + segment * MINUTE + n): b"x" for segment in range(2) for n in range(6)}
     commit(world, old, BEGIN + MINUTE)
     left: list[int] = []
-    # The first batch behind the jump writes two windows, so four may go; the next writes three, so six may.
+    # The first batch after the time jump writes two windows, so four may expire. The next writes three, so six may.
     for batch, written in enumerate((2, 3, 0, 0)):
         new = {(b"n%d-%d" % (batch, n), late): b"y" for n in range(written)}
         if lost == "attempt" and new:
-            # What is staged and not committed has swept nothing.
+            # A batch that is staged but not committed deletes nothing.
             stage_windows(world.running, new, StreamProgress(late, 0))
         commit(world, new, late)
         if lost in {"memory", "folder"}:
@@ -118,7 +119,7 @@ def test_so_many_windows_expire_in_a_batch_that_its_transaction_ends_in_time(
             if lost == "folder":
                 shutil.rmtree(world.spec.folder)
             world.open()
-        # None of them is given, swept or not.
+        # Reads return no expired window, whether or not it has been deleted yet.
         assert all(key.startswith(b"n") for key, _ in content(world))
         assert world.task is not None and world.task._database is not None
         rows = [sum(1 for _ in world.task._database.database.scan(space)) for space in segments(world)[:-1]]
@@ -126,12 +127,12 @@ def test_so_many_windows_expire_in_a_batch_that_its_transaction_ends_in_time(
         found = verify(world.spec, world.reader, world.task._database, tmp_path / f"work{batch}")
         assert (0, sum(rows) + len(content(world))) == (found.mismatch_count, found.keys)
     assert [8, 2, 0, 0] == left
-    # A segment goes with the batch that finds its end. A replay makes it again, and deletes in it what was deleted.
+    # The batch that reaches a segment's end drops it. A replay recreates the segment, and applies its tombstones.
     assert (3 if lost == "folder" else 1) == len(segments(world))
     assert 5 == len(content(world))
 
 
-def test_a_batch_without_rows_asks_for_the_version_alone(windowed: TaskWorld) -> None:
+def test_a_batch_without_rows_reads_only_the_state_version(windowed: TaskWorld) -> None:
     windowed.open()
     commit(windowed, {(b"k", BEGIN): b"1"}, BEGIN)
     states, token, stream_time_ms = windowed.running.read(pa.array([], pa.binary()))
@@ -150,7 +151,7 @@ def test_a_key_s_results_are_in_one_partition_with_the_window_in_the_key(windowe
     assert {(key + (BEGIN + n).to_bytes(8, "big"), places[key]) for key in keys for n in range(3)} == {
         (message.key(), message.partition()) for message in found
     }
-    # The same partition as Java's producer, and this client, choose for the bare key.
+    # This is the partition that Java's producer and this client choose for the key without its window.
     client = ck.Producer({"bootstrap.servers": world.kafka.bootstrap_servers, "partitioner": "murmur2_random"})
     chosen: dict[bytes, int] = {}
     for key in keys:

@@ -1,4 +1,6 @@
-"""A long changelog is loaded from sorted files: every kind, every mechanism, killed at every step, is what was written."""
+"""Bulk-loading a long changelog restores exactly what was written: for every store type and mechanism, and after a kill
+at any step.
+"""
 
 from __future__ import annotations
 
@@ -29,16 +31,18 @@ pytestmark = pytest.mark.full
 DROPPING = (*LOAD_EXPIRE_POINTS, *DROP_POINTS)
 POINTS = (*LOAD_COPY_POINTS, *LOAD_POINTS, *DROPPING)
 EARLY = 300
-# Whether the folder is lost, or of an early commit.
+# Whether the local folder is lost, or is at an early commit.
 BEGINNINGS = ("lost", "early")
 
 
 class Written:
-    """A closed task that has written everything, what it held, and its folder as it was after the first records."""
+    """A closed task that has written everything, with its final contents and a copy of its folder after the first
+    records.
+    """
 
     def __init__(self, kafka: str, application: str, folder: Path, mechanism: str) -> None:
         self.mechanism, self.config = mechanism, config_for(kafka, application, folder / "state")
-        # Kafka deletes windows by its own clock.
+        # Kafka applies the retention of windows by its own clock.
         self._begin_ms = time.time_ns() // 1_000_000
         create_input(self.config)
         self._early = folder / "early"
@@ -59,13 +63,13 @@ class Written:
         return Loading(self.config, self.mechanism, begin_ms=self._begin_ms)
 
     def begin(self, beginning: str) -> None:
-        """Lose the folder, or go back to the early one."""
+        """Delete the local folder, or replace it with the early copy."""
         shutil.rmtree(self.config.task_folder, ignore_errors=True)
         if beginning == "early":
             shutil.copytree(self._early, self.config.task_folder)
 
     def dies_at(self, point: str, *, passes: int = 0) -> None:
-        """Another process opens the task and is killed there."""
+        """Open the task in another process, which is killed at the failpoint."""
         arm(self.points, point, passes=passes)
         with self.opened_elsewhere() as process:
             assert -signal.SIGKILL == process.wait(300)
@@ -82,7 +86,7 @@ class Written:
         return subprocess.Popen(command, env=environment)
 
     def check(self, beginning: str) -> dict[str, Strategy]:
-        """Open, compare, close; gives the ways."""
+        """Open the task, compare its stores and close it. Returns the restore strategies."""
         loading = self.loading()
         loading.task.open()
         assert self.expected(beginning) == loading.state()
@@ -95,7 +99,7 @@ class Written:
         return ways
 
     def expected(self, beginning: str) -> State:
-        # What has no changelog is gone with the folder, and with nothing else.
+        # A store without a changelog is lost only when the folder is.
         return self.state if beginning == "early" else {**self.state, "unlogged": []}
 
 
@@ -112,7 +116,7 @@ def _made(folder: Path) -> Path:
 
 
 @pytest.mark.parametrize("mechanism", ["", *(pytest.param(one, marks=pytest.mark.slow) for one in MECHANISMS)])
-def test_what_is_loaded_is_what_was_written_and_goes_on(written: Any, mechanism: str) -> None:
+def test_a_loaded_store_equals_the_written_one_and_accepts_more_writes(written: Any, mechanism: str) -> None:
     task: Written = written(mechanism or random.Random(chosen_seed()).choice(MECHANISMS))
     for beginning, way in (("early", Strategy.ROLL_FORWARD), ("lost", Strategy.FULL_REPLAY)):
         task.begin(beginning)
@@ -126,7 +130,7 @@ def test_what_is_loaded_is_what_was_written_and_goes_on(written: Any, mechanism:
     loading.task.next_offset(task.config.inputs[0])
     loading.write(1)
     windows.put(last.key, b"one more", last.start_ms)
-    # The sequence goes on: a value of the same key and window takes nobody's place.
+    # The sequence number continues, so a new value for the same key and window overwrites nothing.
     values = [value for _, value in windows.fetch(last.key, last.start_ms, last.start_ms)]
     assert before in values and b"one more" == values[-1]
     assert at + 1 == loading.task.next_offset(task.config.inputs[0])
@@ -134,7 +138,7 @@ def test_what_is_loaded_is_what_was_written_and_goes_on(written: Any, mechanism:
 
 
 def beginnings(point: str) -> tuple[str, ...]:
-    """Only an early folder is certain to have segments that the load leaves behind."""
+    """The starting states to test. Only the early folder is certain to have segments that expire during the load."""
     return ("early",) if point in DROPPING else BEGINNINGS
 
 
@@ -152,7 +156,7 @@ def test_killed_at_each_step_of_a_load(written: Any) -> None:
 
 
 @pytest.mark.parametrize("point", ["load.built", "load.before-rename"])
-def test_a_folder_belongs_to_an_owner_that_is_paused_with_its_database_closed(written: Any, point: str) -> None:
+def test_a_paused_owner_keeps_the_folder_lock_while_its_database_is_closed(written: Any, point: str) -> None:
     task: Written = written("indexed_batch")
     task.begin("early")
     arm(task.points, point, with_signal="SIGSTOP")
@@ -171,7 +175,7 @@ def test_a_folder_belongs_to_an_owner_that_is_paused_with_its_database_closed(wr
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 def test_killed_at_each_step_of_a_load_of_each_mechanism(written: Any, mechanism: str) -> None:
-    """Every kind is loaded by each of these, several files each."""
+    """Each case loads every store type, with several files each."""
     task: Written = written(mechanism)
     for point in POINTS:
         for beginning in beginnings(point):

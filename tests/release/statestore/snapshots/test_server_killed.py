@@ -1,7 +1,7 @@
-"""A real S3 server killed in the middle of a snapshot or a restore, and started again.
+"""Kills and restarts a real S3 server in the middle of a snapshot or a restore.
 
-Whether the work outlasts it or fails: every manifest that exists can be restored, a folder is of one version, and the
-next attempt succeeds.
+Whether the operation survives or fails, every manifest that exists can be restored, the store's folder holds one
+version, and the next attempt succeeds.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ pytestmark = pytest.mark.full
 
 LIFE_S = 300.0
 CONFIG = SnapshotConfig(ObjectsConfig("file:///unused"), pin_life_s=LIFE_S, minimum_age_s=2 * LIFE_S)
-# More than one part each.
+# Each file is larger than one part.
 FILE_BYTES = 6 * 1024 * 1024
 NAMES = ("a", "b", "c", "d", "e", "f")
 Files = dict[str, bytes]
 
 
-class World:
-    """Snapshots of folders with made-up files on a server, two transfers at once."""
+class SnapshotSetup:
+    """Takes snapshots of folders with made-up files on an S3 server, with two concurrent transfers."""
 
     def __init__(self, server: RunningServer, folder: Path, *, attempts: int) -> None:
         self.folder = folder
@@ -65,7 +65,10 @@ class World:
 
     @contextmanager
     def killed_at(self, point: str) -> Iterator[None]:
-        """The server dies when the work within reaches the point, and is back a moment later. It does reach it, early."""
+        """Kill the server when the block reaches the failpoint, and restart it a moment later.
+
+        The block must reach the failpoint.
+        """
         module = "take" if point.startswith("snapshot") else "restore"
         arrived: list[str] = []
 
@@ -80,7 +83,7 @@ class World:
         assert point in arrived
 
     def outcome(self, point: str, work: Callable[[], object]) -> bool:
-        """Whether the work outlasted the server. In the middle of transfers one attempt is not enough."""
+        """Whether the operation survived the restart. In the middle of a transfer, a single attempt cannot."""
         outlasted = True
         with self.killed_at(point):
             try:
@@ -92,11 +95,11 @@ class World:
 
 
 @pytest.fixture(params=[1, 6])
-def world(request: pytest.FixtureRequest, server: RunningServer, tmp_path: Path) -> Iterator[World]:
-    """Of one attempt a request, which fails, and of six, which may outlast it."""
-    world = World(server, tmp_path, attempts=request.param)
-    yield world
-    world.objects.close()
+def snapshots(request: pytest.FixtureRequest, server: RunningServer, tmp_path: Path) -> Iterator[SnapshotSetup]:
+    """Storage with one attempt per request, which fails, or with six, which may survive the restart."""
+    snapshots = SnapshotSetup(server, tmp_path, attempts=request.param)
+    yield snapshots
+    snapshots.objects.close()
 
 
 @pytest.fixture(params=["s3proxy", pytest.param("ministack", marks=pytest.mark.slow)])
@@ -113,30 +116,30 @@ def content(folder: Path) -> Files:
     "point",
     ["snapshot.in-upload", *(pytest.param(f"snapshot.{at}", marks=pytest.mark.slow) for at in ("pinned", "uploaded"))],
 )
-def test_every_manifest_can_be_restored_after_a_server_died_in_a_snapshot(world: World, point: str) -> None:
+def test_every_manifest_can_be_restored_after_a_server_died_in_a_snapshot(snapshots: SnapshotSetup, point: str) -> None:
     first, second = ({name: os.urandom(FILE_BYTES) for name in NAMES} for _ in range(2))
     versions = {1: first, 2: {**second, "a": first["a"]}}
-    world.take(1, versions[1])
-    outlasted = world.outcome(point, lambda: world.take(2, versions[2]))
-    there = world.repository.batches()
+    snapshots.take(1, versions[1])
+    outlasted = snapshots.outcome(point, lambda: snapshots.take(2, versions[2]))
+    there = snapshots.repository.batches()
     assert ([1, 2] if outlasted else [1]) == there
     for batch in there:
-        world.restore(batch, world.folder / "check")
-        assert versions[batch] == content(world.folder / "check")
-    world.take(2, versions[2])
-    world.restore(2, world.folder / "check")
-    assert versions[2] == content(world.folder / "check")
+        snapshots.restore(batch, snapshots.folder / "check")
+        assert versions[batch] == content(snapshots.folder / "check")
+    snapshots.take(2, versions[2])
+    snapshots.restore(2, snapshots.folder / "check")
+    assert versions[2] == content(snapshots.folder / "check")
 
 
 @pytest.mark.parametrize("point", ["restore.in-download", pytest.param("restore.pinned", marks=pytest.mark.slow)])
-def test_a_folder_is_of_one_version_after_a_server_died_in_a_restore(world: World, point: str) -> None:
+def test_a_folder_holds_one_version_after_a_server_died_in_a_restore(snapshots: SnapshotSetup, point: str) -> None:
     old, new = {"old": b"1"}, {name: os.urandom(FILE_BYTES) for name in NAMES}
-    world.take(1, old)
-    world.take(2, new)
-    folder = world.folder / "store"
-    world.restore(1, folder)
-    outlasted = world.outcome(point, lambda: world.restore(2, folder))
+    snapshots.take(1, old)
+    snapshots.take(2, new)
+    folder = snapshots.folder / "store"
+    snapshots.restore(1, folder)
+    outlasted = snapshots.outcome(point, lambda: snapshots.restore(2, folder))
     assert (new if outlasted else old) == content(folder)
-    assert [1, 2] == world.repository.batches()
-    world.restore(2, folder)
+    assert [1, 2] == snapshots.repository.batches()
+    snapshots.restore(2, folder)
     assert new == content(folder)

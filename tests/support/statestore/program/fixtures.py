@@ -16,7 +16,7 @@ Start = Callable[..., Counting]
 
 @pytest.fixture
 def feed(kafka: str, unique: str) -> Input:
-    """Input, output and model of a program of its own."""
+    """The input topic, output topic and model of one program."""
     return Input(kafka, unique)
 
 
@@ -27,7 +27,7 @@ def config(kafka: str, unique: str, tmp_path: Path) -> StreamConfig:
 
 @pytest.fixture
 def start(feed: Input, kafka: str, unique: str, tmp_path: Path) -> Iterator[Start]:
-    """An open program; `config` and `options` are the task's, `of` its key-value stores."""
+    """Starts a program. `config` and `options` configure its task, and `of` its key-value stores."""
     started: list[Counting] = []
 
     def start(

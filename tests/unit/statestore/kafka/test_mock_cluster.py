@@ -1,4 +1,4 @@
-"""Answers that one healthy broker never gives: leader changes, damaged batches, odd header names."""
+"""Responses that a single healthy broker never gives: leader changes, corrupt batches and unusual header names."""
 
 import confluent_kafka as ck
 import pytest
@@ -27,7 +27,7 @@ def by_blocks(config, end):
 @pytest.mark.parametrize(
     "name", ["OFFSET_NOT_AVAILABLE", "KAFKA_STORAGE_ERROR", "REPLICA_NOT_AVAILABLE", "UNKNOWN_TOPIC_OR_PART"]
 )
-def test_a_new_leader_is_asked_again(mock, name):
+def test_a_request_is_retried_at_the_new_leader(mock, name):
     mock.append(record_batch(b"a"))
     mock.fail_next(LIST_OFFSETS, getattr(ck.KafkaError, name))
     assert Admin(mock.config).stable_ends("t", partitions=1) == {0: 1}

@@ -1,4 +1,6 @@
-"""What a key-value store promises, typed (integer to string) and in bytes, with every mechanism, on disk and in memory."""
+"""The contract of a key-value store, typed (integer to string) and in bytes, with every mechanism, on disk and in
+memory.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +58,7 @@ def changes(task: TaskUnderTest) -> list[tuple[bytes, bytes | None]]:
     return [(record.key, record.value) for record in task.logged]
 
 
-def test_many_gets_see_what_single_ones_see(bare: KeyValue) -> None:
+def test_get_many_agrees_with_single_gets(bare: KeyValue) -> None:
     bare.put_all([(key(number), b"%d" % number) for number in range(30)])
     bare.commit(1)
     bare.put_all([(key(3), b"new"), (key(4), None), (key(40), b"only")])
@@ -67,7 +69,7 @@ def test_many_gets_see_what_single_ones_see(bare: KeyValue) -> None:
         bare.get_many([key(1), 1])  # type: ignore[list-item]
 
 
-def test_typed_gets_of_many(filled: Numbers) -> None:
+def test_get_many_works_on_a_typed_store(filled: Numbers) -> None:
     assert ["Castle", None, "Airport"] == filled.get_many([380, 7, 140])
 
 
@@ -250,7 +252,10 @@ class TestIterators:
     def test_an_iterator_skips_later_deletes_only_in_memory_without_transactions(
         self, bare: KeyValue, task: TaskUnderTest
     ) -> None:
-        """In memory without transactions a deleted entry is skipped; everything else keeps to its view."""
+        """A non-transactional in-memory store skips an entry deleted during the iteration.
+
+        All other stores keep their view.
+        """
         live = not task.setup.persistent and not task.setup.transactional
         bare.put_all([(b"1", b"a"), (b"2", b"b")])
         entries, second = bare.all(), bare.all()

@@ -1,4 +1,4 @@
-"""What a list store promises: every value of a key, in the order of the puts."""
+"""A list store keeps every value of a key, in insertion order."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_lists_survive_commit_rollback_and_restore(task: TaskUnderTest, store: L
     assert [(b"k", b"a"), (b"k", b"b")] == list(again.all())
 
 
-def test_bytes_that_are_no_list_are_refused() -> None:
+def test_bytes_that_are_not_a_list_are_refused() -> None:
     for raw in (b"", b"\x00\x00\x00\x00\x00", b"\x01\x00\x00\x00\x01", b"\x01\x00\x00\x00\x01\x00\x00\x00\x05abc"):
         with pytest.raises(DataCorrupted):
             unpack_values(raw)

@@ -44,7 +44,7 @@ def test_a_full_lru_map_evicts_the_oldest_entry_and_logs_a_tombstone(store: LruM
     assert [b"/home"] == removed(task)
 
 
-def test_reading_many_is_use(store: LruMap, task: TaskUnderTest) -> None:
+def test_get_many_refreshes_entries(store: LruMap, task: TaskUnderTest) -> None:
     fill(store, PAGES[:4])
     assert [b"<html>", None] == store.get_many([b"/home", b"/gone"])
     fill(store, [b"/blog"])
@@ -73,14 +73,16 @@ def test_restoring_an_lru_map_evicts_without_logging(store: LruMap, task: TaskUn
 
 
 @pytest.mark.parametrize("tombstone_last", [False, True], ids=["ours", "of earlier versions"])
-def test_what_was_kept_by_reading_it_is_restored(tmp_path: Path, task: TaskUnderTest, *, tombstone_last: bool) -> None:
+def test_an_entry_that_survived_because_it_was_read_is_restored(
+    tmp_path: Path, task: TaskUnderTest, *, tombstone_last: bool
+) -> None:
     store = task.open(LruMap("s", 2, mechanism=task.setup.mechanism))
     store.put(b"a", b"1")
     store.put(b"b", b"2")
     store.get(b"a")
     store.put(b"c", b"3")
     assert [(b"a", b"1"), (b"c", b"3")] == list(store.all())
-    # As Kafka Streams logs it: room is made first.
+    # As in Kafka Streams, the eviction is logged before the put.
     *before, tombstone, new = task.logged
     assert [(b"b", None), (b"c", b"3")] == [(record.key, record.value) for record in (tombstone, new)]
     other = TaskUnderTest(task.setup, tmp_path / "other")
@@ -102,6 +104,6 @@ def test_a_rollback_brings_back_entries_and_their_order(tmp_path: Path) -> None:
     assert b"3" == removed(task)[-1]
 
 
-def test_a_capacity_is_positive() -> None:
+def test_the_capacity_must_be_positive() -> None:
     with pytest.raises(ValueError, match="capacity"):
         LruMap("s", 0)

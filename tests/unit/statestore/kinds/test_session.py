@@ -1,4 +1,4 @@
-"""What a session store promises, whatever its mechanism and wherever it lives."""
+"""The contract of a session store, with every mechanism, on disk and in memory."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ transactional = pytest.mark.parametrize("setup", TRANSACTIONAL, ids=str)
 RETENTION_MS = 25_000
 MINUTE_MS = 60_000
 HUGE_MS = 3 * 2**61
-# Four spells at one desk, and others at desks whose names share its prefix.
+# Four sessions at one desk, and others at desks whose names share its prefix.
 DESKS = [("desk", 900, 1_400), ("desk", 2_000, 2_000), ("desk", 3_100, 5_600), ("desk", 7_000, 7_250)]
 NEIGHBOURS = [("des", 3_100, 5_600), ("desk2", 3_100, 5_600)]
 

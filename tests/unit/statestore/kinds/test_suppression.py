@@ -1,4 +1,4 @@
-"""What a suppression buffer promises: one slot a key, oldest out first, and a changelog that old programs wrote."""
+"""A suppression buffer holds one change per key, evicts the oldest first, and reads every older changelog format."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ class TestBuffer:
         assert expected == [buffer.prior_value(match) for match in (b"derby", b"final", b"cup")]
 
     @pytest.mark.parametrize("setup", TRANSACTIONAL, ids=str)
-    def test_a_rollback_takes_puts_and_evictions_back(self, buffer: SuppressionBuffer) -> None:
+    def test_a_rollback_undoes_puts_and_evictions(self, buffer: SuppressionBuffer) -> None:
         put(buffer, 1, b"a", b"1")
         put(buffer, 2, b"b", b"2")
         buffer.commit(1)
@@ -228,13 +228,13 @@ class TestRestore:
         with pytest.raises(FormatUnsupported):
             buffer.restore([ChangelogRecord("s", b"k", value_bytes(3, "cup"), 0, (("v", b"\xff"),))])
 
-    def test_bytes_that_are_no_change_are_refused(self) -> None:
+    def test_bytes_that_are_not_a_change_are_refused(self) -> None:
         raw = value_bytes(3, "derby2")
         for broken in (b"", raw[:-1], raw + b"x", raw[:30]):
             with pytest.raises(DataCorrupted):
                 read(broken)
 
-    def test_what_was_restored_is_committed_and_not_logged_again(
+    def test_restored_changes_are_committed_and_not_logged_again(
         self, task: TaskUnderTest, buffer: SuppressionBuffer
     ) -> None:
         buffer.restore([ChangelogRecord("s", b"cup", value_bytes(3, "cup"), 0, FORMAT_HEADERS)])

@@ -1,4 +1,4 @@
-"""Values with times: how they are stored and logged, and how a store without them becomes one with them."""
+"""How timestamped values are stored and logged, and how a plain store is upgraded to a timestamped one."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ class TestUpgrade:
         return task.restart(TimestampedKeyValue("s", **task.setup.options))
 
     def places(self, store: TimestampedKeyValue, key: bytes) -> tuple[bytes | None, bytes | None]:
-        """The plain copy and the one with a time."""
+        """The key's plain copy and its timestamped copy."""
         return store.transaction.get("s", key), store.transaction.get("s.timestamped", key)
 
     @pytest.mark.case("TS-10")
@@ -146,7 +146,7 @@ class TestUpgrade:
         store.commit(7)
         assert len(HEIGHTS) == len(list(store.all()))
 
-    def test_a_reader_moves_nothing_in_the_middle_of_a_commit(
+    def test_a_reader_migrates_nothing_during_a_commit(
         self, store: TimestampedKeyValue, task: TaskUnderTest, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         readers: list[threading.Thread] = []
@@ -157,7 +157,7 @@ class TestUpgrade:
             if not readers:
                 readers.append(threading.Thread(target=store.get, args=(b"ash",)))
                 readers[0].start()
-                # It waits for the commit where there is one lock for both.
+                # If both use the same lock, the reader waits for the commit.
                 readers[0].join(0.2)
             return found
 
@@ -172,7 +172,7 @@ class TestUpgrade:
         assert b"31" == present(again.get(b"ash"))[8:]
 
     @pytest.mark.timeout(120)
-    def test_a_reader_and_a_flush_that_writes_here_do_not_wait_for_each_other(
+    def test_a_reader_and_a_flush_that_writes_to_the_store_do_not_deadlock(
         self, store: TimestampedKeyValue, task: TaskUnderTest
     ) -> None:
         cache = RecordCache(10**7)
@@ -188,13 +188,13 @@ class TestUpgrade:
 
         assert end_beside(write, lambda: upgrading.get(b"ash"))
 
-    def test_many_reads_move_what_they_find(self, store: TimestampedKeyValue) -> None:
+    def test_get_many_migrates_the_values_that_it_finds(self, store: TimestampedKeyValue) -> None:
         wanted = [b"nothing", *dict(store.all())]
         single = [dict(store.all()).get(key) for key in wanted]
         assert single == store.get_many(wanted)
         assert all(self.places(store, key)[0] is None for key in wanted)
 
-    def test_a_committed_read_moves_nothing(self, store: TimestampedKeyValue) -> None:
+    def test_a_committed_read_migrates_nothing(self, store: TimestampedKeyValue) -> None:
         assert UNKNOWN_TIME + b"31" == store.get(b"ash", Isolation.READ_COMMITTED)
         assert (b"31", None) == self.places(store, b"ash")
 
@@ -233,7 +233,7 @@ class TestUpgrade:
     def commits_between(
         self, store: TimestampedKeyValue, read: str, monkeypatch: pytest.MonkeyPatch
     ) -> dict[bytes, bytes]:
-        """Commit after the first call of the transaction's `read`; gives what the store holds from then on."""
+        """Commit after the first call of the transaction's `read`. Returns the store's contents after that commit."""
         real, due = getattr(store.transaction, read), [True]
         moved = [tree for tree in HEIGHTS if tree != b"yew"]
 
@@ -263,17 +263,17 @@ class TestUpgrade:
         expected = self.commits_between(store, "scan", monkeypatch)
         found = dict(store.all(isolation))
         if isolation is Isolation.READ_UNCOMMITTED or not task.setup.transactional:
-            # Of no version, but what was only moved was there all the time.
+            # The result may mix versions, but it must include every entry that was only migrated.
             found.pop(b"yew", None)
         assert expected == found
 
-    def test_a_rollback_takes_the_moves_back(self, store: TimestampedKeyValue, task: TaskUnderTest) -> None:
+    def test_a_rollback_undoes_the_migrations(self, store: TimestampedKeyValue, task: TaskUnderTest) -> None:
         store.get(b"ash")
         store.rollback()
         moved = not task.setup.transactional
         assert ((None, UNKNOWN_TIME + b"31") if moved else (b"31", None)) == self.places(store, b"ash")
 
-    def test_a_store_with_times_is_not_opened_as_one_without(
+    def test_a_timestamped_store_cannot_be_opened_as_a_plain_one(
         self, store: TimestampedKeyValue, task: TaskUnderTest
     ) -> None:
         store.commit(8)

@@ -1,4 +1,4 @@
-"""Window stores whose values have a time, and their upgrade from plain ones."""
+"""Timestamped window stores, and their upgrade from plain ones."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_timestamped_duplicates_get_sequence_numbers(task: TaskUnderTest) -> Non
     assert expected == task.records()
 
 
-def test_a_restore_puts_the_record_s_time_in_front(task: TaskUnderTest) -> None:
+def test_a_restore_prefixes_the_value_with_the_record_timestamp(task: TaskUnderTest) -> None:
     store = task.open(timed(task))
     store.put(b"k", timestamped.pack(b"gale", 4_660), 10)
     again = task.open(TimestampedWindow("again", **LENGTHS, **task.setup.options))
@@ -74,7 +74,7 @@ class TestUpgrade:
         assert timestamped.pack(b"new", 5) == store.fetch_one(b"k", 0)
 
     @on_disk
-    def test_an_upgrade_that_was_cut_short_is_made_again(self, task: TaskUnderTest) -> None:
+    def test_an_interrupted_upgrade_is_repeated(self, task: TaskUnderTest) -> None:
         base = plain(task).transaction.base
         base.write({"s.0.timestamped": [(layout.pack(b"k", 0), UNKNOWN + b"one")]})
         store = task.restart(timed(task))

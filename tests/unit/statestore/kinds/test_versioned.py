@@ -1,6 +1,6 @@
-"""What a versioned store promises, over every mechanism and base.
+"""The contract of a versioned store, with every mechanism and backend. The values are prices.
 
-The values are prices. SEGMENT is the segment interval, a third of the history retention.
+SEGMENT is the segment interval, a third of the history retention.
 """
 
 from __future__ import annotations
@@ -219,7 +219,7 @@ class TestSegments:
             store, puts, [version("1.50", 25_000, 48_000), version("1.70", 55_000, 100_000), version("1.90", 100_000)]
         )
 
-    def test_an_older_segment_takes_a_version_above_its_own(self, store: Versioned) -> None:
+    def test_an_older_segment_accepts_a_version_newer_than_its_own(self, store: Versioned) -> None:
         puts: Puts = [
             ("1.20", 8_000),
             (None, 17_000),
@@ -407,7 +407,7 @@ class TestRestore:
 
 
 class TestChangelog:
-    def test_records_are_key_value_and_time(self, task: TaskUnderTest, store: Versioned) -> None:
+    def test_changelog_records_have_key_value_and_timestamp(self, task: TaskUnderTest, store: Versioned) -> None:
         put_all(store, [("v", RETENTION + 10), ("", RETENTION + 5)])
         store.delete(b"k", RETENTION + 7)
         store.put(b"k", b"late", 9)
@@ -447,7 +447,7 @@ class TestChangelog:
 
 @pytest.mark.parametrize("setup", TRANSACTIONAL, ids=str)
 class TestTransaction:
-    def test_a_rollback_takes_versions_and_stream_time_back(self, task: TaskUnderTest, store: Versioned) -> None:
+    def test_a_rollback_undoes_versions_and_stream_time(self, task: TaskUnderTest, store: Versioned) -> None:
         put_all(store, [("a", 10), ("b", 20)])
         store.commit(2)
         put_all(store, [("c", RETENTION + 100), (None, RETENTION + 200)])
@@ -469,7 +469,7 @@ class TestTransaction:
         assert [version("b", 20), version("a", 10, 20)] == list(store.versions(b"k", isolation=committed))
         assert store.get(b"k", 15) is None
 
-    def test_a_range_of_versions_is_of_one_commit(self, store: Versioned, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_range_of_versions_comes_from_one_commit(self, store: Versioned, monkeypatch: pytest.MonkeyPatch) -> None:
         committed = Isolation.READ_COMMITTED
         put_all(store, [("a", 10), ("b", 20)])
         store.commit(2)
@@ -488,7 +488,7 @@ class TestTransaction:
             found = list(store.versions(b"k", isolation=committed))
         assert [version("c", 30), version("b", 20, 30), version("a", 10, 20)] == found
 
-    def test_the_version_of_a_time_is_found_though_a_commit_moves_it(
+    def test_an_as_of_read_finds_a_version_that_a_concurrent_commit_moves(
         self, store: Versioned, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         committed = Isolation.READ_COMMITTED
@@ -501,7 +501,7 @@ class TestTransaction:
             found = spaces(isolation)
             if isolation is committed and due:
                 due.clear()
-                # It ends earlier now, and so lies in an older segment, which did not exist.
+                # The version now ends earlier, so it moves to an older segment that did not exist before.
                 store.put(b"k", b"b", 20)
                 store.commit(3)
             return found

@@ -1,4 +1,4 @@
-"""What a window store promises, whatever its mechanism and wherever it lives: reads, ranges, iterators, duplicates."""
+"""The contract of a window store with every mechanism, on disk and in memory: reads, ranges, iterators and duplicates."""
 
 from __future__ import annotations
 
@@ -130,11 +130,11 @@ class TestOneKey:
         with pytest.raises(TypeError):
             store.fetch_one(None, 1)  # type: ignore[arg-type]
 
-    def test_a_window_does_not_start_before_time(self, store: Window) -> None:
+    def test_a_negative_window_start_is_rejected(self, store: Window) -> None:
         with pytest.raises(ValueError, match="negative"):
             store.put(key(1), b"x", -1)
 
-    def test_an_interval_before_time_or_inverted_is_empty(self, store: Window) -> None:
+    def test_a_negative_or_inverted_time_range_is_empty(self, store: Window) -> None:
         fill(store, WEATHER)
         assert [] == list(store.fetch(key(11), -10, -1))
         assert [] == list(store.fetch(key(11), 90_001, 90_000))
@@ -246,7 +246,7 @@ class TestAllKeys:
         assert ["mist", "rain", "sleet"] == values(store.fetch(key(14), 0, 140_000))
         assert ["mist", "rain", "sleet"] == values(store.fetch_range(key(14), key(14), 0, 140_000))
 
-    def test_keys_come_before_times_on_disk_and_after_them_in_memory(self, store: Window) -> None:
+    def test_entries_are_ordered_by_key_first_on_disk_and_by_time_first_in_memory(self, store: Window) -> None:
         for name, start in ((b"a", 0), (b"b", 0), (b"a", 1), (b"b", 1), (b"a", SEGMENT_MS)):
             store.put(name, b"", start)
         by_key = [(b"a", 0), (b"a", 1), (b"b", 0), (b"b", 1), (b"a", SEGMENT_MS)]
@@ -369,7 +369,7 @@ class TestDuplicates:
         fill(duplicates, [(1, 0, "one"), (1, 0, "two")])
         assert b"two" == duplicates.fetch_one(key(1), 0)
 
-    def test_the_sequence_goes_on_after_a_commit_and_back_at_a_rollback(
+    def test_the_sequence_number_continues_after_a_commit_and_resets_at_a_rollback(
         self, task: TaskUnderTest, duplicates: Window
     ) -> None:
         duplicates.put(key(1), b"one", 0)

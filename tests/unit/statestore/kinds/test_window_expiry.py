@@ -1,4 +1,4 @@
-"""Segments of a window store: when they come and go, what is late, what a restore and a rollback leave."""
+"""A window store's segments: creation and expiry, late writes, and their state after a restore or a rollback."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def store(task: TaskUnderTest) -> Window:
 
 @pytest.fixture
 def often_switching() -> Iterator[None]:
-    """Threads take turns after a few steps each."""
+    """Make the interpreter switch threads very often."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
     yield
@@ -174,12 +174,12 @@ class TestOpenIterators:
 
     @pytest.mark.full
     @in_memory
-    def test_readers_may_open_them_while_segments_are_dropped(self, store: Window, often_switching: None) -> None:
+    def test_readers_can_open_iterators_while_segments_are_dropped(self, store: Window, often_switching: None) -> None:
         ended = Event()
 
         def read() -> None:
             while not ended.is_set():
-                # Held, since the writer then has more of them to go through.
+                # Keep the iterators, so that the writer has more of them to go through.
                 held = [store.fetch(key(1), 0, HUGE_MS) for _ in range(100)]
                 del held
 
@@ -287,14 +287,14 @@ class TestRestore:
         records = [ChangelogRecord("again", layout.pack(key(n), at), value.encode(), at) for n, at, value in triples]
         assert ["dawn", "noon", "ebb"] == values(self.restored(task, records).fetch_all(0, 200_000))
 
-    def test_a_restored_store_goes_on_with_the_sequence_of_its_duplicates(self, task: TaskUnderTest) -> None:
+    def test_a_restored_store_continues_the_sequence_of_its_duplicates(self, task: TaskUnderTest) -> None:
         store = opened(task, retain_duplicates=True)
         fill(store, [(1, 0, "one"), (1, 0, "two")])
         again = self.restored(task, list(task.logged), retain_duplicates=True)
         fill(again, [(1, 0, "three")])
         assert ["one", "two", "three"] == values(again.fetch(key(1), 0, 0))
 
-    def test_a_segment_that_dies_during_a_restore_is_dropped_at_once(self, task: TaskUnderTest) -> None:
+    def test_a_segment_that_expires_during_a_restore_is_dropped_at_once(self, task: TaskUnderTest) -> None:
         again = self.restored(task, [ChangelogRecord("again", layout.pack(b"k", 0), b"v", 0)])
         again.restore([ChangelogRecord("again", layout.pack(b"k", 6 * SEGMENT_MS), b"v", 0)])
         assert [6] == segments(again, Isolation.READ_COMMITTED)

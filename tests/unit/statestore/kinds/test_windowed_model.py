@@ -1,4 +1,4 @@
-"""Window and session stores against dicts, and committed reads beside a committing writer."""
+"""Compares window and session stores with dicts, and checks committed reads during concurrent commits."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ steps = st.lists(
 
 
 class Model:
-    """Entries by (key, start, end) with the time that expires them, and the stream time."""
+    """Entries by (key, start, end), each with the timestamp that determines its expiry, and the stream time."""
 
     def __init__(self) -> None:
         self.entries: dict[tuple[bytes, int, int], bytes] = {}
@@ -66,7 +66,7 @@ class Model:
             self.entries, self.stream_time = dict(self.committed[0]), self.committed[1]
 
     def readable(self, time_of: Literal[1, 2], *, committed: bool = False) -> dict[tuple[bytes, int, int], bytes]:
-        """What is not expired; `time_of` says which part of an entry's name is its time."""
+        """The unexpired entries. `time_of` selects the timestamp from an entry's (key, start, end)."""
         entries, stream_time = self.committed if committed else (self.entries, self.stream_time)
         return {entry: value for entry, value in entries.items() if entry[time_of] > stream_time - RETENTION_MS}
 
@@ -186,7 +186,7 @@ def test_a_committed_read_shows_one_version_over_all_segments(task: TaskUnderTes
 def window_of(
     task: TaskUnderTest, retention_ms: int
 ) -> tuple[Callable[[bytes, int], None], Callable[[], list[Entries]], Kind]:
-    """How a window is put, and what every kind of committed read says of all of them."""
+    """Functions that put a window, and that run every type of committed read over all windows."""
     store = task.open(
         Window("s", retention_ms=retention_ms, window_size_ms=5, segment_interval_ms=10, **task.setup.options)
     )
@@ -206,7 +206,7 @@ def window_of(
 def session_of(
     task: TaskUnderTest, retention_ms: int
 ) -> tuple[Callable[[bytes, int], None], Callable[[], list[Entries]], Kind]:
-    """`window_of` sessions of no length."""
+    """Like `window_of`, for sessions of zero length."""
     store = task.open(Session("s", retention_ms=retention_ms, segment_interval_ms=10, **task.setup.options))
 
     def read() -> list[Entries]:
@@ -244,7 +244,7 @@ def test_a_committed_read_has_stream_time_and_entries_of_one_version(
         commit(*arguments)
         seen.append(read())
 
-    # At each step of a commit, and when it is through but nobody has been told.
+    # Read at each step of a commit, and after its write but before the store has updated its in-memory state.
     for mechanism in ("indexed_batch", "secondary_store"):
         monkeypatch.setattr(f"statestore.transactions.{mechanism}.reach", lambda _point: seen.append(read()))
     monkeypatch.setattr(store.transaction, "commit", commit_and_look)
@@ -259,7 +259,7 @@ def test_a_committed_read_has_stream_time_and_entries_of_one_version(
 
 
 @pytest.mark.parametrize("setup", TRANSACTIONAL[:2], ids=str)
-def test_a_committed_read_beside_a_writer_lacks_no_segment(task: TaskUnderTest) -> None:
+def test_a_committed_read_during_writes_misses_no_segment(task: TaskUnderTest) -> None:
     put, _, store = window_of(task, 10_000)
     assert isinstance(store, Window)
     stop, torn = Event(), []
@@ -287,7 +287,7 @@ def test_a_committed_read_beside_a_writer_lacks_no_segment(task: TaskUnderTest) 
 
 
 @pytest.mark.parametrize("setup", BOTH[1:], ids=str)
-def test_a_committed_read_in_memory_ends_though_commits_come_all_the_time(
+def test_a_committed_read_in_memory_finishes_despite_constant_commits(
     task: TaskUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put, _, store = window_of(task, 1000)
@@ -305,7 +305,7 @@ def test_a_committed_read_in_memory_ends_though_commits_come_all_the_time(
         def scan_and_commit(*about: Any, **bounds: Any) -> Iterator[Entry]:
             found, version = scan(*about, **bounds), next(versions)
             assert version < 50, "the read does not end"
-            # A commit that waits for the reader comes later.
+            # A commit that is blocked by the reader completes later.
             with suppress(TimeoutError):
                 writer.submit(write, version).result(0.1)
             return found
@@ -323,7 +323,7 @@ def test_a_committed_read_in_memory_ends_though_commits_come_all_the_time(
 @pytest.mark.parametrize("setup", BOTH, ids=str)
 @settings(max_examples=60, deadline=None)
 @given(batches=st.lists(st.lists(st.tuples(keys, st.none() | st.binary(max_size=2), times), max_size=12), max_size=5))
-def test_many_at_once_are_the_same_as_one_after_the_other(
+def test_put_all_equals_single_puts(
     setup: Setup, duplicates: bool, batches: list[list[tuple[bytes, bytes | None, int]]]
 ) -> None:
     lengths: dict[str, Any] = {"retention_ms": RETENTION_MS, "window_size_ms": 5, "segment_interval_ms": INTERVAL_MS}
@@ -345,7 +345,7 @@ def test_many_at_once_are_the_same_as_one_after_the_other(
     assert seen[0] == seen[1]
 
 
-def test_many_writes_are_checked_before_the_first(tmp_path: Path) -> None:
+def test_put_all_validates_every_entry_before_it_writes_any(tmp_path: Path) -> None:
     store = TaskUnderTest(BOTH[0], tmp_path).open(
         Window("w", retention_ms=RETENTION_MS, window_size_ms=5, **BOTH[0].options)
     )

@@ -1,4 +1,4 @@
-"""What every object store promises, local folder and S3 servers alike."""
+"""The contract of an object store, tested on a local folder and on S3 servers."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_put_replaces_and_put_if_absent_does_not(objects: ObjectStore) -> None:
     assert b"third" == objects.get("a")
 
 
-def test_an_equal_body_found_after_a_conditional_put_is_ours(objects: ObjectStore) -> None:
+def test_a_conditional_put_that_finds_an_equal_body_counts_as_successful(objects: ObjectStore) -> None:
     assert objects.put_if_absent("a", b"id 1")
     assert objects.put_if_absent("a", b"id 1")
 
@@ -65,7 +65,7 @@ def test_a_listing_has_keys_in_order_sizes_and_times(objects: ObjectStore) -> No
 
 
 @pytest.mark.full
-def test_a_listing_goes_over_pages(objects: ObjectStore) -> None:
+def test_a_listing_spans_several_pages(objects: ObjectStore) -> None:
     keys = [f"many/{number:04}" for number in range(1_005)]
     with ThreadPoolExecutor(8) as writers:
         list(writers.map(lambda key: objects.put(key, b""), keys))
@@ -82,7 +82,7 @@ def test_deleting_twice_is_harmless(objects: ObjectStore) -> None:
 
 
 @pytest.mark.full
-def test_a_refreshed_object_is_young_and_the_same(objects: ObjectStore) -> None:
+def test_a_refresh_updates_the_modification_time_and_keeps_the_body(objects: ObjectStore) -> None:
     assert not objects.refresh("a")
     objects.put("a", b"body")
     before = objects.head("a")
@@ -94,7 +94,7 @@ def test_a_refreshed_object_is_young_and_the_same(objects: ObjectStore) -> None:
     assert (b"body", 4) == (objects.get("a"), after.bytes)
 
 
-def test_large_files_travel_in_parts_and_at_once(objects: ObjectStore, tmp_path: Path) -> None:
+def test_large_files_are_transferred_in_concurrent_parts(objects: ObjectStore, tmp_path: Path) -> None:
     bodies = {"files/large": os.urandom(LARGE), "files/small": b"x", "files/empty": b""}
     for key, body in bodies.items():
         (tmp_path / key.replace("/", "-")).write_bytes(body)
@@ -115,13 +115,13 @@ def test_one_failed_transfer_fails_all(objects: ObjectStore, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("size", [1_000, LARGE], ids=["small", "large"])
-def test_a_disk_that_is_full_is_told(objects: ObjectStore, disk: SmallDisk, size: int) -> None:
+def test_a_full_disk_is_reported(objects: ObjectStore, disk: SmallDisk, size: int) -> None:
     objects.put("a", os.urandom(size))
     with disk.full(), pytest.raises(Unavailable, match=disk.error):
         objects.download("a", disk.path / "a", size)
 
 
 @pytest.mark.parametrize("key", ["", "/a", "a/", "../a", "a/../b", ".tmp/a", "a//b", "a b", "ä"])
-def test_a_key_never_leaves_its_root(objects: ObjectStore, key: str) -> None:
+def test_a_key_cannot_escape_the_root(objects: ObjectStore, key: str) -> None:
     with pytest.raises(InvalidInput):
         objects.put(key, b"")

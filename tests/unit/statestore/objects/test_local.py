@@ -1,4 +1,4 @@
-"""The local folder alone: what a killed writer leaves, the bandwidth limit, the disk."""
+"""Behaviour specific to the local object store: leftovers of killed writers, the bandwidth limit and disk errors."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from statestore.objects.open import open_objects
 from statestore.objects.throttle import Throttle
 
 
-def test_the_folder_is_for_its_user_alone_unless_it_was_there(tmp_path: Path) -> None:
+def test_a_new_root_folder_is_private_and_an_existing_one_is_unchanged(tmp_path: Path) -> None:
     LocalObjects(tmp_path / "new").put("a/b", b"")
     (tmp_path / "there").mkdir()
     (tmp_path / "there").chmod(0o750)
@@ -25,7 +25,7 @@ def test_the_folder_is_for_its_user_alone_unless_it_was_there(tmp_path: Path) ->
     assert ["0o700", "0o750"] == [oct((tmp_path / name).stat().st_mode & 0o777) for name in ("new", "there")]
 
 
-def test_what_a_killed_writer_left_is_not_listed_and_swept_after_a_day(tmp_path: Path) -> None:
+def test_leftovers_of_a_killed_writer_are_not_listed_and_are_deleted_after_a_day(tmp_path: Path) -> None:
     LocalObjects(tmp_path).put("a", b"")
     left = tmp_path / ".tmp" / "left"
     left.write_bytes(b"half")
@@ -37,7 +37,7 @@ def test_what_a_killed_writer_left_is_not_listed_and_swept_after_a_day(tmp_path:
     assert not left.exists()
 
 
-def test_what_a_writer_places_while_its_files_are_looked_at_is_not_missed(
+def test_a_temporary_file_that_is_renamed_during_the_sweep_causes_no_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     LocalObjects(tmp_path).put("a", b"")
@@ -45,7 +45,7 @@ def test_what_a_writer_places_while_its_files_are_looked_at_is_not_missed(
     assert b"" == LocalObjects(tmp_path).get("a")
 
 
-def test_the_throttle_lets_through_at_its_rate() -> None:
+def test_the_throttle_limits_the_rate() -> None:
     now = [100.0]
 
     def sleep(seconds: float) -> None:
@@ -60,7 +60,7 @@ def test_the_throttle_lets_through_at_its_rate() -> None:
     assert pytest.approx(112.0) == now[0]
 
 
-def test_a_throttled_copy_is_whole(tmp_path: Path) -> None:
+def test_a_throttled_copy_is_complete(tmp_path: Path) -> None:
     body = os.urandom(3_000_000)
     (tmp_path / "in").write_bytes(body)
     store = LocalObjects(tmp_path / "store", bandwidth_bytes_per_s=30_000_000)
@@ -72,12 +72,12 @@ def test_a_throttled_copy_is_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("url", ["", "/tmp/x", "file://host/x", "file:x", "http://x/y", "s3:///x"])
-def test_another_url_is_refused(url: str) -> None:
+def test_an_unknown_url_scheme_is_refused(url: str) -> None:
     with pytest.raises(InvalidConfig, match="invalid storage URL"):
         open_objects(ObjectsConfig(url))
 
 
-def test_a_file_in_the_way_is_told(tmp_path: Path) -> None:
+def test_a_file_in_place_of_a_folder_is_reported(tmp_path: Path) -> None:
     store = LocalObjects(tmp_path)
     store.put("a", b"")
     with pytest.raises(Unavailable, match="I/O error in the storage folder"):
@@ -85,7 +85,7 @@ def test_a_file_in_the_way_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("code", "told"), [(errno.EIO, Unavailable), (errno.EACCES, InvalidConfig)])
-def test_a_folder_that_cannot_be_read_is_not_an_empty_one(
+def test_an_unreadable_folder_is_not_listed_as_empty(
     tmp_path: Path, code: int, told: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = LocalObjects(tmp_path)
@@ -98,7 +98,7 @@ def test_a_folder_that_cannot_be_read_is_not_an_empty_one(
     assert ["p/files/a"] == [o.key for o in store.list("p/files/")]
 
 
-def test_a_folder_that_goes_while_it_is_listed_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_folder_deleted_during_a_listing_is_not_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = LocalObjects(tmp_path)
     store.put("p/a/1", b"")
     store.put("p/b", b"")
@@ -108,7 +108,7 @@ def test_a_folder_that_goes_while_it_is_listed_is_no_error(tmp_path: Path, monke
 
 
 def unreadable(folder: Path, code: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """From now on opening this folder fails so."""
+    """Make opening this folder fail with the given error from now on."""
     scandir = os.scandir
 
     def failing(path: Any = ".") -> Any:

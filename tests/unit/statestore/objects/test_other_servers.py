@@ -1,4 +1,4 @@
-"""S3 servers that are stricter or less reliable than ours, played by a small server on loopback."""
+"""S3 servers that are stricter or less reliable than the local one, simulated by a small server on loopback."""
 
 import base64
 import hashlib
@@ -85,7 +85,7 @@ def test_puts_and_deletions_suit_a_server_without_crc_checksums(server, store, t
     assert [path for method, path, _ in server.seen if method == "DELETE"] == deletions
 
 
-def test_a_body_that_is_cut_off_is_asked_for_again(server, store):
+def test_a_truncated_body_is_requested_again(server, store):
     server.cuts = 2
     assert store.get("a") == b"body"
     server.cuts = 3

@@ -1,6 +1,6 @@
-"""What readers see beside a writer that has written and has not committed: every query, every store, by isolation.
+"""What readers see of a writer's uncommitted write, for every query type, store type and isolation level.
 
-The writer is a thread of its own, stalled between its write and its commit; the reader must never wait for it.
+The writer runs in its own thread, and is paused between its write and its commit. A reader must never wait for it.
 """
 
 from __future__ import annotations
@@ -247,7 +247,7 @@ def test_a_store_without_transactions_answers_with_its_newest_data_at_either_lev
 
 
 @pytest.mark.parametrize("setup", SETUPS, ids=str)
-def test_a_cache_is_read_past_only_if_there_are_transactions(task: TaskUnderTest, setup: Setup) -> None:
+def test_a_committed_read_bypasses_the_cache_only_in_a_transactional_store(task: TaskUnderTest, setup: Setup) -> None:
     store = task.open(CachedKeyValue("s", cache=RecordCache(1000), **setup.options))
     stores = queryable(store)
     store.put(KEY, b"cached")

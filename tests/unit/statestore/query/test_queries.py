@@ -1,4 +1,4 @@
-"""What queries find, which stores answer them, and how failing partitions say why."""
+"""Interactive queries: their results, which stores support them, and the failure reasons of partitions."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def numbers(task: TaskUnderTest, setup: Setup) -> TypedKeyValueStore[int, str]:
 
 
 class TestKeyValue:
-    def test_one_key(self, numbers: TypedKeyValueStore[int, str]) -> None:
+    def test_a_key_query_returns_the_value(self, numbers: TypedKeyValueStore[int, str]) -> None:
         assert ("two", None) == (asked(numbers, KeyQuery(2)), asked(numbers, KeyQuery(9)))
 
     def test_ranges_with_open_ends_in_both_orders(self, numbers: TypedKeyValueStore[int, str]) -> None:
@@ -76,11 +76,11 @@ class TestKeyValue:
             assert expected == asked(numbers, query) == asked(numbers, query.with_ascending_keys())
             assert expected[::-1] == asked(numbers, query.with_descending_keys())
 
-    def test_a_store_of_bytes_is_asked_with_bytes(self, numbers: TypedKeyValueStore[int, str]) -> None:
+    def test_a_byte_store_is_queried_with_bytes(self, numbers: TypedKeyValueStore[int, str]) -> None:
         assert b"one" == asked(numbers.store, KeyQuery(b"\0\0\0\1"))
         assert [(b"\0\0\0\3", b"three")] == asked(numbers.store, RangeQuery(prefix=b"\0\0\0\3"))
 
-    def test_times_are_given_only_to_those_who_ask(self, task: TaskUnderTest, setup: Setup) -> None:
+    def test_only_timestamped_queries_return_timestamps(self, task: TaskUnderTest, setup: Setup) -> None:
         store = TypedTimestampedKeyValueStore(TimestampedKeyValue("t", **setup.options), INTEGER, STRING)
         store.init(task.stores)
         timed = ValueAndTimestamp("one", 97)
@@ -99,13 +99,15 @@ class TestVersioned:
             assert store.put(1, text, time) is None
         return store
 
-    def test_the_newest_and_as_of(self, store: TypedVersionedStore[int, str]) -> None:
+    def test_a_versioned_query_returns_the_newest_version_or_the_one_as_of_a_time(
+        self, store: TypedVersionedStore[int, str]
+    ) -> None:
         a, b = VersionedRecord("a", 10, 20), VersionedRecord("b", 20)
         assert b == asked(store, VersionedKeyQuery.with_key(1)) == store.get(1)
         assert a == asked(store, VersionedKeyQuery.with_key(1).as_of(19)) == store.get(1, 19)
         assert asked(store, VersionedKeyQuery.with_key(1).as_of(9)) is None
 
-    def test_several_versions(self, store: TypedVersionedStore[int, str]) -> None:
+    def test_a_multi_versioned_query_returns_several_versions(self, store: TypedVersionedStore[int, str]) -> None:
         a, b = VersionedRecord("a", 10, 20), VersionedRecord("b", 20)
         query = MultiVersionedKeyQuery[int, str].with_key(1)
         assert [b, a] == asked(store, query) == asked(store, query.with_descending_timestamps())
@@ -113,7 +115,7 @@ class TestVersioned:
         assert [a] == asked(store, query.to_time(19))
         assert [b] == asked(store, query.from_time(20).to_time(30))
 
-    def test_a_typed_delete_gives_what_was_valid(self, store: TypedVersionedStore[int, str]) -> None:
+    def test_a_typed_delete_returns_the_version_that_was_valid(self, store: TypedVersionedStore[int, str]) -> None:
         assert VersionedRecord("b", 20) == store.delete(1, 30)
         assert store.get(1) is None
         assert store.delete(1, 31) is None
@@ -204,7 +206,7 @@ class TestFailures:
         for task in tasks:
             task.stores.close()
 
-    def test_a_closed_store_is_not_present_and_a_failing_one_says_how(
+    def test_a_closed_store_is_not_present_and_a_failing_one_reports_its_error(
         self, numbers: TypedKeyValueStore[int, str], monkeypatch: pytest.MonkeyPatch
     ) -> None:
         stores = QueryableStores()
@@ -256,7 +258,7 @@ class TestRequests:
         (info,) = stores.query(request.enable_execution_info()).partition_results[0].execution_info
         assert info.startswith("KeyQuery on TypedKeyValueStore at read_uncommitted in ")
 
-    def test_results_of_partitions_are_summed_up(self) -> None:
+    def test_results_of_partitions_are_combined(self) -> None:
         one = QueryResult("a", position=Position({"t": {0: 1}}))
         none: QueryResult[str] = QueryResult(None, position=Position({"t": {1: 7}}))
         both = StateQueryResult({0: one, 1: none})
@@ -284,7 +286,9 @@ class TestStoreInHand:
         for task in opened:
             task.close()
 
-    def test_only_reads_of_the_right_kind_and_of_an_active_store(self, numbers: TypedKeyValueStore[int, str]) -> None:
+    def test_a_store_handle_needs_the_right_type_and_an_active_store_and_allows_only_reads(
+        self, numbers: TypedKeyValueStore[int, str]
+    ) -> None:
         stores = QueryableStores()
         stores.add(numbers, 0, active=False)
         parameters = StoreQueryParameters.from_name_and_type("numbers", QueryableStoreType.KEY_VALUE)

@@ -1,4 +1,4 @@
-"""What a collection deletes, what it never deletes, and what it does beside others."""
+"""What snapshot garbage collection deletes and keeps, also during concurrent snapshots and restores."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ LIFE_S, AGE_S = 300.0, 600.0
 CONFIG = SnapshotConfig(ObjectsConfig("file:///unused"), keep=1, retention_s=0, minimum_age_s=AGE_S, pin_life_s=LIFE_S)
 
 
-class World:
-    """Snapshots of folders with made-up files: what collections see of a store."""
+class SnapshotSetup:
+    """Takes snapshots of folders with made-up files, which is all that garbage collection sees of a store."""
 
     def __init__(self, folder: Path, objects: ObjectStore | None = None) -> None:
         self.folder = folder
@@ -51,7 +51,7 @@ class World:
         assert take_snapshot(self.repository, about, copy, FileHashes(), CONFIG).written
 
     def age(self, seconds: float) -> None:
-        """Make everything older."""
+        """Backdate every object."""
         for path in (self.folder / "objects").rglob("*"):
             if path.is_file():
                 at = path.stat().st_mtime - seconds
@@ -68,111 +68,113 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
-    world = World(tmp_path)
-    world.take(1, {"a": b"shared", "b": b"old"})
-    world.take(2, {"a": b"shared", "c": b"newer"})
-    world.age(2 * AGE_S)
-    yield world
+def snapshots(tmp_path: Path) -> Iterator[SnapshotSetup]:
+    snapshots = SnapshotSetup(tmp_path)
+    snapshots.take(1, {"a": b"shared", "b": b"old"})
+    snapshots.take(2, {"a": b"shared", "c": b"newer"})
+    snapshots.age(2 * AGE_S)
+    yield snapshots
 
 
-def test_what_only_old_snapshots_name_is_deleted(world: World) -> None:
-    assert ((1,), 1, len(b"old")) == world.collect()
-    assert [2] == world.repository.batches()
-    assert {"a": b"shared", "c": b"newer"} == world.restored(2)
-    assert ((), 0, 0) == world.collect()
+def test_files_that_only_expired_snapshots_reference_are_deleted(snapshots: SnapshotSetup) -> None:
+    assert ((1,), 1, len(b"old")) == snapshots.collect()
+    assert [2] == snapshots.repository.batches()
+    assert {"a": b"shared", "c": b"newer"} == snapshots.restored(2)
+    assert ((), 0, 0) == snapshots.collect()
 
 
-def test_a_dry_run_says_the_same_and_deletes_nothing(world: World) -> None:
-    assert ((1,), 1, len(b"old")) == world.collect(dry_run=True)
-    assert {"a": b"shared", "b": b"old"} == world.restored(1)
-    assert ((1,), 1, len(b"old")) == world.collect()
+def test_a_dry_run_reports_the_same_and_deletes_nothing(snapshots: SnapshotSetup) -> None:
+    assert ((1,), 1, len(b"old")) == snapshots.collect(dry_run=True)
+    assert {"a": b"shared", "b": b"old"} == snapshots.restored(1)
+    assert ((1,), 1, len(b"old")) == snapshots.collect()
 
 
-def test_the_newest_and_the_young_are_kept(world: World) -> None:
-    assert ((), 0, 0) == world.collect(keep=2)
-    assert ((), 0, 0) == world.collect(retention_s=1e12)
-    assert [1, 2] == world.repository.batches()
+def test_the_newest_snapshots_and_those_within_retention_are_kept(snapshots: SnapshotSetup) -> None:
+    assert ((), 0, 0) == snapshots.collect(keep=2)
+    assert ((), 0, 0) == snapshots.collect(retention_s=1e12)
+    assert [1, 2] == snapshots.repository.batches()
 
 
-def test_a_young_file_is_kept_whoever_wrote_it(world: World) -> None:
-    # A writer that was paused sends what nobody waits for any more.
-    late = world.repository.layout.file("f" * 64)
-    world.repository.objects.put(late, b"late")
-    assert ((1,), 1, 3) == world.collect()
-    assert world.repository.objects.head(late) is not None
-    world.age(2 * AGE_S)
-    assert ((), 1, 4) == world.collect()
-    assert world.repository.objects.head(late) is None
+def test_a_recent_file_is_kept_even_if_it_is_unreferenced(snapshots: SnapshotSetup) -> None:
+    # A writer that was paused finishes an upload that has already been abandoned.
+    late = snapshots.repository.layout.file("f" * 64)
+    snapshots.repository.objects.put(late, b"late")
+    assert ((1,), 1, 3) == snapshots.collect()
+    assert snapshots.repository.objects.head(late) is not None
+    snapshots.age(2 * AGE_S)
+    assert ((), 1, 4) == snapshots.collect()
+    assert snapshots.repository.objects.head(late) is None
 
 
-def test_what_a_server_left_of_a_put_that_was_cut_off_is_deleted(world: World) -> None:
-    left = world.repository.layout.files + "a" * 64 + "-0f3e"
-    world.repository.objects.put(left, b"")
-    world.age(2 * AGE_S)
-    world.collect()
-    assert world.repository.objects.head(left) is None
+def test_leftovers_of_an_interrupted_put_are_deleted(snapshots: SnapshotSetup) -> None:
+    left = snapshots.repository.layout.files + "a" * 64 + "-0f3e"
+    snapshots.repository.objects.put(left, b"")
+    snapshots.age(2 * AGE_S)
+    snapshots.collect()
+    assert snapshots.repository.objects.head(left) is None
 
 
-def test_pinned_files_stay_until_the_pin_ends(world: World) -> None:
-    files = [file.sha256 for file in world.repository.read(1).files]
-    objects, layout = world.repository.objects, world.repository.layout
+def test_pinned_files_are_kept_until_the_pin_expires(snapshots: SnapshotSetup) -> None:
+    files = [file.sha256 for file in snapshots.repository.read(1).files]
+    objects, layout = snapshots.repository.objects, snapshots.repository.layout
     pin = put_lease(objects, layout.pins, "restore", files, LIFE_S)
-    assert ((1,), 0, 0) == world.collect()
-    assert set(files) <= set(world.repository.files())
-    world.age(LIFE_S + 1)
-    assert ((), 1, 3) == world.collect()
+    assert ((1,), 0, 0) == snapshots.collect()
+    assert set(files) <= set(snapshots.repository.files())
+    snapshots.age(LIFE_S + 1)
+    assert ((), 1, 3) == snapshots.collect()
     assert objects.head(pin.key) is None
 
 
-def test_a_snapshot_that_lost_a_file_does_not_count_as_the_one_to_keep(world: World) -> None:
-    world.repository.objects.delete([world.repository.layout.file(world.repository.read(2).files[1].sha256)])
-    assert ((), 0, 0) == world.collect()
-    assert {"a": b"shared", "b": b"old"} == world.restored(1)
+def test_a_snapshot_that_lost_a_file_does_not_count_as_the_one_to_keep(snapshots: SnapshotSetup) -> None:
+    snapshots.repository.objects.delete(
+        [snapshots.repository.layout.file(snapshots.repository.read(2).files[1].sha256)]
+    )
+    assert ((), 0, 0) == snapshots.collect()
+    assert {"a": b"shared", "b": b"old"} == snapshots.restored(1)
 
 
-def test_one_unreadable_manifest_stops_the_collection(world: World) -> None:
-    objects, layout = world.repository.objects, world.repository.layout
+def test_one_unreadable_manifest_stops_the_collection(snapshots: SnapshotSetup) -> None:
+    objects, layout = snapshots.repository.objects, snapshots.repository.layout
     body = objects.get(layout.manifest(2))
     objects.put(layout.manifest(2), body[:20])
     with pytest.raises(DataCorrupted, match="garbage collection cannot run"):
-        world.collect()
-    assert {"a": b"shared", "b": b"old"} == world.restored(1)
+        snapshots.collect()
+    assert {"a": b"shared", "b": b"old"} == snapshots.restored(1)
     assert [] == list(objects.list(layout.marks))
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.EACCES])
 def test_a_folder_of_manifests_that_cannot_be_read_stops_the_collection(
-    world: World, code: int, monkeypatch: pytest.MonkeyPatch
+    snapshots: SnapshotSetup, code: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    manifests = world.folder / "objects" / world.repository.layout.manifests
+    manifests = snapshots.folder / "objects" / snapshots.repository.layout.manifests
     with monkeypatch.context() as patched:
         unreadable(manifests, code, patched)
         with pytest.raises((Unavailable, InvalidConfig)):
-            world.collect()
-    assert {"a": b"shared", "b": b"old"} == world.restored(1)
-    assert {"a": b"shared", "c": b"newer"} == world.restored(2)
+            snapshots.collect()
+    assert {"a": b"shared", "b": b"old"} == snapshots.restored(1)
+    assert {"a": b"shared", "c": b"newer"} == snapshots.restored(2)
 
 
-def test_a_collection_that_takes_too_long_stops_deleting(world: World) -> None:
+def test_a_collection_that_takes_too_long_stops_deleting(snapshots: SnapshotSetup) -> None:
     with pytest.raises(Unavailable, match="outlasted its lease"):
-        world.collect(pin_life_s=0.0)
-    assert [1, 2] == world.repository.batches()
+        snapshots.collect(pin_life_s=0.0)
+    assert [1, 2] == snapshots.repository.batches()
 
 
-def test_a_restore_that_begins_while_its_snapshot_goes_fails_or_is_whole(world: World) -> None:
-    """Whichever step of a collection a restore meets, it gets the whole version or a clear refusal."""
-    manifest = world.repository.read(1)
+def test_a_restore_during_the_deletion_of_its_snapshot_fails_or_is_complete(snapshots: SnapshotSetup) -> None:
+    """At every step of the garbage collection, a restore gets either the complete version or a clear error."""
+    manifest = snapshots.repository.read(1)
     for step, expected in enumerate(("whole", "whole", "gone", "gone")):
-        folder = world.folder / f"case-{step}"
-        case = World(folder)
+        folder = snapshots.folder / f"case-{step}"
+        case = SnapshotSetup(folder)
         case.take(1, {"a": b"shared", "b": b"old"})
         case.take(2, {"a": b"shared", "c": b"newer"})
         case.age(2 * AGE_S)
         manifest = case.repository.read(1)
         outcome: list[str] = []
 
-        def restore(case: World = case, manifest: Manifest = manifest, outcome: list[str] = outcome) -> None:
+        def restore(case: SnapshotSetup = case, manifest: Manifest = manifest, outcome: list[str] = outcome) -> None:
             try:
                 restore_snapshot(case.repository, manifest, case.folder / "restored", pin_life_s=LIFE_S)
                 outcome.append("whole")
@@ -184,8 +186,8 @@ def test_a_restore_that_begins_while_its_snapshot_goes_fails_or_is_whole(world: 
         assert {"a": b"shared", "c": b"newer"} == case.restored(2)
 
 
-def _collect_with(case: World, step: int, work: object) -> None:
-    """Collect, and do `work` when the collection reaches its `step`-th step."""
+def _collect_with(case: SnapshotSetup, step: int, work: object) -> None:
+    """Run a garbage collection, and call `work` when it reaches step number `step`."""
     names = ("collect.marked", "collect.listed", "collect.manifests-deleted", "collect.pins-read")
 
     pending = [names[step]]
@@ -199,43 +201,43 @@ def _collect_with(case: World, step: int, work: object) -> None:
         case.collect()
 
 
-def test_a_snapshot_that_begins_during_a_collection_waits_for_the_next(world: World) -> None:
+def test_a_snapshot_that_begins_during_a_collection_waits_for_the_next(snapshots: SnapshotSetup) -> None:
     refused: list[str] = []
     for step in range(4):
 
         def take(step: int = step) -> None:
             with pytest.raises(Unavailable, match="garbage collection is running"):
-                world.take(10 + step, {"b": b"old"})
+                snapshots.take(10 + step, {"b": b"old"})
             refused.append(str(step))
 
-        _collect_with(world, step, take)
+        _collect_with(snapshots, step, take)
     assert ["0", "1", "2", "3"] == refused
-    world.take(20, {"b": b"old"})
-    assert {"b": b"old"} == world.restored(20)
+    snapshots.take(20, {"b": b"old"})
+    assert {"b": b"old"} == snapshots.restored(20)
 
 
-def test_two_collections_at_once_are_harmless(world: World) -> None:
+def test_two_collections_at_once_are_harmless(snapshots: SnapshotSetup) -> None:
     def other() -> None:
-        world.collect()
+        snapshots.collect()
 
     for step in range(4):
-        _collect_with(world, step, other)
-    assert {"a": b"shared", "c": b"newer"} == world.restored(2)
-    assert [] == list(world.repository.objects.list(world.repository.layout.marks))
+        _collect_with(snapshots, step, other)
+    assert {"a": b"shared", "c": b"newer"} == snapshots.restored(2)
+    assert [] == list(snapshots.repository.objects.list(snapshots.repository.layout.marks))
 
 
-def test_a_deletion_that_arrives_late_takes_nothing_that_was_reused_meanwhile(tmp_path: Path) -> None:
-    """Its collection has failed by then, and may not let snapshots begin."""
+def test_a_delayed_delete_request_removes_no_file_that_was_reused_meanwhile(tmp_path: Path) -> None:
+    """The collection that sent it has failed by then, and must keep blocking new snapshots."""
     objects = FaultyObjects(LocalObjects(tmp_path / "objects"), chance=1.0)
-    world = World(tmp_path, objects)
-    world.take(1, {"a": b"shared", "b": b"old"})
-    world.take(2, {"a": b"shared", "c": b"newer"})
+    snapshots = SnapshotSetup(tmp_path, objects)
+    snapshots.take(1, {"a": b"shared", "b": b"old"})
+    snapshots.take(2, {"a": b"shared", "c": b"newer"})
     objects.advance(2 * AGE_S)
     deletions = []
 
     def files_late(keys: Iterable[str], delete: Callable[[Iterable[str]], None] = objects.delete) -> None:
         listed = list(keys)
-        is_files = listed[0].startswith(world.repository.layout.files)
+        is_files = listed[0].startswith(snapshots.repository.layout.files)
         deletions.append(is_files)
         objects.begin({"late"} if is_files else (), 0)
         try:
@@ -245,49 +247,51 @@ def test_a_deletion_that_arrives_late_takes_nothing_that_was_reused_meanwhile(tm
 
     objects.delete = files_late  # type: ignore[method-assign]
     with pytest.raises(Unavailable):
-        world.collect()
+        snapshots.collect()
     assert deletions[1]
     with pytest.raises(Unavailable, match="garbage collection is running"):
-        world.take(3, {"b": b"old"})
+        snapshots.take(3, {"b": b"old"})
     objects.land()
-    # What nobody waits for any more has arrived or is lost when the mark ends.
+    # By the time the mark expires, the timed-out request has either taken effect or been lost.
     objects.advance(LIFE_S + 1)
-    world.take(4, {"b": b"old"})
-    assert {"b": b"old"} == world.restored(4)
+    snapshots.take(4, {"b": b"old"})
+    assert {"b": b"old"} == snapshots.restored(4)
 
 
-def test_nothing_is_deleted_at_the_end_of_a_marks_life(tmp_path: Path) -> None:
-    """A deletion that is asked for then would take place when snapshots may begin."""
+def test_nothing_is_deleted_when_the_mark_is_about_to_expire(tmp_path: Path) -> None:
+    """A delete request sent then could take effect after new snapshots are allowed again."""
     objects = FaultyObjects(LocalObjects(tmp_path / "objects"))
-    world = World(tmp_path, objects)
-    world.take(1, {"b": b"old"})
-    world.take(2, {"c": b"newer"})
+    snapshots = SnapshotSetup(tmp_path, objects)
+    snapshots.take(1, {"b": b"old"})
+    snapshots.take(2, {"c": b"newer"})
     objects.advance(2 * AGE_S)
     with (
         patch("statestore.snapshots.leases.Moment", objects.moment),
         pytest.raises(Unavailable, match="outlasted its lease"),
     ):
-        _collect_with(world, 3, lambda: objects.advance(LIFE_S - 2 * DELAY_MAX_S / 3))
-    assert {sha256(b"old").hexdigest(), sha256(b"newer").hexdigest()} == set(world.repository.files())
+        _collect_with(snapshots, 3, lambda: objects.advance(LIFE_S - 2 * DELAY_MAX_S / 3))
+    assert {sha256(b"old").hexdigest(), sha256(b"newer").hexdigest()} == set(snapshots.repository.files())
 
 
 @pytest.mark.parametrize("clock", ["now_ms", "uptime_ms"])
-def test_a_collection_that_wakes_up_behind_its_marks_life_deletes_no_file(
-    world: World, clock: str, monkeypatch: pytest.MonkeyPatch
+def test_a_collection_that_resumes_after_its_mark_expired_deletes_no_file(
+    snapshots: SnapshotSetup, clock: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The monotonic clock stands still while a machine sleeps, and its own clocks while a virtual one is paused."""
+    """The monotonic clock stops while a machine is suspended, and a virtual machine's clocks stop while it is paused."""
     was: Callable[[], int] = getattr(statestore.runtime.clock, clock)
 
     def sleep() -> None:
         monkeypatch.setattr(statestore.runtime.clock, clock, lambda: was() + int(LIFE_S * 1000))
 
-    files = set(world.repository.files())
+    files = set(snapshots.repository.files())
     with pytest.raises(Unavailable, match="outlasted its lease"):
-        _collect_with(world, 3, sleep)
-    assert files == set(world.repository.files())
+        _collect_with(snapshots, 3, sleep)
+    assert files == set(snapshots.repository.files())
 
 
-def test_a_clock_that_is_put_back_makes_nothing_younger(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_setting_the_clock_back_does_not_reduce_the_age_of_a_moment(
+    snapshots: SnapshotSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     moment, now_ms = Moment(), statestore.runtime.clock.now_ms
     monkeypatch.setattr(statestore.runtime.clock, "now_ms", lambda: now_ms() - 3_600_000)
     assert 0 <= moment.age_s() < 60
@@ -295,10 +299,10 @@ def test_a_clock_that_is_put_back_makes_nothing_younger(world: World, monkeypatc
 
 @pytest.mark.parametrize("call", ["put", "head"])
 @pytest.mark.parametrize("fault", ["before", "after"])
-def test_a_collection_that_fails_at_its_mark_leaves_none(tmp_path: Path, call: str, fault: str) -> None:
-    """It would keep snapshots from being taken until its life is over."""
+def test_a_collection_that_fails_to_write_its_mark_leaves_none(tmp_path: Path, call: str, fault: str) -> None:
+    """A leftover mark would block snapshots until it expires."""
     objects = FaultyObjects(LocalObjects(tmp_path / "objects"), chance=1.0)
-    world = World(tmp_path, objects)
+    snapshots = SnapshotSetup(tmp_path, objects)
     real = getattr(objects, call)
 
     def failing(*about: Any) -> Any:
@@ -307,13 +311,13 @@ def test_a_collection_that_fails_at_its_mark_leaves_none(tmp_path: Path, call: s
         raise Unavailable("answer was lost")
 
     with patch.object(objects, call, failing), pytest.raises(Unavailable, match="answer was lost"):
-        world.collect()
-    world.take(1, {"a": b"1"})
-    assert [] == list(objects.list(world.repository.layout.marks))
+        snapshots.collect()
+    snapshots.take(1, {"a": b"1"})
+    assert [] == list(objects.list(snapshots.repository.layout.marks))
 
 
-def test_a_collection_whose_mark_does_not_show_leaves_none(world: World) -> None:
-    objects = world.repository.objects
+def test_a_collection_that_cannot_read_back_its_mark_leaves_none(snapshots: SnapshotSetup) -> None:
+    objects = snapshots.repository.objects
     with patch.object(objects, "head", lambda _: None), pytest.raises(Unavailable, match="did not return an object"):
-        world.collect()
-    assert [] == list(objects.list(world.repository.layout.marks))
+        snapshots.collect()
+    assert [] == list(objects.list(snapshots.repository.layout.marks))

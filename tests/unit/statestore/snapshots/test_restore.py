@@ -1,4 +1,4 @@
-"""A restored snapshot outlives power loss: all of it is on the disk before it takes the place of what was there."""
+"""A restored snapshot survives a power loss, because it is synced to disk before it replaces the old store."""
 
 from __future__ import annotations
 
@@ -9,15 +9,13 @@ from typing import Any
 import pytest
 
 from statestore.local.directories import swap_in
-from tests.unit.statestore.snapshots.test_collect import World
+from tests.unit.statestore.snapshots.test_collect import SnapshotSetup
 
 
-def test_every_file_and_the_folder_are_synced_before_they_take_their_place(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    world = World(tmp_path)
+def test_every_file_and_the_folder_are_synced_before_the_swap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    snapshots = SnapshotSetup(tmp_path)
     files = {"a": b"one", "b": b"another", "empty": b""}
-    world.take(1, files)
+    snapshots.take(1, files)
     synced: set[str] = set()
     sync = os.fsync
 
@@ -32,4 +30,4 @@ def test_every_file_and_the_folder_are_synced_before_they_take_their_place(
 
     monkeypatch.setattr(os, "fsync", noted)
     monkeypatch.setattr("statestore.snapshots.restore.swap_in", placed)
-    assert files == world.restored(1)
+    assert files == snapshots.restored(1)

@@ -1,4 +1,4 @@
-"""The batches that a task remembers until a snapshot has them."""
+"""The batch history that a task keeps until a snapshot has stored it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from statestore.snapshots.manifest import HistoryEntry
 
 
 def position(batch: int, *, order: StreamProgress | None = None) -> CommitRecord:
-    # Its texts are its own: those of a record of the batches topic are read anew each time.
+    # Each commit record gets its own strings, as it does when it is parsed from the batches topic.
     ends = json.loads(json.dumps({str(partition): batch * 1000 for partition in range(4)}))
     return CommitRecord(batch, 1, "plan", {f"s{batch}"[:1]: ChangelogPosition("topic", batch * 10)}, ends, order)
 
@@ -31,7 +31,7 @@ def batches(steps: BatchHistory) -> list[int]:
     return [step.batch for step in steps.since_last()]
 
 
-def test_a_step_is_found_as_it_was_added() -> None:
+def test_an_entry_is_read_back_as_it_was_added() -> None:
     steps = BatchHistory()
     steps.begin(position(3), Checkpoint(3, {}, plan="plan", tasks=4, written_at_ms=77))
     steps.add(position(4, order=StreamProgress(5, 1)))
@@ -43,7 +43,7 @@ def test_a_step_is_found_as_it_was_added() -> None:
     )
 
 
-def test_what_a_snapshot_has_is_forgotten_but_for_the_step_that_the_next_ones_begin_with() -> None:
+def test_a_snapshot_drops_the_history_before_its_own_batch() -> None:
     steps = added(1, 2, 3, 4)
     steps.forget(3)
     assert [3, 4] == batches(steps)
@@ -51,7 +51,7 @@ def test_what_a_snapshot_has_is_forgotten_but_for_the_step_that_the_next_ones_be
     assert [4] == batches(steps)
 
 
-def test_a_task_that_was_opened_elsewhere_meanwhile_begins_anew() -> None:
+def test_the_history_restarts_if_another_owner_committed_meanwhile() -> None:
     steps = added(1, 2)
     steps.begin(position(2), Checkpoint(2, {}, plan="plan", tasks=4))
     assert [1, 2] == batches(steps)
@@ -61,8 +61,8 @@ def test_a_task_that_was_opened_elsewhere_meanwhile_begins_anew() -> None:
     assert [] == batches(steps)
 
 
-def test_the_oldest_are_dropped_where_no_snapshot_takes_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    # A step has a number for the changelog, and one for each of four partitions.
+def test_the_oldest_entries_are_dropped_if_no_snapshot_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+    # An entry counts as five numbers: one for the changelog, and one for each of four source partitions.
     monkeypatch.setattr(copy, "_NUMBERS_MAX", 3 * 5)
     steps = added(1, 2, 3, 4, 5)
     assert [3, 4, 5] == batches(steps)
@@ -71,8 +71,11 @@ def test_the_oldest_are_dropped_where_no_snapshot_takes_them(monkeypatch: pytest
     assert [4, 5, 6] == batches(steps)
 
 
-def test_a_step_takes_little_memory() -> None:
-    """At a batch a second thousands of them wait for the next snapshot. As objects each took 1.2 KB."""
+def test_an_entry_takes_little_memory() -> None:
+    """At one batch per second, thousands of entries wait for the next snapshot.
+
+    As objects they would take 1.2 KB each.
+    """
     steps, many = BatchHistory(), 1000
     tracemalloc.start()
     try:
