@@ -71,7 +71,7 @@ def fetch(request: Request, *, into: Path, work: Path, java: JavaHome) -> dict[C
 
 
 def fetch_archive(artifact: Coordinate, classifier: str, *, work: Path, java: JavaHome) -> Path:
-    """Fetches an artifact's tar.gz into `work`; raises JarsUnavailable with the end of Ivy's log."""
+    """Download an artifact's tar.gz into `work`. Raises `JarsUnavailable` with the end of Ivy's log."""
     module = (
         '<ivy-module version="2.0" xmlns:m="http://ant.apache.org/ivy/maven"><info organisation="rollforward" module="archive"/>'
         '<configurations><conf name="x"/></configurations><dependencies>'

@@ -186,7 +186,7 @@ def await_ready(spec: ProcessSpec, record: ProcessRecord, probe: Callable[[], bo
 def start_and_await(
     spec: ProcessSpec, probe: Callable[[], bool], *, timeout_s: float, grace_s: float = 10.0
 ) -> ProcessRecord:
-    """`start` and `await_ready`. A process that does not become ready is stopped, with `grace_s` to exit by itself."""
+    """Start a process and wait until it is ready. If it never is, stop it, with `grace_s` to exit by itself."""
     record = start(spec)
     try:
         await_ready(spec, record, probe, timeout_s=timeout_s)

@@ -22,7 +22,7 @@ def has_any(headers: pa.ListArray) -> bool:
 
 
 def from_pairs(records: Iterable[Headers]) -> pa.ListArray:
-    """The column for these records' headers."""
+    """Build a headers column from each record's (name, value) pairs."""
     return pa.array([list(each) or None for each in records], HEADERS)
 
 
@@ -36,7 +36,7 @@ def to_pairs(headers: pa.ListArray) -> list[Headers]:
 
 
 def from_parts(ends: np.ndarray, names: pa.BinaryArray, values: pa.BinaryArray) -> pa.ListArray:
-    """The column with these Arrow offsets. Bytes of a name that are not UTF-8 become U+FFFD."""
+    """Build a headers column from Arrow offsets, names and values. Bytes of a name that are not UTF-8 become U+FFFD."""
     try:
         texts = names.cast(pa.string())
     except pa.ArrowInvalid:
@@ -45,7 +45,7 @@ def from_parts(ends: np.ndarray, names: pa.BinaryArray, values: pa.BinaryArray) 
 
 
 def to_parts(headers: pa.ListArray) -> tuple[np.ndarray, pa.BinaryArray, pa.BinaryArray]:
-    """Inverse of `from_parts`. The offsets start with 0."""
+    """Split a headers column into its Arrow offsets, which start with 0, its names and its values."""
     names, values = headers.flatten().flatten()
     return _ends(headers), names.cast(pa.binary()), values
 

@@ -55,7 +55,7 @@ def _by_words(keys: npt.NDArray[np.uint8]) -> tuple[npt.NDArray[np.int64], npt.N
 
 
 def _by_bytes(keys: pa.LargeBinaryArray) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.bool_]]:
-    """Like `_by_words`, for keys of any width. Arrow's sort is stable too."""
+    """Sort keys of any width with Arrow's stable sort. Returns the order and a mask of each key's last row."""
     order = pc.sort_indices(keys)
     ordered = keys.take(order)
     differs = pc.not_equal(ordered.slice(1), ordered.slice(0, len(keys) - 1))

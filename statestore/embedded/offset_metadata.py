@@ -45,7 +45,7 @@ class OffsetMetadata:
 
     @classmethod
     def decode(cls, text: str) -> OffsetMetadata | None:
-        """Parse offset commit metadata. Returns None if it is not a note, or has another version."""
+        """Parse offset commit metadata. Returns None if another program wrote it, or it has another version."""
         try:
             fields = json.loads(text)
             if fields["v"] != _VERSION:

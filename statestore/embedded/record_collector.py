@@ -86,7 +86,7 @@ class RecordCollector:
         self.bytes = 0
 
     def deliver(self) -> None:
-        """`send`, and wait until all records are delivered."""
+        """Produce all buffered records in the transaction, and wait until they are delivered."""
         self.send()
         reach("program.sent")
         self.producer.flush()

@@ -81,7 +81,7 @@ _FLUSHES_MAX = 100
 
 @dataclass(frozen=True)
 class Committed:
-    """The consumer group's committed offsets for a task's inputs, and the latest note if there is one."""
+    """The consumer group's committed offsets for a task's inputs, and the latest commit's metadata, if there is any."""
 
     offsets: dict[TopicPartition, int]
     note: OffsetMetadata | None
@@ -156,7 +156,10 @@ class TaskSession:
     # Opening.
 
     def open(self) -> None:
-        """Steps 1 to 4. Raises `Fenced`, `Unrecoverable`, `Unavailable`."""
+        """Fence older owners, read the last commit, restore the stores to it and claim the task.
+
+        Raises `Fenced`, `Unrecoverable` or `Unavailable`.
+        """
         config = self.parts.config
         # 1 Own: lock and fence.
         self._lock = self._lock_folder()
@@ -340,9 +343,9 @@ class TaskSession:
     # Committing.
 
     def flush_caches(self) -> None:
-        """Step 1.
+        """Flush the stores' record caches, as the first step of a commit.
 
-        Repeats until all caches are clean, because a flush listener may write to an already flushed store.
+        This repeats until all are clean, because a flush listener may write to a store that was already flushed.
         """
         for _ in range(_FLUSHES_MAX):
             if not sum(store.flush_cache() for store in self.parts.stores):
@@ -357,7 +360,10 @@ class TaskSession:
         reach("program.cache-flushed")
 
     def transaction(self) -> None:
-        """Steps 2 to 4. Raises `Fenced`, or a producer error after which the outcome is unknown."""
+        """Send the buffered records and the input offsets, and commit the Kafka transaction.
+
+        Raises `Fenced`, or a producer error after which the outcome is unknown.
+        """
         # The checkpoints' time is taken before the commit. It then precedes every later commit, even if this process
         # pauses and another owner commits meanwhile.
         self.context.version_at_ms = now_ms()
@@ -382,7 +388,7 @@ class TaskSession:
         self.outbox.ended()
 
     def apply(self) -> None:
-        """Step 5: commit the local stores."""
+        """Commit the local stores, after the Kafka transaction has committed."""
         for store in self.parts.stores:
             store.commit(self.outbox.offsets.get(store.name))
             reach("program.in-apply")

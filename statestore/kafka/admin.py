@@ -285,7 +285,7 @@ class Admin(AdminRequester):
         return {n: at for (_, n), at in list_offsets(self._admin, self._config, wanted, committed=True).items()}
 
     def stable_ends_of(self, partitions: Iterable[tuple[str, int]]) -> dict[tuple[str, int], int]:
-        """`stable_ends` of partitions of several topics, with one request to each broker."""
+        """The last stable offsets of partitions of several topics, with one request to each broker."""
         wanted = {ck.TopicPartition(*place): OffsetSpec.latest() for place in partitions}
         return list_offsets(self._admin, self._config, wanted, committed=True)
 

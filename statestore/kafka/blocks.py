@@ -211,9 +211,9 @@ class _Range:
     def _assign(self) -> None:
         self._consumer.assign(self._topic, self._partition, self._next)
 
-    def _consumed(self, most: int) -> Iterator[Records]:
+    def _consumed(self, limit: int) -> Iterator[Records]:
         """Poll once and yield the records within the range. Advances the position, and detects the range's end."""
-        for found in self._consumer.consume(most, _WAIT_S):
+        for found in self._consumer.consume(limit, _WAIT_S):
             if self._ended:
                 return
             if isinstance(found, Event):

@@ -176,11 +176,11 @@ class Consumer:
         """Stop fetching."""
         _assign(self._handle, None)
 
-    def consume(self, most: int, timeout_s: float) -> list[Records | Event]:
-        """Wait until `most` records and events have arrived or the timeout expires, and return them in order."""
-        if len(self._pointers) < most:
-            self._pointers = np.zeros(most, np.int64)
-        count = _consume_batch(self._queue, int(timeout_s * 1000), self._pointers.ctypes.data, most)
+    def consume(self, limit: int, timeout_s: float) -> list[Records | Event]:
+        """Wait until `limit` records and events have arrived or the timeout expires, and return them in order."""
+        if len(self._pointers) < limit:
+            self._pointers = np.zeros(limit, np.int64)
+        count = _consume_batch(self._queue, int(timeout_s * 1000), self._pointers.ctypes.data, limit)
         if count <= 0:
             return []
         found = self._pointers[:count]
@@ -229,7 +229,7 @@ def queue(producer: binding.Producer, topic: str, records: pa.RecordBatch, parti
 def queue_yielding_rejected(
     producer: binding.Producer, topic: str, records: pa.RecordBatch, partition: int, *, skip: int = 0
 ) -> Iterator[tuple[bytes | None, bytes | None, int, Headers]]:
-    """`queue` all records, and yield each one that the client rejects before queueing those after it."""
+    """Copy all records into the producer's queue. One that the client rejects is yielded before the rest are queued."""
     while len(records := records.slice(queue(producer, topic, records, partition, skip=skip))):
         key, value, time_ms = (column[0].as_py() for column in records.columns[:3])
         headers = to_pairs(records.column(3)[:1])[0] if records.num_columns > 3 else ()
@@ -354,7 +354,7 @@ class _Field:
 
 
 def _headers(found: Integers) -> pa.ListArray | None:
-    """None if no message has any."""
+    """The messages' headers as an Arrow column, or None if no message has any."""
     count, name_bytes, value_bytes = messages.header_sizes(messages.MEMORY, found)
     if not count:
         return None

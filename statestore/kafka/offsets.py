@@ -30,7 +30,7 @@ class LogBounds(AdminRequester):
         return self.begins_and_ends(topic, [partition])[partition]
 
     def begins_and_ends(self, topic: str, partitions: Sequence[int]) -> dict[int, tuple[int, int]]:
-        """`begin_and_end` of each partition."""
+        """Each partition's log start offset and end offset, including open transactions."""
         where = [ck.TopicPartition(topic, partition) for partition in partitions]
         wanted = [dict.fromkeys(where, spec()) for spec in (OffsetSpec.earliest, OffsetSpec.latest)]
         first, last = list_all_offsets(self._admin, self._config, wanted)

@@ -115,7 +115,10 @@ class Reader(LogBounds):
 
     @contextmanager
     def _consumer(self, isolation: str) -> Iterator[ck.Consumer]:
-        """Borrow an unassigned consumer. It is closed afterwards, unless `reusing_consumers` is active and there was no error."""
+        """Borrow an unassigned consumer.
+
+        It is closed afterwards, unless `reusing_consumers` is active and there was no error.
+        """
         with self._pool_lock:
             found = next((kept for kept in self._idle if kept[0] == isolation), None)
             if found is not None:
@@ -224,9 +227,9 @@ class Reader(LogBounds):
             return [record._replace(headers=headers.get(record.offset, ())) for record in records]
 
     def _messages(
-        self, topic: str, partition: int, start: int, end: int | None, isolation: str, most: int
+        self, topic: str, partition: int, start: int, end: int | None, isolation: str, limit: int
     ) -> Iterator[list[ck.Message]]:
-        """Yield the records before `end` in chunks of at most `most` messages, without events."""
+        """Yield the records before `end` in chunks of at most `limit` messages, without events."""
         if end is not None and start >= end:
             return
         first, last = self.begin_and_end(topic, partition)
@@ -248,9 +251,9 @@ class Reader(LogBounds):
                 wanted=start,
                 first=first,
             )
-        yield from self._consumed(topic, {partition: _Span(start, last if end is None else end)}, isolation, most)
+        yield from self._consumed(topic, {partition: _Span(start, last if end is None else end)}, isolation, limit)
 
-    def _consumed(self, topic: str, spans: dict[int, _Span], isolation: str, most: int) -> Iterator[list[ck.Message]]:
+    def _consumed(self, topic: str, spans: dict[int, _Span], isolation: str, limit: int) -> Iterator[list[ck.Message]]:
         """Yield the messages of all spans in chunks. Each chunk belongs to one partition."""
         spans = {partition: span for partition, span in spans.items() if span.next < span.stop}
         if not spans:
@@ -263,7 +266,7 @@ class Reader(LogBounds):
                 # `consume` waits its whole timeout for a full chunk. So wait for one message, then briefly for the
                 # rest.
                 messages = consumer.consume(1, timeout=0.2)
-                messages += consumer.consume(most - 1, timeout=0.001) if messages else []
+                messages += consumer.consume(limit - 1, timeout=0.001) if messages else []
                 for partition, chunk in _by_partition(messages, spans, alone=alone).items():
                     span = spans[partition]
                     taken, ended_by = self._records_before(chunk, span.stop)

@@ -308,7 +308,7 @@ class Kind(StateStore):
         return self._loaded(records.with_keys())
 
     def _loaded(self, records: Columns) -> Mapping[str, Entries]:
-        """For subclasses: the columnar form of `_restored`. All records have keys."""
+        """For subclasses: convert columnar changelog records to entries by column family. All records have keys."""
         return {self._name: Entries(records.keys, records.values)}
 
     def loaded(self, *, offset: int, topic_id: str) -> Mapping[str, Changes]:
@@ -424,7 +424,7 @@ class Kind(StateStore):
             self.context.log(ChangelogRecord(self._name, key, value, timestamp_ms, headers))
 
     def _log_timestamped(self, key: bytes, stored: bytes | None) -> None:
-        """`_log` for a value that starts with its timestamp."""
+        """Write a stored value to the changelog, with its timestamp prefix as the record's timestamp."""
         if stored is None:
             self._log(key, None, self._record_time_ms())
             return

@@ -128,7 +128,7 @@ class Segmented(Kind):
         self.transaction.put(self._space(time_ms), stored_key, value)
 
     def _write_all(self, writes: ChangeColumns, times_ms: list[int]) -> None:
-        """`_write` for many entries. Those whose segment has expired by the end of the call are never written."""
+        """Write or delete many entries. Those whose segment has expired by the end of the call are never written."""
         if not times_ms:
             return
         first, last = min(times_ms), max(times_ms)
@@ -204,7 +204,7 @@ class Segmented(Kind):
         return changes
 
     def _loaded(self, records: Columns) -> Mapping[str, Entries]:
-        """Like `_restored`, this advances stream time first."""
+        """Group bulk-loaded records by segment. Stream time is advanced first, so that expired ones are left out."""
         times_ms = integers(records.keys, *self.placed_at)
         if not len(times_ms):
             return {}

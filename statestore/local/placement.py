@@ -107,7 +107,7 @@ class Placement:
         return found
 
     def placed_columns(self, entries: Entries) -> dict[str, Entries]:
-        """Like `placed`, for columnar entries."""
+        """Group columnar entries by column family."""
         if self._segments is None:
             return {self._store: entries}
         return self._segments.placed(entries, _starts(entries.keys))

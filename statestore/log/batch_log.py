@@ -48,12 +48,12 @@ PARTIAL = "partial"
 
 
 def slot_of(number: int, partition: int) -> int:
-    """One integer for a partition of a stage's input `number`. For the first input it is the partition itself."""
+    """Encode an input topic's index and a partition as one integer, a "slot". For input 0 it is the partition."""
     return number * _SLOTS_PER_INPUT + partition
 
 
 def split_slot(slot: int) -> tuple[int, int]:
-    """The input number and the partition of a slot."""
+    """Decode a slot into the input topic's index and the partition."""
     return divmod(slot, _SLOTS_PER_INPUT)
 
 
@@ -64,7 +64,7 @@ def slot_label(slot: int) -> str:
 
 
 def slot_of_label(label: str) -> int:
-    """Inverse of `slot_label`. Raises ValueError."""
+    """Parse `<partition>` or `<input>:<partition>` into a slot. Raises `ValueError`."""
     number, _, partition = label.rpartition(":")
     return slot_of(int(number or 0), int(partition))
 
@@ -85,7 +85,7 @@ class Range:
 
     @property
     def slot(self) -> int:
-        """Identifies the partition among those of all inputs."""
+        """One integer that identifies this topic partition among those of all the stage's inputs."""
         return slot_of(self.input, self.partition)
 
     @property
@@ -113,7 +113,7 @@ class PoisonRecord:
 
     @property
     def slot(self) -> int:
-        """Identifies the partition among those of all inputs."""
+        """One integer that identifies this topic partition among those of all the stage's inputs."""
         return slot_of(self.input, self.partition)
 
 
@@ -169,7 +169,10 @@ class Planned:
 
     @property
     def all_marks(self) -> dict[str, int]:
-        """`marks`, with `PARTIAL` if the ranges end before the trigger does. That changes when a batch is shortened."""
+        """The batch's watermarks and trigger marks, plus `PARTIAL` if it covers only part of its trigger's input.
+
+        `PARTIAL` is computed and not stored, because shortening a batch changes it.
+        """
         ends = self.trigger_ends or {}
         is_partial = any(r.end < ends.get(str(r.slot), 0) for r in self.ranges)
         return {**self.marks, PARTIAL: 1} if is_partial else self.marks
@@ -181,20 +184,23 @@ class Planned:
 
     @property
     def next_replay(self) -> Range | None:
-        """The `replay` value for the next batch if it replays nothing: an empty range at the end of this one."""
+        """Where the next batch continues in the topic of corrected dead letters: an empty range at this one's end."""
         return None if self.replay is None else replace(self.replay, start=self.replay.end)
 
     @property
     def next_floor(self) -> int:
-        """The `floor` of later batches: this batch if it is a replay or a backfill that was not cancelled."""
+        """The oldest batch that the query can be rewound to after this batch.
+
+        That is this batch if it replays dead letters or is a backfill that was not cancelled, and otherwise `floor`.
+        """
         return self.floor if self.recompute is None and not self.is_replay else self.batch
 
 
 @dataclass(frozen=True)
 class Done:
-    """A finished batch, -1 for none, with what the next batch and the next stage need of it.
+    """The batch log's record of a finished batch. `batch` is -1 if none has finished yet.
 
-    progress: what the stage's clock keeps from one batch to the next.
+    progress: the state of the stage's event-time clock, such as watermarks, for the next batch.
     ends: the end offsets of the stage's internal topic, by partition; empty if it has none.
     """
 

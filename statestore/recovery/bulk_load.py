@@ -65,7 +65,7 @@ def load(
     piece_bytes: int,
     headers: bool = False,
 ) -> int:
-    """Step 2: ingest a range of the changelog, and return the number of records loaded.
+    """Ingest a range of the changelog as SST files (step 2), and return the number of records loaded.
 
     placed: converts changelog records to store entries by column family.
     headers: whether `placed` needs the records' headers.

@@ -102,9 +102,7 @@ def has_state_ahead(spec: TaskSpec, facts: RecoveryFacts) -> bool:
 
 
 def _ahead_of(spec: TaskSpec, facts: RecoveryFacts) -> list[int]:
-    """The batch numbers of the snapshots and local store that belong to this changelog and are ahead of the last
-    commit.
-    """
+    """The batch numbers of this changelog's snapshots and local store that are ahead of the last commit."""
     local = _local_ahead(spec, facts)
     return [*facts.ahead] if local is None else [*facts.ahead, local]
 

@@ -1,8 +1,8 @@
 """Collects the facts that a recovery is planned from. Collecting them changes nothing.
 
 The changelog's end offset is read with `read_uncommitted`, because an open transaction would hide the committed records
-after it. The caller reads the task's commit record (`CommitRecord`), after its `init_transactions` has completed or aborted
-every older transaction.
+after it. The caller reads the task's commit record after its `init_transactions` has completed or aborted every older
+transaction.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from statestore.runtime.timeouts import call_with_timeout
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository, UnreadableManifest
 
-# Errors that make a local store unusable. They are not fatal: the store is a cache, and is rebuilt another way.
+# Errors that make a local store unusable. They are not fatal: the store is a cache, and another strategy rebuilds it.
 UNUSABLE = (TaskCorrupted, FormatUnsupported)
 # At most this many snapshots are considered and listed in the plan.
 SNAPSHOTS_MAX = 20
@@ -101,7 +101,7 @@ class RecoveryFacts:
 
 
 def unusable(error: RollforwardError) -> str:
-    """Describe an `UNUSABLE` error, for `RecoveryFacts.problem`."""
+    """Describe why the local store is corrupt or in an unsupported format, as text for the recovery plan."""
     if isinstance(error, FormatUnsupported):
         return (
             f"local store has format version {error.fields['found']}, but this Rollforward version reads "
@@ -111,7 +111,7 @@ def unusable(error: RollforwardError) -> str:
 
 
 def why_not_opened(folder: Path) -> str:
-    """Why the local store must not be opened, for `RecoveryFacts.problem`, or "" if it may be."""
+    """Why the local store must not be opened, as text for the recovery plan, or "" if it may be."""
     return (
         "local store is marked as corrupt, or was not verified after a restore"
         if corruption_marker(folder).exists()

@@ -32,9 +32,9 @@ class Cursor(PinnedIterator):
         return self._key
 
     def read_into(
-        self, keys: list[bytes], values: list[bytes], lower: bytes, upper: bytes | None, most: int, room: int
+        self, keys: list[bytes], values: list[bytes], lower: bytes, upper: bytes | None, limit: int, room: int
     ) -> int:
-        """Append at most `most` entries from `lower` (inclusive) to `upper` (exclusive) to `keys` and `values`.
+        """Append at most `limit` entries from `lower` (inclusive) to `upper` (exclusive) to `keys` and `values`.
 
         Stops early when they exceed the budget of `room` bytes. Returns the remaining budget.
         """
@@ -46,7 +46,7 @@ class Cursor(PinnedIterator):
                 if self._from is None or lower < self._from or (key is not None and key < lower):
                     at.seek(lower)
                     key, self._from = at.key(), lower
-                left = most
+                left = limit
                 while key is not None and left and room > 0 and (upper is None or key < upper):
                     value = at.value()
                     keys.append(key)
@@ -55,7 +55,7 @@ class Cursor(PinnedIterator):
                     left -= 1
                     at.next()
                     key = at.key()
-                if left < most:
+                if left < limit:
                     self._from = keys[-1] + b"\0"
                 if key is None:
                     # A corrupt block also ends the iteration, so check for an error.

@@ -113,7 +113,7 @@ class Manifest:
 
 
 def records(raw: bytes, *, whole: bool) -> Iterator[bytes]:
-    """Yield the records of a MANIFEST or WAL up to the first torn one. Unless `whole`, only each one's batch header."""
+    """Yield the records of a MANIFEST or WAL up to the first torn one. Unless `whole`, yield only batch headers."""
     at, begun = 0, b""
     while at + _HEADER <= len(raw):
         length, kind = _RECORD.unpack_from(raw, at + 4)

@@ -74,22 +74,22 @@ class Scan:
 
     def pieces(self) -> Iterator[list[Entry]]:
         """Yield the remaining entries in lists of growing size, because most scans need only a few."""
-        for most in piece_sizes(CHUNK):
-            entries = self.read(most)
+        for limit in piece_sizes(CHUNK):
+            entries = self.read(limit)
             if not entries:
                 return
             yield entries
 
-    def read(self, most: int) -> list[Entry]:
-        """The next `most` entries or fewer. Empty at the end."""
+    def read(self, limit: int) -> list[Entry]:
+        """The next `limit` entries or fewer. Empty at the end."""
         with self._lock:
             if self._items is None or self._source is None:
                 raise InvalidStateStore("store was closed under an iterator", folder=self.folder)
             try:
-                entries = list(islice(self._items, most))
+                entries = list(islice(self._items, limit))
                 if entries:
                     self._last = entries[-1]
-                if len(entries) < most:
+                if len(entries) < limit:
                     self._check_end(self._source.iter())
             except Exception as error:
                 raise translated(error, self.folder) from error

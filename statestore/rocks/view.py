@@ -35,28 +35,28 @@ class PinnedIterator:
         self._passed = self._here = b""
 
     def get(self, key: bytes) -> bytes | None:
-        found = self.read(key, reverse=False, most=1)
+        found = self.read(key, reverse=False, limit=1)
         return found[0][1] if found and found[0][0] == key else None
 
-    def read(self, first: bytes | None, *, reverse: bool, most: int) -> list[Entry]:
-        """Read at most `most` entries, starting at `first` (inclusive). None starts at the first or last key."""
+    def read(self, first: bytes | None, *, reverse: bool, limit: int) -> list[Entry]:
+        """Read at most `limit` entries, starting at `first` (inclusive). None starts at the first or last key."""
         with self._lock:
             if self._iterator is None:
                 raise InvalidStateStore("store was closed under an iterator", folder=self._folder)
             self._passed = self._here = b""
             try:
-                return self._read(self._iterator, first, reverse, most)
+                return self._read(self._iterator, first, reverse, limit)
             except Exception as error:
                 raise translated(error, self._folder) from error
 
-    def _read(self, at: rd.RdictIter, first: bytes | None, reverse: bool, most: int) -> list[Entry]:
+    def _read(self, at: rd.RdictIter, first: bytes | None, reverse: bool, limit: int) -> list[Entry]:
         entries: list[Entry] = []
         try:
             if first is None:
                 at.seek_to_last() if reverse else at.seek_to_first()
             else:
                 at.seek_for_prev(first) if reverse else at.seek(first)
-            while at.valid() and len(entries) < most:
+            while at.valid() and len(entries) < limit:
                 entries.append((at.key(), at.value()))
                 at.prev() if reverse else at.next()
             at.status()
@@ -98,11 +98,11 @@ class PinnedIterator:
 
     def pieces(self, first: bytes | None, *, reverse: bool) -> Iterator[list[Entry]]:
         """Yield all entries from `first` on in chunks. Each chunk seeks again, so scans can share the iterator."""
-        entries = self.read(first, reverse=reverse, most=CHUNK)
+        entries = self.read(first, reverse=reverse, limit=CHUNK)
         while entries:
             last = entries[-1][0]
             yield entries
-            entries = self.read(last, reverse=reverse, most=CHUNK + 1)[1:]
+            entries = self.read(last, reverse=reverse, limit=CHUNK + 1)[1:]
 
     def release(self) -> None:
         """Free the iterator. Further reads raise `InvalidStateStore`."""

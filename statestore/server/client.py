@@ -227,7 +227,7 @@ class WriteStream:
         return rows
 
     def finish(self, *, order: StreamProgress | None = None, notes: Mapping[str, int] | None = None) -> dict[str, Any]:
-        """Like `close`, but also sends the stream time and changed operator notes. Returns the attempt's metrics."""
+        """Complete the stream, sending the stream time and the operators' changed notes. Returns the row counts."""
         with _translated_errors():
             order_fields = None if order is None else (order.stream_time_ms, order.dropped)
             self._writer.write_metadata(protocol.dumps(order=order_fields, notes=dict(notes or {})))

@@ -88,7 +88,7 @@ class RecordSender:
         for rows in self._with_backpressure(staged.dead):
             fits = min(_SAFE_RECORD_BYTES, message_bytes(self._admin.config) // 2)
             for whole in map(dead_letter, rows.column(0).to_pylist()):
-                dead = whole if whole.size < fits else whole.cut(self._letter_bytes_max)
+                dead = whole if whole.size < fits else whole.truncated(self._letter_bytes_max)
                 self._producer.produce(
                     self._spec.dead_letter_topic,
                     key=dead.key,

@@ -31,13 +31,13 @@ class DeadLetter:
         """The size of the key and value in bytes."""
         return len(self.key or b"") + len(self.value or b"")
 
-    def cut(self, most: int) -> DeadLetter:
-        """The dead letter, truncated to fit a Kafka record of `most` bytes.
+    def truncated(self, max_bytes: int) -> DeadLetter:
+        """The dead letter, truncated to fit a Kafka record of `max_bytes`.
 
         If it is truncated, the header `cut-from-bytes` has the original size. The other headers locate the whole record
         in the source topic.
         """
-        room = most - _OVERHEAD_BYTES
+        room = max_bytes - _OVERHEAD_BYTES
         if self.size <= room:
             return self
         key = None if self.key is None else self.key[: room // 2]

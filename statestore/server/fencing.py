@@ -26,10 +26,11 @@ def require_newest(log: BatchesLog, epoch: int, who: str) -> None:
 
 
 def require_newest_nonblocking(log: BatchesLog, epoch: int, who: str) -> None:
-    """`require_newest` for a caller that may have left a transaction open on the driver's partition.
+    """Raise `Fenced` unless `epoch` is the latest driver's, without waiting for the caller's own open transaction.
 
-    A `read_committed` read blocks until a new producer with the same id aborts that transaction. So this first reads
-    uncommitted, and does the blocking read only if that shows a different epoch.
+    The caller may have left a transaction open on the driver's partition. A `read_committed` read then blocks until a
+    new producer with the same id aborts it. So this first reads uncommitted, and does the blocking read only if that
+    shows a different epoch.
     """
     if log.driver_log(uncommitted=True).epoch != epoch:
         require_newest(log, epoch, who)

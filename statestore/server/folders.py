@@ -38,7 +38,7 @@ def stored_version(spec: TaskSpec) -> tuple[Checkpoint | None, str]:
 
 
 def describe_folder(spec: TaskSpec) -> dict[str, Any]:
-    """`stored_version` as a JSON object."""
+    """A JSON object that says whether the task's directory exists, and has its checkpoint or why it is unusable."""
     checkpoint, problem = stored_version(spec)
     return {"exists": spec.folder.exists(), "checkpoint": checkpoint and asdict(checkpoint), "problem": problem}
 

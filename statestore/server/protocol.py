@@ -34,7 +34,7 @@ def dumps(**fields: Any) -> bytes:
 
 
 def loads(raw: Any) -> dict[str, Any]:
-    """Inverse of `dumps`."""
+    """Decode a command or a reply from JSON."""
     fields: dict[str, Any] = json.loads(bytes(raw))
     return fields
 
@@ -83,7 +83,7 @@ def task_to_fields(spec: TaskSpec) -> dict[str, Any]:
 
 
 def task_from_fields(fields: dict[str, Any]) -> TaskSpec:
-    """Inverse of `task_to_fields`."""
+    """Build a `TaskSpec` from its JSON object."""
     store = fields["store"]
     mechanisms = tuple((name, mechanism) for name, mechanism in store.get("mechanisms", ()))
     return TaskSpec(

@@ -102,13 +102,17 @@ class Rewrite:
         self._partitions: int | None = None
 
     def take(self) -> None:
-        """Step 0. Call this before reading the query's batches topic."""
+        """Initialize the driver's transactional id, which aborts any open transaction of it (step 0).
+
+        Call this before reading the query's batches topic.
+        """
         self._producer.init()
 
     def own(self, records: Mapping[bytes, bytes]) -> DriverLog:
-        """Steps 1 and 2. Writes `records` to the driver's partition with "driver started", and returns its contents.
+        """Fence older drivers and store servers, and recover every task's store (steps 1 and 2).
 
-        Raises `Fenced` if a newer driver has started.
+        `records` are written to the driver's partition together with "driver started". Returns that partition's
+        contents. Raises `Fenced` if a newer driver has started.
         """
         started: list[int] = []
         self._producer.begin()
@@ -135,7 +139,7 @@ class Rewrite:
         orders: Mapping[int, StreamProgress] | None = None,
         notes: Mapping[int, dict[str, int]] | None = None,
     ) -> list[Rewritten]:
-        """Steps 3 and 4: commit the new state as the batch `planned`.
+        """Write the new state in one Kafka transaction, and commit it as the batch `planned` (steps 3 and 4).
 
         versions: each task's new entries, in key order.
         records: further records for the driver's partition.
@@ -182,7 +186,7 @@ class Rewrite:
         key_header: bytes = b"",
         clear_topic: bool = False,
     ) -> list[Rewritten]:
-        """Steps 3 and 4 with empty stores as the new state.
+        """Commit empty stores as the query's new state, in one Kafka transaction (steps 3 and 4).
 
         results: also write a tombstone to the result topic for each stored key.
         in_record_order: the query tracks stream time, which is reset too.
@@ -261,7 +265,10 @@ class Rewrite:
             self._producer.produce_many(topic, records, partition=partition)
 
     def _clear_topic(self, topic: str) -> None:
-        """Each tombstone goes to its key's partition as it was found, so the partitioner does not matter."""
+        """Write a tombstone for every live key of the topic.
+
+        Each goes to the partition in which its key was found, so the partitioner does not matter.
+        """
         for partition in range(self._result_partitions(topic)):
             live: set[bytes] = set()
             for chunk in self._reader.read(topic, partition, start=self._reader.begin_and_end(topic, partition)[0]):
@@ -283,7 +290,8 @@ class Rewrite:
     def _require_done(self, batch: int, cause: Exception) -> None:
         """Resolve a commit whose outcome is unknown.
 
-        A new producer ends the transaction, and the batches topic tells.
+        A new producer completes or aborts the transaction, and the batches topic then shows which it was. Raises
+        `Unavailable` if the batch was not committed.
         """
         self._producer.close()
         require_newest_nonblocking(self._log, self._epoch, self._driver_id)

@@ -83,8 +83,8 @@ class RowChecks:
         if topic != self._spec.output_topic and "max.message.bytes" in configs:
             self._check_sizes(topic, rows, int(configs["max.message.bytes"]))
 
-    def _check_sizes(self, topic: str, rows: pa.RecordBatch, most: int) -> None:
-        if rows.nbytes + _RECORD_OVERHEAD_BYTES <= most:
+    def _check_sizes(self, topic: str, rows: pa.RecordBatch, max_bytes: int) -> None:
+        if rows.nbytes + _RECORD_OVERHEAD_BYTES <= max_bytes:
             return
         sizes = pc.add(*(pc.binary_length(rows.column(name)).fill_null(0) for name in ("key", "value"))).to_numpy()
         sizes = sizes.astype("int64") + _RECORD_OVERHEAD_BYTES
@@ -92,10 +92,12 @@ class RowChecks:
         if len(flat := headers.flatten()):
             each = pc.add(*(pc.binary_length(field).fill_null(0) for field in flat.flatten())).to_numpy()
             np.add.at(sizes, pc.list_parent_indices(headers).to_numpy(), each + _HEADER_OVERHEAD_BYTES)
-        if sizes.max() > most:
+        if sizes.max() > max_bytes:
             hint = "raise max.message.bytes of the topic"
             size = int(sizes.max())
-            raise InvalidInput("output row is too large for its topic", topic=topic, bytes=size, most=most, hint=hint)
+            raise InvalidInput(
+                "output row is too large for its topic", topic=topic, bytes=size, most=max_bytes, hint=hint
+            )
 
     def _topic(self, topic: str, partitions_wanted: int) -> tuple[int, dict[str, str]]:
         if time.monotonic() - self._since > _METADATA_TTL_S:

@@ -14,8 +14,8 @@ from statestore.rocks.cursor import Cursor
 from statestore.server.staging import SCANNED
 
 PIECE_BYTES = 4 * 1024 * 1024
-# `EmptyRanges` are used only by scans of at most this many ranges. Expiry and timers scan a few ranges, from the same lower
-# key in every batch.
+# `EmptyRanges` are used only by scans of at most this many ranges. Expiry and timers scan a few ranges, from the same
+# lower key in every batch.
 _FEW_RANGES = 32
 _GAPS_MAX = 256
 # Maps (column family, lower key) to the end of the empty range that starts there. None is the column family's end.

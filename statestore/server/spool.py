@@ -52,7 +52,7 @@ class SpillFile:
 
 
 class Spool:
-    """Non-empty batches, in the order in which they were appended."""
+    """An ordered list of non-empty Arrow batches, which are kept in memory until they are spilled to a file."""
 
     def __init__(self, file: SpillFile) -> None:
         self._file = file
@@ -96,7 +96,7 @@ def split(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[pa.Reco
 
 
 def regrouped(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[pa.RecordBatch]:
-    """Like `split`, but also concatenates consecutive small batches up to `bytes_max`."""
+    """The same rows in batches of up to `bytes_max`: large batches are split, and consecutive small ones are merged."""
     group: list[pa.RecordBatch] = []
     size = 0
     for rows in split(batches, bytes_max):

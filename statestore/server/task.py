@@ -2,7 +2,7 @@
 
     CLOSED ──open──► RUNNING ──a step fails, outcome unknown──► BROKEN ──open──► RUNNING
 
-A running task owns its transactional id, and its store matches its latest commit record (`CommitRecord`). `token`
+A running task owns its transactional id, and its store matches its latest commit record. `token`
 identifies that state version, and changes with every open and commit. READ returns the token and WRITE sends it back,
 so rows computed from another version are rejected. A broken task serves nothing until it is reopened.
 """
@@ -383,7 +383,7 @@ class Task:
         return True
 
     def _transaction(self, staged: StagedAttempt, plan: str, ends: Mapping[str, int]) -> CommitRecord:
-        """Step 4: write the changelog records, results, dead letters and commit record in one Kafka transaction."""
+        """Write the changelog records, results, dead letters and commit record in one Kafka transaction (step 4)."""
         assert self._producer is not None
         producer, spec = self._producer, self.spec
         # 4.1 Check that Kafka has not lost committed records. The transaction begins only now, so it stays open only
@@ -462,7 +462,7 @@ class Task:
         raise Unavailable("batch was not committed", task=self.spec.name, batch=batch, error=cause) from cause
 
     def _apply(self, position: CommitRecord, at_ms: int) -> None:
-        """Step 5: write the committed batch to RocksDB atomically.
+        """Write the committed batch to RocksDB atomically (step 5).
 
         A failure loses nothing, because Kafka has the batch.
         """

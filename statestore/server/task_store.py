@@ -185,7 +185,7 @@ class TaskStore:
                 count += len(piece)
                 if limit is None:
                     reach("stage.in-secondary")
-            self._expire(staged, stream_time_ms, written, most=max(EXPIRED_PER_BATCH, 2 * count))
+            self._expire(staged, stream_time_ms, written, max_keys=max(EXPIRED_PER_BATCH, 2 * count))
             undo.pop_all()
         return written
 
@@ -220,8 +220,8 @@ class TaskStore:
         written.digest = updated_checksum(written.digest, added=[added], removed=[int(replaced.sum())])
         written.keys_added += len(states) - states.null_count - int(np.count_nonzero(replaced))
 
-    def _expire(self, staged: StagedAttempt, stream_time_ms: int, written: PendingWrites, *, most: int) -> None:
-        """Delete at most `most` stored windows that have expired, oldest segment first.
+    def _expire(self, staged: StagedAttempt, stream_time_ms: int, written: PendingWrites, *, max_keys: int) -> None:
+        """Delete at most `max_keys` stored windows that have expired, oldest segment first.
 
         The limit lets the transaction end in time. It is at least twice what the batch writes, so expiry keeps up.
         """
@@ -229,14 +229,14 @@ class TaskStore:
             return
         for space in self._placement.expired(self._committed.spaces(), stream_time_ms):
             last = b""
-            for keys, hashes in hashed(islice(self._committed.scan(space), most)):
+            for keys, hashes in hashed(islice(self._committed.scan(space), max_keys)):
                 staged.expire(pa.array(keys, pa.binary()), stream_time_ms)
                 if written.digest is not None:
                     written.digest = updated_checksum(written.digest, added=(), removed=hashes)
                 written.keys_added -= len(keys)
-                most -= len(keys)
+                max_keys -= len(keys)
                 last = keys[-1]
-            if not most:
+            if not max_keys:
                 # One range tombstone, which the next batch's scan skips with a seek.
                 self.transaction.delete_range(space, None, last)
                 return

@@ -45,7 +45,7 @@ class DeletionInDoubt(Unavailable):
 
 @dataclass(frozen=True)
 class GcResult:
-    """What a garbage collection deleted and kept. With `dry_run`, what it would have."""
+    """What a garbage collection deleted and kept, or with `dry_run`, what it would delete and keep."""
 
     prefix: str
     dry_run: bool
@@ -109,7 +109,10 @@ def collect_garbage(
 
 @contextmanager
 def _gc_lease(repository: Repository, config: SnapshotConfig) -> Iterator[DatedLease]:
-    """Hold the collection's mark (step 1). After `DeletionInDoubt`, leave a short-lived mark in its place."""
+    """Hold the lease ("mark") that announces a running garbage collection and blocks new snapshots.
+
+    If a delete request got no reply, a short-lived mark is left in its place, because the delete may still take effect.
+    """
     objects, marks = repository.objects, repository.layout.marks
     mark = put_dated_lease(objects, marks, "collection", (), config.pin_life_s)
     try:

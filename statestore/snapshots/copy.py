@@ -35,9 +35,9 @@ class BatchHistory:
         self._numbers = 0
 
     def begin(self, position: CommitRecord | None, checkpoint: Checkpoint | None) -> None:
-        """Called when the task is opened.
+        """Restart the history when the task is opened, unless it already ends at the last commit, `position`.
 
-        Restarts the history unless it ends at `position`, because it must have no gaps.
+        Another owner may have committed batches meanwhile, and the history must have no gaps.
         """
         if position is not None and self._steps and self._steps[-1].batch == position.batch:
             return

@@ -95,7 +95,5 @@ def pipeline_prefix(pipeline: str) -> str:
 
 
 def topic_folder(topic_id: str) -> str:
-    """A topic id as a path component: URL-safe base64, as Java prints it, with a prefix so that it never starts with
-    `-`.
-    """
+    """A topic id as a path component: URL-safe base64, as Java prints it, prefixed so that it never starts with `-`."""
     return f"id_{topic_id.replace('+', '-').replace('/', '_')}"

@@ -33,7 +33,10 @@ _USABLE_FRACTION = 0.9
 
 @dataclass(frozen=True)
 class Lease:
-    """A pin or mark that this process holds. `began` was taken before it was written."""
+    """An expiring object in storage by which this process protects files, or announces a garbage collection.
+
+    `began` is the time just before it was written.
+    """
 
     key: str
     kind: str
@@ -58,14 +61,14 @@ class DatedLease(Lease):
 
 
 def put_lease(objects: ObjectStore, prefix: str, kind: str, files: Iterable[str], life_s: float) -> Lease:
-    """Write a pin or a mark under `prefix` that expires after `life_s` seconds."""
+    """Write a lease object under `prefix` that lists `files` and expires after `life_s` seconds."""
     lease = _new(prefix, kind, life_s)
     _put(objects, lease, files)
     return lease
 
 
 def put_dated_lease(objects: ObjectStore, prefix: str, kind: str, files: Iterable[str], life_s: float) -> DatedLease:
-    """Like `put_lease`, but also reads the storage's clock. After an error it tries to delete the lease."""
+    """Write a lease, and read the storage's clock from its modification time. After an error, try to delete it."""
     lease = _new(prefix, kind, life_s)
     try:
         _put(objects, lease, files)

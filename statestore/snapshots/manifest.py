@@ -57,12 +57,12 @@ class HistoryEntry:
     notes: dict[str, int] | None = None
 
     def encode(self) -> bytes:
-        """The step's JSON, which takes about a seventh of the object's memory."""
+        """The entry's JSON, which takes about a seventh of the object's memory."""
         return _json(self)
 
     @classmethod
     def decode(cls, body: bytes) -> HistoryEntry:
-        """Inverse of `encode`."""
+        """Parse a history entry from its JSON."""
         return _step(json.loads(body))
 
 
@@ -107,7 +107,7 @@ def checksums_compatible(one: str | None, other: str | None) -> bool:
 
 
 def parse(body: bytes, key: str) -> Manifest:
-    """Inverse of `encode`. Raises `FormatUnsupported` for another version and `DataCorrupted` for anything else."""
+    """Parse a manifest's JSON. Raises `FormatUnsupported` for another version, `DataCorrupted` if it is invalid."""
     try:
         fields: dict[str, Any] = json.loads(body)
         if fields["format"] not in _READABLE:

@@ -47,7 +47,7 @@ class CommitHistory:
         return self.steps[before] if is_last_before else None
 
     def last_certain(self, batch: int) -> int:
-        """The last batch for which the task's state is known to be still that of its commit `batch`."""
+        """The last batch through which the task is known to have committed nothing after `batch`."""
         if batch == self.newest:
             return 1 << 62
         return self._next[batch] - 1 if batch in self._next else batch

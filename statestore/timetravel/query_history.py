@@ -63,9 +63,9 @@ class QueryVersion:
         return self._newest().ends
 
     def recorded(self) -> int:
-        """The batch whose commit recorded `ends`.
+        """The batch whose commit record holds the source offsets of this version.
 
-        It is an earlier one if no task has had rows since. Raises like `ends`.
+        It is an earlier batch if no task has had rows since. Raises `OutOfReach` if the offsets are no longer known.
         """
         return self._newest().batch
 
@@ -94,7 +94,7 @@ class QueryVersion:
         return None if step is None else step.order
 
     def orders(self) -> dict[int, StreamProgress]:
-        """The `order` of every task, by task number. Raises `OutOfReach` if one is not known."""
+        """Every task's stream time and late count, by task number. Raises `OutOfReach` if one is not known."""
         found = {past.spec.number: self.order(past.spec.number) for past in self.tasks}
         orders = {number: order for number, order in found.items() if order is not None}
         if unknown := found.keys() - orders.keys():
@@ -102,7 +102,7 @@ class QueryVersion:
         return orders
 
     def notes(self) -> dict[int, dict[str, int]]:
-        """The operators' notes after the batch, by task number, for the tasks that have any."""
+        """The named integers, such as cursors, that operators had committed by the batch, for the tasks that have any."""
         steps = {past.spec.number: past.history.at(self.batch) for past in self.tasks}
         return {number: step.notes for number, step in steps.items() if step is not None and step.notes}
 

@@ -85,9 +85,7 @@ class TaskVersions:
         self._facts = facts
 
     def bases(self, batch: int) -> tuple[list[StartingPoint], str]:
-        """The starting points from which `batch` can be built, nearest first, and the reasons that others were
-        rejected.
-        """
+        """The starting points from which `batch` can be built, nearest first, and why the others were rejected."""
         step = self.history.at(batch)
         if step is None:
             return [], "the task's commit history for that point is no longer available"
@@ -163,7 +161,10 @@ class TaskVersions:
         return self._first_of(batch, lambda base: (base, self._build_on(base, folder, rocks, pin_life_s, on_progress)))
 
     def check(self, batch: int) -> StartingPoint:
-        """Read the tail to check that `batch` can be built, and return the starting point. Raises `OutOfReach`."""
+        """Check that the changelog has every record needed to build `batch`, and return the starting point.
+
+        Raises `OutOfReach` if it does not.
+        """
 
         def whole(base: StartingPoint) -> StartingPoint:
             reached = self._read_tail(base.chain, lambda _chunk, _done: None)
@@ -232,7 +233,10 @@ class TaskVersions:
         reach("past.built")
 
     def _read_tail(self, chain: Sequence[HistoryEntry], take: Callable[[list[Record], int], None]) -> int:
-        """Pass the records between a chain's first and last commit to `take`. Returns the last batch without gaps."""
+        """Pass the changelog records between the first and last commit of `chain` to `take`.
+
+        Returns the last batch for which no record is missing.
+        """
         store = self.spec.store.name
         ends = sorted({step.offsets[store] for step in chain})
         # Offset 0 is the end of the empty store, not of a commit.
@@ -287,7 +291,7 @@ class TaskVersions:
         return found
 
     def _readable(self, chain: Iterable[HistoryEntry]) -> Iterator[tuple[int, int]]:
-        """The inclusive ranges of batches that the readable steps of a chain cover."""
+        """The inclusive ranges of batches that can be read, among these consecutive commits."""
         for unreadable, steps in groupby(chain, key=self._why_unreadable):
             if not unreadable:
                 first, *others = steps
