@@ -440,7 +440,3 @@ class BatchesLog:
             },
             origin=_fields(newest[ORIGIN], self.topic) if ORIGIN in newest else {},
         )
-
-
-# Earlier names.
-Order, Position, Refused = StreamProgress, CommitRecord, PoisonRecord
