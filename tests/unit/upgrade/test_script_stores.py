@@ -1,6 +1,6 @@
 """The stores of scripts' operators keep the bytes that 61e590fc wrote (see `script_stores.py`).
 
-A failure means that deployed scripts would not continue. docs/formats.md says how to change a format.
+A failure means that deployed scripts would not continue. docs/reference/formats.md says how to change a format.
 """
 
 import json
