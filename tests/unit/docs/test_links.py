@@ -20,7 +20,7 @@ SOURCES = [
 ]
 PAGE_REFERENCE = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
 # The changelog also names what no longer exists.
-MANUAL = [page for page in PAGES if page.name not in ("CHANGELOG.md", "contributing.md")]
+MANUAL = [page for page in PAGES if page.name != "CHANGELOG.md"]
 SOURCE_PATH = re.compile(r"(?<![\w/.-])(?:client|docs|infra|ops|pipelines|statestore|tests)/[\w./*-]+")
 DOTTED_NAME = re.compile(r"(?<![\w/.-])(?:infra|ops|pipelines|statestore|tests)(?!\.toml)(?:\.\w+)+")
 

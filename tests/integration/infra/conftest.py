@@ -1,0 +1,3 @@
+"""The fixtures of this folder."""
+
+from tests.support.infra.fixtures import *  # noqa: F403
