@@ -69,6 +69,7 @@ def deploy(
     from pipelines.metastore.deploy import deployed_queries
     from pipelines.metastore.embedded import deploy as deploy_pipeline
     from pipelines.metastore.source_schemas import pipeline_warnings
+    from pipelines.metastore.timing_warnings import deploy_warnings
     from pipelines.plan.flow import flow_of, result_query
     from pipelines.plan.replacement import QueryChange
     from pipelines.plan.sink import sink_plan
@@ -103,6 +104,7 @@ def deploy(
         elif replace:
             deploy_changes.switch(settings, registry, before)
         scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
+        warnings = [*deploy_warnings(row, registry), *warnings]
     warnings = [*notices_of(sql), *pipeline_warnings(sql, row.sql, settings), *warnings]
     queries = [
         {

@@ -16,6 +16,7 @@ from pipelines.metastore.embedded import deploy, execute
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.source_schemas import pipeline_warnings
 from pipelines.metastore.statement import describe_pipeline, schedule_backfill
+from pipelines.metastore.timing_warnings import deploy_warnings
 from pipelines.plan.replacement import QueryChange
 from pipelines.scripts.definition import Request
 
@@ -38,7 +39,7 @@ def apply_entry(
     else:
         sql, backfill = read_text(folder / entry.file), entry.backfill_schedule()
         row, changed = deploy(sql, name, settings, registry, backfill=backfill, replaces=replace)
-        for warning in pipeline_warnings(sql, row.sql, settings) if changed else ():
+        for warning in (*pipeline_warnings(sql, row.sql, settings), *deploy_warnings(row, registry)) if changed else ():
             tell(name, warning)
         if before is None:
             check_start(row, settings, registry)
@@ -76,7 +77,7 @@ def replace_entry(
         sql = read_text(folder / entry.file)
         changes = sql_file_changes(settings, registry, name, sql)
         row, changed = deploy(sql, name, settings, registry, replaces=True)
-        for warning in pipeline_warnings(sql, row.sql, settings) if changed else ():
+        for warning in (*pipeline_warnings(sql, row.sql, settings), *deploy_warnings(row, registry)) if changed else ():
             tell(name, warning)
     switch_driver(settings, registry, before, tell)
     return changes

@@ -27,6 +27,7 @@ from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.source_schemas import schema_warnings
 from pipelines.metastore.statement import sql_statement
+from pipelines.metastore.timing_warnings import deploy_warnings
 from pipelines.metastore.validate import require_writable
 from pipelines.plan import Query as Plan
 from pipelines.plan.conventions import Conventions
@@ -174,7 +175,9 @@ class MetastoreExecutor:
             again = f"; its driver stops after the open batch, and Dagster or `rollforward start {pipeline}` starts it again"
             return Result(f"{what}: query {queries[0]} is replaced{again if before.desired == RUNNING else ''}")
         start = f"Dagster will start it, or run: rollforward start {queries[0].lower()}"
-        return Result(f"{what}: query {queries[0]} is deployed; {start}")
+        row = self._registry.find(queries[0].lower())
+        warnings = [] if row is None else deploy_warnings(row, self._registry)
+        return Result("\nWarning: ".join([f"{what}: query {queries[0]} is deployed; {start}", *warnings]))
 
     def _drop(self, statement: t.Drop, parsed: Parsed) -> Result:
         refresh(self._settings)

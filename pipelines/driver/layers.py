@@ -16,6 +16,7 @@ from pipelines.engine.runners import Runner
 from pipelines.metastore.deploy import DeployedQuery
 from pipelines.metastore.projection import Position, Projection
 from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.timing_warnings import timing_warnings
 from statestore.errors import RollforwardError, Unavailable, text_of
 from statestore.kafka.admin import Admin
 
@@ -60,6 +61,7 @@ class GroupCoordinator:
                 self._rounds.append(Rounds(group, lambda: self._graph, settings, until_end=until_end))
         self._looked_up = {node.name for node in self._graph.looked_up(self._name)}
         self._warn_of_lookups()
+        self._warn_of_delays()
         self._keep_versions()
 
     def member(self, query: str) -> GroupMember | None:
@@ -108,6 +110,13 @@ class GroupCoordinator:
                         table=str(writer),
                         hint="create that table WITH (emit='every-record'), or in the same file as the join",
                     )
+
+    def _warn_of_delays(self) -> None:
+        """Repeat the warnings of the deploy, since an upstream may have been deployed later."""
+        upstream = {each for node in self._own for each in self._graph.upstream(node)}.difference(self._own)
+        own, others = ([plan for q in some if (plan := q.flow or q.query)] for some in (self._own, upstream))
+        for warning in timing_warnings(own, others):
+            log.warning(warning, pipeline=self._name)
 
     def _keep_versions(self) -> None:
         """Delay the compaction of derived tables that a stream looks up: it needs the version of each row's time."""

@@ -22,17 +22,15 @@ from pipelines.plan.flow import (
     Node,
     Read,
     flow_of,
+    hold_ms,
     nodes_of,
 )
-from pipelines.plan.query import EARLIEST, LATEST, Window, query_from_json, query_to_json
+from pipelines.plan.query import BY_OFFSET, Window, query_from_json, query_to_json
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.stage import Stage
 from pipelines.plan.trees import columns_of
 from pipelines.sources.idle_inputs import Lateness
 from pipelines.sources.time_order import TimeOrder
-
-# The aggregates whose result shows the order of a key's records.
-_BY_OFFSET = frozenset((LATEST, EARLIEST, "latest_n", "earliest_n", "collect_list"))
 
 
 @dataclass(frozen=True)
@@ -100,7 +98,12 @@ class QueryNode:
     @property
     def aggregates_by_offset(self) -> bool:
         groups = [self.query] if self.flow is None else [n for n in self.flow.stateful if isinstance(n, Group)]
-        return any(call.function in _BY_OFFSET for each in groups if each is not None for call in each.aggregates)
+        return any(call.function in BY_OFFSET for each in groups if each is not None for call in each.aggregates)
+
+    @property
+    def holds_rows(self) -> bool:
+        """Whether it writes some results after newer ones; see `plan/delays.py`."""
+        return self.flow is not None and any(hold_ms(node) is not None for node in self.flow.stateful)
 
     @property
     def skips_changes(self) -> bool:
@@ -199,7 +202,7 @@ class QueryGraph:
         return found
 
     def orders(self, node: QueryNode) -> dict[int, TimeOrder]:
-        """By input number, how the query sorts a topic that several tasks write. Empty if order cannot matter to it."""
+        """By input number, how the query sorts a topic that is not in time order. Empty if order cannot matter to it."""
         query = node.query
         if query is None or not (node.flow or query.in_record_order or node in self.looked_up(node.pipeline)):
             return {}
@@ -207,8 +210,9 @@ class QueryGraph:
         for number, topic in enumerate(node.inputs):
             writers = self.writers(topic)
             feeding = {*writers, *(each for writer in writers for each in self.upstream(writer))}
-            if any(each.first.tasks > 1 or len(self.writers(each.output)) > 1 for each in feeding):
-                has_key_order = len(writers) == 1 and writers[0].keeps_keys
+            is_delayed = any(each.holds_rows for each in feeding)
+            if is_delayed or any(each.first.tasks > 1 or len(self.writers(each.output)) > 1 for each in feeding):
+                has_key_order = len(writers) == 1 and writers[0].keeps_keys and not is_delayed
                 needs_it = topic in node.tables or (node.aggregates_by_offset and has_key_order)
                 found[number] = TimeOrder.WITHIN_KEYS if needs_it else TimeOrder.STRICT
         return found

@@ -8,7 +8,8 @@ A correction that changes what the readers of a result topic get applies only fr
         decoded key, in any format and partition; a key's windows share a result partition; a key of several NULLs is a key;
         INSERT INTO writes as its target's producers do, in its column order; a result's key columns are in the key's order;
         records are read with Connect's and Debezium's types and with defaults; bare Avro bytes have no length; a
-        TIMESTAMP in an unstated unit finer than milliseconds is a dead letter
+        TIMESTAMP in an unstated unit finer than milliseconds is a dead letter; a grace period covers the delay of the
+        file's earlier queries (`delays.py`)
 """
 
 from __future__ import annotations

@@ -193,6 +193,15 @@ def nodes_of(node: Node) -> Iterator[Node]:
     yield node
 
 
+def hold_ms(node: Node) -> int | None:
+    """How long the node holds rows back; None if it does not."""
+    if isinstance(node, Join) and node.kind == STREAM_STREAM and (node.keeps_left or node.keeps_right):
+        return None if node.eager else max(node.before_ms, node.after_ms) + node.grace_ms
+    if isinstance(node, Group) and node.final and node.window is not None:
+        return node.window.size_ms + node.window.grace_ms
+    return None
+
+
 def stores_of(node: Stateful) -> tuple[str, ...]:
     """The names of a node's stores."""
     if isinstance(node, References):

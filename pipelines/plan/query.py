@@ -133,6 +133,8 @@ LISTS = (
 # The collections whose state is a JSON object instead of a list.
 OBJECTS = ("attr", "collect_map", "histogram")
 ORDERED = frozenset((LATEST, EARLIEST, DEVIATION, VARIANCE, *LISTS))
+# The aggregates whose result shows the order of a key's records.
+BY_OFFSET = frozenset((LATEST, EARLIEST, "latest_n", "earliest_n", "collect_list"))
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import DESIRED, STOPPED
 from pipelines.plan import EVERY_RECORD, Query, Source
 from pipelines.plan.conventions import Conventions
+from pipelines.plan.delays import Plan, with_upstream_grace
 from pipelines.plan.flow import flow_of, stages_of
 from pipelines.plan.stage import Stage, stage_of
 from pipelines.sql import Code, Parsed, SqlError
@@ -190,13 +191,13 @@ class Definitions:
             yield replace(plans[pipeline], emission=EVERY_RECORD)
 
     def chains(self) -> Iterator[list[Stage]]:
-        """The stages of each of `queries`."""
-        for pipeline, query in zip(self._memory.in_order("pipeline"), self.queries(), strict=True):
+        """The stages of each of `queries`, with the grace periods that they have in one file."""
+        pipelines, plans = self._memory.in_order("pipeline"), list[Plan]()
+        for pipeline, query in zip(pipelines, self.queries(), strict=True):
             flow = flow_of(self.catalogue.chain(pipeline, query.name)[-1])
-            if flow is None:
-                yield [stage_of(query)]
-            else:
-                yield stages_of(replace(flow, query=replace(flow.query, emission=EVERY_RECORD)), pipeline)
+            plans.append(query if flow is None else replace(flow, query=replace(flow.query, emission=EVERY_RECORD)))
+        for pipeline, plan in zip(pipelines, with_upstream_grace(plans), strict=True):
+            yield [stage_of(plan)] if isinstance(plan, Query) else stages_of(plan, pipeline)
 
 
 def _sql_error(parsed: Parsed, refusal: Refusal) -> SqlError:

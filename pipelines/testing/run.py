@@ -6,13 +6,15 @@ from __future__ import annotations
 
 import heapq
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING
 
 from pipelines.formats import schemas
 from pipelines.plan import Source
+from pipelines.plan.delays import plan_of, topic_delays
+from pipelines.plan.flow import flow_of
 from pipelines.plan.stage import Stage
 from pipelines.sql import Code, SqlError, parse_script
 from pipelines.sql.parser.statements import count_statements
@@ -138,23 +140,35 @@ def _run(case: Case, spark: Session, batch_records: int | None = None) -> tuple[
         log.append((record.topic, topic.records[-1]))
     written: dict[str, int] = {}
     logs = [log]
-    for stages in definitions.chains():
+    chains = list(definitions.chains())
+    delayed = topic_delays([plan for stages in chains if (plan := plan_of(stages[-1]))])
+    for stages in chains:
         name = stages[-1].output.topic
         written.setdefault(name, len(topics[name].records))
         results = evaluate(
-            stages, _in_order(logs, stages), topics[name].source, spark, batch_records or case.batch_records
+            stages, _in_order(logs, stages, delayed), topics[name].source, spark, batch_records or case.batch_records
         )
         topics[name].records += results
         logs.append([(name, each) for each in results])
     return topics, written
 
 
-def _in_order(logs: list[list[tuple[str, Stored]]], stages: Sequence[Stage]) -> list[tuple[str, Stored]]:
-    """The input and the earlier queries' results. A query with state takes them merged by time, as it would live."""
+def _in_order(
+    logs: list[list[tuple[str, Stored]]], stages: Sequence[Stage], delayed: Collection[str]
+) -> list[tuple[str, Stored]]:
+    """The input and the earlier queries' results. A query with state takes them merged by time, as it would live.
+
+    A window or join sorts the results in the `delayed` topics that it reads as streams, as the driver does.
+    """
     topics = {each.topic for each in stages[0].inputs}
     read = [[(topic, record) for topic, record in log if topic in topics] for log in logs]
     if all(stage.stateless for stage in stages):
         return list(chain.from_iterable(read))
+    if (flow := flow_of(stages[0])) is not None:
+        delayed = {each.source.topic for each in flow.reads if not each.identity}.intersection(delayed)
+    for results in read[1:] if stages[0].aligns_time else ():
+        if results and results[0][0] in delayed:
+            results.sort(key=lambda each: each[1].time_ms)
     return list(heapq.merge(*read, key=lambda each: each[1].time_ms))
 
 

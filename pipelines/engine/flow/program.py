@@ -38,7 +38,6 @@ from pipelines.plan.editions import read_by
 from pipelines.plan.flow import (
     AS_OF,
     SESSION,
-    STREAM_STREAM,
     STREAM_TABLE,
     Compute,
     Flow,
@@ -52,6 +51,7 @@ from pipelines.plan.flow import (
     References,
     Stateful,
     flow_of,
+    hold_ms,
     nodes_of,
 )
 from pipelines.plan.stage import Stage
@@ -64,15 +64,6 @@ def flow_program(stage: Stage) -> Program:
     assert flow is not None
     assert isinstance(stage.definition, dict)
     return _Builder(flow, stage.on_error, stage.tasks).program(stage.definition["position"])
-
-
-def _hold_ms(node: Stateful) -> int | None:
-    """How long the node holds rows back; None if it does not."""
-    if isinstance(node, Join) and node.kind == STREAM_STREAM and (node.keeps_left or node.keeps_right):
-        return None if node.eager else max(node.before_ms, node.after_ms) + node.grace_ms
-    if isinstance(node, Group) and node.final and node.window is not None:
-        return node.window.size_ms + node.window.grace_ms
-    return None
 
 
 def _base(node: Node) -> Read | Stateful:
@@ -115,8 +106,8 @@ class _Builder:
             for base in waiting
             if self.positions.get(id(base), -1) < position
         ]
-        hold_ms, follows = _hold_ms(node), self._follows(position)
-        has_timers = hold_ms is not None or (isinstance(node, Group | Rank) and node.ttl_ms is not None)
+        held_ms, follows = hold_ms(node), self._follows(position)
+        has_timers = held_ms is not None or (isinstance(node, Group | Rank) and node.ttl_ms is not None)
         is_table = not isinstance(node, Join) or all(each.is_table for each in node.inputs)
         step, rest = self._split(node, self._step(position))
         operator = task.FlowOperator(
@@ -132,7 +123,7 @@ class _Builder:
             (operator, *rest, *(self._result(self._step(position).schema) if is_last else ())),
             every_task=has_timers,
             internal=not is_last,
-            clock=FlowClock(follows, hold_ms or 0) if has_timers or follows else Clock(),
+            clock=FlowClock(follows, held_ms or 0) if has_timers or follows else Clock(),
         )
 
     def _split(self, node: Stateful, step: task.Step) -> tuple[task.Step, tuple[Step, ...]]:
@@ -148,7 +139,7 @@ class _Builder:
         return pairs, (judge, task.RejectingBySlot(SettleJudged(step), self.flow.topics))
 
     def _follows(self, position: int) -> bool:
-        return any(_hold_ms(node) is not None for node in self.nodes[:position])
+        return any(hold_ms(node) is not None for node in self.nodes[:position])
 
     def _step(self, position: int) -> task.Step:
         node, query, follows = self.nodes[position], self.flow.query, self._follows(position)

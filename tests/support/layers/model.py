@@ -65,10 +65,18 @@ def input_of(seed, count):
 class LayeredFile:
     """Two to four queries. Each reads the one before it, and the last is a join or a window."""
 
+    # How far the newest stream's rows can be behind earlier ones. A final result waits that long for them.
+    _delay_ms = 0
+    _last_window_ms = WINDOW_MS
+
     def __init__(self, seed, records):
         self.input = input_of(seed, records)
         self._pick, self._statements = random.Random(f"file {seed}"), []
         self._all = [Relation(name, STREAM, self.input[self.input.source == name][list("kgvt")]) for name in SOURCES]
+        self._add_queries(seed)
+        self.results = self._all[len(SOURCES) :]
+
+    def _add_queries(self, seed):
         count = 2 + seed % 3
         while (left := count - len(self._statements)) > 0:
             newest = self._all[-1]
@@ -83,7 +91,6 @@ class LayeredFile:
                 # A second table, from a source.
                 makers, newest = [self._sum], self._all[0]
             self._pick.choice(makers)(newest)
-        self.results = self._all[len(SOURCES) :]
 
     def sql(self, prefix):
         """Each relation's topic is `<prefix>_<name>`."""
@@ -153,12 +160,50 @@ class LayeredFile:
         self._add(STREAM, f"{select} {within} ON l.k = r.k", frame, has_ties=True)
 
     def _windows(self, s, emit="CHANGES"):
-        rows = s.frame.assign(start=s.frame.t // WINDOW_MS * WINDOW_MS)
+        size_ms = self._last_window_ms
+        rows = s.frame.assign(start=s.frame.t // size_ms * size_ms)
         frame = rows.groupby(["g", "start"], as_index=False).agg(v=("v", "sum"), t=("t", "max"))
-        frame = frame[frame.start + WINDOW_MS <= rows.t.max()] if emit == "FINAL" else frame
-        window = f"WINDOW TUMBLING (SIZE {WINDOW_MS} MILLISECONDS, GRACE PERIOD 0 MILLISECONDS)"
+        frame = frame[frame.start + size_ms + self._delay_ms <= rows.t.max()] if emit == "FINAL" else frame
+        window = f"WINDOW TUMBLING (SIZE {size_ms} MILLISECONDS, GRACE PERIOD 0 MILLISECONDS)"
         select = f"SELECT g AS k, SUM(v) AS v, MAX(k) AS g FROM {s.name} {window} GROUP BY g EMIT {emit}"
         self._add(WINDOWS, select, frame.rename(columns={"g": "k"}))
 
     def _final(self, s):
         self._windows(s, "FINAL")
+
+
+class DelayedFile(LayeredFile):
+    """An outer join or final results feed a window without a grace period, directly or through other queries."""
+
+    _last_window_ms = 50
+
+    def _add_queries(self, seed):
+        [self._outer_pairs, self._hopping_rows, self._tumbling_rows][seed % 3](self._all[0])
+        for maker in self._pick.sample([self._filter, self._rekey, self._hopping_rows], seed // 3 % 3):
+            maker(self._all[-1])
+        self._pick.choice([self._final, self._windows])(self._all[-1])
+
+    def _outer_pairs(self, left):
+        right, how, within_ms = self._all[1], self._pick.choice(["LEFT", "FULL"]), 4 * WITHIN_MS
+        found = left.frame.reset_index().merge(right.frame.reset_index(), on="k", suffixes=("", "_r"))
+        found = found[(found.t - found.t_r).abs() <= within_ms]
+        pairs = found.assign(v=found.v + found.v_r, t=found[["t", "t_r"]].max(axis=1))[list("kgvt")]
+        alone = pd.concat([left.frame.drop(found["index"]), right.frame.drop(found["index_r"])][: 1 + (how == "FULL")])
+        frame = pd.concat([pairs, alone[alone.t + within_ms < self.input.t.max()]])
+        select = "SELECT ROWKEY AS k, COALESCE(l.g, r.g) AS g, COALESCE(l.v, 0) + COALESCE(r.v, 0) AS v"
+        within = f"WITHIN {within_ms} MILLISECONDS GRACE PERIOD 0 MILLISECONDS"
+        self._add(STREAM, f"{select} FROM {left.name} l {how} JOIN {right.name} r {within} ON l.k = r.k", frame)
+        self._delay_ms = within_ms
+
+    def _hopping_rows(self, s, advance_ms=WINDOW_MS // 2):
+        starts = (s.frame.t // advance_ms * advance_ms - back for back in range(0, WINDOW_MS, advance_ms))
+        rows = pd.concat([s.frame.assign(start=each) for each in starts])
+        frame = rows.groupby(["k", "start"], as_index=False).agg(g=("g", "max"), v=("v", "sum"), t=("t", "max"))
+        frame = frame[frame.start + WINDOW_MS + self._delay_ms <= rows.t.max()].rename(columns={"k": "g", "g": "k"})
+        window = f"WINDOW HOPPING (SIZE {WINDOW_MS} MILLISECONDS, ADVANCE BY {advance_ms} MILLISECONDS)"
+        final = f"SELECT k, MAX(g) AS g, SUM(v) AS v FROM {s.name} {window} GROUP BY k EMIT FINAL"
+        self._add(STREAM, f"SELECT g AS k, k AS g, v FROM ({final}) PARTITION BY g", frame[list("kgvt")])
+        self._delay_ms = WINDOW_MS - advance_ms
+
+    def _tumbling_rows(self, s):
+        self._hopping_rows(s, WINDOW_MS)

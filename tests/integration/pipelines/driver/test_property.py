@@ -14,18 +14,21 @@ from pipelines.testing.run import results_of
 from statestore.failpoints import arm, is_armed
 from tests.release.matrix.script import caught_up
 from tests.support.feed import create_topic, read_topic
-from tests.support.layers.model import PARTITIONS, SOURCES, LayeredFile
+from tests.support.layers.model import PARTITIONS, SOURCES, DelayedFile, LayeredFile
 from tests.support.pipeline import PipelineUnderTest, settings_for
 
 RECORDS = 2500
 POINTS = ("driver.done", "driver.planned", "driver.some-committed", "driver.all-committed")
 QUICK_SEEDS = (1, 7)
 SEEDS = [seed if seed in QUICK_SEEDS else pytest.param(seed, marks=pytest.mark.full) for seed in range(16)]
+DELAYED_SEEDS = [seed if seed == 6 else pytest.param(seed, marks=pytest.mark.full) for seed in range(9)]
 
 
-@pytest.mark.parametrize("seed", range(24))
-def test_the_test_runner_agrees_with_the_model(seed):
-    file = LayeredFile(seed, 300)
+@pytest.mark.parametrize(
+    ("kind", "seed"), [*((LayeredFile, seed) for seed in range(24)), *((DelayedFile, seed) for seed in range(9))]
+)
+def test_the_test_runner_agrees_with_the_model(kind, seed):
+    file = kind(seed, 300 if kind is LayeredFile else 800)
     assert _tested(file) == _expected(file), file.sql("p")
 
 
@@ -34,6 +37,13 @@ def test_the_test_runner_agrees_with_the_model(seed):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_pipeline_agrees_with_the_test_runner_and_the_model(tmp_path, kafka, unique, points, seed, is_live):
     _check(settings_for(tmp_path / "home", kafka), kafka, unique, points, seed, is_live=is_live)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("is_live", [False, True], ids=["backlog", "live"])
+@pytest.mark.parametrize("seed", DELAYED_SEEDS)
+def test_results_that_were_held_back_are_not_late(tmp_path, kafka, unique, points, seed, is_live):
+    _check(settings_for(tmp_path / "home", kafka), kafka, unique, points, seed, is_live=is_live, kind=DelayedFile)
 
 
 @pytest.mark.full
@@ -50,8 +60,8 @@ def test_spark_gives_the_same(settings, kafka, unique, points):
     _check(settings.model_copy(update={"small_batch_records": 0}), kafka, unique, points, 7, is_live=False)
 
 
-def _check(settings, kafka, unique, points, seed, *, is_live):
-    file, pick = LayeredFile(seed, RECORDS), random.Random(seed)
+def _check(settings, kafka, unique, points, seed, *, is_live, kind=LayeredFile):
+    file, pick = kind(seed, RECORDS), random.Random(seed)
     for source in SOURCES:
         create_topic(kafka, f"{unique}_{source}", PARTITIONS)
     environment = {"ROLLFORWARD_FAILPOINTS": str(points)}

@@ -13,10 +13,10 @@ from pipelines.sql import parse_pipeline
 WINDOW = "WINDOW TUMBLING (SIZE 1 SECOND, GRACE PERIOD 2 SECONDS)"
 
 
-def nodes(pipeline, streams, *statements):
+def nodes(pipeline, streams, *statements, tasks=2):
     """The queries by name. Every stream or table has its name as its topic."""
     declared = [f"CREATE STREAM {s} (k STRING KEY, v STRING) WITH (kafka_topic='{s}', format='json')" for s in streams]
-    parsed = parse_pipeline(";\n".join([*declared, *statements]) + ";", pipeline=pipeline, default_tasks=2)
+    parsed = parse_pipeline(";\n".join([*declared, *statements]) + ";", pipeline=pipeline, default_tasks=tasks)
     chains = {}
     for plan in in_stages(parsed.plans, pipeline):
         chains.setdefault(stage_of(plan).query, []).append(DeployedQuery(pipeline, plan, "", ""))
@@ -116,3 +116,10 @@ def test_a_reader_keeps_the_order_of_a_key_where_it_shows():
     assert TimeOrder.STRICT is order(kept, "COUNT(*)") is order(moved, "LATEST_BY_OFFSET(v)")
     assert TimeOrder.WITHIN_KEYS is order(kept, "LATEST_BY_OFFSET(v)")
     assert order(kept, "COUNT(*)", window="") is None
+
+
+def test_a_window_sorts_results_that_were_held_back_even_by_one_task():
+    outer = "SELECT l.k AS k, r.v AS v FROM s l LEFT JOIN s r WITHIN 1 HOUR GRACE PERIOD 0 SECONDS ON l.k = r.k"
+    latest = create("TABLE", "r", f"SELECT k, LATEST_BY_OFFSET(v) AS x FROM c {WINDOW} GROUP BY k")
+    found = nodes("p", "s", create("STREAM", "u", outer), copy("c", "u"), latest, tasks=1)
+    assert {0: TimeOrder.STRICT} == graph_of(found).orders(found["r"])

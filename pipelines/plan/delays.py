@@ -1,0 +1,168 @@
+"""How long queries hold results back, and the grace period that their readers need.
+
+An outer join of streams emits an unmatched row when it expires, and EMIT FINAL emits a window when it closes. These results
+keep their event time, so they follow newer ones in the result topic. A reader whose grace period is shorter than that delay
+would drop them as late, but only if they came in a later batch. So its plan gets a longer grace period.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from pipelines.plan.flow import (
+    AS_OF,
+    SESSION,
+    STREAM_STREAM,
+    STREAM_TABLE,
+    Compute,
+    Flow,
+    Group,
+    Join,
+    Keyed,
+    Node,
+    Read,
+    flow_of,
+    hold_ms,
+    nodes_of,
+)
+from pipelines.plan.query import Query, Window
+from pipelines.plan.stage import Stage
+
+Plan = Query | Flow
+
+
+@dataclass(frozen=True)
+class Delay:
+    """How late rows can come because `query` holds them back.
+
+    behind_input_ms: how far a row's time can be behind that query's input.
+    behind_rows_ms: how far it can be behind earlier rows, if each batch is sorted by time. None if the rows are mixed with
+        others, whose time goes on while that query's input pauses.
+    is_own: an earlier stage of the same query holds them, so the later stages already wait (`engine/flow/clock.py`).
+    """
+
+    query: str
+    behind_input_ms: int
+    behind_rows_ms: int | None
+    is_own: bool = False
+
+    @property
+    def grace_ms(self) -> int:
+        """The grace period that a window or join of these rows needs."""
+        if self.is_own:
+            return 0
+        return self.behind_input_ms if self.behind_rows_ms is None else self.behind_rows_ms
+
+
+def plan_of(last: Stage) -> Plan | None:
+    """The plan of the SQL query that ends with this stage; None for a script or a sink."""
+    return last.definition if isinstance(last.definition, Query) else flow_of(last)
+
+
+def query_of(plan: Plan) -> Query:
+    """The query that writes the plan's results."""
+    return plan.query if isinstance(plan, Flow) else plan
+
+
+def rows_of(plan: Plan) -> Node:
+    """The plan as the tree of a flow, with only what affects time."""
+    if isinstance(plan, Flow):
+        return plan.rows
+    read = Read(plan.source)
+    return read if plan.stateless else Group((Keyed(read, None, plan.changelog),), plan.aggregates, plan.window)
+
+
+def topic_delays(plans: Sequence[Plan]) -> dict[str, Delay]:
+    """The delay of each result topic that has one. Delays do not add up around a cycle."""
+    found: dict[str, Delay] = {}
+    if all(hold_ms(node) is None for plan in plans for node in nodes_of(rows_of(plan))):
+        return found
+    written: dict[str, list[Delay | None]] = defaultdict(list)
+    for plan in _writers_first(plans):
+        query = query_of(plan)
+        delay = delay_of(rows_of(plan), found, query.name)
+        written[query.output_topic].append(delay and replace(delay, is_own=False))
+        if query.sql.startswith("INSERT"):
+            # Other producers may write the target too.
+            written[query.output_topic].append(None)
+        if merged := _merged(written[query.output_topic]):
+            found[query.output_topic] = merged
+    return found
+
+
+def _writers_first(plans: Sequence[Plan]) -> Iterator[Plan]:
+    waiting = [(plan, plan.topics if isinstance(plan, Flow) else (plan.source.topic,)) for plan in plans]
+    while waiting:
+        unfinished = {query_of(plan).output_topic for plan, _ in waiting}
+        yield waiting.pop(next((at for at, (_, topics) in enumerate(waiting) if unfinished.isdisjoint(topics)), 0))[0]
+
+
+def _merged(delays: Sequence[Delay | None]) -> Delay | None:
+    """The delay of the rows of several inputs together."""
+    known = [each for each in delays if each is not None]
+    if len(delays) == 1 or not known:
+        return delays[0]
+    return replace(max(known, key=lambda each: (not each.is_own, each.behind_input_ms)), behind_rows_ms=None)
+
+
+def input_delay(node: Group | Join, topics: Mapping[str, Delay], query: str) -> Delay | None:
+    """The delay of the rows that advance the node's stream time. `topics` is as from `topic_delays`."""
+    is_lookup = isinstance(node, Join) and node.kind in (STREAM_TABLE, AS_OF)
+    return _merged([delay_of(each.rows, topics, query) for each in (node.inputs[:1] if is_lookup else node.inputs)])
+
+
+def delay_of(node: Node, topics: Mapping[str, Delay], query: str) -> Delay | None:
+    """The delay of the rows of one of the query's nodes; None if nothing holds them back."""
+    if isinstance(node, Read):
+        return topics.get(node.source.topic)
+    if not isinstance(node, Group | Join):
+        return delay_of(node.rows if isinstance(node, Compute) else node.inputs[0].rows, topics, query)
+    before = input_delay(node, topics, query)
+    held_ms = hold_ms(_with_grace(node, before))
+    if held_ms is None:
+        return before
+    behind_rows_ms = held_ms
+    if isinstance(node, Group) and node.window is not None:
+        # Windows close in the order of their ends, so only the results of overlapping ones are out of order.
+        behind_rows_ms = 0 if node.window.kind == SESSION else node.window.size_ms - node.window.advance_ms
+    return Delay(query, held_ms + (before.behind_input_ms if before else 0), behind_rows_ms, is_own=True)
+
+
+def with_upstream_grace(plans: Sequence[Plan]) -> list[Plan]:
+    """The plans, with each grace period raised to the delay of its input. Those of edition 0 stay as they are."""
+    topics = topic_delays(plans)
+    return [_adjusted(plan, topics) if topics and query_of(plan).edition else plan for plan in plans]
+
+
+def _adjusted(plan: Plan, topics: Mapping[str, Delay]) -> Plan:
+    if isinstance(plan, Flow):
+        return replace(plan, rows=_adjusted_rows(plan.rows, topics))
+    delay = topics.get(plan.source.topic)
+    return plan if plan.window is None or delay is None else replace(plan, window=_longer(plan.window, delay))
+
+
+def _adjusted_rows(node: Node, topics: Mapping[str, Delay]) -> Node:
+    if isinstance(node, Read):
+        return node
+    if isinstance(node, Compute):
+        return replace(node, rows=_adjusted_rows(node.rows, topics))
+    if isinstance(node, Group | Join):
+        node = _with_grace(node, input_delay(node, topics, ""))
+    inputs: Any = tuple(replace(each, rows=_adjusted_rows(each.rows, topics)) for each in node.inputs)
+    return replace(node, inputs=inputs)
+
+
+def _with_grace(node: Group | Join, delay: Delay | None) -> Group | Join:
+    if delay is None:
+        return node
+    if isinstance(node, Group):
+        return node if node.window is None else replace(node, window=_longer(node.window, delay))
+    return replace(node, grace_ms=max(node.grace_ms, delay.grace_ms)) if node.kind == STREAM_STREAM else node
+
+
+def _longer(window: Window, delay: Delay) -> Window:
+    grace_ms = max(window.grace_ms, delay.grace_ms)
+    return replace(window, grace_ms=grace_ms, retention_ms=max(window.retention_ms, window.size_ms + grace_ms))
