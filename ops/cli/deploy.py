@@ -70,9 +70,9 @@ def deploy(
     from pipelines.metastore.embedded import deploy as deploy_pipeline
     from pipelines.metastore.source_schemas import pipeline_warnings
     from pipelines.metastore.timing_warnings import deploy_warnings
-    from pipelines.plan.flow import flow_of, result_query
     from pipelines.plan.replacement import QueryChange
     from pipelines.plan.sink import sink_plan
+    from pipelines.plan.sql_plan import result_query, sql_plan_of
     from pipelines.sql.planner.pipeline import notices_of
 
     backfill = schedule.from_options(cron, lookback, timezone, tables, prefix="--backfill-")
@@ -109,13 +109,13 @@ def deploy(
     queries = [
         {
             "query": query.name,
-            "source": ", ".join(flow.topics) if (flow := flow_of(deployed.stage)) else query.source.topic,
+            "source": ", ".join(sql_plan.topics),
             "output_topic": query.output_topic,
             "store": query.store,
             "tasks": query.tasks,
         }
         for deployed in deployed_queries(row)
-        if (query := result_query(deployed.stage))
+        if (query := result_query(deployed.stage)) and (sql_plan := sql_plan_of(deployed.stage))
     ]
     sinks = [
         {"query": deployed.stage.name, "source": plan.source.topic, "sink": plan.sink, "table": plan.table}

@@ -14,7 +14,7 @@ from ops.demo.expected import ONLY_IN_TOPIC, TABLES, Rows, delays_by_visibility
 from ops.demo.watch import Watch
 from pipelines.formats.result_keys import decode_key
 from pipelines.plan import Query
-from pipelines.plan.flow import result_query
+from pipelines.plan.sql_plan import result_query
 from pipelines.reads.store_reader import StoreReader
 from statestore.kafka.reader import Reader
 from statestore.store import Isolation

@@ -9,7 +9,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from pipelines.config.settings import Settings
 from pipelines.console import describe
@@ -29,11 +29,9 @@ from pipelines.metastore.source_schemas import schema_warnings
 from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.timing_warnings import deploy_warnings
 from pipelines.metastore.validate import require_writable
-from pipelines.plan import Query as Plan
 from pipelines.plan.conventions import Conventions
-from pipelines.plan.flow import Flow, flow_of
 from pipelines.plan.sink import SQL_SINK
-from pipelines.plan.table_stages import in_stages
+from pipelines.plan.sql_plan import SqlPlan
 from pipelines.sql import Parsed
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, invalid_input, locate, reject
@@ -280,21 +278,15 @@ class MetastoreExecutor:
         )
 
     def _explain(self, statement: t.Explain, catalogue: SnapshotCatalogue) -> Result:
-        from pipelines.console.explain import explain_flow, explain_rows, spark_plan
+        from pipelines.console.explain import explain_deployed, explain_planned
 
         if statement.statement is None:
-            deployed = self._query(statement.query or "")
-            query, pipeline = flow_of(deployed.stage) or deployed.query, deployed.pipeline
+            rows = explain_deployed(self._query(statement.query or ""), self._spark)
         else:
-            query, pipeline = self._planned(statement.statement, catalogue)
-            if isinstance(query, Plan):
-                query = cast(Plan, in_stages([query], pipeline)[-1])
-        if isinstance(query, Flow):
-            return Result(columns=("property", "value"), rows=explain_flow(query, pipeline))
-        text = spark_plan(query, self._spark())
-        return Result(columns=("property", "value"), rows=[*explain_rows(query, pipeline), ("spark plan", text)])
+            rows = explain_planned(*self._planned(statement.statement, catalogue), self._spark)
+        return Result(columns=("property", "value"), rows=rows)
 
-    def _planned(self, statement: t.Statement, catalogue: SnapshotCatalogue) -> tuple[Plan | Flow, str]:
+    def _planned(self, statement: t.Statement, catalogue: SnapshotCatalogue) -> tuple[SqlPlan, str]:
         """Plan a statement without executing it. Returns the plan, and the name that its pipeline would have."""
         tasks = self._settings.tasks
         statement = with_types(statement, catalogue.types())
@@ -302,16 +294,16 @@ class MetastoreExecutor:
             case t.CreateAs():
                 statement = FullCatalogue(catalogue.snapshot).qualified(statement)
                 planned = plan_create(statement, catalogue, topic=statement.name.text, tasks=tasks)
-                return planned.flow or planned.query, query_pipeline(statement)
+                return planned.plan, query_pipeline(statement)
             case t.InsertSelect():
                 statement = FullCatalogue(catalogue.snapshot).qualified(statement)
                 planned = plan_insert(statement, catalogue, name="insertquery", tasks=tasks)
-                return planned.flow or planned.query, "insertquery"
+                return planned.plan, "insertquery"
             case t.Query(select=select) if select.emit is not None:
                 kind = result_kind(select, catalogue)
                 named = t.CreateAs(kind, Name("EXPLAINED", "explained", select.at), None, select)
                 planned = plan_create(named, catalogue, topic="EXPLAINED", tasks=tasks, transient=True)
-                return planned.flow or planned.query, query_pipeline(named)
+                return planned.plan, query_pipeline(named)
         raise reject(
             Code.STATEMENT_NOT_ALLOWED,
             statement.at,

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import structlog
 
 from pipelines.config.settings import Settings
-from pipelines.driver.query_graph import QueryGraph, QueryNode, query_nodes, with_every_change
+from pipelines.driver.query_graph import QueryGraph, QueryNode, query_nodes
 from pipelines.driver.rounds import GroupMember, Rounds
 from pipelines.driver.services import Services
 from pipelines.driver.upstream_wait import Blocker
@@ -17,6 +17,7 @@ from pipelines.metastore.deploy import DeployedQuery
 from pipelines.metastore.projection import Position, Projection
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.timing_warnings import timing_warnings
+from pipelines.plan.sql_plan import with_every_change
 from statestore.errors import RollforwardError, Unavailable, text_of
 from statestore.kafka.admin import Admin
 
@@ -114,7 +115,7 @@ class GroupCoordinator:
     def _warn_of_delays(self) -> None:
         """Repeat the warnings of the deploy, since an upstream may have been deployed later."""
         upstream = {each for node in self._own for each in self._graph.upstream(node)}.difference(self._own)
-        own, others = ([plan for q in some if (plan := q.flow or q.query)] for some in (self._own, upstream))
+        own, others = ([q.plan for q in some if q.plan is not None] for some in (self._own, upstream))
         for warning in timing_warnings(own, others):
             log.warning(warning, pipeline=self._name)
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 
 from pipelines.metastore.deploy import DeployedQuery, deployed_chains
@@ -16,17 +15,16 @@ from pipelines.plan.flow import (
     SESSION,
     STREAM_STREAM,
     STREAM_TABLE,
-    Flow,
     Group,
     Join,
     Node,
     Read,
-    flow_of,
     hold_ms,
     nodes_of,
 )
-from pipelines.plan.query import BY_OFFSET, Window, query_from_json, query_to_json
+from pipelines.plan.query import BY_OFFSET, Window
 from pipelines.plan.sink import SQL_SINK
+from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.stage import Stage
 from pipelines.plan.trees import columns_of
 from pipelines.sources.idle_inputs import Lateness
@@ -59,28 +57,27 @@ class QueryNode:
         return self.stages[-1].stage.output.topic
 
     @cached_property
-    def flow(self) -> Flow | None:
-        return flow_of(self.first)
+    def plan(self) -> SqlPlan | None:
+        """None for a script."""
+        return sql_plan_of(self.stages[-1].stage)
 
     @property
     def query(self) -> Query | None:
         """The SQL query that writes the result; None for a script."""
-        return self.stages[-1].sql if self.flow is None else self.flow.query
+        return None if self.plan is None else self.plan.query
 
     @property
     def tables(self) -> set[str]:
         """The topics that it reads as tables."""
-        if self.flow is not None:
-            return {read.source.topic for read in self.flow.reads if read.identity}
-        return set(self.inputs) if self.query is not None and self.query.changelog else set()
+        return set() if self.plan is None else self.plan.tables
 
     def lateness(self) -> Iterator[tuple[str, Lateness]]:
         """Each input stream with each window or join for which its records can be late."""
-        if self.flow is None:
-            if self.query is not None and self.query.window is not None:
-                yield self.inputs[0], _lateness_of(self.query.window)
+        if self.plan is None:
             return
-        for node in self.flow.stateful:
+        if (window := self.plan.source_window) is not None:
+            yield self.inputs[0], _lateness_of(window)
+        for node in self.plan.stateful:
             if isinstance(node, Group) and node.window is not None:
                 rule = _lateness_of(node.window)
             elif isinstance(node, Join) and node.kind == STREAM_STREAM:
@@ -91,19 +88,19 @@ class QueryNode:
 
     def lookups(self) -> set[str]:
         """The topics behind the tables that it joins a stream with."""
-        nodes = () if self.flow is None else self.flow.stateful
+        nodes = () if self.plan is None else self.plan.stateful
         joins = (node for node in nodes if isinstance(node, Join) and node.kind in (STREAM_TABLE, AS_OF))
         return {read.source.topic for join in joins for read in _reads(join.inputs[1].rows)}
 
     @property
     def aggregates_by_offset(self) -> bool:
-        groups = [self.query] if self.flow is None else [n for n in self.flow.stateful if isinstance(n, Group)]
-        return any(call.function in BY_OFFSET for each in groups if each is not None for call in each.aggregates)
+        groups = () if self.plan is None else self.plan.aggregations
+        return any(call.function in BY_OFFSET for each in groups for call in each.aggregates)
 
     @property
     def holds_rows(self) -> bool:
         """Whether it writes some results after newer ones; see `plan/delays.py`."""
-        return self.flow is not None and any(hold_ms(node) is not None for node in self.flow.stateful)
+        return self.plan is not None and any(hold_ms(node) is not None for node in self.plan.stateful)
 
     @property
     def skips_changes(self) -> bool:
@@ -203,8 +200,7 @@ class QueryGraph:
 
     def orders(self, node: QueryNode) -> dict[int, TimeOrder]:
         """By input number, how the query sorts a topic that is not in time order. Empty if order cannot matter to it."""
-        query = node.query
-        if query is None or not (node.flow or query.in_record_order or node in self.looked_up(node.pipeline)):
+        if node.plan is None or not (node.plan.in_record_order or node in self.looked_up(node.pipeline)):
             return {}
         found = {}
         for number, topic in enumerate(node.inputs):
@@ -225,14 +221,6 @@ def query_nodes(pipeline: PipelineDefinition) -> list[QueryNode]:
         for name, stages in deployed_chains(pipeline).items()
         if stages[0].stage.kind != SQL_SINK
     ]
-
-
-def with_every_change(stage: Stage) -> Stage:
-    """A stage of a SQL query as it is with `emit='every-record'`. Its stores are the same."""
-    if isinstance(stage.definition, Query):
-        return replace(stage, definition=replace(stage.definition, emission=EVERY_RECORD))
-    query = replace(query_from_json(json.dumps(stage.definition["query"])), emission=EVERY_RECORD)
-    return replace(stage, definition={**stage.definition, "query": json.loads(query_to_json(query))})
 
 
 def _lateness_of(window: Window) -> Lateness:

@@ -8,9 +8,10 @@ from dataclasses import replace
 
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.plan.delays import Delay, Plan, delay_of, input_delay, plan_of, query_of, rows_of, topic_delays
+from pipelines.plan.delays import Delay, delay_of, input_delay, rows_of, topic_delays
 from pipelines.plan.flow import AS_OF, STREAM_STREAM, STREAM_TABLE, Group, Join, Node, Rank, nodes_of
 from pipelines.plan.query import BY_OFFSET
+from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from statestore.errors import RollforwardError
 
 _DIFFERS = "so its results can differ between a backlog and live input"
@@ -18,7 +19,7 @@ _DIFFERS = "so its results can differ between a backlog and live input"
 
 def deploy_warnings(row: PipelineDefinition, registry: Registry) -> list[str]:
     """`timing_warnings` for a deployed pipeline."""
-    own, others = _plans(row), list[Plan]()
+    own, others = _plans(row), list[SqlPlan]()
     if any(isinstance(node, Group | Join | Rank) for plan in own for node in nodes_of(rows_of(plan))):
         for name in sorted(set(registry.pipeline_names()) - {row.name}):
             # The driver reports a pipeline whose plans cannot be read.
@@ -27,11 +28,11 @@ def deploy_warnings(row: PipelineDefinition, registry: Registry) -> list[str]:
     return timing_warnings(own, others)
 
 
-def _plans(row: PipelineDefinition) -> list[Plan]:
-    return list(filter(None, (plan_of(stages[-1].stage) for stages in deployed_chains(row).values())))
+def _plans(row: PipelineDefinition) -> list[SqlPlan]:
+    return list(filter(None, (sql_plan_of(stages[-1].stage) for stages in deployed_chains(row).values())))
 
 
-def timing_warnings(own: Sequence[Plan], others: Sequence[Plan]) -> list[str]:
+def timing_warnings(own: Sequence[SqlPlan], others: Sequence[SqlPlan]) -> list[str]:
     """Warnings about one pipeline's queries. `others` are those of all other pipelines."""
     topics, local = topic_delays([*own, *others]), topic_delays(own)
     for topic, delay in topics.items():
@@ -39,10 +40,10 @@ def timing_warnings(own: Sequence[Plan], others: Sequence[Plan]) -> list[str]:
             # Without rounds, a reader can see a window before all tasks have emitted the previous one.
             topics[topic] = replace(delay, behind_rows_ms=delay.behind_input_ms)
     found = (
-        f"query {query_of(plan).name} {problem}"
+        f"query {plan.query.name} {problem}"
         for plan in own
         for node in nodes_of(rows_of(plan))
-        for problem in _problems(node, topics, query_of(plan).name)
+        for problem in _problems(node, topics, plan.query.name)
     )
     return list(dict.fromkeys(found))
 

@@ -18,20 +18,16 @@ from pipelines.plan.flow import (
     STREAM_STREAM,
     STREAM_TABLE,
     Compute,
-    Flow,
     Group,
     Join,
     Keyed,
     Node,
     Read,
-    flow_of,
     hold_ms,
     nodes_of,
 )
-from pipelines.plan.query import Query, Window
-from pipelines.plan.stage import Stage
-
-Plan = Query | Flow
+from pipelines.plan.query import Window
+from pipelines.plan.sql_plan import SqlPlan
 
 
 @dataclass(frozen=True)
@@ -57,32 +53,23 @@ class Delay:
         return self.behind_input_ms if self.behind_rows_ms is None else self.behind_rows_ms
 
 
-def plan_of(last: Stage) -> Plan | None:
-    """The plan of the SQL query that ends with this stage; None for a script or a sink."""
-    return last.definition if isinstance(last.definition, Query) else flow_of(last)
-
-
-def query_of(plan: Plan) -> Query:
-    """The query that writes the plan's results."""
-    return plan.query if isinstance(plan, Flow) else plan
-
-
-def rows_of(plan: Plan) -> Node:
+def rows_of(plan: SqlPlan) -> Node:
     """The plan as the tree of a flow, with only what affects time."""
-    if isinstance(plan, Flow):
-        return plan.rows
-    read = Read(plan.source)
-    return read if plan.stateless else Group((Keyed(read, None, plan.changelog),), plan.aggregates, plan.window)
+    if plan.flow is not None:
+        return plan.flow.rows
+    query = plan.query
+    read = Read(query.source)
+    return read if query.stateless else Group((Keyed(read, None, query.changelog),), query.aggregates, query.window)
 
 
-def topic_delays(plans: Sequence[Plan]) -> dict[str, Delay]:
+def topic_delays(plans: Sequence[SqlPlan]) -> dict[str, Delay]:
     """The delay of each result topic that has one. Delays do not add up around a cycle."""
     found: dict[str, Delay] = {}
     if all(hold_ms(node) is None for plan in plans for node in nodes_of(rows_of(plan))):
         return found
     written: dict[str, list[Delay | None]] = defaultdict(list)
     for plan in _writers_first(plans):
-        query = query_of(plan)
+        query = plan.query
         delay = delay_of(rows_of(plan), found, query.name)
         written[query.output_topic].append(delay and replace(delay, is_own=False))
         if query.sql.startswith("INSERT"):
@@ -93,10 +80,10 @@ def topic_delays(plans: Sequence[Plan]) -> dict[str, Delay]:
     return found
 
 
-def _writers_first(plans: Sequence[Plan]) -> Iterator[Plan]:
-    waiting = [(plan, plan.topics if isinstance(plan, Flow) else (plan.source.topic,)) for plan in plans]
+def _writers_first(plans: Sequence[SqlPlan]) -> Iterator[SqlPlan]:
+    waiting = [(plan, plan.topics) for plan in plans]
     while waiting:
-        unfinished = {query_of(plan).output_topic for plan, _ in waiting}
+        unfinished = {plan.query.output_topic for plan, _ in waiting}
         yield waiting.pop(next((at for at, (_, topics) in enumerate(waiting) if unfinished.isdisjoint(topics)), 0))[0]
 
 
@@ -131,17 +118,20 @@ def delay_of(node: Node, topics: Mapping[str, Delay], query: str) -> Delay | Non
     return Delay(query, held_ms + (before.behind_input_ms if before else 0), behind_rows_ms, is_own=True)
 
 
-def with_upstream_grace(plans: Sequence[Plan]) -> list[Plan]:
+def with_upstream_grace(plans: Sequence[SqlPlan]) -> list[SqlPlan]:
     """The plans, with each grace period raised to the delay of its input. Those of edition 0 stay as they are."""
     topics = topic_delays(plans)
-    return [_adjusted(plan, topics) if topics and query_of(plan).edition else plan for plan in plans]
+    return [_adjusted(plan, topics) if topics and plan.query.edition else plan for plan in plans]
 
 
-def _adjusted(plan: Plan, topics: Mapping[str, Delay]) -> Plan:
-    if isinstance(plan, Flow):
-        return replace(plan, rows=_adjusted_rows(plan.rows, topics))
-    delay = topics.get(plan.source.topic)
-    return plan if plan.window is None or delay is None else replace(plan, window=_longer(plan.window, delay))
+def _adjusted(plan: SqlPlan, topics: Mapping[str, Delay]) -> SqlPlan:
+    if plan.flow is not None:
+        return replace(plan, flow=replace(plan.flow, rows=_adjusted_rows(plan.flow.rows, topics)))
+    query = plan.query
+    delay = topics.get(query.source.topic)
+    if query.window is None or delay is None:
+        return plan
+    return plan.with_query(replace(query, window=_longer(query.window, delay)))
 
 
 def _adjusted_rows(node: Node, topics: Mapping[str, Delay]) -> Node:

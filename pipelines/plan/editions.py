@@ -17,8 +17,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from pipelines.plan.flow import result_query
 from pipelines.plan.query import Query, Source
+from pipelines.plan.sql_plan import result_query
 from pipelines.plan.stage import Stage
 
 EDITION = 1

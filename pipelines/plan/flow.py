@@ -264,17 +264,6 @@ def with_rows(stage: Stage, rows: Node) -> Stage:
     return replace(stage, definition={**stage.definition, "rows": _plain(rows)})
 
 
-def result_query(stage: Stage) -> Query | None:
-    """The SQL query whose result topic the stage writes. That of a flow is given the flow's first source."""
-    if isinstance(stage.definition, Query):
-        return stage.definition
-    flow = None if stage.output.internal else flow_of(stage)
-    if flow is None:
-        return None
-    of_column = next((read.source.timestamp for read in flow.reads if read.source.timestamp), None)
-    return replace(flow.query, source=replace(flow.reads[0].source, timestamp=of_column))
-
-
 def _input(topic: str, flow: Flow) -> StageInput:
     sources = [read.source for read in flow.reads if read.source.topic == topic]
     headers = bool(flow.query.edition) or any(source.headers for source in sources)

@@ -38,6 +38,13 @@ class SqlPlan:
         return tuple(dict.fromkeys(source.topic for source in self.sources))
 
     @property
+    def streams(self) -> set[str]:
+        """The topics that it reads as streams."""
+        if self.flow is None:
+            return set(self.topics) - self.tables
+        return {read.source.topic for read in self.flow.reads if not read.identity}
+
+    @property
     def tables(self) -> set[str]:
         """The topics that it reads as tables."""
         if self.flow is None:

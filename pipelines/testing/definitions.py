@@ -18,8 +18,8 @@ from pipelines.metastore.statement import sql_statement
 from pipelines.metastore.validate import DESIRED, STOPPED
 from pipelines.plan import EVERY_RECORD, Query, Source
 from pipelines.plan.conventions import Conventions
-from pipelines.plan.delays import Plan, with_upstream_grace
-from pipelines.plan.flow import flow_of, stages_of
+from pipelines.plan.delays import with_upstream_grace
+from pipelines.plan.sql_plan import SqlPlan, single_query
 from pipelines.plan.stage import Stage, stage_of
 from pipelines.sql import Code, Parsed, SqlError
 from pipelines.sql.error import Refusal, locate, reject
@@ -104,8 +104,8 @@ class EveryTopic:
 
     def create_topics(self, pipeline: str, plan: Query | Stage) -> dict[str, str]:
         """Create nothing. Returns the plan, with one task if it is a `Query`, and topic names in place of ids."""
-        if isinstance(plan, Query):
-            plan = replace(plan, tasks=TASKS, output_partitions=plan.output_partitions or TASKS)
+        if (query := single_query(stage_of(plan))) is not None:
+            plan = replace(query, tasks=TASKS, output_partitions=query.output_partitions or TASKS)
         ids = (names.batches_topic(pipeline, plan.name), names.changelog_topic(pipeline, plan.name))
         return {"plan": stage_of(plan).text, "batches_topic_id": ids[0], "changelog_topic_id": ids[1]}
 
@@ -192,12 +192,12 @@ class Definitions:
 
     def chains(self) -> Iterator[list[Stage]]:
         """The stages of each of `queries`, with the grace periods that they have in one file."""
-        pipelines, plans = self._memory.in_order("pipeline"), list[Plan]()
+        pipelines, plans = self._memory.in_order("pipeline"), list[SqlPlan]()
         for pipeline, query in zip(pipelines, self.queries(), strict=True):
-            flow = flow_of(self.catalogue.chain(pipeline, query.name)[-1])
-            plans.append(query if flow is None else replace(flow, query=replace(flow.query, emission=EVERY_RECORD)))
+            plan = self.catalogue.plan(pipeline, query.name)
+            plans.append(plan.with_query(replace(plan.query, emission=EVERY_RECORD)))
         for pipeline, plan in zip(pipelines, with_upstream_grace(plans), strict=True):
-            yield [stage_of(plan)] if isinstance(plan, Query) else stages_of(plan, pipeline)
+            yield plan.stages(pipeline)
 
 
 def _sql_error(parsed: Parsed, refusal: Refusal) -> SqlError:

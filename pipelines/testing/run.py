@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from pipelines.formats import schemas
 from pipelines.plan import Source
-from pipelines.plan.delays import plan_of, topic_delays
-from pipelines.plan.flow import flow_of
+from pipelines.plan.delays import topic_delays
+from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage
 from pipelines.sql import Code, SqlError, parse_script
 from pipelines.sql.parser.statements import count_statements
@@ -141,7 +141,7 @@ def _run(case: Case, spark: Session, batch_records: int | None = None) -> tuple[
     written: dict[str, int] = {}
     logs = [log]
     chains = list(definitions.chains())
-    delayed = topic_delays([plan for stages in chains if (plan := plan_of(stages[-1]))])
+    delayed = topic_delays([plan for stages in chains if (plan := sql_plan_of(stages[-1]))])
     for stages in chains:
         name = stages[-1].output.topic
         written.setdefault(name, len(topics[name].records))
@@ -164,8 +164,8 @@ def _in_order(
     read = [[(topic, record) for topic, record in log if topic in topics] for log in logs]
     if all(stage.stateless for stage in stages):
         return list(chain.from_iterable(read))
-    if (flow := flow_of(stages[0])) is not None:
-        delayed = {each.source.topic for each in flow.reads if not each.identity}.intersection(delayed)
+    if (plan := sql_plan_of(stages[0])) is not None:
+        delayed = plan.streams.intersection(delayed)
     for results in read[1:] if stages[0].aligns_time else ():
         if results and results[0][0] in delayed:
             results.sort(key=lambda each: each[1].time_ms)

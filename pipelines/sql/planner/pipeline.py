@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from pipelines.config import names
 from pipelines.plan import Query, Source
-from pipelines.plan.delays import Plan, with_upstream_grace
+from pipelines.plan.delays import with_upstream_grace
 from pipelines.plan.editions import ALL_ORIGINAL, NONE_DEPLOYED, Editions
-from pipelines.plan.flow import stages_of
 from pipelines.plan.sink import sink_plan
+from pipelines.plan.sql_plan import SqlPlan
 from pipelines.plan.stage import Stage, stage_of
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, SqlError, locate, nearest, reject
@@ -118,7 +117,7 @@ class _Reader:
         self.queries: list[Query] = []
         self.places: list[int] = []
         self.plans: list[Query | Stage] = []
-        self.planned: list[Plan] = []
+        self.planned: list[SqlPlan] = []
         self.sinks: list[tuple[Stage, int]] = []
         self.targets: dict[str, Source] = {}
         self.unsized: set[str] = set()
@@ -138,7 +137,7 @@ class _Reader:
         self._check_own_topics()
         self._check_sinks()
         if (adjusted := with_upstream_grace(self.planned)) != self.planned:
-            self.plans = [stage for plan in adjusted for stage in self._stages(plan)]
+            self.plans = [stage for plan in adjusted for stage in plan.plans(self.pipeline)]
         relations = tuple(filter(None, map(self.relations.find, self.relations.names())))
         return Pipeline(
             self.pipeline,
@@ -225,7 +224,7 @@ class _Reader:
         if len(self.queries) == QUERIES_MAX:
             message = f"a pipeline may have at most {QUERIES_MAX:,} queries"
             raise reject(Code.QUERY_TOO_LARGE, at, message, "split the file into several pipelines")
-        if planned.query.output_topic in (planned.flow.topics if planned.flow else [planned.query.source.topic]):
+        if planned.query.output_topic in planned.plan.topics:
             raise reject(
                 Code.TOPIC_CONFLICT,
                 at,
@@ -239,7 +238,7 @@ class _Reader:
                 f"two queries are named {planned.query.name}",
                 "rename one, for INSERT INTO with QUERY_ID",
             )
-        plans = self._stages(planned.flow or planned.query)
+        plans = planned.plan.plans(self.pipeline)
         if taken := {plan.name for plan in plans} & {plan.name for plan in self.plans}:
             message = f"a query and a stage of another query are both named {min(taken)}"
             raise reject(Code.ALREADY_EXISTS, at, message, "rename one of the queries")
@@ -248,11 +247,8 @@ class _Reader:
             raise reject(Code.QUERY_TOO_LARGE, at, message, SPLIT_HINT)
         self.plans += plans
         self.queries.append(planned.query)
-        self.planned.append(planned.flow or planned.query)
+        self.planned.append(planned.plan)
         self.places.append(at)
-
-    def _stages(self, plan: Plan) -> Sequence[Query | Stage]:
-        return [plan] if isinstance(plan, Query) else stages_of(plan, self.pipeline)
 
     def _check_topic(self, query: Query, at: int) -> None:
         """Reject a result topic that is reserved or in use: two writers would mix their records, and an input would

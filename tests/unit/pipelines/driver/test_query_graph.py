@@ -1,9 +1,10 @@
 """Which queries advance together, which are waited for, and which sort their input."""
 
-from pipelines.driver.query_graph import QueryGraph, QueryNode, with_every_change
+from pipelines.driver.query_graph import QueryGraph, QueryNode
 from pipelines.metastore.deploy import DeployedQuery
 from pipelines.plan import EVERY_RECORD
 from pipelines.plan.flow import flow_of
+from pipelines.plan.sql_plan import with_every_change
 from pipelines.plan.stage import stage_of
 from pipelines.plan.table_stages import by_row_query, in_stages
 from pipelines.sources.idle_inputs import Lateness

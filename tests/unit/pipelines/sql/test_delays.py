@@ -7,9 +7,9 @@ import pytest
 
 from pipelines.engine.runners import program_of
 from pipelines.metastore.timing_warnings import timing_warnings
-from pipelines.plan.delays import plan_of
 from pipelines.plan.editions import ALL_ORIGINAL, NONE_DEPLOYED
 from pipelines.plan.replacement import by_query
+from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import stage_of
 from pipelines.sql import parse_pipeline
 from pipelines.testing.memory import MemoryQuery, Message
@@ -29,7 +29,7 @@ def chains(sql, editions=NONE_DEPLOYED):
 
 
 def plans(sql, editions=NONE_DEPLOYED):
-    return [plan_of(stages[-1]) for stages in chains(SOURCES + sql, editions)]
+    return [sql_plan_of(stages[-1]) for stages in chains(SOURCES + sql, editions)]
 
 
 def in_rounds(sql, records, size, editions=NONE_DEPLOYED):
@@ -59,7 +59,7 @@ def test_rounds_of_any_size_give_the_results_of_the_model(seed):
         for each in file.results:
             found = ((m.key, m.value, m.time_ms) for m in written if m.topic == f"p_{each.name}")
             assert each.expected() == each.contents(found), file.sql("p")
-    assert [] == timing_warnings([plan_of(stages[-1]) for stages in chains(file.sql("p"))], [])
+    assert [] == timing_warnings([sql_plan_of(stages[-1]) for stages in chains(file.sql("p"))], [])
 
 
 def test_an_unmatched_row_is_counted_after_a_newer_match():
@@ -99,15 +99,15 @@ def as_stream(window, key="window_type='hopping', window_size='10 SECONDS'"):
 )
 def test_a_grace_period_is_at_least_the_delay(upstream, given_s, grace_ms):
     found = plans(upstream + WINDOW.format(given_s))
-    assert (grace_ms, grace_ms + 1000) == (found[-1].window.grace_ms, found[-1].window.retention_ms)
+    assert (grace_ms, grace_ms + 1000) == (found[-1].query.window.grace_ms, found[-1].query.window.retention_ms)
     assert [] == timing_warnings(found, [])
 
 
 def test_a_later_insert_counts_and_a_cycle_is_planned():
     insert = "INSERT INTO o" + OUTER.partition(" AS")[2]
-    assert 5000 == plans(DECLARED + WINDOW.format(0) + insert)[0].window.grace_ms
+    assert 5000 == plans(DECLARED + WINDOW.format(0) + insert)[0].query.window.grace_ms
     back = "INSERT INTO s SELECT k, 'c' AS c, v FROM o;"
-    assert 5000 == plans(OUTER + back + WINDOW.format(0))[-1].window.grace_ms
+    assert 5000 == plans(OUTER + back + WINDOW.format(0))[-1].query.window.grace_ms
 
 
 def test_edition_0_keeps_its_plan_and_gets_a_warning():
