@@ -17,7 +17,8 @@ from pipelines.plan import Source
 from pipelines.plan.names import WINDOW_BOUNDS
 
 Decoder = Callable[[Iterable[Records]], Iterator[pa.RecordBatch]]
-# Called for each block with the number of records, of bad records and of non-null values, and the values' total bytes.
+# Called for each block with the number of records, of undecodable records and of non-null values, and the values' total
+# bytes. A tombstone is not undecodable.
 Count = Callable[[int, int, int, int], None]
 # Error reasons, by source partition and offset.
 Reasons = Mapping[tuple[int, int], str]
@@ -79,7 +80,8 @@ def decoder(
             time, errors = times(records.times, columns, units.errors(records, columns, errors))
             errors = errors if reasons is None else pc.coalesce(reasons, errors)
             has_value = len(records) - records.values.null_count
-            count(len(records), len(errors) - errors.null_count, has_value, _bytes_of(records.values))
+            undecodable = errors.null_count < len(errors) and pc.sum(pc.not_equal(errors, NULL_VALUE)).as_py()
+            count(len(records), int(undecodable), has_value, _bytes_of(records.values))
             raw = _raw(source.topic, records, _needs_raw(columns, errors, raw_if_null))
             places = [partitions(records), records.offsets] if source.places else []
             yield pa.RecordBatch.from_arrays(
