@@ -1,4 +1,4 @@
-"""`demo`: run the example pipelines on real flight data, with three injected faults."""
+"""`demo`: run the example pipelines on real flight data, with two kills and a lost disk."""
 
 from __future__ import annotations
 
@@ -24,11 +24,15 @@ def demo(
         Path, typer.Option(help="The demo's data directory. An earlier demo's data in it is deleted.")
     ] = Path(".rollforward-demo"),
     replay_s: Annotated[
-        float, typer.Option("--replay", min=10, max=600, help="Seconds over which the flights are produced.")
-    ] = 60.0,
+        float,
+        typer.Option("--replay", min=10, max=600, help="Seconds over which the flights are produced, without pauses."),
+    ] = 20.0,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", help="Also print progress, each task's recovery and the peak memory.")
+    ] = False,
 ) -> None:
     """Count and join 336,776 real flights through two kills and a lost disk, and check every result."""
-    from ops.demo.story import tell_story
+    from ops.demo.main import run_demo
 
-    if not tell_story(home.absolute(), keep=keep, replay_s=replay_s):
+    if not run_demo(home.absolute(), keep=keep, replay_s=replay_s, verbose=verbose):
         raise typer.Exit(1)

@@ -12,6 +12,8 @@ from __future__ import annotations
 import json
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -33,7 +35,9 @@ TABLE_TOPICS = {"airlines": 1, "weather": 2}
 # The timestamps are from 2013, so time-based retention would delete the records at once.
 TOPIC_SETTINGS = {"retention.ms": "-1", "retention.bytes": "-1"}
 _CHUNK_S = 0.5
-_SLOW_PACE = 0.02
+# Three weeks of flights. The size of a transaction limits how far one partition can seem ahead of another.
+_CHUNK_RECORDS_MAX = 20_000
+_TRICKLE_RECORDS = 20
 
 
 def load_flights() -> pd.DataFrame:
@@ -105,20 +109,29 @@ def produce_tables(config: KafkaConfig, tables: dict[str, list[Timed]]) -> None:
 class Replay(threading.Thread):
     """Produces the records evenly over `seconds`, in small transactions. `sent` counts the committed records.
 
-    After the fraction `slow_from` of the records it slows to a trickle, so that input remains for later steps on a slow
-    machine.
+    It pauses when `limit` records are sent, until the limit is raised.
     """
 
     def __init__(self, config: KafkaConfig, flights: list[Timed], *, seconds: float) -> None:
         super().__init__(name="replay", daemon=True)
         self.total = len(flights)
         self.sent = 0
-        self.slow_from = 1.0
+        self.limit = self.total
         self.error: Exception | None = None
         self._flights = flights
         self.seconds = seconds
         self._config = config
+        self._trickles = False
         self._cancelled = threading.Event()
+
+    @contextmanager
+    def trickling(self) -> Iterator[None]:
+        """Go on with a few records a second after the limit, so that the pipelines keep running batches."""
+        self._trickles = True
+        try:
+            yield
+        finally:
+            self._trickles = False
 
     def cancel(self) -> None:
         """Stop after the running transaction."""
@@ -143,11 +156,18 @@ class Replay(threading.Thread):
         last = time.monotonic()
         while self.sent < self.total and not self._cancelled.wait(_CHUNK_S):
             now = time.monotonic()
-            pace = 1.0 if self.sent < self.total * self.slow_from else _SLOW_PACE
-            due = min(self.total, self.sent + int(self.total * pace * (now - last) / self.seconds) + 1)
-            last = now
+            due, last = self._due(now - last), now
+            if due == self.sent:
+                continue
             producer.begin()
             producer.produce_many(TOPIC, records_of(self._flights[self.sent : due]))
             producer.flush()
             producer.commit()
             self.sent = due
+
+    def _due(self, elapsed_s: float) -> int:
+        """The value of `sent` after the next transaction."""
+        if self.sent < self.limit:
+            count = min(int(self.total * elapsed_s / self.seconds) + 1, _CHUNK_RECORDS_MAX)
+            return min(self.limit, self.sent + count)
+        return min(self.total, self.sent + _TRICKLE_RECORDS) if self._trickles else self.sent

@@ -1,16 +1,21 @@
-"""The demo's Dagster runs, launched and read through the webserver as the UI does."""
+"""The demo's Dagster runs and schedules, controlled through the webserver as the UI does."""
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
 from ops.dagster.reload import ask_graphql
+from statestore.errors import Unavailable
 
 SUCCESS = "SUCCESS"
 _FINISHED = (SUCCESS, "FAILURE", "CANCELED")
 _RUNS = "{ runsOrError { ... on Runs { results { runId jobName status } } } }"
+_SCHEDULES = """{ repositoriesOrError { ... on RepositoryConnection {
+  nodes { schedules { pipelineName scheduleState { id status } } } } } }"""
+_STOP_SCHEDULE = "mutation Stop($id: String!) { stopRunningSchedule(id: $id) { __typename } }"
 _TIMEOUT_S = 60
 
 
@@ -32,6 +37,26 @@ def all_runs(dagster_url: str) -> list[Run]:
     """Every run, oldest first."""
     results = ask_graphql(dagster_url, _RUNS, {}, _TIMEOUT_S)["runsOrError"]["results"]
     return [Run(run["runId"], run["jobName"], run["status"]) for run in reversed(results)]
+
+
+def running_schedules(dagster_url: str) -> dict[str, str]:
+    """The job of each schedule that is on, by the schedule's id."""
+    repositories = ask_graphql(dagster_url, _SCHEDULES, {}, _TIMEOUT_S)["repositoriesOrError"]["nodes"]
+    return {
+        schedule["scheduleState"]["id"]: schedule["pipelineName"]
+        for repository in repositories
+        for schedule in repository["schedules"]
+        if schedule["scheduleState"]["status"] == "RUNNING"
+    }
+
+
+def pause_schedules(dagster_url: str, jobs: Container[str]) -> None:
+    """Turn off the schedules of these jobs. Raises `Unavailable` if Dagster rejects that."""
+    for schedule_id, job in running_schedules(dagster_url).items():
+        if job in jobs:
+            answer = ask_graphql(dagster_url, _STOP_SCHEDULE, {"id": schedule_id}, _TIMEOUT_S)["stopRunningSchedule"]
+            if answer["__typename"] != "ScheduleStateResult":
+                raise Unavailable("dagster did not pause a schedule", job=job, answer=answer["__typename"])
 
 
 def launch(dagster_url: str, job: str, config: dict[str, Any] | None = None) -> str:

@@ -19,19 +19,19 @@ from pipelines.operators.flow.task import NEWEST, NOW
 from pipelines.scripts.watermark_clock import USED, WATERMARK
 from statestore.errors import Unavailable
 from statestore.kafka.admin import Admin
-from statestore.kafka.reader import Reader
-from statestore.log.batch_log import BatchesLog
+from statestore.kafka.reader import StableReader
+from statestore.log.batch_log import BatchesLog, Planned
 
 T = TypeVar("T")
-_POLL_S = 0.02
+_BATCH_POLL_S = 0.05
 _SAMPLE_S = 1.0
 
 
-def wait_for(what: str, look: Callable[[], T | None], *, timeout_s: float, poll_s: float = 0.2) -> T:
-    """Poll `look` until its result is truthy, and return that. Raises `Unavailable` after the timeout."""
+def wait_for(what: str, condition: Callable[[], T | None], *, timeout_s: float, poll_s: float = 0.2) -> T:
+    """Poll `condition` until its result is truthy, and return that. Raises `Unavailable` after the timeout."""
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
-        found = look()
+        found = condition()
         if found:
             return found
         time.sleep(poll_s)
@@ -48,16 +48,17 @@ class Watch:
         self.registry = registry
         config = settings.kafka_config()
         self._admin = Admin(config)
-        self._reader = Reader(config)
+        # A killed driver may leave a transaction open, and no read must wait for it.
+        self._reader = StableReader(config)
         self._logs = {q.stage.name: BatchesLog(self._reader, q.batches_topic, tasks=q.stage.tasks) for q in queries}
 
-    def running(self, *, newer_than: int | None = None) -> DriverRow | None:
-        """The driver if it is running and its pid is not `newer_than`, otherwise None.
+    def running(self, *, other_than: int | None = None) -> DriverRow | None:
+        """The driver if it is running and its pid is not `other_than`, otherwise None.
 
         Raises `Unavailable` if it has failed.
         """
         driver = self.registry.driver(self.pipeline)
-        if driver is None or driver.pid == newer_than:
+        if driver is None or driver.pid == other_than:
             return None
         if driver.state == "failed":
             log = control.driver_log(self.settings, self.pipeline)
@@ -68,24 +69,36 @@ class Watch:
         """The newest finished batch of each query, according to the registry."""
         return {batch.query: batch.batch for batch in self.registry.newest_batches(self.pipeline)}
 
-    def counted(self) -> int:
-        """The number of records that the slowest query has processed, according to the registry."""
-        records = {query.stage.query: 0 for query in self.queries}
-        for batch in self.registry.batches(pipeline=self.pipeline, limit=100_000):
-            records[batch.query] += batch.records
-        return min(records.values())
+    def server_pids(self) -> set[int]:
+        """The store servers in the driver's last heartbeat."""
+        driver = self.registry.driver(self.pipeline)
+        return set() if driver is None else {server["pid"] for server in driver.servers}
 
-    def in_batch(self, query: str) -> int | None:
-        """The batch that the query has planned but not finished, according to its batch log."""
-        log = self._logs[query].driver_log()
-        planned = -1 if log.planned is None else log.planned.batch
-        return planned if planned > log.done else None
+    def has_processed_records(self, since: float) -> bool:
+        """Whether every query has finished a batch with records after this Unix time, according to the registry."""
+        batches = self.registry.batches(pipeline=self.pipeline, limit=100_000)
+        found = {batch.query for batch in batches if batch.records and batch.finished_at > since}
+        return found >= {deployed.stage.query for deployed in self.queries}
 
-    def await_batch_begin(self, query: str, *, timeout_s: float = 120.0) -> int:
-        """Wait until the query has just planned a batch, and return its number."""
-        wait_for("the end of a batch", lambda: self.in_batch(query) is None, timeout_s=timeout_s, poll_s=_POLL_S)
-        begun = wait_for("a new batch", lambda: str(self.in_batch(query) or ""), timeout_s=timeout_s, poll_s=_POLL_S)
-        return int(begun)
+    def has_reported_recovery(self, since: float) -> bool:
+        """Whether the driver that started at this Unix time has written the recovery reports of all tasks.
+
+        A report is dropped if the database fails. Reports are written in order, so none is pending after a later batch.
+        """
+        reported = {row.plan["task"] for row in self.registry.recoveries(self.pipeline, since=since)}
+        return len(reported) == sum(each.stage.tasks for each in self.queries) or self.has_processed_records(since)
+
+    def await_new_batch(self, stage: str, *, timeout_s: float) -> int:
+        """Wait until the stage has planned another batch and has not finished it yet. Returns its number."""
+
+        def new_batch() -> Planned | None:
+            log = self._logs[stage].driver_log()
+            return log.planned if log.planned is not None and log.planned.batch > max(before, log.done) else None
+
+        with self._reader.reusing_consumers():
+            planned = self._logs[stage].driver_log().planned
+            before = -1 if planned is None else planned.batch
+            return wait_for(f"a new batch of {stage}", new_batch, timeout_s=timeout_s, poll_s=_BATCH_POLL_S).batch
 
     def has_read_all(self) -> bool:
         """Whether all stages have processed all input and need no further batch, according to their batch logs."""
@@ -120,9 +133,9 @@ class Memory:
     workers: int = 0
 
     @property
-    def total(self) -> int:
-        """The sum over all processes. Pages shared by forked workers are counted once per worker."""
-        return self.driver + self.jvm + self.servers + self.workers
+    def without_workers(self) -> int:
+        """The sum over the other processes. Workers are forks, so their shared pages would be counted many times."""
+        return self.driver + self.jvm + self.servers
 
 
 class MemoryWatch(threading.Thread):
@@ -130,6 +143,7 @@ class MemoryWatch(threading.Thread):
 
     def __init__(self, watch: Watch) -> None:
         super().__init__(name="memory", daemon=True)
+        self.pipeline = watch.pipeline
         self.peak = Memory()
         self._watch = watch
         self._ended = threading.Event()
@@ -145,7 +159,7 @@ class MemoryWatch(threading.Thread):
         while not self._ended.wait(_SAMPLE_S):
             driver = self._watch.registry.driver(self._watch.pipeline)
             if driver is not None and control.is_alive(driver):
-                self.peak = max(self.peak, memory_of(driver), key=lambda memory: memory.total)
+                self.peak = max(self.peak, memory_of(driver), key=lambda memory: memory.without_workers)
 
 
 def memory_of(driver: DriverRow) -> Memory:
@@ -164,7 +178,8 @@ def memory_of(driver: DriverRow) -> Memory:
             elif process.pid in servers:
                 kind = "servers"
             else:
-                kind = "jvm" if process.name() == "java" else "workers"
+                # A child that the JVM has just forked has the JVM's name and resident size.
+                kind = "jvm" if process.ppid() == driver.pid and process.name() == "java" else "workers"
             found[kind] += process.memory_info().rss
         except psutil.NoSuchProcess:
             continue

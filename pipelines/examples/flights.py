@@ -41,7 +41,7 @@ destinations = flights.groupBy("dest").agg(F.count("*").alias("flights"), F.sum(
     .start()
 )
 
-# A day is written once, when the watermark has passed it. The demo replays a year in a minute, so one partition can
+# A day is written once, when the watermark has passed it. The demo replays a year in seconds, so one partition can
 # be weeks ahead of another.
 days = (
     flights.withWatermark("time_hour", "45 days")

@@ -10,6 +10,7 @@ import pandas as pd
 import pytest
 
 from ops.demo import compare, expected, flights
+from statestore.columnar.columns import Timed
 from statestore.config import KafkaConfig
 from statestore.errors import Unavailable
 from statestore.kafka.admin import Admin
@@ -111,3 +112,27 @@ def test_a_replay_that_fails_leaves_no_transaction_open(
     replay.run()
     assert isinstance(replay.error, Unavailable)
     await_("no transaction is open", lambda: not is_open(), timeout_s=2)
+
+
+def test_a_replay_stops_at_its_limit_and_passes_it_only_while_it_trickles(
+    kafka: str, unique: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = KafkaConfig(kafka)
+    Admin(config).create(unique, partitions=1, settings=flights.TOPIC_SETTINGS)
+    monkeypatch.setattr(flights, "TOPIC", unique)
+    records: list[Timed] = [(None, str(number).encode(), 1) for number in range(10_000)]
+    replay = flights.Replay(config, records, seconds=0.01)
+    replay.limit = 1_003
+    replay.start()
+    try:
+        await_("the limit", lambda: replay.sent > 0)
+        assert 1_003 == replay.sent
+        with replay.trickling():
+            await_("more records", lambda: replay.sent > 1_003)
+        assert replay.sent < 2_000
+        replay.limit = replay.total
+        await_("all records", lambda: not replay.is_alive())
+    finally:
+        replay.cancel()
+    found = [record.value for chunk in Reader(config).read(unique, 0, start=0) for record in chunk]
+    assert [value for _, value, _ in records] == found

@@ -1,7 +1,7 @@
 """The demo's join of flights with airlines and weather, against the demo's pandas."""
 
 from ops.demo import expected, flights
-from ops.demo.story import SQL
+from ops.demo.main import SQL
 from pipelines.sql import parse_pipeline
 from pipelines.testing.memory import Message
 from tests.support.flows import FlowRun
