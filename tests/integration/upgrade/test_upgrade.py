@@ -1,4 +1,4 @@
-"""The release writes an installation and is killed in a commit; the working tree continues it with exact results.
+"""Commit 98e77ce writes an installation and is killed in a commit; the working tree continues it with exact results.
 
 The working tree is used only as a user would use it: through the command line and Kafka topics. Keep it that way, so
 that the test holds for any engine.
@@ -35,7 +35,7 @@ from tests.support.upgrade.topics import Topics
 from tests.support.waiting import await_
 
 # The first test also pays for the module's fixtures.
-pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 CENTURY_MS = 100 * 365 * 86_400_000
 LOCAL, SNAPSHOT, CHANGELOG = (0, 1), (2, 3), (4, 5)
@@ -205,6 +205,7 @@ def test_deploying_the_same_file_again_changes_nothing(installation, upgraded):
     assert not answer["changed"]
 
 
+@pytest.mark.full
 def test_a_console_query_continues_on_a_new_machine_from_the_metastore_backup(installation, upgraded):
     """Nothing local is left: the definitions come from the release's backup, and the state from the changelog."""
     tree, home = installation.working_tree, {"ROLLFORWARD_HOME": str(installation.folder / "new-home")}
@@ -215,6 +216,7 @@ def test_a_console_query_continues_on_a_new_machine_from_the_metastore_backup(in
     tree.cli("metastore", "rebuild", "--accept-loss", "--json")
 
 
+@pytest.mark.full
 def test_a_new_pipeline_bootstraps_from_the_archive_of_the_release(installation, upgraded):
     """Last in the module, because it deletes source records that the other tests need."""
     tree, totals, topic = installation.working_tree, BY_NAME["totals"], topic_of("sales")

@@ -5,17 +5,15 @@ import shutil
 import pytest
 
 from statestore.context import RecordContext
-from tests.support.upgrade.installation import Version, crash_library_program, extract_release
+from tests.support.upgrade.installation import FIRST_RELEASE, Version, cached_release, crash_library_program
 from tests.support.upgrade.library_program import COMMITTED, build_stores, contents, stream_task
 from tests.support.upgrade.topics import Topics
-
-pytestmark = pytest.mark.full
 
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
     folder = tmp_path_factory.mktemp("library")
-    return Version("release", extract_release(folder / "release"), folder, {})
+    return Version("release", cached_release(FIRST_RELEASE), folder, {})
 
 
 @pytest.mark.parametrize("source", ["local state", "changelog"])

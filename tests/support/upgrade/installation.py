@@ -11,6 +11,8 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from infra.files import FileLock, new_folder
+from infra.jars import default_cache
 from tests import ROOT
 from tests.support.pipeline import members
 from tests.support.upgrade import scenario
@@ -21,15 +23,31 @@ FIRST_RELEASE, SECOND_RELEASE = "98e77ce", "61e590fc"
 HERE = Path(__file__).resolve().parent
 REPOSITORY = ROOT
 TIMEOUT_S = 900
+QUICK_SETTINGS = {
+    "spark_start": "when-needed",
+    # The default JVM options of 98e77ce fail on some Java versions. These also halve the cost of a start.
+    "spark_conf": json.dumps({"spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"}),
+    # A busy machine must not look like a hung store server.
+    "answer_timeout_s": 120,
+}
 
 
-def extract_release(folder, commit=FIRST_RELEASE, *more_paths):
-    """Unpack the released source into a new folder. Needs a clone that has the commit, so not a shallow one."""
-    folder.mkdir()
+def extract_release(folder, commit, *more_paths):
+    """Unpack the released source into an empty folder. Needs a clone that has the commit, so not a shallow one."""
     paths = ["infra", "ops", "pipelines", "statestore", "dagster.yaml", *more_paths]
     archive = subprocess.run(["git", "-C", REPOSITORY, "archive", commit, *paths], capture_output=True, check=False)
     assert 0 == archive.returncode, f"cannot read commit {commit}; fetch the full history: {archive.stderr.decode()}"
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    return folder
+
+
+def cached_release(commit):
+    """The released source in the cache, where the loops that Numba compiles beside it outlive a test run."""
+    folder = default_cache() / "releases" / commit
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with FileLock(folder.with_suffix(".lock"), timeout_s=TIMEOUT_S):
+        if not folder.exists():
+            extract_release(new_folder(folder.with_suffix(".tmp")), commit).rename(folder)
     return folder
 
 
@@ -118,14 +136,10 @@ class Installation:
             "service": PIPELINE,
             "tasks": scenario.TASKS,
             "archive_url": self.archive.as_uri(),
-            "spark_start": "when-needed",
-            # The release's default JVM options fail on some Java versions. These also halve the cost of a start.
-            "spark_conf": json.dumps({"spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"}),
-            # A busy machine must not look like a hung store server.
-            "answer_timeout_s": 120,
+            **QUICK_SETTINGS,
             **settings,
         }
-        self.release = Version("release", extract_release(folder / "release"), folder, settings)
+        self.release = Version("release", cached_release(FIRST_RELEASE), folder, settings)
         self.working_tree = Version("working-tree", REPOSITORY, folder, settings)
 
     @property

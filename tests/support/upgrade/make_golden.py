@@ -1,6 +1,6 @@
 """Writes tests/support/upgrade/golden with the released code: `python -m tests.support.upgrade.make_golden`.
 
-With the argument `names` it writes only the public names of 61e590fc, which needs no broker.
+With the argument `61e590fc` it writes only the files of that release, which need no broker.
 
 Run it only to add a case, or after changing `scenario.py`. A golden test that fails means that the working tree no
 longer reads what users have stored, and new files would not change that.
@@ -16,6 +16,7 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
+from infra.files import new_folder
 from ops.environment import with_spark
 from pipelines.settings import Settings
 from tests.support.own_broker import own_broker
@@ -121,11 +122,14 @@ def list_public_names(code, folder, *flags):
     return Version("names", code, folder, settings).python(HERE / "list_public_names.py", *flags)
 
 
-def write_names_of_second_release():
+def write_second_release():
     with tempfile.TemporaryDirectory(prefix="golden-") as work:
-        code = extract_release(Path(work, "release"), SECOND_RELEASE, "client", "docs/store-api.md")
+        code = extract_release(new_folder(Path(work, "release")), SECOND_RELEASE, "client", "docs/store-api.md")
         names = list_public_names(code, Path(work, "names"), "--documented")
         (GOLDEN / f"public_names_{SECOND_RELEASE}.txt").write_text(names)
+        release = Version("stores", code, Path(work), {})
+        write_json(f"script_stores_{SECOND_RELEASE}.json", json.loads(release.python(HERE / "script_stores.py")))
+        assert {code} == set().union(*release.origins().values())
 
 
 def main():
@@ -148,6 +152,6 @@ def main():
 
 
 if __name__ == "__main__":
-    write_names_of_second_release()
-    if sys.argv[1:] != ["names"]:
+    write_second_release()
+    if sys.argv[1:] != [SECOND_RELEASE]:
         main()
