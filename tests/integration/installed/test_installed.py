@@ -1,4 +1,4 @@
-"""The product as a user installs it: in a fresh environment, outside the checkout, with default settings and no system Java."""
+"""The product as a user installs it: in a fresh environment, outside the checkout, with no configuration and no system Java."""
 
 import json
 import os

@@ -56,7 +56,8 @@ def decode(
     counted: list[tuple[int, ...]] = []
     (rows,) = decoder(SOURCE, raw_if_null, lambda *counts: counted.append(counts))([records(values, keys)])
     found = rows.to_pylist()
-    dead, present = sum(row["__error"] is not None for row in found), [value for value in values if value is not None]
+    dead = sum(row["__error"] not in (None, NULL_VALUE) for row in found)
+    present = [value for value in values if value is not None]
     assert [(len(values), dead, len(present), sum(map(len, present)))] == counted
     return found
 
