@@ -48,9 +48,10 @@ class SlicePlanner:
         self._current: _Indexing | None = None
 
     def next(self, row: RecomputeRow, ends: dict[int, int]) -> Recompute | None:
-        """The request's next slice, given the stream's position; None if this turn only extended the index.
+        """Plan the next slice of a backfill request, up to the live query's offsets `ends`.
 
-        Raises `InvalidInput` if the remaining range cannot be recomputed, and what Spark raises.
+        Returns None if this call only extended the time index. Raises `InvalidInput` if the remaining range cannot be
+        recomputed, and what Spark raises.
         """
         rest = planned_recompute(self._query, row, self._source, ends)
         if count_offsets(rest.ranges) <= self._limit:

@@ -43,7 +43,7 @@ class BackfillTurns:
             self.is_running = False
 
     def turn(self, asked: RecomputeRow) -> StageRun | None:
-        """Run the request's next step. Returns the finished batch, or None if the step did not run one."""
+        """Run the next step of a backfill request. Returns the finished batch, or None if the step did not run one."""
         try:
             with self._running():
                 return self._answer(asked)
@@ -53,7 +53,10 @@ class BackfillTurns:
             raise
 
     def _answer(self, asked: RecomputeRow) -> StageRun | None:
-        """Run the step. A failure before the batch is planned fails the request and does not affect the live query."""
+        """Plan and run a backfill's next step.
+
+        A failure before its batch is planned fails the request, and does not affect the live query.
+        """
         driver = self._driver
         try:
             recompute = self._slices.next(asked, driver.offset_tracker.ends)
@@ -79,7 +82,7 @@ class BackfillTurns:
             return self._run(planned)
 
     def resume(self, planned: Planned) -> StageRun:
-        """Finish a slice that an earlier driver planned. It is cancelled if it keeps crashing drivers."""
+        """Finish a backfill batch that an earlier driver planned. It is cancelled if it keeps crashing drivers."""
         driver = self._driver
         with driver.traced(planned), self._running():
             if planned.restarts >= TAKINGS_MAX and not driver.tasks.may_have_committed(
@@ -90,7 +93,7 @@ class BackfillTurns:
                 return self._run(again)
 
     def _run(self, planned: Planned) -> StageRun:
-        """Run a planned slice. If it cannot be computed, cancel it, unless a task may have committed it."""
+        """Run a planned backfill batch. If it cannot be computed, cancel it, unless a task may have committed it."""
         assert planned.recompute is not None
         try:
             run = self._driver.run(planned)
@@ -106,7 +109,7 @@ class BackfillTurns:
         return run
 
     def _cancel(self, planned: Planned, reason: str) -> StageRun:
-        """Finish the batch as an empty one."""
+        """Cancel a backfill: replan and finish its batch as an empty one, and mark the request as failed."""
         assert planned.recompute is not None
         request = planned.recompute.request
         self._driver.log.error("backfill cancelled", batch=planned.batch, request=request, error=reason)

@@ -57,7 +57,7 @@ class BackfillRequests:
     since: float = 0.0
 
     def next(self) -> RecomputeRow | None:
-        """Claim and return the next request, or None if there is none."""
+        """Claim and return the query's next backfill request, or None if there is none."""
         return self._asked(self._take) if self.is_waiting() else None
 
     def _take(self) -> RecomputeRow | None:
@@ -81,14 +81,14 @@ class BackfillRequests:
         self._asked(release)
 
     def done(self, part: Recompute, batch: int | None, compared: ComparisonCounts) -> None:
-        """Record that a slice is committed as `batch`, or with None that a dry run has compared it."""
+        """Record in the database that a backfill slice is committed as `batch`, which is None for a dry run."""
         reach("driver.slice-done")
         bounds = {"from_ms": part.from_ms, "to_ms": part.to_ms}
         self._asked(lambda: self.rows.slice_done(part.request, **bounds, batch=batch, counts=compared.to_json()))
         reach("driver.slice-recorded")
 
     def failed(self, request: str, error: str) -> None:
-        """Mark the request as failed."""
+        """Mark the backfill request as failed in the database, with this error message."""
         self._asked(lambda: self.rows.failed(request, error))
 
     def _asked(self, question: Callable[[], RecomputeRow | None]) -> RecomputeRow | None:
@@ -110,7 +110,7 @@ def period_of(planned: Recompute | RecomputeRow, *, dry_run: bool = False) -> Pe
 
 
 def planned_recompute(query: Query, row: RecomputeRow, source: SourceTopic, ends: dict[int, int]) -> Recompute:
-    """Choose the offset ranges (step 1) for the unfinished part of the request.
+    """Choose the source offset ranges for the unfinished part of a backfill request.
 
     Raises `InvalidInput` if records that it needs may have been deleted.
     """

@@ -57,7 +57,7 @@ class BatchLogWriter:
         self._log = log.bind(pipeline=deployed.pipeline, query=self._stage.name)
 
     def own(self) -> DriverLog:
-        """Step 1: fence earlier drivers of the stage, and return the state that they left in the batches topic.
+        """Fence earlier drivers of the stage, and return the state that they left in the batches topic.
 
         Raises `InvalidConfig` for an incomplete clone.
         """
@@ -119,13 +119,13 @@ class BatchLogWriter:
             )
 
     def plan(self, planned: Planned) -> None:
-        """Step 2: commit the batch's "planned" record."""
+        """Commit the batch's "planned" record to the batches topic."""
         reach("driver.before-plan")
         self._in_transaction(lambda _: self._put(PLANNED, encode(planned)))
         reach("driver.planned")
 
     def finish(self, planned: Planned, done: Done) -> None:
-        """Step 6: commit the batch's "done" record together with the consumer group's source offsets."""
+        """Commit the batch's "done" record and the consumer group's source offsets in one transaction."""
         # A topic may be several inputs. The group shows the one that is furthest behind.
         offsets = {(r.topic, r.partition): r.end for r in sorted(planned.ranges, key=lambda r: -r.end)}
 
@@ -168,6 +168,6 @@ class BatchLogWriter:
         raise Unavailable("driver could not commit to the batches topic", query=self._stage.name)
 
     def close(self) -> None:
-        """Close the producer."""
+        """Close the Kafka producer that writes to the batches topic."""
         if self._producer is not None:
             self._producer.close()

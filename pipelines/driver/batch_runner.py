@@ -92,7 +92,7 @@ class BatchRunner:
 
     @property
     def is_sink(self) -> bool:
-        """Whether staging has side effects."""
+        """Whether the stage writes to an external sink, so that staging a batch has side effects."""
         return isinstance(self.runner, SinkRunner)
 
     # Spark.
@@ -226,7 +226,7 @@ class BatchRunner:
             return runner.failing_records(self._batch(planned, planned.ranges), isolation, max_records)
 
     def isolated(self, planned: Planned) -> StagedBatch:
-        """Stage the batch with a dead letter for each row on which the script's code fails after routing."""
+        """Stage the batch, with a dead letter for each row on which the script's code fails after the shuffle."""
         staged, reasons = self._run_isolated(
             planned, planned.ranges, self._attempts(planned, self._state_access(planned))
         )
@@ -288,7 +288,10 @@ class BatchRunner:
         return staged
 
     def extents(self, part: Recompute) -> list[Extent] | None:
-        """Where the records of a time range lie in its offset ranges; None if a record makes the job fail."""
+        """Run a Spark job that finds the offsets of a backfill's records for each hour or day.
+
+        Returns None if a record makes the job fail.
+        """
         try:
             with self._own_session(long=True) as session:
                 parts = tuple(each.part for each in self._replays.corrected(self._sources.parts(part.ranges)))

@@ -112,7 +112,9 @@ class Chain:
     # Starting.
 
     def launch(self, *, until_end: bool = False, once: bool = False, triggered: bool = True) -> None:
-        """Own, open, resume and start the query, all in its thread. `error` holds what any of it fails with.
+        """In the query's thread, fence earlier drivers, open the tasks, finish any unfinished batch, and run batches.
+
+        A failure is stored in `error`.
 
         once: run one trigger: the one that was interrupted, or else a new one over all records that exist now.
         triggered: whether triggers wait for the first stage's interval and for `minOffsetsPerTrigger`.
@@ -134,7 +136,10 @@ class Chain:
         self._spawn(work)
 
     def own(self, witness: Chain | None = None) -> None:
-        """Become the newest driver of every stage. `witness` is a query that this process owned earlier."""
+        """Fence earlier drivers and take ownership of every stage of the query.
+
+        `witness` is a query that this process took earlier; it must still be owned before each stage is taken.
+        """
         if self.needs_spark:
             self._services.spark.ask()
         for driver in self.stages:
@@ -261,7 +266,10 @@ class Chain:
             self._lockstep.trim()
 
     def _pause(self, started: float, schedule: TriggerSchedule, *, ran: bool, behind: bool) -> None:
-        """Wait for the next round. The sources are polled between triggers too, so that `await_available` can return."""
+        """Sleep until the batch loop's next iteration.
+
+        The sources are polled between triggers too, so that `await_available` can return.
+        """
         poll_s = started + self._settings.batch_interval_s - time.monotonic()
         if schedule.wait_s and (ran or schedule.interval_s >= self._settings.batch_interval_s):
             self.stopping.wait(min(schedule.wait_s, self._settings.batch_interval_s))
@@ -269,7 +277,10 @@ class Chain:
             self.stopping.wait(max(0.0, poll_s))
 
     def _misses_partitions(self, ends: dict[int, int], due_ms: int) -> bool:
-        """Whether a trigger that is about to run has found new partitions. Their records would be late in a later one."""
+        """Before a trigger runs, look for new source partitions, and return whether any were found.
+
+        Their records would be late in a later trigger.
+        """
         will_run = self._first.offset_tracker.left(ends) > 0 or self._lockstep.is_due(due_ms)
         return self._first.stage.has_triggers and will_run and self._find_partitions()
 
@@ -390,7 +401,10 @@ class Chain:
         return not all(driver.batch_runner.may_be_small for driver in self.stages)
 
     def lags(self) -> dict[int, int]:
-        """The number of source records that are in no planned batch yet, by slot; empty before the query is owned."""
+        """The number of source records that are in no planned batch yet, by input and partition.
+
+        It is empty before the driver owns the query.
+        """
         return self._first.offset_tracker.lags()
 
     def await_available(self, timeout_s: float | None = None) -> bool:

@@ -1,4 +1,6 @@
-"""Decides how much of their inputs a group of queries may take next. Offsets are by slot, over the inputs of all members.
+"""Decides up to which source offsets a group of dependent queries may read next.
+
+Offsets are keyed by slot (input and partition), over the inputs of all members.
 
 1. Records wait until the upstream queries outside the group have finished what they had when the records were first seen.
 2. Records wait for a partition that is behind in event time, and with `max_input_idle_s` for an input that is.
@@ -63,7 +65,7 @@ class InputGate:
         self.derived = self.internal
 
     def follow(self, graph: QueryGraph) -> None:
-        """Adopt the queries that are deployed now."""
+        """Read from the graph of deployed queries which inputs other queries write, and which queries to await."""
         self.derived = frozenset(number for number, topic in enumerate(self._topics) if graph.writers(topic))
         awaited, pipeline = graph.awaited(self._group), self._group[0].pipeline
         if not any(node.first.aligns_time for node in self._group) and all(q.pipeline != pipeline for q in awaited):
@@ -73,14 +75,16 @@ class InputGate:
             self.wait.begin(awaited, self._topics)
 
     def ends(self, at: Offsets) -> dict[int, int]:
-        """The last stable offset of each slot in `at`. They come from one request, so they are nearly simultaneous."""
+        """Fetch the last stable offset of each input partition in `at`.
+
+        They come from one request, so they are nearly simultaneous.
+        """
         places = {slot: (self._topics[split_slot(slot)[0]], split_slot(slot)[1]) for slot in at}
         found = self._admin.stable_ends_of(set(places.values()))
         return {slot: max(found[place], at[slot]) for slot, place in places.items()}
 
     def released(self, at: Offsets, ends: Offsets, size: int) -> dict[int, int]:
-        """The end offsets that may be read once records have waited for upstream queries and lagging inputs (steps 1
-        and 2).
+        """Return the end offsets that may be read, without records that wait for upstream queries or lagging inputs.
 
         `size` is how many offsets the next batch or round should take.
         """
@@ -160,7 +164,7 @@ class InputGate:
         return found
 
     def sized(self, at: Offsets, ends: Offsets, size: int) -> dict[int, int]:
-        """Cut the end offsets at one event time, to about `size` offsets (step 3).
+        """Lower the end offsets to one common event time, so that about `size` offsets remain to be read.
 
         The result is larger if the next time at which all inputs can be cut cleanly is later.
         """
@@ -190,7 +194,7 @@ class InputGate:
 
 
 def shifted(offsets: Offsets, inputs: int) -> dict[int, int]:
-    """The offsets with each input's number raised by `inputs`."""
+    """Renumber offsets that are keyed by input and partition, adding `inputs` to each input's number."""
     return {slot + slot_of(inputs, 0): offset for slot, offset in offsets.items()}
 
 

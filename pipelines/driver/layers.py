@@ -66,11 +66,11 @@ class GroupCoordinator:
         self._keep_versions()
 
     def member(self, query: str) -> GroupMember | None:
-        """The query's place in its group; None if it depends on nothing."""
+        """Return the query's membership in its group of dependent queries; None if it needs no coordination."""
         return next((each for rounds in self._rounds for each in rounds.members if each.node.name == query), None)
 
     def runner(self, deployed: DeployedQuery, services: Services) -> Runner | None:
-        """The runner of a stage whose table a stream looks up, and so must write every change; None for any other."""
+        """Return a runner that emits every change, if a stream joins with this stage's result table; otherwise None."""
         is_looked_up = deployed.stage.query in self._looked_up
         return services.runner_of(with_every_change(deployed.stage)) if is_looked_up else None
 
@@ -82,7 +82,7 @@ class GroupCoordinator:
     # The queries of other pipelines.
 
     def refresh(self) -> None:
-        """Follow the pipelines that were deployed, replaced or dropped since. Raises what the registry raises."""
+        """Reload other pipelines' definitions if any was deployed, replaced or dropped. Registry errors propagate."""
         if self._rounds:
             self._read_definitions()
 
@@ -113,7 +113,7 @@ class GroupCoordinator:
                     )
 
     def _warn_of_delays(self) -> None:
-        """Repeat the warnings of the deploy, since an upstream may have been deployed later."""
+        """Log the deployment's timing warnings again, since an upstream query may have been deployed later."""
         upstream = {each for node in self._own for each in self._graph.upstream(node)}.difference(self._own)
         own, others = ([q.plan for q in some if q.plan is not None] for some in (self._own, upstream))
         for warning in timing_warnings(own, others):

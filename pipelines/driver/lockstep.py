@@ -50,7 +50,7 @@ class Lockstep:
         return any(PENDING in each.done.progress for each in self._stages)
 
     def resume(self, backfills: BackfillTurns | None) -> list[StageRun]:
-        """Bring every stage to the end of the newest batch that the first one planned."""
+        """After a restart, finish in every stage the newest batch that the query's first stage has planned."""
         runs = []
         for before, driver in pairwise([None, *self._stages]):
             assert driver is not None
@@ -74,8 +74,9 @@ class Lockstep:
         waits: bool = False,
         whole: bool = False,
     ) -> list[StageRun]:
-        """Run one batch of the records before the offsets `ends`. Without input, run one only if a stage is due at
-        `due_ms`.
+        """Run one batch of the records before the offsets `ends` through all stages.
+
+        Without input, run one only if a stage is due at `due_ms`.
 
         unlimited: a new trigger ignores `maxOffsetsPerTrigger`.
         waits: a new trigger respects `minOffsetsPerTrigger`.
@@ -140,7 +141,7 @@ class Lockstep:
         return runs + [self._follow(before, driver) for before, driver in pairwise(self._stages)]
 
     def _follow(self, before: StageDriver, driver: StageDriver) -> StageRun:
-        """Run the batch that the stage before has just finished."""
+        """Plan and run, in a later stage, the batch that the preceding stage has just finished."""
         if before.newest is None or driver.batch + 1 != before.done.batch:
             raise InvariantBroken(
                 "the stages of a query are out of step",

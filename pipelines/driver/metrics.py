@@ -34,7 +34,10 @@ STATES = ("starting", "recovering", "running", "stopping", "stopped", "failed", 
 
 
 class DriverMetrics:
-    """The metrics of the pipeline `name`. `drivers` and `state` are read again at every collection."""
+    """Collects and serves the Prometheus metrics of the pipeline `name`.
+
+    `drivers` and `state` are read again at every collection.
+    """
 
     def __init__(
         self,
@@ -61,7 +64,10 @@ class DriverMetrics:
         self._set(names.DRIVER_STARTED, time.time())
 
     def start(self) -> int | None:
-        """Start serving and collecting. Returns the port, or None if metrics are off or the port cannot be bound."""
+        """Start serving and collecting metrics.
+
+        Returns the port, or None if metrics are off or the port cannot be bound.
+        """
         if self._endpoint is None:
             return None
         port = self._endpoint.open()
@@ -69,7 +75,10 @@ class DriverMetrics:
         return port
 
     def close(self, *, planned: bool) -> None:
-        """Stop serving. After a `planned` stop the scrape target is removed, so that it is not reported as down."""
+        """Stop serving metrics.
+
+        After a `planned` stop the scrape target is removed, so that it is not reported as down.
+        """
         self._ended.set()
         if self._endpoint is not None:
             self._endpoint.close(forget=planned)
@@ -77,7 +86,7 @@ class DriverMetrics:
     # Events.
 
     def batch_done(self, done: BatchDone) -> None:
-        """Record a finished batch."""
+        """Update the query's counters, histograms and gauges with a finished batch."""
         query = done.query
         self._counter(names.RECORDS, query).inc(done.records)
         self._counter(names.DEAD_LETTERS, query).inc(done.dead_letters)

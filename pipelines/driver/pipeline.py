@@ -1,5 +1,4 @@
-"""The streaming driver: runs a pipeline, in a detached process (`__main__.py`) or in the foreground (`rollforward
-run`).
+"""The streaming driver, which runs a pipeline in a detached process or in the foreground (`rollforward run`).
 
 It owns every query of the pipeline, writes a heartbeat to the registry, and exits with `EXIT_FENCED` when a newer
 driver exists. It stops between batches on SIGTERM or SIGINT, or when the pipeline's desired state is "stopped". A
@@ -405,8 +404,9 @@ class PipelineDriver:
         log.info("final snapshots taken", pipeline=self.name, tasks=len(taken))
 
     def _attempt(self, step: Callable[[], None]) -> None:
-        """Run one shutdown step and log its failure, so that the other steps still run, for example after the JVM has
-        died.
+        """Run one shutdown step and only log its failure.
+
+        The other steps must still run, for example after the JVM has died.
         """
         try:
             step()

@@ -129,10 +129,10 @@ Cut = Callable[[tuple[Range, ...], int], tuple[Range, ...]]
 
 
 def excluding(planned: Planned, found: Sequence[PoisonRecord], *, is_cut: bool) -> Planned:
-    """The batch with the `found` records excluded too. If the search stopped early (`is_cut`), it ends at the last of
-    them.
+    """Return the batch plan with the `found` poison records excluded too.
 
-    The search must have read the inputs in order, and each input's ranges in their order.
+    If the search stopped early (`is_cut`), the batch ends at the last of them. The search must have read the inputs in
+    order, and each input's ranges in their order.
     """
     ranges = planned.ranges
     if is_cut:
@@ -146,8 +146,9 @@ def excluding(planned: Planned, found: Sequence[PoisonRecord], *, is_cut: bool) 
 
 
 def replay_without_poison_records(planned: Planned, failure: Failure, *, max_records: int, stateless: bool) -> Planned:
-    """`without_poison_records` for a batch of corrected dead letters, which is searched by the offsets of the replay
-    topic.
+    """Replan a batch of replayed dead letters without its poison records.
+
+    They are found by bisecting the replay topic's offsets.
     """
     assert planned.replay is not None
 
@@ -224,7 +225,7 @@ def _trial(failure: Failure, planned: Planned) -> Trial:
 def find_poison_records(
     ranges: tuple[Range, ...], failure: Trial, *, max_records: int, alone: bool = False
 ) -> tuple[tuple[PoisonRecord, ...], tuple[Range, ...]]:
-    """Bisect the ranges. Returns the poison records with their reasons, and the ranges that were searched.
+    """Bisect offset ranges to find the poison records. Returns them with their reasons, and the ranges searched.
 
     `failure` runs some ranges and returns why they fail; its exceptions propagate. A poison record must fail twice:
     first alone, then after the records that precede it, minus those already found. With `alone`, the second run is

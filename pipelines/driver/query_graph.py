@@ -1,4 +1,4 @@
-"""Which deployed query reads the results of which, within and across pipelines."""
+"""The dependency graph of deployed queries: which query reads whose results, within and across pipelines."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class QueryNode:
 
     @cached_property
     def plan(self) -> SqlPlan | None:
-        """None for a script."""
+        """The query's SQL plan; None if the query comes from a script."""
         return sql_plan_of(self.stages[-1].stage)
 
     @property
@@ -68,11 +68,11 @@ class QueryNode:
 
     @property
     def tables(self) -> set[str]:
-        """The topics that it reads as tables."""
+        """The topics that the query reads as tables."""
         return set() if self.plan is None else self.plan.tables
 
     def lateness(self) -> Iterator[tuple[str, Lateness]]:
-        """Each input stream with each window or join for which its records can be late."""
+        """Yield (input topic, lateness rule) for each window or join that a stream's records can be late for."""
         if self.plan is None:
             return
         if (window := self.plan.source_window) is not None:
@@ -87,7 +87,7 @@ class QueryNode:
             yield from ((read.source.topic, rule) for read in _reads(node) if not read.identity)
 
     def lookups(self) -> set[str]:
-        """The topics behind the tables that it joins a stream with."""
+        """Return the source topics of the tables that the query joins a stream with."""
         nodes = () if self.plan is None else self.plan.stateful
         joins = (node for node in nodes if isinstance(node, Join) and node.kind in (STREAM_TABLE, AS_OF))
         return {read.source.topic for join in joins for read in _reads(join.inputs[1].rows)}
@@ -99,7 +99,7 @@ class QueryNode:
 
     @property
     def holds_rows(self) -> bool:
-        """Whether it writes some results after newer ones; see `plan/delays.py`."""
+        """Whether the query delays some results, and so writes them after newer ones; see `plan/delays.py`."""
         return self.plan is not None and any(hold_ms(node) is not None for node in self.plan.stateful)
 
     @property
@@ -147,7 +147,10 @@ class QueryGraph:
         return self._upstream[node]
 
     def _in_order(self, nodes: Collection[QueryNode]) -> list[QueryNode]:
-        """Writers before their readers. On a cycle, the order of definition decides."""
+        """Sort queries so that each comes before those that read its results.
+
+        On a cycle, the order of definition decides.
+        """
         return sorted(nodes, key=lambda node: (len({node, *self.upstream(node)}), self.nodes.index(node)))
 
     def _foreign(self, node: QueryNode) -> set[QueryNode]:
@@ -178,7 +181,10 @@ class QueryGraph:
         return self._in_order([each for each in found if each not in self.upstream(each)])
 
     def looked_up(self, pipeline: str) -> set[QueryNode]:
-        """The pipeline's queries whose every change a stream of the same pipeline must see."""
+        """Return the pipeline's queries that feed a table which a stream of the same pipeline is joined with.
+
+        They must emit every change.
+        """
         own = [node for node in self.nodes if node.pipeline == pipeline]
         topics, found = [topic for node in own for topic in node.lookups()], set[QueryNode]()
         while topics:
@@ -188,7 +194,7 @@ class QueryGraph:
         return found
 
     def lateness(self, group: Sequence[QueryNode]) -> dict[tuple[QueryNode, str], set[Lateness]]:
-        """By query and input stream, the windows and joins of the group that its records reach."""
+        """Map each (query, input stream) of the group to the lateness rules of the windows and joins it feeds."""
         found: dict[tuple[QueryNode, str], set[Lateness]] = defaultdict(set)
         for node in reversed(group):
             for topic, rule in node.lateness():
@@ -215,7 +221,7 @@ class QueryGraph:
 
 
 def query_nodes(pipeline: PipelineDefinition) -> list[QueryNode]:
-    """The pipeline's queries, without the sinks of SQL."""
+    """Return a dependency graph node for each of the pipeline's queries, except SQL sinks."""
     return [
         QueryNode(pipeline.name, name, stages[0].batches_topic_id, tuple(stages))
         for name, stages in deployed_chains(pipeline).items()

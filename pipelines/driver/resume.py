@@ -44,7 +44,10 @@ def unfinished(driver: StageDriver) -> Planned | None:
 
 
 def run_again(driver: StageDriver, planned: Planned) -> StageRun:
-    """Run an unfinished batch that is not a backfill."""
+    """Rerun a batch, other than a backfill, that an earlier driver left unfinished.
+
+    It is shrunk first if it has repeatedly crashed the driver and no task has committed it.
+    """
     current = driver.batch_runner.runner
     if planned.plan != driver.batch_log.hash:
         if driver.tasks.may_have_committed(planned, "was planned by an earlier version of the query"):

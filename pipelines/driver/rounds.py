@@ -29,7 +29,7 @@ _MARKERS_S = 0.005
 
 @dataclass(frozen=True)
 class Turn:
-    """The end offsets, by slot, up to which a query may read now.
+    """The end offsets, by input and partition, up to which a query may read now.
 
     With `whole`, it must read them in one batch, ignoring the batch size limit.
     """
@@ -40,7 +40,10 @@ class Turn:
 
 @dataclass
 class _Share:
-    """A query's part of a round. The `growing` slots also get what the round's earlier queries write to them."""
+    """The end offsets that one query must reach in a round, in which dependent queries advance together.
+
+    The `growing` partitions also get what the round's earlier queries write to them.
+    """
 
     ends: dict[int, int]
     growing: list[int]
@@ -49,7 +52,9 @@ class _Share:
 
 
 class Rounds:
-    """Plans the rounds of one group of queries. The member that finds a round due plans it, in its own thread.
+    """Plans the rounds in which a group of dependent queries advances together, each up to the same event time.
+
+    The member that finds a round due plans it, in its own thread.
 
     graph: returns the queries that are deployed now.
     """
@@ -84,9 +89,9 @@ class Rounds:
         return len(self.members) == 1 and not self.gate.derived and not self._shares
 
     def share_of(self, member: GroupMember, first: StageDriver, ends: Mapping[int, int]) -> _Share | None:
-        """Record the member's position and plan a round if one is due.
+        """Record a query's read position, and plan its group's next round of batches if one is due.
 
-        Returns its share if it is its turn, or else None.
+        Returns the offsets that the query must read in this round, or None if it is not its turn.
         """
         with self._lock:
             if (graph := self._current_graph()) is not self._graph:
@@ -133,11 +138,14 @@ class Rounds:
         return max(1, int(min(size, self.settings.max_records_per_batch // 2)))
 
     def record_share(self, member: GroupMember, offsets: int) -> None:
-        """Note the size of the member's share, once it is known."""
+        """Record how many offsets a query reads in the current round, which is used to size the next round."""
         self._taken[member] = offsets
 
     def finish(self, member: GroupMember, first: StageDriver) -> bool:
-        """End the member's turn. Returns whether this was its last."""
+        """Mark a query as finished with its group's current round of batches.
+
+        Returns whether that was the last round.
+        """
         with self._lock:
             member.note(first, {})
             del self._shares[member]
@@ -146,13 +154,16 @@ class Rounds:
             return self._is_last
 
     def wake(self) -> None:
-        """End every member's pause."""
+        """Wake every query of the group that is waiting for its turn."""
         for member in self.members:
             member.woken.set()
 
 
 class GroupMember:
-    """One query's place in its group. Only the query's thread calls it. `first_input` numbers its inputs in the group."""
+    """One query's membership in a group of dependent queries, which decides when and how far the query may read.
+
+    Only the query's thread calls it. `first_input` is the number of its first input among the group's inputs.
+    """
 
     def __init__(self, rounds: Rounds, node: QueryNode, first_input: int) -> None:
         self.node, self.first_input = node, first_input
@@ -174,7 +185,7 @@ class GroupMember:
         self.size = min(first.sizer.offsets, first.batch_runner.cold_start_limit or first.sizer.offsets)
 
     def turn(self, first: StageDriver, ends: Mapping[int, int]) -> Turn:
-        """What the query may take of the records up to `ends`. Call `pause` after the batch."""
+        """Return how far the query may read now, given its sources' end offsets. Call `pause` after the batch."""
         self.woken.clear()
         share = self._share = self._rounds.share_of(self, first, ends)
         at = first.offset_tracker.ends
@@ -197,7 +208,10 @@ class GroupMember:
         return Turn(goal, self._fits(first, goal))
 
     def _has_results(self, first: StageDriver, share: _Share) -> bool:
-        """Extend the share by what the earlier queries wrote. False while a transaction hides some of that."""
+        """Extend the query's end offsets for this round to cover what its upstream queries have just written.
+
+        Returns False while an open transaction hides some of that.
+        """
         if not share.growing:
             return True
         if share.written is None:
@@ -229,7 +243,10 @@ class GroupMember:
         return False
 
     def pause(self, first: StageDriver, *, is_due: bool) -> bool:
-        """Wait until the query may have more to do. False at once if it has no rounds, and so keeps its own interval."""
+        """Wait until the query may have more to read.
+
+        Returns False at once for a query that runs alone, and so keeps its own batch interval.
+        """
         share, rounds, interval_s = self._share, self._rounds, self._settings.batch_interval_s
         if share is None and rounds.is_single:
             return False

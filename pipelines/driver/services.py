@@ -26,7 +26,10 @@ class Services:
     masked: Callable[[str], str] = str
 
     def runner_of(self, stage: Stage) -> Runner:
-        """The stage's runner, with the `on_error` setting where the plan leaves it open."""
+        """Create the runner that computes a stage's batches.
+
+        The `on_error` setting applies unless the plan has its own.
+        """
         if stage.kind == SQL_SINK:
             return SqlSinkRunner(stage, self.settings)
         return runner_of(replace(stage, on_error=stage.on_error or self.settings.on_error))

@@ -125,11 +125,14 @@ class StageDriver:
 
     @property
     def may_shorten(self) -> bool:
-        """Whether a batch may be planned again over fewer records. A later stage takes all that its upstream committed."""
+        """Whether this stage may replan a batch over fewer records.
+
+        A sink may not, nor may a later stage, which must take all that its upstream committed.
+        """
         return not self.stage.upstream and not self.batch_runner.is_sink
 
     def own(self) -> None:
-        """Step 1: become the stage's newest driver, and assign its tasks to the store servers."""
+        """Take ownership of the stage by fencing earlier drivers, and assign its tasks to the store servers."""
         self.sources.refresh_metadata()
         self._refresh_size_limits()
         self.past = self.batch_log.own()
@@ -163,7 +166,10 @@ class StageDriver:
         upstream: Progress | None = None,
         trigger: Mapping[str, int] | None = None,
     ) -> Planned:
-        """The batch after the newest one, with its `trigger`'s marks. Its processing time is now unless it is given."""
+        """Build the plan of the stage's next batch over these offset ranges, with its watermarks and `trigger` entries.
+
+        Its processing time is now unless it is given.
+        """
         newest = self.newest or Planned(-1, "", ())
         batch, floor, cut = newest.batch + 1, newest.next_floor, newest.cut
         if self.offset_tracker.is_cut:
@@ -184,7 +190,7 @@ class StageDriver:
         )
 
     def plan(self, planned: Planned) -> None:
-        """Step 2: write the plan to the batch log, and advance the read positions to its end."""
+        """Write a batch's plan to the batch log, and advance the read positions to its end."""
         with self._traces.span("plan", batch=planned.batch):
             self.batch_log.plan(planned)
         self._advance_to(planned)
@@ -195,7 +201,7 @@ class StageDriver:
         self.replays.taken = planned.next_replay
 
     def run(self, planned: Planned, before_commit: Callable[[StagedBatch], None] = lambda _: None) -> StageRun:
-        """Steps 3 to 6: stage, commit and finish a planned batch, with up to `batch_attempts` attempts."""
+        """Stage, commit and finish a planned batch, with up to `batch_attempts` attempts."""
         attempts = self._settings.batch_attempts
         poisoned, is_replanned, self._searched_s = False, True, 0.0
         small = self.sizer.bytes_of(count_offsets(planned.ranges)) <= self._settings.small_batch_bytes
@@ -319,7 +325,10 @@ class StageDriver:
             self.waiting_for = ""
 
     def _failed(self, planned: Planned, error: Exception, attempt: int) -> str | None:
-        """Prepare the next attempt, or raise if there is none. Returns the reason if a record caused the failure."""
+        """Handle a failed batch attempt: prepare the retry, or raise if no attempt is left.
+
+        Returns the failure reason if a record caused it.
+        """
         self.prefetcher.drop()
         if self.aborted.is_set():
             raise BatchAborted from error
@@ -381,7 +390,7 @@ class StageDriver:
         )
 
     def finish(self, planned: Planned) -> TaskMetrics:
-        """Step 6: finish a batch that every task with rows has committed. Returns the tasks' metrics."""
+        """Write the "done" record of a batch that every task with rows has committed. Returns the tasks' metrics."""
         with self._traces.span("finish", batch=planned.batch):
             # The servers also know the notes of tasks that committed in an earlier attempt.
             task_metrics = self.tasks.running(f"batch {planned.batch} was not applied")

@@ -21,7 +21,10 @@ _FIGURES_ATTEMPTS = 3
 
 
 class StageTasks:
-    """The `count` tasks of the stage `name`. `epoch` is the driver's, once it owns the stage."""
+    """Opens, commits and inspects the `count` tasks of the stage `name`.
+
+    `epoch` is the driver's, once it owns the stage.
+    """
 
     def __init__(self, name: str, count: int, servers: StoreServers, traces: Traces) -> None:
         self.epoch = -1
@@ -85,9 +88,7 @@ class StageTasks:
         return sorted(task_metrics, key=lambda task: int(task["task"].rpartition("-")[2]))
 
     def _known(self) -> TaskMetrics:
-        """The task metrics that are available now, without tasks that a remote server still holds for an earlier
-        driver.
-        """
+        """Fetch the available task metrics, without tasks that a remote server holds for an earlier driver."""
         try:
             return [task for task in self._servers.task_metrics(self._name) if task["epoch"] == self.epoch]
         except Unavailable as error:
@@ -109,7 +110,7 @@ class StageTasks:
         return not is_complete or any(task["batch"] >= planned.batch for task in tasks)
 
     def require_uncommitted(self, planned: Planned) -> None:
-        """Raise unless records can still be left out of the batch."""
+        """Raise unless all tasks are running and none has committed the batch, so records can still be excluded."""
         tasks = self._known()
         if not self._all_run(tasks):
             raise Unavailable(

@@ -57,7 +57,7 @@ class TriggerPlanner:
         return dict(available) if unlimited else self._limits.ends(first.offset_tracker.ends, available, waits=waits)
 
     def plan(self, ranges: tuple[Range, ...], ends: Mapping[int, int], *, replay: Range | None = None) -> Planned:
-        """The first stage's next batch, in the trigger that has these `ends`."""
+        """Plan the first stage's next batch as part of the trigger whose end offsets are `ends`."""
         first, continues = self._first, self.is_open
         newest = first.newest or Planned(-1, "", ())
         # After a reset or a rewind the number jumps to the batch's, so it never repeats.
@@ -71,7 +71,10 @@ class TriggerPlanner:
 
 
 def following_marks(before: StageDriver) -> dict[str, int]:
-    """The trigger's marks for the stage after `before`, which has just finished a batch."""
+    """Return the trigger metadata that the next stage's batch inherits from the stage `before`.
+
+    It has the trigger's number, the planning time, and whether more input follows.
+    """
     marks = {} if before.newest is None else before.newest.marks
     found = {name: marks[name] for name in (TRIGGER, PLANNED_MS) if name in marks}
     return found | {PARTIAL: 1} if is_unfinished(before.done.progress) else found
@@ -89,12 +92,12 @@ class TriggerSchedule:
 
     @property
     def wait_s(self) -> float:
-        """0 if a trigger may start now, or if the clock was set back."""
+        """The seconds until the next trigger may start; 0 if it may start now, or if the clock was set back."""
         left = self._next - self._clock()
         return left if 0 < left <= self.interval_s else 0.0
 
     def fired(self, seconds_ago: float, *, ran: bool) -> None:
-        """The query looked for input, and `ran` a batch or found nothing to do."""
+        """Schedule the next trigger after one that fired `seconds_ago`. `ran` is false if it found nothing to do."""
         at = self._clock() - seconds_ago
         if self._aligned and self.interval_s:
             self._next = (at // self.interval_s + 1) * self.interval_s

@@ -43,7 +43,7 @@ class _Tail(Reader):
 
 @dataclass
 class _Goal:
-    """The source offsets that a query has to reach, by slot, and the batch with which it did."""
+    """The source offsets that an awaited upstream query has to reach, and the number of the batch that reached them."""
 
     ends: dict[int, int]
     batch: int | None = None
@@ -59,7 +59,10 @@ class Blocker:
 
 
 class UpstreamWait:
-    """One wait at a time. `blocker` is None unless the last check found a query behind."""
+    """Tracks whether upstream queries have finished their current input, for one wait at a time.
+
+    `blocker` is None unless the last check found a query behind.
+    """
 
     def __init__(self, kafka: KafkaConfig) -> None:
         self.blocker: Blocker | None = None
@@ -71,7 +74,10 @@ class UpstreamWait:
         self._since = 0.0
 
     def begin(self, queries: Sequence[QueryNode], topics: Collection[str]) -> None:
-        """Wait for these queries, writers first, and then until their results in `topics` can be read."""
+        """Start waiting for these queries to finish their current input, and for their results to be readable.
+
+        It does not block. `queries` lists writers before their readers. Only results in `topics` are awaited.
+        """
         self._tails = {q: self._tails.get(q) or self._logs_of(q) for q in queries}
         self._left, self._written = dict.fromkeys(queries), {query.output for query in queries}
         self._unsettled = dict.fromkeys(self._written.intersection(topics))
@@ -81,7 +87,7 @@ class UpstreamWait:
         return [BatchesLog(_Tail(self._admin), each.batches_topic, tasks=each.stage.tasks) for each in query.stages]
 
     def is_over(self) -> bool:
-        """Check once, without blocking."""
+        """Check without blocking whether the awaited upstream queries are finished and their results readable."""
         blocker = None
         for query in list(self._left):
             # A query's goal must include what its own upstreams had still to write.
@@ -130,7 +136,7 @@ class UpstreamWait:
         return found
 
     def _starts(self, query: QueryNode, *, is_new: bool) -> dict[int, int]:
-        """Where the query begins in a partition that none of its batches names."""
+        """Return the query's start offsets, for partitions that none of its batches has named yet."""
         found: dict[int, int] = {}
         for number, each in enumerate(query.first.inputs):
             found |= _by_slot(number, self._admin.begins(each.topic, partitions=self._partitions(each.topic)))

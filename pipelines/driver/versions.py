@@ -22,7 +22,10 @@ from statestore.errors import FormatUnsupported, Unrecoverable
 
 
 def earlier_runner(driver: StageDriver, plan: str, batch: int) -> Runner:
-    """The runner of the stage's plan with this hash. Raises `Unrecoverable` if that needs another script."""
+    """Return a runner for the earlier version of the stage's plan that has this hash.
+
+    Raises `Unrecoverable` if that version needs another script.
+    """
     text = driver.past.plans.get(plan)
     if text is None:
         raise Unrecoverable("plan of an unfinished batch is missing", plan=plan, batch=batch)

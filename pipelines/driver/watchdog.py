@@ -55,7 +55,7 @@ class Watchdog:
             )
 
     def close(self) -> None:
-        """Stop monitoring."""
+        """Stop the watchdog's monitoring of the driver's processes."""
         self._closed.set()
 
     def _run(self) -> None:

@@ -45,15 +45,21 @@ class Attempt(Protocol):
     results: ResultLimit
 
     def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
-        """See `RawState.get`."""
+        """Return the committed state values of the keys, null where there is none."""
         ...
 
     def scan(self, lowers: pa.BinaryArray, uppers: pa.BinaryArray, limit: int | None = None) -> pa.Table:
-        """See `RawState.scan`."""
+        """Return the committed entries of many key ranges, at most `limit` of each.
+
+        See `RawState.scan` for the columns.
+        """
         ...
 
     def stage(self, rows: pa.RecordBatch) -> None:
-        """Stage rows of `staging.ADDRESSED`."""
+        """Stage state writes, results and dead letters for the driver to commit.
+
+        The rows have the schema `ADDRESSED`.
+        """
         ...
 
     def fetch(self, topic: str, partition: int, offsets: Sequence[int]) -> Fetched:
@@ -61,7 +67,7 @@ class Attempt(Protocol):
         ...
 
     def close(self, order: StreamProgress | None, notes: Mapping[str, int]) -> TaskResult | None:
-        """End this part of the attempt, with the notes that it changed.
+        """End this Python call's part of a task attempt, and pass on its stream progress and changed commit metadata.
 
         The last part returns what to commit, if anything.
         """
@@ -69,7 +75,7 @@ class Attempt(Protocol):
 
 
 class Attempts(Protocol):
-    """Opens attempts. Spark segments split a task's steps into `parts` Python calls, numbered from 0."""
+    """A factory of task attempts. Spark segments split a task's steps into `parts` Python calls, numbered from 0."""
 
     def open(self, task: int, attempt: int, part: int, parts: int) -> AbstractContextManager[Attempt]: ...
 

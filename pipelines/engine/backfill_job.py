@@ -79,7 +79,7 @@ class Period:
 def run_backfill(
     stage: Stage, period: Period, session: SparkSession, batch: Batch, attempts: ServerAttempts
 ) -> tuple[StagedBatch, ComparisonCounts]:
-    """Stage the differences from the store, or in a dry run only count them.
+    """Run a backfill as a Spark job, and stage its differences from the store. A dry run only counts them.
 
     After a Spark error nothing may be committed.
     """
@@ -124,8 +124,7 @@ def backfill_program(stage: Stage, period: Period, report: Callable[[int, Compar
 def compare(
     known: dict[bytes, bytes], wanted: dict[bytes, bytes], readable_from: int | None = None
 ) -> tuple[ComparisonCounts, dict[bytes, bytes | None]]:
-    """Compare the stored entries (`known`) with the recomputed ones (`wanted`). Returns counts and the correcting
-    writes.
+    """Compare the stored entries (`known`) with the recomputed ones (`wanted`). Returns counts and corrective writes.
 
     Only groups are counted. Set elements, which have entries of their own, are compared only by presence.
     """

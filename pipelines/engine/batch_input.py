@@ -25,7 +25,10 @@ _JOINED_BYTES = 4 * 1024 * 1024
 
 @dataclass(frozen=True)
 class Batch:
-    """What a runner computes. `topics` are the stage's inputs; `text_routing` is as in `Reading`."""
+    """The input of one batch: the stage's input topics, the records to read, its time, and the poison records to skip.
+
+    `text_routing` is set if release 0.1.0 planned the batch; see `Reading`.
+    """
 
     topics: tuple[str, ...]
     parts: tuple[SourcePart, ...]
@@ -37,7 +40,7 @@ class Batch:
 def internal_branch(
     schema: pa.Schema, segments: tuple[Segment, ...] = (), *, port: int = 0, forward: int | None = None
 ) -> Branch:
-    """A branch that reads one port of the previous stage's internal topic."""
+    """Build an input branch that reads one logical stream (`port`) from the previous stage's internal topic."""
     return Branch((0,), partial(_decode_internal, port=port, schema=schema), schema, segments, forward=forward)
 
 
@@ -67,14 +70,17 @@ def _conformed(rows: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
 
 @dataclass(frozen=True)
 class BranchReader:
-    """The start of a branch, up to its first Spark segment. `counted` are the inputs whose records it counts."""
+    """Reads and decodes one input branch of a program, and runs its steps up to the first that needs Spark.
+
+    `counted` are the inputs whose records it counts.
+    """
 
     branch: Branch
     counted: frozenset[int]
 
     @classmethod
     def of(cls, program: Program, number: int) -> tuple[BranchReader, tuple[Segment, ...]]:
-        """The reader of a branch, and the segments that follow it."""
+        """Split a program's input branch into its reader and the segments from the first Spark segment on."""
         branch = program.branches[number]
         arrow = tuple(takewhile(lambda segment: isinstance(segment, ArrowSegment), branch.segments))
         # Ports share a topic but not its rows. Any other input is counted by the first branch that reads it.
@@ -129,16 +135,16 @@ def without_records(blocks: Iterable[Records], places: set[tuple[int, int]], cou
 
 
 def uncounted(*_counts: int) -> None:
-    """A `Count` that counts nothing."""
+    """A record-counting callback that ignores its counts."""
 
 
 def parts_of_task(batch: Batch, task: int, tasks: int) -> list[SourcePart]:
-    """The parts that belong to a task when rows are routed by their source."""
+    """Return the batch's offset ranges that a task reads: those whose partition modulo `tasks` equals `task`."""
     return [each for each in batch.parts if each.partition % tasks == task]
 
 
 def distribute_parts(parts: Sequence[SourcePart], partitions: int) -> list[list[SourcePart]]:
-    """Distribute the parts over the given number of lists, so that these have about the same total size."""
+    """Distribute a batch's offset ranges over the given number of Spark partitions, balancing their total sizes."""
     found: list[list[SourcePart]] = [[] for _ in range(partitions)]
     for part in sorted(parts, key=lambda part: part.size, reverse=True):
         min(found, key=lambda spark_partition: sum(each.size for each in spark_partition)).append(part)

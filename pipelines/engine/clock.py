@@ -17,24 +17,36 @@ def is_unfinished(progress: Progress) -> bool:
 
 
 class Clock:
-    """A clock without watermarks, which follows the tasks' `PENDING` and `DUE_MS` notes. Subclass it to add them."""
+    """The base clock of a stage, without watermarks. It asks for a batch when a task has pending work or a due timer.
+
+    Tasks report those in their `PENDING` and `DUE_MS` notes. A subclass adds watermarks.
+    """
 
     def marks(self, before: Progress, upstream: Progress | None) -> dict[str, int]:
-        """The next batch's `BatchTime.marks`. `upstream` is the stage before this one, after that same batch."""
+        """Return the next batch's watermarks and other named time values (`BatchTime.marks`).
+
+        `before` is this stage's progress so far, and `upstream` the previous stage's progress after that same batch.
+        """
         return {}
 
     def continued_marks(self, before: Progress, upstream: Progress | None) -> dict[str, int]:
-        """`marks` for a batch that belongs to the same trigger as the one before it."""
+        """Return the watermarks and other named time values for a batch that continues the previous batch's trigger."""
         return self.marks(before, upstream)
 
     def marks_in(self, trigger: Mapping[str, int], before: Progress, upstream: Progress | None) -> dict[str, int]:
-        """The next batch's marks, together with those of its `trigger`; these are empty if the query has no triggers."""
+        """Return the next batch's watermarks and other named time values, together with the entries of `trigger`.
+
+        `trigger` is empty if the query has no triggers.
+        """
         return {**(self.continued_marks if PLANNED_MS in trigger else self.marks)(before, upstream), **trigger}
 
     def progress(
         self, before: Progress, marks: Mapping[str, int], notes: Sequence[Mapping[str, int]]
     ) -> dict[str, int]:
-        """The progress after a batch, from its marks and the committed notes of all tasks."""
+        """Compute what a stage carries to its next batch, such as pending work and the next timer.
+
+        It is derived from the finished batch's time values (`marks`) and all tasks' commit metadata (`notes`).
+        """
         found = {PARTIAL: 1} if PARTIAL in marks else {}
         if any(value > 0 for task in notes for name, value in task.items() if name.startswith(PENDING)):
             found[PENDING] = 1

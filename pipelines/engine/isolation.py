@@ -41,7 +41,10 @@ class NotIsolated(Unavailable):
 
 @dataclass(frozen=True)
 class Isolation:
-    """What the driver provides. `before_job` raises to end the search. `has_source_records` is as in `FailedRows`."""
+    """What the driver provides for the search for rows on which a script fails: a Spark session and callbacks.
+
+    `before_job` raises to end the search. `has_source_records` is true in a query's first stage.
+    """
 
     session: SparkSession
     reason_of: ReasonOf
@@ -50,7 +53,10 @@ class Isolation:
 
 
 class IsolatingExecutor(LocalExecutor):
-    """Runs one batch. `failed` has the rows that each task has left out."""
+    """Runs one batch segment by segment, and leaves out the rows on which a script's code fails.
+
+    `failed` has those rows, by task.
+    """
 
     def __init__(self, program: Program, tasks: int, topic: str, isolation: Isolation) -> None:
         super().__init__(program, tasks, topic, lambda: isolation.session)
@@ -58,8 +64,9 @@ class IsolatingExecutor(LocalExecutor):
         self.failed = [FailedRows(isolation.reason_of, isolation.has_source_records) for _ in range(tasks)]
 
     def failing_records(self, batch: Batch, max_records: int) -> list[PoisonRecord]:
-        """The first `max_records` source records that fail alone before routing, by input and then in the order of the
-        parts.
+        """Find up to `max_records` source records on which the script's code fails before the shuffle.
+
+        Each of them fails alone. They are ordered by input, and then as the batch lists its offset ranges.
         """
         found: list[PoisonRecord] = []
         for number in range(len(batch.topics)):
@@ -117,7 +124,10 @@ class IsolatingExecutor(LocalExecutor):
     def _split(
         self, segment: SparkSegment, rows: pa.Table, time: BatchTime, emit: Callable[[list[pa.RecordBatch]], None]
     ) -> Iterator[tuple[int, str]]:
-        """Yields the rows that fail alone, and emits the results of the others."""
+        """Bisect a Spark segment's input.
+
+        Yields each failing row's position and reason, and emits the others' results.
+        """
 
         def call(start: int, end: int) -> None:
             emit(self._evaluate(segment, rows.slice(start, end - start), time))
@@ -129,9 +139,10 @@ class IsolatingExecutor(LocalExecutor):
     def _by_prefix(
         self, segment: SparkSegment, rows: pa.Table, time: BatchTime, emit: Callable[[list[pa.RecordBatch]], None]
     ) -> Iterator[tuple[int, str]]:
-        """Like `_split`, for a segment that needs all rows at once.
+        """Find the rows on which a Spark segment fails, for a segment that needs all its rows at once.
 
-        Each row is tried together with the good rows before it.
+        Yields their positions and reasons, and emits the result of the remaining rows. Each row is tried together with
+        the good rows before it.
         """
         kept, passing = np.arange(len(rows)), 0
 
@@ -159,7 +170,7 @@ class IsolatingExecutor(LocalExecutor):
         self._evaluate(segment, rows.slice(0, 0), time)
 
     def _shown(self, segment: SparkSegment, row: pa.Table, time: BatchTime) -> pa.RecordBatch:
-        """The row as the script's code sees it, or else as the segment gets it."""
+        """Return a failed row for its dead letter: with the script's own columns if possible, otherwise unchanged."""
         assert segment.user_code is not None
         view, found = segment.user_code.view(), row.combine_chunks().to_batches()
         if view is None:

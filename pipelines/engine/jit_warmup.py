@@ -8,7 +8,7 @@ from statestore.kafka import messages
 
 
 def ready() -> None:
-    """Compile all of the loops, or load them from the cache."""
+    """Compile the JIT-compiled per-record loops, or load them from the cache."""
     messages.ready()
     reader.ready()
     writer.ready()

@@ -43,7 +43,10 @@ class ArrowSegment:
 
 @dataclass(frozen=True)
 class RowView:
-    """Turns a segment's input into the columns that a script knows: first `segment`, then `named`."""
+    """Converts a Spark segment's input rows to the columns that the user's script sees, for dead letters.
+
+    It runs `segment` first, and then `named`.
+    """
 
     segment: SparkSegment
     named: Callable[[Iterable[pa.RecordBatch], BatchTime], Iterator[pa.RecordBatch]]
@@ -98,7 +101,9 @@ class Reading:
 
 @dataclass(frozen=True)
 class Branch:
-    """One path from input topics to the stage's tasks. `inputs` are positions in `Stage.inputs`; `decode` yields `schema`.
+    """One input path of a stage: it decodes input topics and runs stateless steps before rows are routed to tasks.
+
+    `inputs` are positions in `Stage.inputs`, and `decode` yields rows of `schema`.
 
     handles_poison_records: `decode` turns poison records into dead letters itself. Otherwise it never sees them.
     forward: the rows skip routing and steps, and go to this port of the internal topic. The steps write port 0.

@@ -16,7 +16,7 @@ PACKED = pa.schema([(TASK, pa.int32()), ("branch", pa.int32()), ("rows", pa.bina
 
 
 def by_key(rows: pa.RecordBatch, tasks: int) -> Iterator[tuple[int, pa.RecordBatch]]:
-    """The rows of each task that has any, in their order."""
+    """Split the rows by their target task, keeping their order. Yields (task, rows) for each task that has rows."""
     column = rows.column(TASK if TASK in rows.schema.names else KEY)
     if column.null_count:
         raise InvariantBroken("a row has neither a key nor a task")
@@ -47,7 +47,7 @@ def packed(routed: Iterable[tuple[int, pa.RecordBatch]], branch: int) -> Iterato
 
 
 def unpacked(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.RecordBatch]]:
-    """Inverse of `packed`: rows with their branch."""
+    """Deserialize the Arrow blocks that came through the shuffle. Yields (input branch number, rows)."""
     for batch in batches:
         for branch, block in zip(batch.column(1).to_pylist(), batch.column(2), strict=True):
             for rows in pa.ipc.open_stream(block.as_buffer()):

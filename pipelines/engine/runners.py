@@ -38,7 +38,10 @@ _FALLBACK_BATCHES = 16
 
 
 class Runner(Protocol):
-    """Stages the batches of one stage. `is_local`: small batches can run without Spark. See also `SinkRunner`."""
+    """The interface that computes and stages the batches of one stage.
+
+    `is_local` is true if small batches can run without Spark. See also `SinkRunner`.
+    """
 
     @property
     def clock(self) -> Clock: ...
@@ -61,7 +64,10 @@ class Runner(Protocol):
 
 
 class ProgramRunner:
-    """The runner of a program. `isolates`: it has a script's code, whose failing rows can be isolated."""
+    """Computes and stages a stage's batches by running its program, in Spark or in the driver.
+
+    `isolates` is true if the program has a script's code, whose failing rows can be isolated.
+    """
 
     def __init__(self, stage: Stage, program: Program) -> None:
         self.clock = program.clock
@@ -85,7 +91,7 @@ class ProgramRunner:
         return self._with_fallback(lambda runner: runner._locally(batch, attempts, attempt, max_bytes, at))
 
     def failing_records(self, batch: Batch, isolation: Isolation, max_records: int) -> list[PoisonRecord]:
-        """See `IsolatingExecutor.failing_records`."""
+        """Find up to `max_records` source records of the batch on which the script's code fails before the shuffle."""
         return self._isolating(isolation).failing_records(batch, max_records)
 
     def run_isolated(
@@ -140,7 +146,10 @@ class ProgramRunner:
 
 
 def program_of(stage: Stage) -> Program:
-    """The program of a stage whose definition is complete. Raises `FormatUnsupported` for an unknown kind."""
+    """Build the program that computes a fully defined stage's batches.
+
+    Raises `FormatUnsupported` for an unknown kind.
+    """
     if stage.kind not in _KINDS:
         raise FormatUnsupported(
             "plan has a kind of stage that this version cannot run", stage=stage.name, kind=stage.kind
@@ -151,5 +160,5 @@ def program_of(stage: Stage) -> Program:
 
 
 def runner_of(stage: Stage) -> Runner:
-    """The runner of a stage whose definition is complete."""
+    """Create the runner that computes a fully defined stage's batches."""
     return ProgramRunner(stage, program_of(stage))

@@ -57,7 +57,9 @@ def expression_segment(
     for_tombstones: Collection[str] = (),
     in_spark: str = "",
 ) -> Segment:
-    """The segment from rows of `schema` to rows of `output_schema`.
+    """Build a stateless step that filters rows of `schema` and computes columns, in Arrow if possible, else in Spark.
+
+    Its output has the schema that `output_schema` returns.
 
     columns: what to compute. One that has a `type` is cast to it.
     keep: input columns to pass through.
@@ -157,14 +159,14 @@ def _in_arrow(
 
 
 def _only(wanted: pa.BooleanArray, values: pa.Array) -> pa.Array:
-    """The values, of any type, with nulls in the other rows."""
+    """Return the values, of any Arrow type, with null where the mask `wanted` is false."""
     return values.take(pa.array(np.arange(len(values)), mask=~wanted.to_numpy(zero_copy_only=False)))
 
 
 def _in_spark(
     selection: _Selection, fallible: Sequence[bool], uses_time: bool, frame: DataFrame, time: BatchTime
 ) -> DataFrame:
-    """Evaluate the selection in Spark.
+    """Apply a filter and compute named expressions on a Spark DataFrame, with failures recorded in the error column.
 
     `fallible` says for each column, and then for the filter, whether to catch errors.
     """

@@ -33,16 +33,19 @@ class SinkRunner(ABC):
 
     @abstractmethod
     def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
-        """Write the batch. What it stages through `attempts` is committed afterwards."""
+        """Write the batch to the external sink. Whatever it stages through `attempts` is committed afterwards."""
 
     def run_locally(
         self, batch: Batch, attempts: ServerAttempts, *, attempt: int, max_bytes: int, at: At
     ) -> StagedBatch:
-        """Replaces `run` for every batch of a sink that `is_local`."""
+        """Write the batch to the sink without Spark. It is called instead of `run` if the sink `is_local`."""
         raise InvariantBroken("this sink needs Spark")
 
     def cancel(self) -> None:  # noqa: B027 - optional
-        """Make a `run` in another thread end soon. Spark jobs of that thread are cancelled anyway."""
+        """Make a sink write that is running in another thread end soon.
+
+        That thread's Spark jobs are cancelled anyway.
+        """
 
     def close(self) -> None:  # noqa: B027 - optional
         """Release what the runner holds. No batch follows."""

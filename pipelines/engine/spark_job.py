@@ -91,7 +91,7 @@ class SparkJob:
         return len(program.branches) > 1 and any(BranchReader.of(program, n)[1] for n in range(len(program.branches)))
 
     def frame(self, session: SparkSession) -> DataFrame:
-        """The job's frame, for EXPLAIN. It cannot run."""
+        """Build the Spark job's DataFrame so that EXPLAIN can show its plan. It cannot be executed."""
         return self._build(session, partial(_announced, KafkaConfig("")), BatchTime()).frame
 
     def _build(self, session: SparkSession, current: Current, time: BatchTime) -> _Built:
@@ -177,7 +177,10 @@ class SparkJob:
 
 
 def _collected(frame: DataFrame, *, large: bool) -> list[Row]:
-    """Run the frame. If its rows are `large`, bound the JVM's Arrow batches in bytes; a session runs one frame at a time."""
+    """Collect the DataFrame's rows. If they are `large`, limit the byte size of the JVM's Arrow batches meanwhile.
+
+    Changing that setting is safe because a session runs one DataFrame at a time.
+    """
     if not large:
         return frame.collect()
     conf = frame.sparkSession.conf
@@ -263,7 +266,7 @@ def _read_packed(
     partitions: int,
     numbers: Iterable[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
-    """Read one Spark partition's share of several branches, and yield it as rows of `PACKED`."""
+    """Read one Spark partition's share of several input branches, and yield it as serialized blocks for the shuffle."""
     batch, _ = current()
     for spark_partition in _range_values(numbers):
         for number, reader in readers.items():

@@ -33,7 +33,7 @@ class StateAccess:
         return StoreClient(self.sockets[task], pipeline=self.pipeline)
 
     def task_name(self, task: int) -> str:
-        """The task's id."""
+        """Return the task's id: the query's name, a hyphen and the task number."""
         return f"{self.query}-{task}"
 
     def read(self, client: StoreClient, task: int) -> ReadStream:

@@ -22,7 +22,10 @@ _ADDRESS = {"partition": PARTITION, "headers": HEADERS}
 
 
 class AttemptContext:
-    """A task's context in one part of an attempt. `topic` is the stage's output topic."""
+    """The `TaskContext` that operators use in one Python call of a task attempt. It reads state and stages output.
+
+    `topic` is the stage's output topic.
+    """
 
     def __init__(
         self,
@@ -128,7 +131,10 @@ class AttemptContext:
             self._attempt.stage(pa.RecordBatch.from_arrays(arrays, schema=ADDRESSED))
 
     def close(self) -> TaskResult | None:
-        """End this part of the attempt."""
+        """End this call's part of the task attempt, passing on changes to stream time, late count and commit metadata.
+
+        Returns what the driver may commit, if anything.
+        """
         attempt = self._attempt
         moved = self.stream_time_ms != attempt.stream_time_ms or self.late
         notes = {name: int(value) for name, value in self.notes.items() if attempt.notes.get(name) != value}

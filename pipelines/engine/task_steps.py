@@ -39,7 +39,7 @@ class StepGroup:
 
     @property
     def is_last(self) -> bool:
-        """Whether it completes the attempt."""
+        """Whether this is the task's last group of steps, which stages the output and completes the attempt."""
         return self.number == self.groups - 1
 
     def run(
@@ -104,7 +104,10 @@ class StepGroup:
 
 
 def step_groups(program: Program, tasks: int, topic: str) -> list[StepGroup | SparkSegment]:
-    """The program's steps in order. The first and the last item is a group, which may have no steps."""
+    """Group a program's steps into runs that each execute in one Python call, separated by its Spark segments.
+
+    The first and the last item is always a group, which may have no steps.
+    """
     runs: list[list[ArrowSegment | Operator] | SparkSegment] = [[]]
     for step in program.steps:
         if isinstance(step, SparkSegment):

@@ -67,7 +67,7 @@ def find_extents(
 
 
 class _Bounds:
-    """The smallest range of each partition that covers everything added."""
+    """Tracks, per partition, the smallest offset range that covers all ranges added so far."""
 
     def __init__(self) -> None:
         self.by_partition: dict[int, tuple[int, int]] = {}
@@ -82,7 +82,10 @@ class _Bounds:
 
 
 class TimeIndex:
-    """The extents found so far. `reach_ms` is the window size: rows that much later still belong to a key."""
+    """An index from hours or days of event time to the source offset ranges that hold their records.
+
+    `reach_ms` is the window size: rows that much later still belong to a key.
+    """
 
     def __init__(self, reach_ms: int) -> None:
         self._reach_ms = reach_ms
@@ -100,7 +103,10 @@ class TimeIndex:
         return any(self._indexed_until.get(r.partition, 0) > r.end for r in ranges)
 
     def add(self, ranges: Sequence[Range], extents: Iterable[Extent] | None) -> None:
-        """Record what the ranges hold. With None their times are unknown, and every slice reads them."""
+        """Mark the offset ranges as indexed, and record which hours or days their records belong to (`extents`).
+
+        If `extents` is None their times are unknown, and every backfill slice reads them.
+        """
         self._indexed_until |= {r.partition: r.end for r in ranges}
         if extents is None:
             self._unknown += ranges

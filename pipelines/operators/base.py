@@ -27,11 +27,14 @@ TRIGGER, PLANNED_MS = "trigger", "planned_ms"
 
 
 class UserCodeFailed(Exception):
-    """User code that an operator called with records has raised. The message is one line, and becomes the dead letter's."""
+    """A user's code raised an exception while it processed records.
+
+    The message is one line, and becomes the dead letter's reason.
+    """
 
 
 class NeedsFallback(Exception):
-    """Raised by a step to have the whole batch computed by `Program.fallback`."""
+    """Raised by a processing step to have the whole batch recomputed by the stage's fallback program."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +60,7 @@ class BatchTime:
 
 
 class TaskContext(Protocol):
-    """One task during one batch.
+    """An operator's access to one task during one batch: its state stores, time, and dead-letter output.
 
     notes: small named integers that are committed with the task, such as a cursor or the largest event time. Change
         them in place. After each batch the stage's clock sees the notes of all tasks.
@@ -82,7 +85,7 @@ class TaskContext(Protocol):
         ...
 
     def store(self, name: str) -> Store:
-        """A named store of the stage."""
+        """Return this task's state store with the given name."""
         ...
 
     def dead_letters(self, texts: pa.StringArray) -> None:
@@ -90,16 +93,22 @@ class TaskContext(Protocol):
         ...
 
     def reject(self, topic: str, partitions: Sequence[int], offsets: Sequence[int], reasons: Sequence[str]) -> None:
-        """Stage source records as dead letters. They are read from Kafka again."""
+        """Stage dead letters for the source records at these partitions and offsets.
+
+        The records are read from Kafka again.
+        """
         ...
 
     def oversized(self, keys: pa.BinaryArray, values: pa.BinaryArray) -> dict[int, str]:
-        """The records that are too large for the output topic: the reason, by row. Staging one fails the batch."""
+        """Find the records that are too large for the output topic. Returns the reason by row position.
+
+        Staging such a record would fail the batch.
+        """
         ...
 
 
 class Operator(Protocol):
-    """A keyed, stateful step. `schema` is that of the rows it yields."""
+    """The interface of a keyed, stateful operator. `schema` is the schema of the rows that it yields."""
 
     @property
     def schema(self) -> pa.Schema: ...
@@ -114,7 +123,7 @@ class Operator(Protocol):
 
 
 def gathered(inputs: Inputs, schemas: Sequence[pa.Schema]) -> list[pa.Table]:
-    """All rows of each branch as one table; `schemas` are for branches without rows."""
+    """Collect an operator's input into one table per input branch. `schemas` are used for branches without rows."""
     batches: list[list[pa.RecordBatch]] = [[] for _ in schemas]
     for branch, rows in inputs:
         batches[branch].append(rows)

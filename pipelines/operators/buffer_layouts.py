@@ -33,12 +33,12 @@ class BufferLayouts:
     initial: Mapping[str, bytes]
 
     def encode(self, columns: Sequence[pa.Array], count: int) -> pa.BinaryArray:
-        """The values of `count` buffers."""
+        """Encode `count` aggregation buffers as store values, each tagged with the newest layout's number."""
         tag = (-len(self.layouts)).to_bytes(_TAG, "little", signed=True)
         return joined(tag, encode_rows(columns, count))
 
     def decode(self, values: pa.BinaryArray) -> list[pa.Array]:
-        """The fields of the last layout. `values` has no nulls."""
+        """Decode stored aggregation buffers of any layout into the newest layout's columns. `values` has no nulls."""
         if not len(values):
             return self._converted(len(self.layouts) - 1, values)
         heads = pc.binary_slice(joined(values, bytes(_TAG)), 0, _TAG).cast(pa.binary(_TAG)).view(pa.int32())

@@ -30,9 +30,11 @@ _UPDATES = f"{PENDING}.updates"
 
 @dataclass(frozen=True)
 class Buffers:
-    """Rows of `schema` are `keys` grouping columns, then the buffer. `time` is the grouping column that expires.
+    """Describes how a script's aggregate stores Spark's aggregation buffers, and converts rows to store entries.
 
-    Entries are in the order of that time, unless they are `sessions`. `layouts` is set once the aggregates have changed.
+    A row of `schema` has `keys` grouping columns, then the buffer. `time` is the position of the grouping column that
+    expires. Entries are sorted by that time, unless they are `sessions`. `layouts` is set once the aggregates have
+    changed.
     """
 
     store: str
@@ -46,7 +48,7 @@ class Buffers:
 
     @property
     def order(self) -> int | None:
-        """The column whose time an entry's key begins with."""
+        """The position of the event-time column that prefixes each store key; None if the keys have no time prefix."""
         return None if self.sessions else self.time
 
     def stored_keys(self, rows: pa.Table, keys: pa.BinaryArray | None = None) -> pa.BinaryArray:
@@ -74,9 +76,10 @@ class Buffers:
 
 @dataclass(frozen=True)
 class RestoreBuffers:
-    """Yields the stored buffers of the batch's groups, then its partial buffers. Evicts, and in append mode yields, old ones.
+    """Yields the stored aggregation buffers of the batch's groups, followed by the batch's partial buffers.
 
-    Its input has a last column with the encoded grouping columns.
+    It also evicts the groups that the watermark has passed, and in append mode yields them. Its input has a last column
+    with the encoded grouping columns.
     """
 
     buffers: Buffers
@@ -155,7 +158,10 @@ class SaveBuffers:
         return keys.filter(pc.invert(pc.is_in(keys, value_set=yielded)))
 
     def _other_groups(self, store: Store, keys: pa.BinaryArray, rows: pa.Table, context: TaskContext) -> pa.RecordBatch:
-        """All stored groups but the merged `rows`, which have these `keys`."""
+        """Read all stored groups except those that this batch has updated, for complete output mode.
+
+        `rows` are the updated groups and `keys` their store keys. Raises `InvalidConfig` if there are too many groups.
+        """
         buffers = self.buffers
         found = _first_entries(store, self.complete_max + 1)
         is_cut = len(found) > self.complete_max

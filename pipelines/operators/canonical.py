@@ -31,17 +31,17 @@ Positions = npt.NDArray[np.int64]
 
 
 def encode_rows(columns: Sequence[pa.Array], count: int) -> pa.BinaryArray:
-    """The bytes of `count` rows."""
+    """Serialize the columns of `count` rows into one binary value per row."""
     return _row(columns, count, canonical=False)
 
 
 def encode_keys(columns: Sequence[pa.Array], count: int) -> pa.BinaryArray:
-    """As `encode_rows`, but equal values give equal bytes: there is one NaN, and -0.0 is 0.0."""
+    """Serialize each row as a binary key, so that equal values give equal bytes: there is one NaN, and -0.0 is 0.0."""
     return _row(columns, count, canonical=True)
 
 
 def decode_rows(rows: pa.BinaryArray, types: Sequence[pa.DataType]) -> list[pa.Array]:
-    """Inverse of both encodings. `rows` has no nulls."""
+    """Deserialize binary rows or keys into Arrow columns of the given types. `rows` has no nulls."""
     if not len(rows):
         return [pa.array([], kind) for kind in types]
     data, ends = _buffers(rows)
@@ -98,7 +98,7 @@ def _buffers(column: pa.BinaryArray) -> tuple[npt.NDArray[np.uint8], Positions]:
 def _slices(
     data: npt.NDArray[np.uint8], starts: Positions, ends: Positions, nulls: npt.NDArray[np.bool_]
 ) -> pa.BinaryArray:
-    """Every second element of an array whose other elements are the gaps between the slices."""
+    """Cut the byte ranges from `starts` to `ends` out of `data` as a binary array, with null where `nulls` is true."""
     offsets = np.column_stack([starts, ends]).ravel().astype(np.int32)
     both = pa.Array.from_buffers(pa.binary(), len(offsets) - 1, [None, pa.py_buffer(offsets), pa.py_buffer(data)])
     return both.take(pa.array(np.arange(0, len(offsets), 2), mask=nulls))

@@ -1,4 +1,4 @@
-"""Dead letters: their text, and the staging of bad rows."""
+"""Builds the JSON text of dead letters, and collects bad rows to stage them as dead letters."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _LINE = 76
 
 
 def dead_letters(reasons: pa.StringArray, records: pa.StructArray, *, line_breaks: bool = False) -> pa.StringArray:
-    """One JSON text for each record of type `decode.RAW`. A null reason means that the group key is null.
+    """Build the dead-letter JSON for each raw source record. A null reason means that the group key is null.
 
     With `line_breaks`, base64 is cut into lines as Spark does it.
     """
@@ -39,7 +39,10 @@ def _in_lines(text: str) -> str:
 
 
 class BadRows:
-    """Collects a task's bad rows of one topic. Those without a text are rejected together, so Kafka is read once."""
+    """Collects a task's bad rows from one topic, to stage them as dead letters.
+
+    Rows whose dead-letter text is not built yet are handled together, so that Kafka is read only once.
+    """
 
     def __init__(self, topic: str, context: TaskContext) -> None:
         self._topic, self._context = topic, context
@@ -48,7 +51,7 @@ class BadRows:
         self._reasons: list[str] = []
 
     def add(self, rows: pa.RecordBatch, reasons: list[str] | None = None) -> None:
-        """Add bad rows, which have their source partition and offset.
+        """Add rows that are to become dead letters. They must have their source partition and offset.
 
         Without `reasons`, they must have `DEAD` or `ERROR`.
         """
@@ -61,6 +64,6 @@ class BadRows:
         self._reasons += reasons
 
     def stage(self) -> None:
-        """Stage the collected rejections. Call it once, after the last row."""
+        """Stage a dead letter for each bad row collected so far. Call it once, after the last row."""
         if self._reasons:
             self._context.reject(self._topic, self._partitions, self._offsets, self._reasons)

@@ -1,4 +1,4 @@
-"""`dropDuplicates` and `dropDuplicatesWithinWatermark`: the first row of each key passes.
+"""The operators for `dropDuplicates` and `dropDuplicatesWithinWatermark`: only the first row of each key passes.
 
 The input has the columns of `schema`, then any others, and last the encoded key.
 """
@@ -22,7 +22,7 @@ _NOTHING = pa.scalar(b"", pa.binary())
 
 @dataclass(frozen=True)
 class Deduplicate:
-    """`dropDuplicates`. `time` is the position of the event-time column.
+    """The `dropDuplicates` operator, which passes each key's first row. `time` is the event-time column's position.
 
     If that column is part of the key, `expires` is set: the watermark evicts entries, and their store keys begin with
     the time.
@@ -91,7 +91,7 @@ class DeduplicateWithinWatermark:
 def _first_rows(
     inputs: Inputs, watermarks: Watermarks, time: int | None, context: TaskContext
 ) -> tuple[pa.Table | None, pa.BinaryArray]:
-    """Each key's first row that is not late, and the keys. None if there is no input."""
+    """Return each key's first row that is not late, and those keys. The rows are None if there is no input."""
     batches = [rows for _, rows in inputs]
     if not batches:
         return None, pa.array([], pa.binary())

@@ -25,18 +25,18 @@ _NEVER = 2**63 - 1
 
 @dataclass(frozen=True)
 class Watermarks:
-    """The two watermarks of the operator at `position`, and the names of its marks."""
+    """Reads the late-row and eviction watermarks of the operator at `position` from a batch's metadata."""
 
     position: int
 
     @property
     def late(self) -> str:
-        """The mark that decides which rows are late: the previous trigger's `evict`."""
+        """The name under which a batch holds the watermark for late rows: the previous trigger's eviction watermark."""
         return f"late.{self.position}"
 
     @property
     def evict(self) -> str:
-        """The mark up to which state is evicted."""
+        """The name under which a batch holds the watermark up to which state is evicted."""
         return f"evict.{self.position}"
 
     def late_us(self, context: TaskContext) -> int:
@@ -44,7 +44,10 @@ class Watermarks:
         return context.time.marks.get(self.late, 0) * 1000
 
     def evict_us(self, context: TaskContext) -> int:
-        """The `evict` mark, once the operator has all of the trigger's input. Until then it is the previous trigger's."""
+        """The watermark up to which this batch evicts state, in microseconds.
+
+        It stays at the previous trigger's value until the operator has all of this trigger's input.
+        """
         return self.late_us(context) if context.time.is_partial else self.current_ms(context) * 1000
 
     def current_ms(self, context: TaskContext) -> int:
@@ -52,25 +55,28 @@ class Watermarks:
         return context.time.marks.get(self.evict, 0)
 
     def on_time(self, rows: pa.Table, column: int, context: TaskContext) -> pa.Table:
-        """The rows that are not late. The others are counted."""
+        """Drop the rows whose event time is at or below the late-row watermark, and count them as late."""
         kept = pc.greater(event_times(rows.column(column)), self.late_us(context))
         context.late += kept.false_count
         return rows.filter(kept) if kept.false_count else rows
 
 
 def event_times(column: pa.Array | pa.ChunkedArray, null: int = _NEVER) -> pa.Int64Array:
-    """The times of a timestamp column, or the ends of a window column. By default a null time never passes."""
+    """Return the event times of a timestamp column, or the end times of a window column.
+
+    A null becomes `null`, by default a time that no watermark passes.
+    """
     column = flat(column)
     return (column.flatten()[1] if pa.types.is_struct(column.type) else column).fill_null(null)
 
 
 def timed_keys(times_us: pa.Int64Array, keys: pa.BinaryArray) -> pa.BinaryArray:
-    """Keys of a store that is ordered by time."""
+    """Prefix each key with its event time in 8 sortable bytes, so that the store is ordered by time."""
     return joined(sortable(times_us.to_numpy()), keys)
 
 
 def untimed_keys(keys: pa.BinaryArray) -> pa.BinaryArray:
-    """Inverse of `timed_keys`."""
+    """Strip the 8-byte event-time prefix from each store key."""
     return pc.binary_replace_slice(keys, 0, TIME_BYTES, b"")
 
 
@@ -96,7 +102,7 @@ def evict(store: Store, watermarks: Watermarks, context: TaskContext, most: int)
 
 
 def note_maxima(names: Iterable[str], rows: pa.RecordBatch, notes: dict[str, int]) -> None:
-    """Note the largest time so far of each of these columns, in milliseconds, under its name. There must be rows."""
+    """Update `notes` with the largest event time so far of each named column, in milliseconds. There must be rows."""
     for name in names:
         notes[name] = max(notes.get(name, 0), pc.max(event_times(rows.column(name), null=0)).as_py() // 1000)
 

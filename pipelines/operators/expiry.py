@@ -20,14 +20,17 @@ _PAGE_ENTRIES = 64
 
 
 class ExpiryIndex:
-    """The index in the named store `name`. In one batch, call `pop` before `add`, and `pop` only once."""
+    """An index of keys by expiry time, kept in the state store `name`.
+
+    In one batch, call `pop` before `add`, and `pop` only once.
+    """
 
     def __init__(self, context: TaskContext, name: str) -> None:
         self._store, self._notes = context.store(name), context.notes
         self._serial, self._floor = f"{name}.serial", f"{name}.floor"
 
     def add(self, deadlines: Ints, keys: pa.BinaryArray) -> None:
-        """List the keys under their deadlines."""
+        """Add the keys to the expiry index, each with the time at which it expires."""
         if not len(keys):
             return
         order = np.argsort(deadlines, kind="stable")

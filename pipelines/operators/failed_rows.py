@@ -74,7 +74,7 @@ def bisect_rows(count: int, call: Call, reason_of: ReasonOf, likely: Sequence[in
 
 @dataclass
 class FailedRows:
-    """The rows that one task has left out of one batch, each as its reason and its JSON.
+    """The rows that one task has dropped from one batch because user code failed on them, as (reason, JSON) pairs.
 
     has_source_records: the task is in a query's first stage. If an operator's input fails there, the error is raised, so
     that the driver finds the source record, which can be replayed.
@@ -85,11 +85,11 @@ class FailedRows:
     rows: list[tuple[str, str]] = field(default_factory=list)
 
     def add(self, row: pa.RecordBatch, reason: str) -> None:
-        """Record a batch of one row."""
+        """Record a failed row, given as a one-row record batch, with the reason for its failure."""
         self.rows.append((reason, row_json(row)))
 
     def letters(self, topic: str, time_ms: int) -> pa.StringArray:
-        """The dead letters. They name the stage's input topic, but no partition or offset."""
+        """Build a dead letter for each failed row. It names the stage's input topic, but no partition or offset."""
         letters = (letter_without_record(reason, topic, time_ms, row.encode()) for reason, row in self.rows)
         return pa.array(letters, pa.string())
 

@@ -21,13 +21,16 @@ _NOT_PASSED_ON = ("__key_schema_id", "__value_schema_id", "rollforward.timestamp
 
 
 def passed_on(records: Records) -> pa.ListArray:
-    """The headers that the results of these records get."""
+    """Return the Kafka headers that results inherit from these source records: all but schema ids and our timestamp."""
     found = records.header_lists
     return pa.nulls(len(records), FIELD.type) if found is None else headers.without(found, _NOT_PASSED_ON)
 
 
 def headers_of(rows: pa.RecordBatch, at: Ints | None = None) -> dict[str, pa.ListArray]:
-    """The headers column by name, optionally at the positions `at`; empty if no row has headers."""
+    """Return the rows' headers column as a one-entry dictionary by name; empty if no row has headers.
+
+    `at` selects rows by position.
+    """
     if HEADERS not in rows.schema.names or not headers.has_any(rows[HEADERS]):
         return {}
     return {HEADERS: rows[HEADERS] if at is None else rows[HEADERS].take(at)}
@@ -41,13 +44,13 @@ def with_headers(rows: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def alike(batches: Sequence[pa.RecordBatch]) -> list[pa.RecordBatch]:
-    """Batches that can be concatenated: all have the column if one does."""
+    """Give all record batches a headers column if any has one, so that they can be concatenated."""
     has = {HEADERS in rows.schema.names for rows in batches}
     return list(map(with_headers, batches) if len(has) > 1 else batches)
 
 
 def unless_empty(batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
-    """The function of an Arrow segment that drops the column from batches without headers."""
+    """Drop the headers column from each record batch in which no row has headers."""
     for rows in batches:
         yield rows.drop_columns(HEADERS) if HEADERS in rows.schema.names and not headers_of(rows) else rows
 

@@ -1,4 +1,4 @@
-"""Store keys that sort as their parts do, built a column at a time."""
+"""Vectorized helpers that build binary store keys whose byte order matches the order of their parts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def _fixed_width(numbers: npt.NDArray[np.generic]) -> pa.BinaryArray:
 
 
 def sortable(numbers: Ints) -> pa.BinaryArray:
-    """Eight bytes each, whose order is that of the signed numbers."""
+    """Encode signed integers as 8 bytes each, so that their byte order equals their numeric order."""
     return _fixed_width((numbers.astype(np.int64).view(np.uint64) ^ _SIGN).astype(">u8"))
 
 
@@ -40,7 +40,7 @@ def delimited(keys: pa.BinaryArray) -> pa.BinaryArray:
 
 
 def split_delimited(values: pa.BinaryArray) -> tuple[pa.BinaryArray, pa.BinaryArray]:
-    """The `delimited` key that each value begins with, and the rest of it. No value is null."""
+    """Split each value into its leading length-prefixed key and the remaining bytes. No value may be null."""
     if not len(values):
         return values, values
     _, offsets, data = values.buffers()

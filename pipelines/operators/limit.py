@@ -12,7 +12,7 @@ from pipelines.operators.base import Inputs, TaskContext
 
 @dataclass(frozen=True)
 class PassThrough:
-    """Yields every row."""
+    """An operator that passes every input row on, keeping only the leading columns that `schema` lists."""
 
     schema: pa.Schema
 
@@ -23,7 +23,10 @@ class PassThrough:
 
 @dataclass(frozen=True)
 class Limit:
-    """Yields the first `most` rows of each batch or, with a `note` to count them in, of the whole stream."""
+    """The LIMIT operator: yields the first `most` rows of each batch.
+
+    If `note` names a counter that is committed with the task, the limit applies to the whole stream instead.
+    """
 
     schema: pa.Schema
     most: int

@@ -13,7 +13,10 @@ _ROWS_PER_REQUEST = 50_000
 
 
 class Overlay:
-    """A `RawState` without scans. Reads see the writes up to the last `seal`. Without a `base` it starts empty."""
+    """Buffers writes in memory on top of a task's state. Reads see the writes made before the last `seal` call.
+
+    It cannot be scanned. Without a `base` it starts empty.
+    """
 
     def __init__(self, base: RawState | None) -> None:
         self._base = base
@@ -41,11 +44,11 @@ class Overlay:
         return self._sealed
 
     def writes(self) -> list[pa.RecordBatch]:
-        """The buffered writes that `flush` would pass to the base."""
+        """Return the buffered writes that a flush would pass to the underlying store."""
         return [self.seal()] if len(self._sealed) else self._open
 
     def flush(self) -> None:
-        """Pass all writes on to the base."""
+        """Write all buffered writes to the underlying store."""
         assert self._base is not None
         for writes in self.writes():
             for start in range(0, len(writes), _ROWS_PER_REQUEST):

@@ -30,7 +30,9 @@ _BOUND_BYTES = 8
 
 @dataclass(frozen=True)
 class Projection:
-    """A source tombstone becomes a tombstone, and so does a row that has not `PASSED`. `TIME` replaces the row's time.
+    """The last operator of a stateless query: encodes rows as Kafka records, and turns bad rows into dead letters.
+
+    A source tombstone becomes a tombstone, and so does a row that has not `PASSED`. `TIME` replaces the row's time.
 
     stored_keys: the key of each row; None if results have none.
     bounds: the columns that follow the key, if results stay in their window.
@@ -64,7 +66,7 @@ class Projection:
         bad.stage()
 
     def _joined(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """Larger batches, none of which ends within a record."""
+        """Concatenate small record batches into larger ones, without splitting the rows of one source record."""
         held: list[pa.RecordBatch] = []
         size = 0
         for rows in batches:
@@ -136,7 +138,7 @@ class Projection:
 def _encoded(
     encode: Callable[[pa.RecordBatch], pa.BinaryArray], rows: pa.RecordBatch, wanted: Bools
 ) -> tuple[pa.BinaryArray, dict[int, str]]:
-    """The bytes of the wanted rows, null for the others, and by row why the format or schema cannot hold some."""
+    """Encode the `wanted` rows, with null for all others. Also returns, by row, why some rows could not be encoded."""
     if not wanted.any():
         return pa.nulls(len(rows), pa.binary()), {}
     try:
@@ -156,6 +158,6 @@ def _encoded(
 
 
 def _record_numbers(rows: pa.RecordBatch) -> np.ndarray:
-    """Numbers from 0 that are equal for the rows of one record."""
+    """Number the source records from 0, and return each row's number. Rows exploded from one record share it."""
     changes = (np.diff(rows[SOURCE_PARTITION].to_numpy()) != 0) | (np.diff(rows[OFFSET].to_numpy()) != 0)
     return np.concatenate([[0], np.cumsum(changes)])

@@ -1,4 +1,4 @@
-"""Whole rows of any Arrow schema as store values, a column at a time.
+"""Encodes whole rows of any Arrow schema as store values and decodes them, a column at a time.
 
 A value is a state of codec 1 without its timestamp. A struct is stored as a presence flag followed by its fields, and
 dates and times inside arrays and maps as integers.
@@ -32,14 +32,14 @@ class RowCodec:
         return cls(nullable([*head, *payload]), [nullable([*head, *each]) for each in earlier])
 
     def encode(self, rows: pa.Table | pa.RecordBatch) -> pa.BinaryArray:
-        """One value per row. `rows` has the schema's columns, by name, and may have others."""
+        """Encode each row as one store value. `rows` has the schema's columns, by name, and may have others."""
         leaves = [leaf for name in self.schema.names for leaf in _leaves(flat(rows.column(name)))]
         columns = [leaf.cast(kind) for leaf, kind in zip(leaves, self._types, strict=True)]
         states = self._codec.encode(pa.repeat(pa.scalar(0, pa.int64()), rows.num_rows), columns)
         return pc.binary_replace_slice(states, 0, timestamped.SIZE, b"")
 
     def decode(self, values: pa.BinaryArray | pa.ChunkedArray) -> list[pa.Array]:
-        """The schema's columns. A null value is null in all of them."""
+        """Decode store values into the schema's columns. A null value is null in all of them."""
         _, columns = self._codec.decode(pc.binary_replace_slice(flat(values), 0, 0, bytes(timestamped.SIZE)))
         leaves = iter(columns)
         return [_joined(field.type, leaves) for field in self.schema]

@@ -1,6 +1,7 @@
-"""Session windows of a script's aggregate. They are merged here, and their buffers then as those of any other group.
+"""Session windows of a script's aggregate.
 
-The session is the last grouping column, so a key's sessions are adjacent in the store.
+These operators merge overlapping sessions; their aggregation buffers are then merged like any other group's. The
+session is the last grouping column, so a key's sessions are adjacent in the store.
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ from pipelines.operators.row_codec import flat
 
 @dataclass(frozen=True)
 class RestoreSessions:
-    """As `RestoreBuffers`, but each row's session becomes the union of all that it overlaps or touches.
+    """Loads the stored sessions of the batch's keys, and merges them with the new rows' session windows.
 
+    It yields their aggregation buffers, each with its session widened to the union of all that it overlaps or touches.
     Its input's last column encodes the grouping columns without the session. `index` lists sessions by their end.
     """
 
@@ -58,7 +60,11 @@ class RestoreSessions:
             yield self._evicted(merged, replaced, context)
 
     def _merged(self, rows: pa.Table, stored: int) -> tuple[pa.Table, Ints]:
-        """The rows of sessions that have a new row, in time order, and their positions. The first `stored` rows are old."""
+        """Merge overlapping session windows, and keep the sessions that contain a new row.
+
+        Returns their rows in time order with the merged bounds, and those rows' input positions. The first `stored`
+        input rows come from the store.
+        """
         if not len(rows):
             return rows, np.zeros(0, np.int64)
         session = self.buffers.keys - 1
@@ -99,7 +105,7 @@ class RestoreSessions:
 
 @dataclass(frozen=True)
 class SaveSessions(SaveBuffers):
-    """`SaveBuffers` for sessions.
+    """Stores the merged aggregation buffers of session windows, and yields those that the output mode asks for.
 
     In complete mode it skips the stored sessions that this batch has merged into larger ones.
     """

@@ -28,7 +28,10 @@ class RawState(Protocol):
         ...
 
     def put(self, keys: pa.BinaryArray, values: pa.BinaryArray, times_ms: pa.Int64Array) -> None:
-        """Stage values; null deletes. `times_ms` are above 0 and equal the timestamps inside the values."""
+        """Stage writes of the keys; a null value deletes.
+
+        `times_ms` are above 0 and equal the timestamps in the values.
+        """
         ...
 
 
@@ -45,7 +48,11 @@ class Store:
         return _without(self._state.get(_prefixed(self._prefix, keys)), timestamped.SIZE)
 
     def scan(self, lowers: pa.BinaryArray, uppers: pa.BinaryArray, limit: int | None = None) -> pa.Table:
-        """As `RawState.scan`. A null upper key means the end of the store."""
+        """Return the committed entries of many key ranges, at most `limit` of each.
+
+        The columns are `range`, `key` and `value`. A range excludes its upper key, and a null upper key means the end
+        of the store.
+        """
         ends = _prefixed(self._prefix, uppers).fill_null(pa.scalar(prefix_end(self._prefix), pa.binary()))
         found = self._state.scan(_prefixed(self._prefix, lowers), ends, limit)
         keys, values = (found.column(name).combine_chunks() for name in ("key", "value"))
@@ -53,11 +60,11 @@ class Store:
         return pa.table({"range": found.column("range"), "key": keys, "value": values})
 
     def scan_prefixes(self, prefixes: pa.BinaryArray, limit: int | None = None) -> pa.Table:
-        """`scan` of the keys that begin with each prefix."""
+        """Return the committed entries whose keys begin with each of the prefixes, at most `limit` per prefix."""
         return self.scan(prefixes, pa.array(map(prefix_end, prefixes.to_pylist()), pa.binary()), limit)
 
     def put(self, keys: pa.BinaryArray, values: pa.BinaryArray) -> None:
-        """Stage values; null deletes."""
+        """Stage writes of these keys and values in the store. A null value deletes its key."""
         if len(keys):
             times = pa.repeat(pa.scalar(self._time_ms, pa.int64()), len(keys))
             stamped = _prefixed(timestamped.pack(b"", self._time_ms), values)

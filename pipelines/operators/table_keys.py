@@ -28,7 +28,10 @@ RECORD_TIME = "__record_time"
 
 
 class RowKeys:
-    """A function from a table's record keys to bytes that are equal for equal rows. A bad key stays as it is."""
+    """Normalizes a table's Kafka record keys, so that keys that decode to equal values get equal bytes.
+
+    A key that cannot be decoded stays as it is.
+    """
 
     def __init__(self, source: Source) -> None:
         self._source = source
@@ -52,7 +55,7 @@ class RowKeys:
 
 
 def key_numbers(keys: pa.Array | pa.ChunkedArray) -> Ints:
-    """Numbers from 0 that are equal for equal keys."""
+    """Number the distinct keys from 0, and return the number of each row's key."""
     whole = keys.cast(pa.large_binary())
     whole = whole.combine_chunks() if isinstance(whole, pa.ChunkedArray) else whole
     numbers: Ints = whole.dictionary_encode("encode").indices.to_numpy().astype(np.int64)
@@ -60,9 +63,10 @@ def key_numbers(keys: pa.Array | pa.ChunkedArray) -> Ints:
 
 
 def written_order(keys: Ints, partitions: Ints, times: Ints) -> Ints | None:
-    """Positions that put each key's records in the order written, by swapping only those. None if no key has moved.
+    """Return the permutation that puts each key's records, across partitions, into the order they were written.
 
-    The records of each partition must be in offset order. `keys` are `key_numbers`.
+    Only records of the same key swap places. Returns None if no key is in several partitions. The records of each
+    partition must be in offset order. `keys` are `key_numbers`.
     """
     by_key = np.lexsort((partitions, keys))
     same_key, same_partition = np.diff(keys[by_key]) == 0, np.diff(partitions[by_key]) == 0
@@ -85,12 +89,12 @@ def newest_of_each(keys: Ints, partitions: Ints, times: Ints) -> Ints:
 
 
 def routed_by_row(batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
-    """The function of an Arrow segment that sends all records of a row to one task."""
+    """Use each table record's primary key as its shuffle key, so that all records of a row go to one task."""
     return (rows.append_column(KEY, rows[ROW].fill_null(b"")) for rows in batches)
 
 
 def in_written_order(batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
-    """The function of an Arrow segment that takes a task's rows from `routed_by_row`, and orders those of each key."""
+    """Reorder a task's table records so that each key's records, from any partition, are in the order written."""
     held = [rows.drop_columns(KEY) for rows in batches]
     if held:
         table = pa.Table.from_batches(held)

@@ -20,13 +20,13 @@ SUFFIX_BYTES = _SUFFIX.itemsize
 
 
 def first_windows(window: Window, times: _Ints) -> _Ints:
-    """The first window that ends after each time."""
+    """For each time, return the number of the first window that ends after it."""
     found: _Ints = np.maximum(times - (window.size_ms - window.advance_ms), 0) // window.advance_ms
     return found
 
 
 def last_windows(window: Window, times: _Ints) -> _Ints:
-    """The last window that holds each time."""
+    """For each time, return the number of the last window that contains it."""
     return times // window.advance_ms
 
 
@@ -53,7 +53,7 @@ def window_ends(starts: _Ints, size_ms: int) -> _Ints:
 
 
 def store_keys(keys: pa.BinaryArray, starts: _Ints | None) -> pa.BinaryArray:
-    """The keys as the store has them: followed by the window's start and sequence 0, if there is a window."""
+    """Append each window's start and a sequence number of 0 to the keys. Without windows they stay unchanged."""
     if starts is None:
         return keys
     suffixes = np.zeros(len(starts), dtype=_SUFFIX)
@@ -62,7 +62,7 @@ def store_keys(keys: pa.BinaryArray, starts: _Ints | None) -> pa.BinaryArray:
 
 
 def suffixed(keys: pa.BinaryArray, suffixes: npt.NDArray[np.generic]) -> pa.BinaryArray:
-    """Each key followed by the bytes of its NumPy item."""
+    """Append to each key the raw bytes of the corresponding element of a NumPy array."""
     raw = pa.py_buffer(suffixes.tobytes())
     ends = pa.Array.from_buffers(pa.binary(suffixes.itemsize), len(suffixes), [None, raw])
     return pc.binary_join_element_wise(keys, ends.cast(pa.binary()), b"")

@@ -64,7 +64,7 @@ class ArchiveFile:
 
 @dataclass(frozen=True)
 class Archived:
-    """The records and files that one run added for a partition.
+    """The number of records and files that one archiving run added for a partition.
 
     The archive now holds the offsets from `first` up to `end`.
     """
@@ -115,7 +115,10 @@ class Archive:
         return None
 
     def put(self, partition: int, start: int, end: int, records: list[Record]) -> bool:
-        """Write a file. Returns False if another archiver has already written one with this start offset."""
+        """Write the records as one Parquet archive file.
+
+        Returns False if another archiver has written one at this offset.
+        """
         # Imported here, so that only users of an archive pay for loading Parquet.
         import pyarrow.parquet as pq
 
@@ -263,8 +266,7 @@ def _require_not_truncated(topic: Topic, admin: Admin, partition: int, at: int) 
 
 
 def _require_same(archive: Archive, admin: Admin, reader: Reader, pieces: list[ArchiveFile], begin: int) -> None:
-    """Raise `Unrecoverable` if the last archived record differs from the record at that offset in Kafka, or is missing
-    there.
+    """Raise `Unrecoverable` if Kafka has a different record, or none, at the offset of the last archived record.
 
     This detects a log that was truncated and has grown back. The check is skipped if the record is before the log start
     offset `begin`, or if the topic is compacted.
@@ -316,7 +318,7 @@ def _cut(chunks: Iterable[list[Record]], end: int, records_max: int) -> Iterator
 
 
 def read_piece(objects: ObjectStore, piece: ArchiveFile) -> pa.Table:
-    """Read one file. Raises `DataCorrupted` if its schema is wrong or it does not end where the next file starts."""
+    """Read one archive file. Raises `DataCorrupted` if its schema is wrong or it does not end where the next starts."""
     import pyarrow.parquet as pq
 
     table = pq.read_table(io.BytesIO(objects.get(piece.key)))

@@ -22,7 +22,7 @@ _BLOCK = 10_000
 
 @dataclass(frozen=True)
 class ArchivedPart:
-    """A range of a partition, and the archive's files that hold it."""
+    """Reads an offset range of a partition from the archive files that hold it."""
 
     objects: ObjectsConfig
     range: Range
@@ -51,7 +51,7 @@ class ArchivedPart:
 
 @dataclass(frozen=True)
 class _ArchivedRecords:
-    """`Records` whose headers stay a column unless a query reads them."""
+    """A block of records read from the archive. Their headers stay an Arrow column unless a query reads them."""
 
     partition: int
     keys: pa.BinaryArray

@@ -28,9 +28,7 @@ class ArchivedTimes:
         self._read: dict[ArchiveFile, tuple[_Ints, _Ints]] = {}
 
     def first(self, partition: int, start: int, end: int, time_ms: int) -> int | None:
-        """The first offset from `start` up to `end`, exclusive, whose timestamp is at least `time_ms`; None if there is
-        none.
-        """
+        """Find the first archived offset in [`start`, `end`) with a timestamp of at least `time_ms`, or None."""
         for piece in self._between(partition, start, end):
             offsets, times = self._times(piece)
             looked = slice(*np.searchsorted(offsets, [start, end]))

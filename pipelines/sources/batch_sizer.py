@@ -56,10 +56,9 @@ _JOIN_BYTES_DIVISOR = 4
 
 @dataclass(frozen=True)
 class BatchLimits:
-    """The limits of one batch: at most `records` and `bytes`, a target of `seconds`, and up to `catch_up_s` with a
-    backlog.
+    """The limits of one batch: at most `records` and `bytes`, and a target duration of `seconds`.
 
-    `catch_up_s` has no effect unless it is greater than `seconds`.
+    With a backlog, a batch may take up to `catch_up_s`. `catch_up_s` has no effect unless it is greater than `seconds`.
     """
 
     records: int
@@ -120,9 +119,9 @@ class BatchSizer:
     def record_batch(
         self, *, offsets: int, values: int, read_bytes: int, seconds: float, left: int = 0, by_spark: bool = True
     ) -> None:
-        """Update the model with a finished batch.
+        """Update the batch sizing model with a finished batch's size and duration.
 
-        Its `values` non-null values had `read_bytes`, and `left` offsets remain.
+        The batch had `values` non-null values of `read_bytes` bytes in total, and `left` offsets remain unread.
         """
         if offsets <= 0:
             return
@@ -143,7 +142,10 @@ class BatchSizer:
         return min(backlog_s / _CATCH_UP_DIVISOR, self._limits.catch_up_s)
 
     def _wanted(self, offsets: int, seconds: float, goal_s: float, left: int) -> float:
-        """The batch size that the fitted model gives for `goal_s`. Without a fit, a different size to get one."""
+        """Return the batch size that the fitted duration model predicts for `goal_s` seconds.
+
+        Without a fit yet, return a larger or smaller size, to get the data for one.
+        """
         sizes, times = zip(*self._seen, strict=True)
         if max(sizes) >= _SPREAD * min(sizes):
             self._fixed_s = max(linear_regression(sizes, times).intercept, 0.0)

@@ -22,8 +22,9 @@ Offsets = Mapping[int, int]
 
 
 class CleanCuts:
-    """Finds clean event times, and the offsets at which they cut, in the unread records from `at` up to `ends`, by
-    slot.
+    """Finds "clean" event times: those at which every out-of-order partition splits into earlier and later records.
+
+    It looks at the unread records from the offsets `at` up to `ends`, and also finds the offsets of such a split.
 
     derived: the numbers of the inputs that other queries write.
     limit: the most offsets of those inputs that are read ahead, and that one cut may take.
@@ -53,12 +54,12 @@ class CleanCuts:
         return max([self._newest, *tails])
 
     def clean_before(self, time_ms: int) -> int:
-        """The latest clean time that is not after this one."""
+        """Return the latest event time up to `time_ms` that splits each partition into earlier and later records."""
         span = self._span(time_ms)
         return time_ms if span is None else int(self._lows[span])
 
     def clean_after(self, time_ms: int) -> int:
-        """The earliest clean time that is not before this one."""
+        """Return the first event time from `time_ms` on that splits each partition into earlier and later records."""
         span = self._span(time_ms)
         return time_ms if span is None else int(self._highs[span]) + 1
 
@@ -67,7 +68,7 @@ class CleanCuts:
         return span if span >= 0 and time_ms <= self._highs[span] else None
 
     def cut(self, time_ms: int, max_offsets: int | None = None) -> dict[int, int]:
-        """By slot, the end of a batch that takes every record before this time.
+        """Return, by input and partition, the end offset of a batch that takes every record before this event time.
 
         It is exact up to `max_offsets` offsets.
         """

@@ -16,7 +16,7 @@ log = structlog.get_logger()
 
 
 class ColumnTimes(TimesAhead):
-    """The event times of one query's source."""
+    """Reads the event times of a query's source ahead of its batches, by decoding the timestamp column."""
 
     def __init__(self, source: Source, topic: SourceTopic) -> None:
         super().__init__(lambda *span: map(self.timed, topic.blocks(*span)))

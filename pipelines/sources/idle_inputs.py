@@ -16,7 +16,10 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Lateness:
-    """When a query stops taking the records of one event time. The defaults are those of sessions and stream joins."""
+    """The window size, advance and grace period that decide when a record is too late for a query.
+
+    The defaults are those of sessions and stream joins.
+    """
 
     grace_ms: int
     size_ms: int = 1
@@ -30,7 +33,10 @@ class Lateness:
 
 @dataclass
 class _Partition:
-    """The newest event time before the offset `end`, and since when the partition has held records back at that time."""
+    """A partition's idleness state: its newest event time before the offset `end`.
+
+    `holding_since` is when it began to hold other partitions back at that time.
+    """
 
     end: int
     time_ms: int
@@ -39,7 +45,7 @@ class _Partition:
 
 
 class LaggingPartitions:
-    """Keeps stream time from closing a window that a partition has not left yet.
+    """Holds input back so that stream time does not close a window that a lagging partition is still in.
 
     A partition is idle once it has held records back for `limit_s` without advancing. It counts again when it advances.
 
@@ -60,13 +66,19 @@ class LaggingPartitions:
 
     @property
     def stalled_by(self) -> str:
-        """The partition that keeps advancing, but has let no record pass for twice the idle limit; empty if none does."""
+        """The name of a lagging partition that keeps advancing, but has blocked the others for twice the idle timeout.
+
+        It is empty if there is none.
+        """
         holding = self._holding
         is_stalled = holding is not None and self._clock() - holding[2] > 2 * self._limit_s
         return self._sources.label(holding[0]) if holding is not None and is_stalled else ""
 
     def limit(self, at: Mapping[int, int], ends: Mapping[int, int]) -> tuple[int, list[int]] | None:
-        """The event time from which records must wait, and the slots that have such records; None if none must."""
+        """Return the event time from which records must wait for a lagging partition, and the partitions affected.
+
+        Returns None if no record must wait.
+        """
         before, self._holding = self._holding, None
         unread = [slot for slot, end in ends.items() if end > at[slot]]
         watched = [slot for slot in ends if self._rules.get(split_slot(slot)[0])]
@@ -150,9 +162,9 @@ class IdleInputs:
         self._seen: dict[int, _Input] = {}
 
     def held_back(self, at: Mapping[int, int], ends: Mapping[int, int], max_offsets: int) -> dict[int, int]:
-        """`ends`, moved back to the time of the slowest input that is not idle.
+        """Lower the end offsets so that no input passes the event time of the slowest other input that is not idle.
 
-        The next two batches take `max_offsets` offsets.
+        `max_offsets` is the number of offsets that the next two batches take.
         """
         now = self._clock()
         for number in {split_slot(slot)[0] for slot in ends}:

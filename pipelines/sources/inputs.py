@@ -21,7 +21,10 @@ _SAMPLE = 32
 
 
 class StageSources:
-    """Each method does what `SourceTopic`'s does, for every input. `starts` are the offsets that the plan begins at."""
+    """All source topics of a stage. Its methods apply those of `SourceTopic` to every input.
+
+    `starts` are the offsets at which the plan begins.
+    """
 
     def __init__(self, stage: Stage, settings: Settings) -> None:
         kafka = settings.kafka_config()
@@ -75,7 +78,10 @@ class StageSources:
     def first_at(
         self, time_ms: int, starts: Mapping[int, int], max_offsets: int, ends: Mapping[int, int]
     ) -> dict[int, int]:
-        """`SourceTopic.first_at` for every input, by its own event time: a column or the record timestamp."""
+        """Find each input partition's first offset from `starts` on whose event time is at least `time_ms`.
+
+        An input's event time is either a column or the record timestamp.
+        """
 
         def first(number: int, _topic: SourceTopic) -> Mapping[int, int]:
             mine = of_input(starts, number)
@@ -86,8 +92,9 @@ class StageSources:
     def first_record_at(
         self, time_ms: int, starts: Mapping[int, int], max_offsets: int, ends: Mapping[int, int]
     ) -> dict[int, int]:
-        """Like `first_at` for the slots of `starts`, but skips transaction markers and isolated records with a later
-        time.
+        """Find the offset at which each partition in `starts` reaches the event time `time_ms`.
+
+        Transaction markers and isolated records with a later time are skipped.
         """
         found = self.first_at(time_ms, starts, max_offsets, ends)
         for number, ahead in enumerate(self._ahead):
@@ -98,7 +105,10 @@ class StageSources:
         return {slot: found[slot] for slot in starts}
 
     def are_before(self, time_ms: int, ends: Mapping[int, int]) -> bool:
-        """Whether the brokers confirm that all records up to `ends` are before this time. They know no time columns."""
+        """Whether the brokers confirm that all records up to `ends` are before this time.
+
+        Always False for an input whose event time comes from a column.
+        """
         for number in {split_slot(slot)[0] for slot in ends}:
             if isinstance(self._ahead[number], ColumnTimes):
                 return False
@@ -193,6 +203,6 @@ def _kafka_times(topic: SourceTopic) -> TimesAhead:
 
 
 def of_input(offsets: Mapping[int, int], number: int) -> dict[int, int]:
-    """The offsets of one input, by partition."""
+    """Select one input's offsets from a mapping keyed by input and partition, and key them by partition alone."""
     split = ((*split_slot(slot), offset) for slot, offset in offsets.items())
     return {partition: offset for each, partition, offset in split if each == number}

@@ -58,11 +58,11 @@ class OffsetTracker:
 
     @property
     def ends(self) -> dict[int, int]:
-        """The next offset to read, by slot."""
+        """The next offset to read, by input and partition."""
         return dict(self._ends)
 
     def lags(self) -> dict[int, int]:
-        """The number of offsets after each position, by slot; empty before the query is owned."""
+        """The number of unread offsets in each input partition; empty before the driver owns the query."""
         return self._source.lags(self._ends)
 
     def left(self, ends: Mapping[int, int]) -> int:
@@ -95,7 +95,7 @@ class OffsetTracker:
         return tuple(self._source.range(p, at, at + taken.get(p, 0)) for p, at in sorted(self._ends.items()))
 
     def next_full(self, ends: Mapping[int, int]) -> tuple[Range, ...] | None:
-        """Like `next`, but None unless the backlog fills a whole batch."""
+        """Return the next batch's offset ranges if the backlog fills a whole batch, and otherwise None."""
         return self.next(ends) if self.left(ends) >= self._sizer.offsets else None
 
     def up_to(self, ends: Mapping[int, int]) -> tuple[Range, ...]:

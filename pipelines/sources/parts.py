@@ -27,7 +27,7 @@ class Part(Protocol):
 
 @dataclass(frozen=True)
 class KafkaPart:
-    """A range of a partition in Kafka, with the records' `headers` if asked for."""
+    """Reads an offset range of a partition from Kafka. Record headers are included if `headers` is set."""
 
     kafka: KafkaConfig
     range: Range
@@ -44,7 +44,7 @@ class KafkaPart:
 
 @dataclass(frozen=True)
 class InMemoryPart:
-    """Records that are already in memory."""
+    """Batch input from one partition whose records are already in memory."""
 
     given: tuple[GivenRecords, ...]
 
@@ -81,5 +81,5 @@ class SourcePart:
 
     @property
     def size(self) -> int:
-        """About how many records there are."""
+        """The approximate number of records that the batch reads from this partition."""
         return self.part.size

@@ -1,4 +1,4 @@
-"""Corrected dead letters on their way back to the query that rejected them.
+"""Reads replayed dead letters, which users have corrected, back into the query that rejected them.
 
 `rollforward dead-letters --replay` writes them to the pipeline's replay topic, each addressed to one query. That query's
 driver takes them in batches of their own, whose plans name a range of the topic. A correction has the partition and offset
@@ -38,7 +38,7 @@ _RECORDS_MAX, _BYTES_MAX = 10_000, 16 * 1024 * 1024
 
 @dataclass(frozen=True)
 class Address:
-    """Which letter a correction answers, which query gets it, and which source record it stands for.
+    """The address of a replayed dead letter: the original letter, the target query, and the source record it replaces.
 
     `stage` is the query's first. With `batches_topic_id`, a later pipeline of the same name takes none of an earlier one's.
     """
@@ -52,20 +52,23 @@ class Address:
     offset: int
 
     def header(self) -> tuple[str, bytes]:
-        """The first header of its record. The source record's own follow."""
+        """Encode the address as the first Kafka header of the replayed record.
+
+        The source record's own headers follow.
+        """
         return _HEADER, json.dumps({"version": VERSION, **asdict(self)}).encode()
 
 
 @dataclass(frozen=True)
 class Correction:
-    """`record.offset` is its offset in the replay topic."""
+    """A corrected dead letter from the replay topic, with its address. `record.offset` is its offset in that topic."""
 
     address: Address
     record: Record
 
 
 def read_corrections(reader: Reader, topic: str, *, start: int, end: int | None) -> Iterator[Correction]:
-    """The committed corrections of a replay topic. Records that the command did not write are passed over."""
+    """Yield the committed corrected dead letters of a replay topic. Records without the replay header are skipped."""
     with closing(reader.read(topic, 0, start=start, end=end)) as chunks:
         for record in chain.from_iterable(chunks):
             if not record.headers or record.headers[0][0] != _HEADER:
@@ -95,7 +98,10 @@ class ReplayReader:
         self._held: tuple[Range, list[Correction]] | None = None
 
     def waiting(self) -> Range | None:
-        """The range for the next batch; None if nothing waits. After a None, Kafka is not asked for two seconds."""
+        """Return the replay topic's offset range for the next batch of corrected dead letters; None if none is waiting.
+
+        After a None, Kafka is not asked again for two seconds.
+        """
         if time.monotonic() < self._polled_at + _POLL_S:
             return None
         topic = self._poll()
@@ -158,11 +164,11 @@ class ReplayReader:
         return topic is not None and is_same_id(wanted.topic_id, topic.topic_id)
 
     def input_of(self, correction: Correction) -> int:
-        """The position of its source topic among the stage's inputs."""
+        """Return the position of a corrected dead letter's source topic among the stage's inputs."""
         return self._inputs[correction.address.topic]
 
     def parts(self, corrections: Sequence[Correction]) -> tuple[SourcePart, ...]:
-        """Corrections as a batch's input, in the order of their source offsets."""
+        """Turn corrected dead letters into a batch's input, grouped by source partition and sorted by source offset."""
         ordered = sorted(
             corrections, key=lambda each: (self.input_of(each), each.address.partition, each.address.offset)
         )
@@ -174,7 +180,7 @@ class ReplayReader:
         )
 
     def corrected(self, parts: Iterable[SourcePart]) -> tuple[SourcePart, ...]:
-        """Past source records, with the corrections that the stage has taken in place of those that it rejected."""
+        """Wrap a backfill's input so that rejected records are replaced by their replayed corrections."""
         if self.taken is None:
             return tuple(parts)
         if not self._exists(self.taken):
@@ -193,7 +199,7 @@ class ReplayReader:
 
 @dataclass(frozen=True)
 class _Corrected:
-    """A part with other records at some offsets."""
+    """Reads a partition's records, and replaces those at certain offsets by their corrected versions."""
 
     part: Part
     by_offset: Mapping[int, Record]

@@ -1,6 +1,4 @@
-"""Resolves the parts of a plan that depend on its topics: start offsets, the task count, and the result topic's
-settings.
-"""
+"""Resolves the parts of a plan that depend on its topics: start offsets, task count and result topic settings."""
 
 from __future__ import annotations
 
@@ -69,7 +67,7 @@ def resolved_like(plan: Query | Stage, deployed: Stage | None) -> Stage:
 
 
 def is_same_query(stage: Stage, deployed: Stage) -> bool:
-    """Whether both stages are single queries with the `same_plan`."""
+    """Whether both stages are single-stage SQL queries, and their plans are equivalent according to `same_plan`."""
     new, old = single_query(stage), single_query(deployed)
     return new is not None and old is not None and same_plan(new, old)
 
@@ -84,7 +82,7 @@ def is_deployed_as(plan: Query | Stage, deployed: Stage) -> bool:
 
 
 def _started(stage: Stage, admin: Admin) -> Stage:
-    """The stage with the offsets at which a query `from_latest` starts."""
+    """Fill in the stage's start offsets with the current stable end offsets, if its query starts from the latest."""
     plan = sql_plan_of(stage)
     if plan is None or stage.upstream or not plan.query.from_latest:
         return stage

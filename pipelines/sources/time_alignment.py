@@ -66,15 +66,19 @@ class TimeCut:
         return tuple(replace(r, end=r.start + taken.get(r.slot, 0)) for r in ranges)
 
     def taken(self, at: Mapping[int, int], backlog: Mapping[int, int], max_offsets: int) -> dict[int, int]:
-        """How many offsets a batch of at most `max_offsets` takes from each partition's backlog, which starts at the
-        offset `at`.
+        """Return how many offsets a batch of at most `max_offsets` takes from each partition's backlog.
+
+        The backlogs start at the offsets `at`.
         """
         if len(backlog) == 1 or sum(backlog.values()) <= max_offsets:
             return shares(dict(backlog), max_offsets)
         return self.search(at, backlog, max_offsets)
 
     def search(self, at: Mapping[int, int], backlog: Mapping[int, int], max_offsets: int) -> dict[int, int]:
-        """`taken` for a backlog of more than `max_offsets` offsets. It sets `time_ms`."""
+        """Search for the event time at which to cut a backlog of more than `max_offsets` offsets.
+
+        Returns how many offsets the batch takes from each partition, and sets `time_ms`.
+        """
         time, taken = self._search(at, backlog, max_offsets)
         if time > self._time:
             self._offset_ms = (time - self._time) / max(1, sum(taken.values()))

@@ -32,7 +32,7 @@ class TimeOrder(Enum):
 
 @dataclass(frozen=True)
 class SortedPart:
-    """A part's records by event time, and by offset at equal times. It holds all of them in memory."""
+    """Reads a partition's records sorted by event time, and by offset at equal times. It holds them all in memory."""
 
     part: Part
     order: TimeOrder

@@ -73,7 +73,7 @@ class _ReadAhead:
 
 
 class TimesAhead:
-    """The event times of one topic. Keeps only those that no batch has taken yet.
+    """Reads one topic's event times ahead of the batches, and caches those that no batch has taken yet.
 
     read: the times of a partition's records from one offset up to another, in blocks.
     """

@@ -118,11 +118,11 @@ class SourceTopic:
     def first_at(
         self, time_ms: int, starts: Mapping[int, int], max_offsets: int, ends: Mapping[int, int] | None = None
     ) -> dict[int, int]:
-        """Like `at_time`, but only for records from `starts` on, including those that only the archive has.
+        """Find each partition's first offset from `starts` on whose timestamp is at least `time_ms`.
 
-        Brokers search a whole partition, so they may return an earlier record with an outlying timestamp, or a
-        transaction marker, which carries its commit time. Such a partition is scanned instead. A scan, like a search of
-        the archive, ends after `max_offsets` offsets.
+        Records that only the archive has are included. Brokers search a whole partition, so they may return an earlier
+        record with an outlying timestamp, or a transaction marker, which carries its commit time. Such a partition is
+        scanned instead. A scan, like a search of the archive, ends after `max_offsets` offsets.
         """
         found = self.at_time(time_ms)
         begins = {} if self._archive is None else self.begins()
@@ -175,8 +175,9 @@ class SourceTopic:
         return now_ms - retention_ms + _CLOCK_SKEW_MS
 
     def lags(self, positions: dict[int, int]) -> dict[int, int]:
-        """The number of offsets after `positions`, including open transactions; empty before the first
-        `refresh_metadata`.
+        """The number of offsets after `positions` in each partition, including open transactions.
+
+        It is empty before the first `refresh_metadata`.
         """
         if self._topic is None:
             return {}
@@ -279,7 +280,7 @@ class SourceTopic:
 
 
 def _sampled_bytes(reader: Reader, wanted: Range) -> float | None:
-    """Value bytes for each offset, from the range's first and last records; None if it holds no record."""
+    """Estimate an offset range's value bytes per offset from its first and last records; None if it has no record."""
 
     def sizes(start: int) -> list[int]:
         with closing(reader.read(wanted.topic, wanted.partition, start=start, end=wanted.end)) as chunks:

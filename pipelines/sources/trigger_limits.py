@@ -28,7 +28,7 @@ class SourceLimit:
 
 
 class TriggerLimits:
-    """The limits of one stage's sources."""
+    """Applies the `maxOffsetsPerTrigger` and `minOffsetsPerTrigger` limits of one stage's Kafka sources."""
 
     def __init__(self, stage: Stage, clock: Callable[[], float] = time.monotonic) -> None:
         listed = stage.definition.get(LIMITS) if isinstance(stage.definition, dict) else None
@@ -39,7 +39,10 @@ class TriggerLimits:
         self._taken_at = [-math.inf] * len(self._limits)
 
     def ends(self, positions: Mapping[int, int], available: Mapping[int, int], *, waits: bool) -> dict[int, int]:
-        """Where a trigger that starts at `positions` ends, by slot. Unless it `waits`, `min_offsets` is ignored."""
+        """Return the end offsets of a trigger that starts at `positions`.
+
+        Unless it `waits`, `min_offsets` is ignored.
+        """
         ends, now = {slot: max(at, available.get(slot, at)) for slot, at in positions.items()}, self._clock()
         for number, limit in enumerate(self._limits):
             sizes = {slot: ends[slot] - at for slot, at in positions.items() if split_slot(slot)[0] in limit.inputs}

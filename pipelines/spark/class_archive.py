@@ -49,12 +49,15 @@ def archive_exists(archive: Path) -> bool:
 
 
 def is_supported(settings: Settings) -> bool:
-    """Whether this Java has the base archive that ours extends. The bundled Java has none."""
+    """Whether this Java has the default class data sharing archive, which ours extends. The bundled Java has none."""
     return settings.java_home is not None and (settings.java_home / "lib" / "server" / "classes.jsa").exists()
 
 
 def make_archive(settings: Settings, target: Path) -> None:
-    """Make the archive. A failure is logged and leaves no file. The caller excludes concurrent calls for one target."""
+    """Create the JVM's class data sharing archive at `target`, by a training run in a subprocess.
+
+    A failure is logged and leaves no file. The caller excludes concurrent calls for one target.
+    """
     target.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     prefix = f"{_WORK_PREFIX}{target.stem}-"
     for abandoned in target.parent.glob(f"{prefix}*"):

@@ -83,7 +83,7 @@ _ended = False
 
 
 def spark_conf(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTIONS) -> SparkConf:
-    """Spark's configuration.
+    """Build the Spark configuration for the driver's JVM.
 
     Also creates `work` for Spark's files, and sets the environment variables that Spark reads.
     """
@@ -139,7 +139,7 @@ def end() -> None:
 
 
 def _silence_lost_connections() -> None:
-    """Two background threads print a traceback when the kill closes their connection to the JVM.
+    """Suppress the tracebacks that two background threads print when killing the JVM closes their connections.
 
     One is PySpark's accumulator server, whose orderly shutdown would take up to a second. The other is py4j's, which
     tells the JVM about collected objects and logs to the root logger as well as to its own.

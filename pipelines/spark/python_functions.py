@@ -19,7 +19,10 @@ _TRACEBACK_MAX = 2_000
 
 
 def register(session: SparkSession, calls: Iterable[PythonCall]) -> None:
-    """Make the calls' functions known to the session. Raises `InvalidConfig` for one that is not installed."""
+    """Register the called Python functions as Arrow UDFs in the Spark session.
+
+    Raises `InvalidConfig` for one that is not installed.
+    """
     for call in {each.spark_name: each for each in calls}.values():
         udf.load(call.function)
         outcome = pa.struct([("value", arrow_type(call.type)), ("error", pa.string())])

@@ -41,7 +41,7 @@ class SparkStart:
         self._reported = False
 
     def ask(self) -> None:
-        """Begin the start unless it has begun. Does not block."""
+        """Start the Spark session in the background, unless that has already begun. Does not block."""
         with self._asking:
             if self._until is not None:
                 return
@@ -61,11 +61,14 @@ class SparkStart:
         return self._session.result()
 
     def stage_session(self) -> SparkSession:
-        """A session of its own for one stage, which may change its settings. Waits and raises as `session` does."""
+        """Return a new Spark session for one stage, which may change its settings.
+
+        It waits for Spark to start, and raises `SparkNotStarted` if that fails.
+        """
         return self.session().newSession()
 
     def abort(self) -> None:
-        """Fail everyone who waits for the start, and prevent a later one.
+        """Abort Spark's startup: fail every caller that waits for the session, and prevent a later start.
 
         A session that is already up is not affected.
         """
@@ -78,11 +81,11 @@ class SparkStart:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a start was requested and `poll` has not reported its outcome yet."""
+        """Whether Spark's startup was requested and `poll` has not reported its outcome yet."""
         return self._until is not None and not self._reported
 
     def poll(self) -> SparkSession | None:
-        """Poll the start.
+        """Check, without blocking, whether Spark has started.
 
         Its outcome is reported once, by returning the session or raising the error or timeout. Otherwise None.
         """

@@ -23,7 +23,7 @@ _MESSAGES = (
 
 @cache
 def hide_task_failures(gateway: Any) -> None:
-    """Install the filter in the JVM behind a Py4J gateway, once."""
+    """Install a log4j filter that drops Spark's reports of failed tasks, once per JVM."""
     result = getattr(gateway.jvm, f"{_LOG4J}core.Filter$Result")
     matching = getattr(gateway.jvm, f"{_LOG4J}core.filter.RegexFilter").createFilter(
         f"(?s)({'|'.join(_MESSAGES)}).*", None, False, result.DENY, result.NEUTRAL

@@ -35,7 +35,7 @@ class LocalServer:
         return self.process.pid
 
     def exit_code(self, *, wait_s: float = 0.0) -> int | None:
-        """The exit code; None while it runs."""
+        """The server process's exit code, or None if it is still running after `wait_s` seconds."""
         if wait_s == 0:
             return self.process.poll()
         try:
@@ -83,11 +83,11 @@ class RemoteServer:
 
     @property
     def pid(self) -> int | None:
-        """Always None, because the process is on another machine."""
+        """Always None: a remote server has no process id on this machine."""
         return None
 
     def exit_code(self, *, wait_s: float = 0.0) -> int | None:
-        """`LOST` after `abandon`, and None before."""
+        """Return the pseudo exit code `LOST` once the remote server has been marked as lost, and None before."""
         return LOST if self.lost else None
 
     def ask(self, question: Callable[[], Answer]) -> Answer:

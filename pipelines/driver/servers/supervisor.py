@@ -381,7 +381,10 @@ class StoreServers:
             raise
 
     def commit_load(self, task: str, *, batch: int, attempt: int) -> float:
-        """See `StoreClient.commit_load`. Raises as `commit` does."""
+        """Return a staged attempt's expected commit time, as a multiple of what the transaction timeout allows.
+
+        Raises `Unavailable` if the task's server is gone, and `Fenced` if it was fenced.
+        """
         server = self._server(task)
         try:
             epoch = self._assigned[task].epoch

@@ -1,1 +1,1 @@
-"""The programs of flows (`plan/flow.py`)."""
+"""Builds the stage programs of flows, which are SQL queries planned as a tree of stateful nodes (`plan/flow.py`)."""

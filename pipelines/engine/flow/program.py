@@ -127,7 +127,10 @@ class _Builder:
         )
 
     def _split(self, node: Stateful, step: task.Step) -> tuple[task.Step, tuple[Step, ...]]:
-        """The step up to the node's own expression, if it has one, and the program's steps from there on."""
+        """Split a join that has an extra ON condition into the step that finds pairs and the steps that follow it.
+
+        Any other node's step is returned unchanged, with no following steps.
+        """
         if not isinstance(node, Join) or node.condition is None:
             return step, ()
         assert isinstance(step, JoinStep)
@@ -173,7 +176,7 @@ class _Builder:
         return (replace(node.inputs[0], computed=tuple(each for each in arguments if each is not None)),)
 
     def _branch(self, base: Read | Stateful, position: int) -> Branch:
-        """The rows of a node, as the stage at this position receives them."""
+        """Build the input branch through which the stage at `position` reads a source's or a stateful node's rows."""
         if not isinstance(base, Read):
             made_at = self.positions[id(base)]
             return internal_branch(
@@ -198,7 +201,10 @@ class _Builder:
         return Branch((number,), source.decode, source.schema, handles_poison_records=True)
 
     def _computed(self, node: Node, schema: pa.Schema) -> tuple[list[Segment], pa.Schema]:
-        """The segments from the rows of the node's base, which have `schema`, and the schema after them."""
+        """Build the filter and projection steps that lead from the nearest source or stateful node up to `node`.
+
+        `schema` describes their input. Returns the steps and their output schema.
+        """
         if not isinstance(node, Compute):
             return [], schema
         segments, schema = self._computed(node.rows, schema)

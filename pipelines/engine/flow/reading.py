@@ -25,7 +25,9 @@ from statestore.log.batch_log import slot_of
 
 @dataclass(frozen=True)
 class FlowSource:
-    """Input `number` of the first stage. `identity` is empty for a stream.
+    """Decodes the source topic that is input `number` of a SQL flow's first stage.
+
+    `identity` names a table's primary key columns, and is empty for a stream.
 
     reports: false where another branch reads the same source and writes its dead letters.
     """
@@ -41,7 +43,7 @@ class FlowSource:
         return with_meta(field for field in self.rows.schema if field.name not in META.names)
 
     def decode(self, blocks: Iterable[Records], reading: Reading) -> Iterator[pa.RecordBatch]:
-        """See `Branch.decode`."""
+        """Decode blocks of Kafka records into rows, with metadata columns for ordering, row identity and errors."""
         turns: dict[int, int] = {}
         for rows in (each for each in self.rows.decode(blocks, reading) if len(each)):
             count, partition, errors = len(rows), rows[SOURCE_PARTITION][0].as_py(), rows[ERROR]

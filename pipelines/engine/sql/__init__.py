@@ -1,1 +1,1 @@
-"""SQL queries as programs."""
+"""Builds the executable programs of SQL queries from their plans."""

@@ -83,7 +83,7 @@ class AggregationParts:
         return f"the order of records matters to {ordered[0]}" if ordered else ""
 
     def branch(self, merging: Aggregation | None = None, *, by_row: bool = False) -> Branch:
-        """The branch that turns source records into the rows of `operators/aggregate/keying.py`."""
+        """Build the aggregation's input branch, which decodes, filters and keys source records for the shuffle."""
         nets = self.query.changelog and not self.why_not_combined
         keying = Keying(
             self.query, self.aggregation, self._stored_keys, self.carried, self._arguments, merging, nets, by_row
@@ -108,7 +108,10 @@ class AggregationParts:
         return select, ArrowSegment(encode, RECORDS)
 
     def operator(self, merging: Aggregation | None = None, *, keeps_before: bool = True) -> AggregateOperator:
-        """The operator that yields updates. `keeps_before`: with the earlier results too, if HAVING needs them."""
+        """Build the aggregation operator, which yields group updates.
+
+        With `keeps_before` it also yields the groups' previous results, if HAVING needs them.
+        """
         query, changes = self.query, None
         if query.changelog:
             given = [each for each in self.aggregation.aggregators if each.call.argument is not None]
@@ -131,7 +134,7 @@ class AggregationParts:
         )
 
     def program(self) -> Described:
-        """The whole program."""
+        """Build the aggregation's complete program, with a description of each step for EXPLAIN."""
         select, encode = self.after(self.operator().schema)
 
         def program(merging: Aggregation | None) -> Program:

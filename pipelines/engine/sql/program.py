@@ -17,7 +17,7 @@ def sql_program(stage: Stage) -> Program:
 
 
 def described(stage: Stage) -> Described:
-    """The program with a description of each step."""
+    """Build the program of a SQL query's stage, with a description of each step for EXPLAIN."""
     query = stage.definition
     assert isinstance(query, Query)
     if query.stateless:

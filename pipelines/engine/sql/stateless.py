@@ -41,7 +41,7 @@ _EXPLODES = "the query has a table function"
 
 
 def stateless_program(query: Query, on_error: str) -> Described:
-    """Build the program.
+    """Build the program of a SQL query without aggregates, with a description of each step for EXPLAIN.
 
     A source tombstone stays a tombstone unless a stream's WHERE tests for it. In a table, WHERE deletes rows.
     """
@@ -108,7 +108,10 @@ def stateless_program(query: Query, on_error: str) -> Described:
 
 
 def ordering_keys(program: Program) -> Program:
-    """The stateless program of a table, after a shuffle that orders each key's records. See `operators/table_keys.py`."""
+    """Add a shuffle by primary key to a table's stateless program, to put each key's records in the order written.
+
+    See `operators/table_keys.py`.
+    """
     (branch,) = program.branches
     route = ArrowSegment(routed_by_row, branch.schema.append(pa.field(KEY, pa.binary())))
     steps = (ArrowSegment(in_written_order, branch.schema), *branch.segments, *program.steps)

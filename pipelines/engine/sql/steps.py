@@ -90,11 +90,11 @@ class SourceRows:
         return (ROWTIME, SOURCE_PARTITION, OFFSET, DEAD, *([HEADERS] if self.passes_headers else []))
 
     def branch(self, *segments: Segment) -> Branch:
-        """The branch that reads the stage's first input."""
+        """Build the input branch that decodes the stage's first input topic and then runs the given segments."""
         return Branch((0,), self.decode, self.schema, segments, handles_poison_records=True)
 
     def decode(self, blocks: Iterable[Records], reading: Reading) -> Iterator[pa.RecordBatch]:
-        """See `Branch.decode`."""
+        """Decode blocks of Kafka records into rows, with hidden columns such as offset and dead-letter text."""
         routing = self.routing if reading.text_routing else None
         decode = decoder(
             self.source,

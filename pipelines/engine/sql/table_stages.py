@@ -46,7 +46,10 @@ def by_row_program(stage: Stage) -> Program:
 
 
 def by_group_program(query: Query, on_error: str) -> Described:
-    """The second stage, with the steps of both. Its input is committed, so no error may fail its batch."""
+    """Build the second stage of a table aggregation, which aggregates by group. Its description covers both stages.
+
+    Its input is already committed, so no error may fail its batch.
+    """
     parts = AggregationParts(query, on_error)
     operator = parts.rendering(replace(parts.operator(), rejects_changes=True))
     steps: tuple[Step, ...] = (ArrowSegment(_in_order, _KEYED), operator)

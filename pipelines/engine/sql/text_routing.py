@@ -32,12 +32,15 @@ _TOKEN = re.compile(
 
 @dataclass(frozen=True)
 class TextRouting:
-    """The routing of one query's dead letters."""
+    """Assigns one query's dead letters to tasks as release 0.1.0 did: by the hash of their text."""
 
     query: Query
 
     def tasks(self, rows: pa.RecordBatch) -> pa.Int32Array:
-        """The task of each decoded row's letter. A row without an error can only be bad for its null key."""
+        """Return the task to which release 0.1.0 sent each decoded row's dead letter.
+
+        A row without an error can only be bad for its null key.
+        """
         if self.query.changelog:
             return pa.array(np.zeros(len(rows), np.int32))
         texts = dead_letters(rows[ERROR], rows["__raw"], line_breaks=not self.ran_in_arrow)
@@ -45,7 +48,7 @@ class TextRouting:
 
     @cached_property
     def ran_in_arrow(self) -> bool:
-        """Whether the release used no JVM rows for the query."""
+        """Whether release 0.1.0 ran the whole query in Arrow, without evaluating any expression in Spark."""
         query = self.query
         if query.in_record_order or query.key_format == "none" or query.value_format != "json" or not query.wrapped:
             return False
@@ -94,7 +97,7 @@ def _type(text: str, types: Mapping[str, pa.DataType]) -> pa.DataType | None:
 
 
 class _Grammar:
-    """The expressions that the release computed in Arrow, reduced to their types."""
+    """A parser of the expressions that release 0.1.0 could evaluate in Arrow. It computes only their result types."""
 
     def __init__(self, text: str, types: Mapping[str, pa.DataType]) -> None:
         self._types = types

@@ -37,19 +37,22 @@ class Aggregation:
 
     @classmethod
     def of(cls, calls: Sequence[Aggregate], layouts: Sequence[Sequence[Aggregate]] = ()) -> Aggregation:
-        """The aggregation of a plan. Raises `InvalidConfig` for an unknown function."""
+        """Build the aggregation for a plan's aggregate calls. Raises `InvalidConfig` for an unknown function."""
         return cls(map(aggregator_of, calls), (map(aggregator_of, layout) for layout in layouts))
 
     def in_form(self, form: Callable[[Aggregator], Aggregator]) -> Aggregation:
-        """The same aggregation with `form` applied to every aggregator, including those of earlier layouts."""
+        """Return a copy of the aggregation with the function `form` applied to every aggregator.
+
+        That includes the aggregators of earlier state layouts.
+        """
         return Aggregation(map(form, self.aggregators), (map(form, layout) for layout in self._layouts[:-1]))
 
     def for_stream(self) -> Aggregation:
-        """The same aggregates in the form that never retracts."""
+        """Return a copy of the aggregation for append-only input, whose aggregators never have to retract a row."""
         return self.in_form(lambda each: each.for_stream())
 
     def for_merging(self) -> Aggregation:
-        """The same aggregates in the form whose states can be merged."""
+        """Return a copy of the aggregation whose aggregators keep partial states that can be merged."""
         return self.in_form(lambda each: each.for_merging())
 
     @property
@@ -58,19 +61,19 @@ class Aggregation:
         return all(map(is_fixed, self.types))
 
     def split(self, columns: Iterable[pa.Array]) -> list[State]:
-        """Divide a flat list of columns, as in `types`, into one state per aggregator."""
+        """Divide a flat list of all aggregates' state columns into one list of columns per aggregator."""
         rest = iter(columns)
         return [list(islice(rest, len(each.state_types))) for each in self.aggregators]
 
     def decode(self, stored: pa.BinaryArray) -> tuple[pa.Int64Array, list[State]]:
-        """The times and states of stored values; all null where there is no value."""
+        """Decode store values into their timestamps and each aggregate's state. A null value gives nulls."""
         if stored.null_count == len(stored):
             return pa.nulls(len(stored), pa.int64()), [each.empty(len(stored)) for each in self.aggregators]
         times, columns = self._codec.decode(stored)
         return times, self.split(columns)
 
     def existing(self, stored: pa.BinaryArray) -> list[Bools]:
-        """For each aggregate, which of the stored values have a state of it."""
+        """For each aggregate, return a mask of the non-null store values that contain that aggregate's state."""
         if len(self._layouts) == 1:
             return [stored.is_valid().to_numpy(zero_copy_only=False)] * len(self.aggregators)
         numbers, slots = layout_numbers(stored), [{each.call.stored_as for each in some} for some in self._layouts]
@@ -84,7 +87,7 @@ class Aggregation:
         return stored if len(self._layouts) == 1 or not len(stored) else self.encode(*self.decode(stored))
 
     def encode(self, times: pa.Int64Array, states: Sequence[State]) -> pa.BinaryArray:
-        """Inverse of `decode`."""
+        """Encode timestamps and the states of all aggregates into one store value per group."""
         return self._codec.encode(times, [column for state in states for column in state])
 
     def results(self, states: Sequence[State]) -> dict[str, pa.Array]:

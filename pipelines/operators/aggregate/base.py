@@ -65,7 +65,7 @@ class Aggregator(ABC):
     @classmethod
     @abstractmethod
     def plan(cls, call: AggregateCall) -> Result:
-        """Check a call in SQL, and return its value from `call.state(...)`."""
+        """Validate a SQL call of this aggregate, add its state to the plan, and return its result expression."""
 
     @property
     def state_types(self) -> list[pa.DataType]:
@@ -74,53 +74,62 @@ class Aggregator(ABC):
 
     @property
     def result_type(self) -> pa.DataType:
-        """The type of `result`."""
+        """The Arrow type of the aggregate's final result."""
         return self.type
 
     @property
     def value_type(self) -> pa.DataType:
-        """The type of `prepare`. The aggregation of a table stores these values."""
+        """The Arrow type of the aggregate's prepared input values. The aggregation of a table stores these values."""
         return self.type
 
     @property
     def commutative(self) -> bool:
-        """Whether merging states of `for_merging` in any order equals adding their rows in record order."""
+        """Whether merging partial states in any order gives the same result as adding their rows in record order."""
         return False
 
     def argument(self, name: str) -> Output | None:
-        """The expression to evaluate for each source row, as the column `name`."""
+        """Return the aggregate's argument expression as an output column called `name`; None if it has no argument."""
         return None if self.call.argument is None else Output(name, self.call.argument)
 
     def prepare(self, argument: pa.Array) -> pa.Array:
-        """The evaluated argument as `Rows.values`."""
+        """Convert the evaluated argument column to the input values that the aggregator consumes."""
         return argument if argument.type == self.value_type else argument.cast(self.value_type)
 
     @abstractmethod
     def add(self, state: State, rows: Rows) -> State:
-        """The state of each group after its rows."""
+        """Add the rows to the aggregate states of their groups, and return each group's new state."""
 
     def retract(self, state: State, rows: Rows) -> State:
-        """The state of each group without these rows, which were added before."""
+        """Remove rows that were added earlier from their groups' aggregate states, and return the new states."""
         raise NotImplementedError(f"{self.call.function} cannot retract")
 
     @abstractmethod
     def merge(self, states: State, groups: Groups) -> State:
-        """One state per group from several, oldest first; some may be empty. Call it on `for_merging`'s aggregator."""
+        """Merge each group's partial states, given oldest first, into one state. Some of them may be empty.
+
+        Call it only on an aggregator that `for_merging` returned.
+        """
 
     @abstractmethod
     def result(self, state: State) -> pa.Array:
         """The aggregate's result for each state."""
 
     def for_stream(self) -> Aggregator:
-        """The aggregator to use where nothing is ever retracted. It may keep less, in a state of the same types."""
+        """Return the variant of this aggregator for input that is never retracted.
+
+        It may keep less data, in a state of the same types.
+        """
         return self
 
     def for_merging(self) -> Aggregator:
-        """The aggregator to use where states get merged. Its state may have more columns after those of this one."""
+        """Return the variant of this aggregator whose partial states can be merged.
+
+        Its state may have extra columns at the end.
+        """
         return self
 
     def widen(self, state: State, existing: Bools) -> State:
-        """Convert the plain aggregator's state to this `for_merging` aggregator's form, ordered before any row."""
+        """Convert a stored state to the mergeable form of the state, in which it is ordered before every new row."""
         return state
 
     def empty(self, count: int) -> State:
@@ -128,13 +137,13 @@ class Aggregator(ABC):
         return [pa.nulls(count, kind) for kind in self.state_types]
 
     def update(self, state: State, rows: Rows) -> State:
-        """The state of each group after its rows, of which those of `Rows.undone` are retracted."""
+        """Add the rows to their groups' states, retracting those marked in `Rows.undone`. Returns the new states."""
         if rows.undone is None:
             return self.add(state, rows)
         return taken(self.running(state, rows), rows.groups.lasts)
 
     def running(self, state: State, rows: Rows) -> State:
-        """Like `update`, but returns the state after each row.
+        """Add or retract the rows in order, and return the group's aggregate state after each row.
 
         This default processes the n-th rows of all groups together.
         """

@@ -29,7 +29,7 @@ class Argument(Protocol):
 
 @dataclass(frozen=True)
 class Result:
-    """Spark SQL over the results of a plan's aggregates, and its type."""
+    """The value of a planned aggregate call: a Spark SQL expression over the aggregates' results, and its SQL type."""
 
     text: str
     type: SqlType
@@ -40,35 +40,35 @@ class AggregateCall(Protocol):
 
     @property
     def arity(self) -> int:
-        """How many arguments it has."""
+        """The number of arguments of the SQL function call."""
 
     @property
     def takes_all_rows(self) -> bool:
-        """Whether its argument is `*`, or it has none."""
+        """Whether the SQL call's argument is `*` or absent, as in `COUNT(*)`."""
 
     def require_count(self, count: int) -> None:
-        """Reject any other number of arguments."""
+        """Raise a validation error unless the SQL call has exactly `count` arguments."""
 
     def value(self, index: int) -> Argument:
-        """One argument."""
+        """Return the SQL call's argument at position `index`."""
 
     def only(self) -> Argument:
-        """The argument of a function that takes exactly one."""
+        """Return the SQL call's only argument. Raises a validation error unless it has exactly one."""
 
     def values(self) -> list[Argument]:
-        """All arguments of a function that takes at least one."""
+        """Return all arguments of the SQL call. Raises a validation error if it has none."""
 
     def typed(self, argument: Argument) -> Argument:
         """Return the argument, or raise a validation error if it is an untyped NULL."""
 
     def is_number(self, index: int) -> bool:
-        """Whether there is such an argument, and it is a numeric literal."""
+        """Whether the SQL call has an argument at position `index` that is a numeric literal."""
 
     def count(self, index: int) -> int:
-        """An argument that says how many values to keep."""
+        """Return the integer argument at `index` that limits how many values the aggregate keeps, such as TOPK's k."""
 
     def flag(self, index: int, hint: str) -> bool:
-        """An argument that must be the literal true or false."""
+        """Return the boolean argument at `index`. Raises a validation error unless it is the literal true or false."""
 
     def wrong_type(self, argument: Argument, wanted: str, hint: str | None = "use CAST") -> Exception:
         """The error for an argument that is not what is `wanted`, such as "a number"."""

@@ -30,7 +30,10 @@ _PRESENT = pa.scalar(b"\x01", pa.binary())
 
 @dataclass(frozen=True)
 class Elements:
-    """The sets of some groups. `keys` are the groups' keys in the primary store."""
+    """Per-group sets of values, stored as one state store entry per element.
+
+    `keys` are the groups' keys in the primary store.
+    """
 
     state: RawState
     time_ms: int

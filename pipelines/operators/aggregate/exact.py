@@ -30,7 +30,7 @@ def decimal_totals(groups: Groups, amounts: pa.Array) -> pa.Array:
 
 
 def unscaled(array: pa.Array, null: int) -> Values:
-    """The unscaled numbers as Python integers, with `null` where there is none."""
+    """Convert Arrow decimals to their unscaled Python integers (1.25 becomes 125), with the number `null` for nulls."""
     low, high = _halves(array)
     numbers: Values = high.astype(object) * 2**64 + low.view(np.uint64).astype(object)
     numbers[~valid(array)] = null
@@ -38,7 +38,7 @@ def unscaled(array: pa.Array, null: int) -> Values:
 
 
 def from_unscaled(numbers: Values, nulls: Bools, kind: pa.DataType) -> pa.Array:
-    """Inverse of `unscaled`. Raises `OverflowError`."""
+    """Build an Arrow decimal array from unscaled integers. Raises `OverflowError` if one has too many digits."""
     numbers = np.where(nulls, 0, numbers)
     if np.any(np.abs(numbers) >= 10**kind.precision):
         raise _too_large(kind)

@@ -27,7 +27,10 @@ _STREAK_MAX = 32
 
 
 class KeysFailed(ValueError):
-    """The results or states of these keys cannot be written. `reasons` are by key, without a window."""
+    """The aggregation results or states of some keys cannot be written.
+
+    `reasons` maps each key, without its window suffix, to the reason.
+    """
 
     def __init__(self, reasons: dict[bytes, str]) -> None:
         super().__init__(next(iter(reasons.values())))
@@ -35,7 +38,7 @@ class KeysFailed(ValueError):
 
 
 def failing_records(rows: pa.RecordBatch, committed: RawState, attempt: Attempt) -> dict[int, str]:
-    """The rows without which the attempt succeeds, each with its reason."""
+    """Find the rows that make the aggregation attempt fail. Returns the failure reason by row position."""
     keys = _failing_keys(rows, Overlay(committed), attempt)
     suspects = np.flatnonzero(_among(rows, keys).to_numpy(zero_copy_only=False))
     if not len(suspects):
@@ -45,7 +48,10 @@ def failing_records(rows: pa.RecordBatch, committed: RawState, attempt: Attempt)
 
 
 class _Search:
-    """All keys advance together. The number of records that a key tries doubles after a success and halves after a failure."""
+    """Searches each key's records for those that make the aggregation fail. All keys are searched together.
+
+    The number of records that a key tries doubles after a success and halves after a failure.
+    """
 
     def __init__(self, rows: pa.RecordBatch, state: Overlay, attempt: Attempt) -> None:
         self._rows, self._state, self._attempt = rows, state, attempt
@@ -90,7 +96,7 @@ class _Search:
 
 
 def _failing_keys(rows: pa.RecordBatch, state: Overlay, attempt: Attempt) -> dict[bytes, str]:
-    """The keys whose rows fail. The rows of all other keys are aggregated into `state`."""
+    """Return the keys whose rows fail to aggregate, with reasons. All other keys' rows are aggregated into `state`."""
     if not len(rows):
         return {}
     layer = Overlay(state)

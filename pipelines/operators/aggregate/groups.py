@@ -27,18 +27,18 @@ class Groups:
 
     @classmethod
     def of(cls, keys: pa.Array) -> Groups:
-        """Group equal keys, which are not null."""
+        """Group rows by equal key. No key may be null."""
         encoded = keys.dictionary_encode()
         return cls(encoded.indices.to_numpy().astype(np.int64), len(encoded.dictionary))
 
     @classmethod
     def singles(cls, count: int) -> Groups:
-        """Each row in a group of its own."""
+        """Return a grouping of `count` rows in which each row is a group of its own."""
         return cls(np.arange(count), count)
 
     @classmethod
     def numbered(cls, numbers: Ints, limit: int) -> Groups:
-        """Group equal numbers, which are at least 0 and below `limit`."""
+        """Group rows by an integer per row, which must be at least 0 and below `limit`."""
         if limit > 4 * len(numbers):
             return cls.of(pa.array(numbers))
         used = np.zeros(limit, np.bool_)
@@ -89,7 +89,7 @@ class Groups:
         return found
 
     def aggregate(self, function: str, values: pa.Array) -> pa.Array:
-        """One of Arrow's grouped aggregate functions, for types that NumPy lacks."""
+        """Apply one of Arrow's aggregate functions to each group's values. It is for types that NumPy lacks."""
         table = pa.table({"id": self.ids, "value": values})
         found = pa.TableGroupBy(table, "id", use_threads=False).aggregate([("value", function)])
         rows = np.empty(self.count, np.int64)
@@ -97,12 +97,14 @@ class Groups:
         return found[f"value_{function}"].combine_chunks().take(rows)
 
     def after_states(self) -> Groups:
-        """The grouping for an array that has one state per group first, and then these rows."""
+        """Return the grouping for an array that holds one existing state per group, followed by the input rows."""
         return Groups(np.concatenate([np.arange(self.count), self.ids]), self.count)
 
 
 class Runs:
-    """Each group as a run of adjacent slots: a head for its earlier state, then its rows in order.
+    """An array layout for running totals: each group is a run of adjacent positions ("slots").
+
+    A run has a head for the group's earlier state, then the group's rows in order.
 
         slot   0     1    2    3     4    5    6
                head  row  row  row | head row  row
@@ -121,7 +123,7 @@ class Runs:
         self.slots[packed & 0xFFFF_FFFF] = np.arange(len(groups)) + (packed >> 32) + 1
 
     def spread(self, heads: Any, rows: Values) -> Values:
-        """Lay out the groups' head values and the row values in slot order."""
+        """Build one array in which each group's initial value (`heads`) is followed by the values of its rows."""
         found = np.empty(self.size, rows.dtype)
         found[self.heads] = heads
         found[self.slots] = rows
@@ -129,27 +131,30 @@ class Runs:
 
     @cached_property
     def sources(self) -> Ints:
-        """What each slot is filled from, as a position in the heads followed by the rows."""
+        """For each position of the grouped layout, its index in the groups' initial values followed by the rows."""
         return self.spread(np.arange(self.count), np.arange(self.count, self.size))
 
     def sums(self, slots: Ints) -> Ints:
-        """Running sums of integers. They wrap around, as Java's do."""
+        """Compute running sums of integers that restart at each group. They wrap around on overflow, as Java's do."""
         totals = np.cumsum(slots)
         return totals - np.repeat(totals[self.heads] - slots[self.heads], self.lengths)
 
     def newest(self, slots: Bools) -> Ints:
-        """For each slot, the position of the latest true slot in its run up to there; -1 if there is none yet."""
+        """For each position of a mask, return the latest true position in its group up to there; -1 if none."""
         at = np.maximum.accumulate(np.where(slots, np.arange(self.size), -1))
         return np.where(at >= np.repeat(self.heads, self.lengths), at, -1)
 
     def known(self, heads: pa.Array, rows: pa.Array) -> Bools:
-        """For each row, whether its run has had a value so far."""
+        """For each row, whether its group has had a non-null value so far, in its earlier state or in a row."""
         if not rows.null_count:
             return np.ones(len(rows), np.bool_)
         return self.newest(self.spread(valid(heads), valid(rows)))[self.slots] >= 0
 
     def accumulate(self, ufunc: np.ufunc, heads: Any, rows: Values) -> Values:
-        """The running value after each row. All runs advance together until only a few long ones are left."""
+        """Fold each group's rows into its initial value with `ufunc`, and return the running value after each row.
+
+        All groups advance together until only a few long ones are left.
+        """
         slots = self.spread(heads, rows)
         if ufunc is np.add and slots.dtype == np.int64:
             return self.sums(slots)[self.slots]
@@ -168,22 +173,22 @@ class Runs:
 
 
 def flags(array: pa.BooleanArray) -> Bools:
-    """The column in NumPy, with false for null."""
+    """Convert an Arrow boolean column to NumPy, with false for null."""
     return filled(array, False)
 
 
 def valid(array: pa.Array) -> Bools:
-    """Which values are not null."""
+    """Return a NumPy mask of the Arrow array's values that are not null."""
     return flags(array.is_valid()) if array.null_count else np.ones(len(array), np.bool_)
 
 
 def filled(array: pa.Array, value: Any) -> Values:
-    """The column in NumPy, with `value` for null. It may be read-only."""
+    """Convert an Arrow column to NumPy, with `value` for null. The result may be read-only."""
     whole = array.fill_null(pa.scalar(value, array.type)) if array.null_count else array
     found: Values = whole.to_numpy(zero_copy_only=False)
     return found
 
 
 def masked(values: Values, known: Bools, kind: pa.DataType | None = None) -> pa.Array:
-    """The values in Arrow, with null where they are not known."""
+    """Convert NumPy values to an Arrow array, with null where the mask `known` is false."""
     return pa.array(values, kind, mask=None if known.all() else ~known)

@@ -45,18 +45,21 @@ _SAMPLE_ROWS = 1_000
 
 
 def value_column(name: str) -> str:
-    """The column of an aggregate's values."""
+    """Return the name of the hidden column that holds an aggregate's input values."""
     return f"__a_{name}"
 
 
 def state_column(number: int) -> str:
-    """A column of the partial states."""
+    """Return the name of the hidden column that holds the partial aggregation state column with this number."""
     return f"__s{number}"
 
 
 @dataclass
 class _Reader:
-    """What one call keeps from chunk to chunk."""
+    """The state that the pre-shuffle step of an aggregation keeps between chunks of input.
+
+    It has each partition's event times, and the number of chunks that still skip partial aggregation.
+    """
 
     times: dict[int, PartitionTime] = field(default_factory=dict)
     typical_ms: dict[int, int] = field(default_factory=dict)
@@ -65,7 +68,7 @@ class _Reader:
 
 @dataclass(frozen=True)
 class Keying:
-    """The function of an Arrow segment.
+    """The step of an aggregation before the shuffle: assigns rows their key and task, and may pre-aggregate them.
 
     carried: the key columns that are needed after the shuffle.
     arguments: the input column of each aggregate; empty if it has no argument.
@@ -206,7 +209,7 @@ class Keying:
 
 
 def _chunks(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.RecordBatch]]:
-    """Large batches of one partition each, in order."""
+    """Regroup record batches, in order, into large chunks of one source partition each. Yields (partition, chunk)."""
     held: list[pa.RecordBatch] = []
     current = count = size = 0
     for batch in batches:

@@ -1,4 +1,7 @@
-"""Reads states of any of a store's layouts (`plan/layouts.py`) as states of the newest, in which it writes."""
+"""Decodes aggregation state from any of a store's schema versions ("layouts"), and encodes it in the newest.
+
+See `plan/layouts.py`.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +22,14 @@ class LayoutCodec:
         self._codecs = [StateCodec(list(each.values()), number) for number, each in enumerate(layouts)]
 
     def encode(self, times: pa.Int64Array, columns: list[pa.Array]) -> pa.BinaryArray:
-        """As `StateCodec.encode`."""
+        """Encode timestamps and state columns as one store value per row, in the store's newest layout."""
         return self._codecs[-1].encode(times, columns)
 
     def decode(self, states: pa.BinaryArray) -> tuple[pa.Int64Array, list[pa.Array]]:
-        """As `StateCodec.decode`. A column is null in the states whose layout lacks it."""
+        """Decode store values of any layout into timestamps and the newest layout's columns.
+
+        A column is null in the values whose layout lacks it.
+        """
         newest = len(self._codecs) - 1
         if not newest:
             return self._codecs[0].decode(states)

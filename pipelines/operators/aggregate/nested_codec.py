@@ -22,14 +22,14 @@ Convert = Callable[[Any], Any]
 
 
 def to_bytes(array: pa.Array) -> pa.BinaryArray:
-    """Serialize each value. Nulls stay null."""
+    """Serialize each array, map or struct value to JSON bytes. Nulls stay null."""
     convert = _plain(array.type)
     texts = [None if value is None else json.dumps(convert(value)).encode() for value in array.to_pylist()]
     return pa.array(texts, pa.binary())
 
 
 def from_bytes(array: pa.BinaryArray, kind: pa.DataType) -> pa.Array:
-    """Inverse of `to_bytes`. Null and empty input become null."""
+    """Parse JSON bytes back into arrays, maps or structs of the Arrow type `kind`. Null and empty input become null."""
     convert = _value(kind)
     return pa.array([convert(json.loads(text)) if text else None for text in array.to_pylist()], kind)
 

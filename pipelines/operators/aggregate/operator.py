@@ -38,7 +38,10 @@ _ROWS_OUT = 50_000
 
 @dataclass(frozen=True)
 class Computed:
-    """A task's batch before it is staged: the writes, the updates, and their records if the operator renders them."""
+    """The outcome of aggregating one task's batch, before it is staged.
+
+    It has the buffered state writes, the group updates, and their result records if the operator encodes them.
+    """
 
     state: Overlay
     updates: pa.RecordBatch | None = None
@@ -129,7 +132,10 @@ class AggregateOperator:
     def _possible(
         self, changes: RowChanges, rows: pa.RecordBatch, state: Overlay, bad: BadRows, context: TaskContext
     ) -> Iterator[pa.RecordBatch]:
-        """The changes that can be applied to `state` in their order. One that fails is tried again as a deletion."""
+        """Yield the table changes that can be aggregated into `state` without an error, found by bisection.
+
+        A change that fails becomes a dead letter, and is tried again as a deletion of its row.
+        """
         layer = Overlay(state)
         try:
             self._attempt(changes.steps(rows, layer), layer, context)

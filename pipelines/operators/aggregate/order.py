@@ -25,7 +25,10 @@ class PartitionTime:
         self._largest = np.full(tasks, -1, np.int64)
 
     def advance(self, times: Ints, owners: np.ndarray) -> Ints:
-        """`ORDER` for the partition's next rows, at least one. `owners` are their tasks."""
+        """Return, for a partition's next rows, the largest event time so far in each row's task.
+
+        `owners` are the rows' tasks. There must be at least one row.
+        """
         order = times
         if times[0] < self._largest.max() or (times[1:] < times[:-1]).any():
             order, start = np.empty_like(times), 0
@@ -38,12 +41,15 @@ class PartitionTime:
 
 
 def sequence_of(order: Ints, partition: int, offsets: Ints) -> tuple[Ints, Ints]:
-    """`Rows.sequence` for record order."""
+    """Return two integer arrays that sort rows into record order: by stream time, then by partition and offset."""
     return order, offsets + (partition << _OFFSET_BITS)
 
 
 def in_record_order(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
-    """A task's rows in record order. Each batch has rows of one partition, and a partition's batches are in order."""
+    """Merge a task's batches into one, sorted by stream time, partition and offset.
+
+    Each input batch has rows of one partition, and a partition's batches are in order.
+    """
     rows = pa.concat_batches(
         sorted(batches, key=lambda each: (each[SOURCE_PARTITION][0].as_py(), each[OFFSET][0].as_py()))
     )

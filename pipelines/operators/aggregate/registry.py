@@ -42,7 +42,10 @@ _FORMS = {"COUNT_ALL": ".counts:Count", "EARLIEST_N": ".by_offset:EarliestN", "L
 
 
 def aggregator_class(function: str) -> type[Aggregator]:
-    """The class of a function, by its name in SQL or in a plan. Raises `InvalidConfig` for an unknown one."""
+    """Import and return the aggregator class for a function name from SQL or a plan.
+
+    Raises `InvalidConfig` for an unknown name.
+    """
     path = AGGREGATES.get(function.upper()) or _FORMS.get(function.upper())
     if path is None:
         raise InvalidConfig("plan has an unknown aggregate", function=function)
@@ -52,5 +55,5 @@ def aggregator_class(function: str) -> type[Aggregator]:
 
 
 def aggregator_of(call: Aggregate) -> Aggregator:
-    """The aggregator of one call in a plan."""
+    """Create the aggregator for one aggregate call of a plan."""
     return aggregator_class(call.function)(call)

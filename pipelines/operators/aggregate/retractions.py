@@ -32,10 +32,11 @@ _FIRST_TIME = "__first_time"
 
 
 def netted(rows: pa.RecordBatch) -> tuple[pa.RecordBatch, pa.RecordBatch]:
-    """Reduce one partition's changes to the last change of each row, plus steps that stand in for the others.
+    """Reduce one partition's table changes to each row's last change.
 
-    An intermediate version would be added and then retracted. That affects only its group's existence and timestamp, so
-    one add and retract pair per group is enough.
+    Also returns add and retract steps that stand in for the dropped changes. An intermediate version would be added and
+    then retracted. That affects only its group's existence and timestamp, so one add and retract pair per group is
+    enough.
     """
     by_row, times = Groups.of(rows[ROW]), rows[TIME].to_numpy()
     if by_row.count == len(rows):
@@ -60,7 +61,7 @@ def _as_steps(rows: pa.RecordBatch, times: Ints, undone: Bools, half: Bools) -> 
 
 
 class RowChanges:
-    """Stores each table row's contribution, and derives the steps for its changes.
+    """Stores what each table row contributes to an aggregation, and turns its changes into retract and add steps.
 
     `schema` describes a contribution: the group's `KEY`, and then the other stored columns.
     """
@@ -70,10 +71,11 @@ class RowChanges:
         self._codec = StateCodec(schema.types)
 
     def steps(self, rows: pa.RecordBatch, state: RawState, more: Sequence[pa.RecordBatch] = ()) -> pa.RecordBatch:
-        """The steps for a task's rows in record order, whose `KEY` is null if they belong to no group of this task.
+        """Turn a task's table changes, in record order, into steps that retract each old row and add the new one.
 
-        They have the columns of `schema`, `TIME`, `UNDONE` and `HALF`. The rows' new entries go to `state`.
-        `more` are steps from `netted`, to be appended.
+        A change has a null `KEY` if it belongs to no group of this task. The steps have the columns of `schema`,
+        `TIME`, `UNDONE` and `HALF`. The rows' new contributions are written to `state`. `more` are steps from `netted`,
+        to be appended.
         """
         groups = Groups.of(rows[ROW])
         names = local_keys(rows[ROW].take(groups.lasts))
@@ -97,7 +99,7 @@ class RowChanges:
         return pa.concat_batches([steps, *(each.select(steps.schema.names).cast(steps.schema) for each in more)])
 
     def only(self, more: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
-        """Like `steps`, for a task that has only steps from `netted` and no rows."""
+        """Concatenate precomputed add and retract steps, for a task that received only those and no table changes."""
         names = [*self._schema.names, TIME, UNDONE, HALF, *({HEADERS} & set(more[0].schema.names))]
         return pa.concat_batches([each.select(names) for each in more])
 

@@ -93,7 +93,7 @@ class StateCodec:
         self.fixed_size = at
 
     def encode(self, times: pa.Int64Array, columns: list[pa.Array]) -> pa.BinaryArray:
-        """One state per row. `times` has no nulls."""
+        """Encode timestamps and state columns as one binary store value per row. `times` has no nulls."""
         count = len(times)
         head = np.zeros((count, self.fixed_size), dtype=np.uint8)
         _put(head, 0, times.to_numpy(zero_copy_only=False).astype(">i8"))
@@ -119,7 +119,10 @@ class StateCodec:
         return pc.binary_join_element_wise(_rows(head), *contents, b"")
 
     def decode(self, states: pa.BinaryArray) -> tuple[pa.Int64Array, list[pa.Array]]:
-        """Times and columns; rows whose state is null are null everywhere. Raises `FormatUnsupported`."""
+        """Decode binary store values into their timestamps and state columns. A null value is null in all of them.
+
+        Raises `FormatUnsupported` for an unknown format version.
+        """
         present = states.is_valid().to_numpy(zero_copy_only=False)
         starts, sizes, data = _spans(states.drop_null() if states.null_count else states)
         head = self._heads(starts, sizes, data)
@@ -169,7 +172,7 @@ class StateCodec:
 
 
 def layout_numbers(states: pa.BinaryArray) -> npt.NDArray[np.int64]:
-    """The number of each state's layout; -1 where it is null."""
+    """Read the layout number (schema version) from each encoded aggregation state; -1 for a null state."""
     present = states.is_valid().to_numpy(zero_copy_only=False)
     starts, sizes, data = _spans(states.drop_null() if states.null_count else states)
     raw, found = np.frombuffer(data, np.uint8), np.zeros(len(starts), np.int64)

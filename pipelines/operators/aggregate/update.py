@@ -60,7 +60,10 @@ class Updater:
         self.schema = pa.schema([*fields, (EARLIER, pa.bool_())] if keeps_before else fields)
 
     def update(self, rows: pa.RecordBatch, state: Overlay, now_ms: int) -> Updates:
-        """Aggregate rows, at least one, which are in record order unless they are partial states."""
+        """Aggregate the rows into their groups' stored states, and return the group updates.
+
+        There must be at least one row. Rows are in record order unless they are partial states.
+        """
         overlap = 1 if self._window is None else self._window.overlap
         size = len(rows) if overlap == 1 else max(1, PAIRS_MAX // overlap)
         if size < len(rows) and self._merging is not None and self._merging.types != self._aggregation.types:
@@ -106,7 +109,7 @@ class Updater:
         return Updates(updates.rows.take(order), None if updates.before is None else updates.before.take(order))
 
     def _grouped(self, rows: pa.RecordBatch) -> tuple[Groups, pa.BinaryArray, Ints | None]:
-        """The groups of all pairs of a row and a window, with each group's stored key and window start."""
+        """Group the (row, window) pairs by key and window. Also returns each group's store key and window start."""
         groups = Groups.of(rows[KEY])
         if self._window is None:
             return groups, rows[KEY].take(groups.lasts), None

@@ -50,7 +50,10 @@ class Updates:
         return Updates(self.rows.take(lasts), None if self.before is None else self.before.take(firsts))
 
     def to_batch(self) -> pa.RecordBatch:
-        """The rows for the segment that computes HAVING and the result columns."""
+        """Return the group updates as the record batch from which HAVING and the result columns are computed.
+
+        If previous results are kept, each one is a row of its own directly before its update.
+        """
         if self.before is None:
             return self.rows
         count, names = len(self.rows), self.before.schema.names
@@ -62,7 +65,7 @@ class Updates:
 
 @dataclass(frozen=True)
 class UpdateEncoder:
-    """The function of an Arrow segment: one row of `RECORDS` for each computed update. `ERROR` marks a deleted group.
+    """Encodes each group update as a Kafka result record. An update with `ERROR` set is a deleted group.
 
     always_deletes: every hidden group gets a tombstone.
     """

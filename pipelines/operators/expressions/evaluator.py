@@ -45,7 +45,7 @@ class Evaluator:
         return Evaluator, (self._trees, self._schema)
 
     def __call__(self, rows: pa.RecordBatch, now_ms: int = 0) -> list[pa.Array]:
-        """One array for each tree."""
+        """Evaluate the expressions over the rows, and return one array per expression."""
         values: dict[int, Values] = dict(self._constants)
         for position, node, operands in self._steps:
             values[position] = _evaluated(node, [values[operand] for operand in operands], rows, now_ms)
@@ -56,7 +56,10 @@ class Evaluator:
 
 
 def _tried(node: Node, operands: list[Values], no_rows: pa.RecordBatch) -> Values:
-    """The node's value over no rows, or a scalar if it is constant."""
+    """Try an expression node on zero rows. Returns an empty array of its type, or a scalar if it is constant.
+
+    Raises `Unsupported` if Arrow cannot evaluate it.
+    """
     try:
         if operands and all(isinstance(operand, pa.Scalar) for operand in operands):
             # Only a cast needs to know that its first operand is constant; some other kernels need an array.

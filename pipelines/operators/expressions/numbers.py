@@ -22,7 +22,7 @@ _NOT_FINITE = ("NaN", "Infinity", "-Infinity")
 
 
 def is_number(type_: pa.DataType) -> bool:
-    """Whether it is one of a plan's numeric types."""
+    """Whether the Arrow type is INT, BIGINT, DOUBLE or a decimal."""
     return type_ in (INT, BIGINT, DOUBLE) or is_decimal(type_)
 
 
@@ -39,7 +39,7 @@ def _decimal(whole: int, scale: int) -> pa.DataType:
 
 
 def unified(values: Sequence[Values]) -> list[Values]:
-    """The values in the one type that Spark widens them to."""
+    """Cast all operands to the common type that Spark would widen them to."""
     type_ = reduce(_wider, (each.type for each in values))
     return [cast(each, type_) for each in values]
 
@@ -58,7 +58,7 @@ def _wider(a: pa.DataType, b: pa.DataType) -> pa.DataType:
 
 
 def cast(values: Values, target: pa.DataType) -> Values:
-    """Spark's CAST."""
+    """Cast Arrow values to the target type with the result of Spark's CAST. Raises `Unsupported` if Arrow cannot."""
     source = values.type
     if source == target:
         return values
@@ -87,7 +87,7 @@ def cast(values: Values, target: pa.DataType) -> Values:
 
 
 def _saturated(doubles: Values, target: pa.DataType) -> Values:
-    """Java's conversion: towards zero, the nearest bound if out of range, and 0 for NaN."""
+    """Convert doubles to integers as Java does: round towards zero, clamp to the type's range, and give 0 for NaN."""
     bound = 2 ** (target.bit_width - 1)
     fits = pc.less(pc.abs(doubles), float(bound))
     whole = pc.cast(pc.if_else(fits, doubles, 0.0), target, safe=False)
@@ -96,7 +96,7 @@ def _saturated(doubles: Values, target: pa.DataType) -> Values:
 
 
 def _rescaled(decimals: Values, target: pa.DataType) -> Values:
-    """Rounds half away from zero; null where the result does not fit."""
+    """Cast decimals to the target precision and scale, rounding half away from zero; null where they do not fit."""
     (whole, scale), (wanted_whole, wanted_scale) = _digits(decimals.type), _digits(target)
     if scale > wanted_scale:
         whole += 1
@@ -122,7 +122,7 @@ def parse_integer(texts: Values, target: pa.DataType) -> Values:
 
 
 def calculate(operator: str, left: Values, right: Values) -> Values:
-    """`+`, `-`, `*`, `/` or `%`. A divisor of zero gives null."""
+    """Apply the arithmetic operator `+`, `-`, `*`, `/` or `%` as Spark does. A divisor of zero gives null."""
     require(is_number(left.type) and is_number(right.type))
     if is_decimal(left.type) and is_decimal(right.type):
         return _calculate_decimals(operator, left, right)
@@ -139,7 +139,7 @@ def _nonzero(divisor: Values) -> Values:
 
 
 def _calculate_decimals(operator: str, left: Values, right: Values) -> Values:
-    """The exact result, rounded to Spark's type."""
+    """Apply an arithmetic operator to decimals exactly, and round the result to Spark's result type."""
     require(operator in _KERNELS)
     a, b = (SqlType("decimal", each.type.precision, each.type.scale) for each in (left, right))
     result = arithmetic(operator, a, b)
@@ -155,7 +155,7 @@ def _calculate_decimals(operator: str, left: Values, right: Values) -> Values:
 
 
 def divide_integers(left: Values, right: Values) -> Values:
-    """`div`: a BIGINT, rounded towards zero."""
+    """Divide integers as Spark's `div` does: the result is a BIGINT, rounded towards zero."""
     require(is_integer(left.type) and is_integer(right.type))
     left, right = cast(left, BIGINT), _nonzero(cast(right, BIGINT))
     # The smallest BIGINT divided by -1 wraps in Java, and is 0 in Arrow.
@@ -180,7 +180,7 @@ def ieee_remainder(left: Values, right: Values) -> Values:
 
 
 def signed(kernel: str, values: Values) -> Values:
-    """`abs` or `negate`."""
+    """Apply Arrow's `abs` or `negate` kernel to numbers."""
     require(is_number(values.type))
     return pc.call_function(kernel, [values])
 
@@ -192,7 +192,7 @@ def to_whole(kernel: str, values: Values) -> Values:
 
 
 def compare(operator: str, left: Values, right: Values) -> Values:
-    """A comparison. As in Spark, NaN equals itself and is larger than every other double."""
+    """Apply a comparison operator to two operands. As in Spark, NaN equals itself and exceeds every other double."""
     if operator == "<>":
         return pc.invert(compare("=", left, right))
     if operator in (">", ">="):
@@ -209,7 +209,7 @@ def compare(operator: str, left: Values, right: Values) -> Values:
 
 
 def extreme(kernel: str, *values: Values) -> Values:
-    """`greatest` or `least`. Arrow skips NaN, so doubles are left to Spark."""
+    """Compute SQL's `greatest` or `least` for each row. Doubles are left to Spark, because Arrow skips NaN."""
     alike = unified(values)
     require(alike[0].type in (INT, BIGINT, STRING))
     return pc.call_function(kernel, alike)

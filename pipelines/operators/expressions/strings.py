@@ -28,14 +28,20 @@ def _code_point(character: str) -> str:
 
 @cache
 def _special_casing(case: str) -> str:
-    """A pattern for the characters that map to several, depend on their neighbours, or that Spark leaves alone."""
+    """Return a regular expression for the characters whose case conversion in Arrow differs from Spark's.
+
+    These map to several characters, depend on their neighbours, or are left unchanged by Spark.
+    """
     # Unicode has none of them beyond the first 65,536 code points.
     several = [each for each in map(chr, range(0x80, 0x10000)) if len(getattr(each, case)()) > 1]
     return f"[{''.join(map(_code_point, [*several, 'Σ']))}{_NEWER_THAN_SPARK}]"
 
 
 def recase(case: str, texts: pa.Array) -> pa.Array:
-    """`upper` or `lower`. Arrow maps one character to one, so Python maps the rows that need more."""
+    """Convert strings to upper or lower case.
+
+    Arrow maps one character to one, so Python converts rows that need more.
+    """
     _require_text(texts)
     if not pc.string_is_ascii(texts).false_count:
         return pc.call_function(f"ascii_{case}", [texts])
@@ -59,7 +65,7 @@ def trim(texts: Values) -> Values:
 
 
 def md5(texts: Values) -> pa.Array:
-    """The digest of the UTF-8 bytes, in lower-case hex."""
+    """Return the MD5 hash of each string's UTF-8 bytes, in lower-case hex."""
     require(isinstance(texts, pa.Array))
     _require_text(texts)
     raws = texts.cast(pa.binary()).to_pylist()

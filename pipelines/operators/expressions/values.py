@@ -1,4 +1,4 @@
-"""What all kernels share.
+"""Types and helpers shared by the Arrow kernels that evaluate SQL expressions.
 
 A kernel takes arrays, and scalars for constants. It never fails on a value, because CASE evaluates every branch. It
 raises `Unsupported` from its arguments' types and constants alone, so a run over no rows shows whether it applies.
@@ -36,5 +36,5 @@ def null_unless(wanted: Values, values: Values) -> Values:
 
 
 def as_array(values: Values, rows: int) -> pa.Array:
-    """The values with one entry per row."""
+    """Repeat a scalar into an array of `rows` entries. An array is returned unchanged."""
     return pa.repeat(values, rows) if isinstance(values, pa.Scalar) else values

@@ -53,12 +53,15 @@ _LAST_START = "groups.last-start"
 
 
 def arguments_of(aggregation: Aggregation) -> list[Output | None]:
-    """What to compute for each aggregate. The name appears in the reason of a dead letter."""
+    """Return each aggregate's argument expression as a named column; None if it has none.
+
+    The name appears in the reason of a dead letter.
+    """
     return [each.argument(f"{each.call.function.upper()}#{each.call.name}") for each in aggregation.aggregators]
 
 
 def values_of(aggregation: Aggregation, rows: pa.RecordBatch) -> list[pa.Array]:
-    """`Rows.values` of each aggregate."""
+    """Return each aggregate's prepared input values for these rows; nulls for an aggregate without an argument."""
     pairs = zip(aggregation.aggregators, arguments_of(aggregation), strict=True)
     return [pa.nulls(len(rows)) if given is None else each.prepare(rows[given.name]) for each, given in pairs]
 
@@ -76,7 +79,7 @@ def key_schema(node: Group) -> pa.Schema:
 
 
 class _Named:
-    """A named store as a `RawState` without scans."""
+    """Adapts a named state store to the `RawState` interface by prefixing its keys. Scans are not supported."""
 
     def __init__(self, name: str, state: RawState) -> None:
         self._prefix, self._state = store_prefix(name), state
@@ -92,7 +95,10 @@ class _Named:
 
 
 class _Windows(_Named):
-    """The store `groups` of a windowed node. Most windows of a backlog are new, and those are not looked up."""
+    """The state store of a windowed aggregation. It skips the lookup of windows that start after all stored ones.
+
+    Most windows of a backlog are such new ones.
+    """
 
     def __init__(self, context: TaskContext) -> None:
         super().__init__("groups", context.primary)

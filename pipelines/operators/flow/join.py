@@ -1,4 +1,4 @@
-"""The joins of `operators/joins` as steps of a flow."""
+"""Adapts the join operators of `operators/joins` to run as steps of a multi-stage SQL query (a flow)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from pipelines.plan.names import ROWTIME, WINDOW_BOUNDS
 
 @dataclass(frozen=True)
 class JoinStep:
-    """Runs `operators` one after the other.
+    """The join step of a SQL query. It runs the join's `operators` in sequence, each on the previous one's output.
 
     key: the columns that a result's key is decoded to.
     foreign: the parts of the left side's foreign key, if the operator needs it.
@@ -101,7 +101,10 @@ def _headers_in_order(sides: list[pa.RecordBatch], order: np.ndarray) -> pa.List
 
 
 def last_turn(sides: list[pa.RecordBatch], context: TaskContext) -> int:
-    """The `TURN` (ordering time) for results that come after all of a batch's rows."""
+    """Return an ordering time (`TURN`) for results that must come after all of a batch's rows.
+
+    It is the largest one among the input rows, or the stream time if that is later.
+    """
     return max(int(rows[TURN].to_numpy().max(initial=context.stream_time_ms)) for rows in sides)
 
 
@@ -112,7 +115,7 @@ def references_step(node: flow.References) -> JoinStep:
 
 
 def join_step(node: flow.Join, late_topics: tuple[str, ...], *, every_change: bool, follows: bool) -> JoinStep:
-    """The step of a join. `late_topics` is as `StreamJoin.topics`.
+    """Build the step that runs a join node. Late records of `late_topics` become dead letters.
 
     If the stage `follows` an earlier stage's time, only the batch's watermark expires rows.
     """

@@ -30,7 +30,10 @@ _END = -1
 
 @dataclass(frozen=True)
 class PairsStep:
-    """Yields the rows of `FindPairs`. Those that lack a side are marked as tombstones, which a segment skips."""
+    """Yields the candidate pairs of a stream-stream join, on which the extra ON condition is evaluated next.
+
+    Rows that lack a side are marked as tombstones, so that the evaluation skips them.
+    """
 
     join: JoinStep
 
@@ -49,7 +52,7 @@ class PairsStep:
 
 @dataclass(frozen=True)
 class SettleJudged:
-    """Runs `SettlePairs` on the rows for which the segment has evaluated the condition.
+    """Emits a stream-stream join's results and updates its buffers, after the extra ON condition was evaluated.
 
     A pair on which the condition fails is no match, and its later record becomes a dead letter.
     """

@@ -48,7 +48,7 @@ class RankStep:
 
     @property
     def is_columnar(self) -> bool:
-        """Whether a batch's effect depends only on each key's first rows."""
+        """Whether the top N can be vectorized, because a batch's effect depends only on each key's best rows."""
         return not (self.every_change or self.node.inputs[0].is_table or self.node.ttl_ms is not None)
 
     def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
@@ -96,7 +96,10 @@ class RankStep:
 
     @staticmethod
     def _replaced(rows: pa.RecordBatch, news: list[bytes | None], context: TaskContext) -> list[bytes | None]:
-        """The entry that each change of a table replaces in this task."""
+        """For each change of a table, return the ranking entry that it replaces in this task; None if there is none.
+
+        Also stores each changed row's new entry name.
+        """
         places, distinct = context.store("places"), rows[ROW].unique()
         stored = dict(zip(distinct.to_pylist(), places.get(distinct).to_pylist(), strict=True))
         current, olds = dict(stored), []
@@ -186,7 +189,7 @@ class _Ranking:
         return [(number, new) for number, (old, new) in enumerate(zip_longest(before, now), 1) if old != new]
 
     def save(self) -> None:
-        """Stage the changes."""
+        """Stage the batch's inserted and deleted ranking entries in the top-N store."""
         entries, values = pa.array(list(self._writes), pa.binary()), pa.array(self._writes.values(), pa.binary())
         self._store.write(entries.filter(values.is_null()), entries.filter(values.is_valid()), values.drop_null())
 

@@ -21,7 +21,7 @@ _SERIAL, _BY_KEY = "ranked.serial", "ranked.by-key"
 
 
 class RankedStore:
-    """One task's access to the store during a batch."""
+    """Reads and writes one task's top-N state store during a batch."""
 
     def __init__(self, node: Rank, context: TaskContext) -> None:
         self._store, self._notes = context.store("ranked"), context.notes
@@ -31,13 +31,16 @@ class RankedStore:
         self._by_key = _BY_KEY in self._notes
 
     def serials(self, count: int) -> Ints:
-        """The tie-breakers of a stream's next rows."""
+        """Allocate serial numbers for a stream's next `count` rows. They break ties in the ranking."""
         first = self._notes.get(_SERIAL, 0)
         self._notes[_SERIAL] = first + count
         return first + np.arange(count)
 
     def first(self, prefixes: pa.BinaryArray, limit: int) -> tuple[Ints, pa.BinaryArray, pa.BinaryArray]:
-        """The first committed entries of delimited keys, in order: the key's position, the name and the row."""
+        """Read up to `limit` top-ranked committed entries for each length-prefixed key in `prefixes`.
+
+        Returns three arrays in rank order: the key's position in `prefixes`, the entry's name, and the encoded row.
+        """
         if self._by_key:
             values = self._store.get(prefixes)
             names, rows = split_delimited(values.drop_null())

@@ -62,12 +62,12 @@ def schema_of(columns: Iterable[Column | Output]) -> pa.Schema:
 
 
 def with_meta(*schemas: Iterable[pa.Field]) -> pa.Schema:
-    """The schema of rows with these columns."""
+    """Return a schema of the given fields followed by the hidden metadata columns (`META`)."""
     return pa.schema([*(field for schema in schemas for field in schema), *META])
 
 
 def assembled(schema: pa.Schema, columns: Mapping[str, pa.Array | np.ndarray], count: int) -> pa.RecordBatch:
-    """Rows of the schema; columns that are not given are null."""
+    """Build a record batch of `schema` from columns given by name. Missing columns are filled with nulls."""
     found = [columns[each.name] if each.name in columns else pa.nulls(count, each.type) for each in schema]
     arrays = [pa.array(each) if isinstance(each, np.ndarray) else flat(each) for each in found]
     typed = [each if each.type == kind else each.cast(kind) for each, kind in zip(arrays, schema.types, strict=True)]
@@ -75,19 +75,19 @@ def assembled(schema: pa.Schema, columns: Mapping[str, pa.Array | np.ndarray], c
 
 
 def columns_of(rows: pa.RecordBatch) -> dict[str, pa.Array]:
-    """The columns by name."""
+    """Return a record batch's columns as a dictionary by name."""
     return dict(zip(rows.schema.names, rows.columns, strict=True))
 
 
 def key_columns(keys: pa.BinaryArray, schema: pa.Schema) -> dict[str, pa.Array]:
-    """The columns that canonical keys were made from; null where the key is."""
+    """Decode binary keys back into their key columns, by name. A null key is null in every column."""
     known = flags(keys.is_valid())
     at = pa.array(np.cumsum(known) - 1, mask=~known)
     return {n: each.take(at) for n, each in zip(schema.names, decode_rows(keys.drop_null(), schema.types), strict=True)}
 
 
 def whole_keys(columns: Sequence[pa.Array], count: int) -> pa.BinaryArray:
-    """Canonical keys; null where any part is, since such a key equals no other."""
+    """Encode the columns as one binary key per row; null if any column is null, since such a key equals no other."""
     keys = encode_keys(columns, count)
     for column in columns:
         keys = pc.if_else(column.is_valid(), keys, None) if column.null_count else keys
@@ -100,19 +100,23 @@ def tombstones(deleted: Bools | pa.BooleanArray) -> pa.StringArray:
 
 
 def origin_of(rows: pa.RecordBatch, causes: Ints) -> dict[str, pa.Array]:
-    """`ORIGIN` and the headers for results that the rows at these positions cause."""
+    """Return the source position, ordering time and headers that results inherit from the rows at `causes`."""
     return {name: rows[name].take(causes) for name in ORIGIN} | headers.headers_of(rows, causes)
 
 
 def no_origin(count: int, turns: Ints) -> dict[str, np.ndarray]:
-    """`ORIGIN` for rows that the passing of time causes."""
+    """Return the source position columns for rows that a timeout causes: partition and offset are -1.
+
+    `turns` are the rows' ordering times.
+    """
     return {SOURCE_PARTITION: np.full(count, -1), OFFSET: np.full(count, -1), TURN: turns}
 
 
 def order_of(rows: pa.RecordBatch | pa.Table, priority: Ints | None = None) -> Ints:
-    """The order in which a task takes rows. For equal `TURN`, a lower priority comes first, then a later input.
+    """Return the indices that sort rows into a task's processing order, primarily by their ordering time (`TURN`).
 
-    So a later stage takes the results of a join in the order in which the join took their causes.
+    At equal times a lower priority comes first, then a later input. So a later stage takes the results of a join in the
+    order in which the join took their causes.
     """
     offset, slot, serial, turn = (rows[name].to_numpy() for name in (OFFSET, SOURCE_PARTITION, SERIAL, TURN))
     return np.lexsort((offset, slot ^ -slot_of(1, 0), serial, *([] if priority is None else [priority]), turn))
@@ -120,7 +124,7 @@ def order_of(rows: pa.RecordBatch | pa.Table, priority: Ints | None = None) -> I
 
 @dataclass(frozen=True)
 class Reshape:
-    """The function of an Arrow segment that gives rows exactly `schema`.
+    """A stateless step that converts record batches to exactly `schema`.
 
     identity: restored from `ROW`, since expressions give null for a deleted row. Rows that have not `PASSED` are deleted.
     copies: further columns, each a copy of another.
@@ -143,7 +147,9 @@ class Reshape:
 
 @dataclass(frozen=True)
 class Route:
-    """The function of the last segment before a shuffle. It yields rows of `schema`, and bad rows, which have `ERROR`.
+    """The last step before a shuffle: assigns each row its key and target task.
+
+    It yields rows of `schema`, and separate batches of bad rows, which have `ERROR`.
 
     key: the key's columns; None to route by `ROW`.
     null_parts: a key with a null part is a key like any other. Otherwise it is null.

@@ -40,7 +40,10 @@ Name = tuple[int, int, int]
 
 @dataclass
 class _Session:
-    """A session being built in a batch. `parts` are the sessions that it has absorbed, and `runs` its new `_Runs`."""
+    """A session window being built in a batch.
+
+    `parts` are the existing sessions merged into it, and `runs` the indices of its runs of new rows.
+    """
 
     start: int
     end: int
@@ -49,9 +52,10 @@ class _Session:
 
 
 class _Runs:
-    """Rows in runs that join sessions as one: a key's rows that are within grace, in time order and within the gap.
+    """Divides a batch's rows into runs that can each be added to a session window as a unit.
 
-    No session in reach of such a row is closed, so it does not matter when within the batch the row came.
+    A run is a key's consecutive rows that are within the grace period, in time order, and at most the gap apart. No
+    session in reach of such a row is closed, so it does not matter when within the batch the row came.
     """
 
     def __init__(self, positions: Ints, codes: Ints, times: Ints, now: Ints, gap_ms: int, grace_ms: int) -> None:
@@ -127,7 +131,10 @@ class SessionStep:
 
 
 class _Batch:
-    """One task's sessions during a batch. A change is the row that caused it, a session, and its value or None."""
+    """One task's session windows during a batch, and the changes made to them.
+
+    A change is the position of the row that caused it, the session, and its new state or None for a deletion.
+    """
 
     def __init__(self, step: SessionStep, rows: pa.RecordBatch, context: TaskContext) -> None:
         self._step, self._arguments = step, values_of(step.aggregation, rows)
@@ -189,7 +196,10 @@ class _Batch:
             self._by_key[code] = [(code, each.start, each.end) for each in some]
 
     def _assigned(self, runs: _Runs) -> tuple[dict[int, list[_Session]], list[int]]:
-        """The sessions of the rows' keys, sorted by their ends, and the late rows."""
+        """Assign runs of rows to session windows, merging sessions that they connect.
+
+        Returns each key's sessions sorted by end time, and the positions of the late rows.
+        """
         gap_ms, open_ms = self._step.gap_ms, self._step.open_ms
         sessions: dict[int, list[_Session]] = {}
         late = []

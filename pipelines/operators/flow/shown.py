@@ -28,7 +28,10 @@ _INCOMPLETE = f"{SHOWN}.incomplete"
 
 @dataclass(frozen=True)
 class DeletingShown:
-    """Runs `projection` on the rows that change the result. `key` are the columns that identify a row."""
+    """Wraps a table's projection, and drops tombstones for rows that were never in the filtered result.
+
+    `key` are the columns that identify a row.
+    """
 
     projection: Operator
     key: tuple[str, ...]

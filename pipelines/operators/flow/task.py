@@ -1,4 +1,4 @@
-"""What all operators of a flow share: a task's rows in order, its time, and dead letters by their source record."""
+"""Helpers shared by the stateful steps of SQL flows: input ordering, stream time, key expiry and dead letters."""
 
 from __future__ import annotations
 
@@ -61,17 +61,20 @@ class _BySlot(_Changed):
 
 
 def flow_context(context: TaskContext, topics: Sequence[str]) -> TaskContext:
-    """The context that also rejects records `BY_SLOT`. `topics` are the first stage's inputs."""
+    """Wrap a task's context so that it can reject records by slot, a number that encodes input and partition.
+
+    `topics` are the first stage's input topics.
+    """
     return cast(TaskContext, _BySlot(context, _topics=topics))
 
 
 def with_primary(context: TaskContext, primary: RawState) -> TaskContext:
-    """The context with another store as its primary one."""
+    """Return a proxy of the task's context whose primary state store is replaced by `primary`."""
     return cast(TaskContext, _Changed(context, primary=primary))
 
 
 class Step(Protocol):
-    """What one stateful node does in a task."""
+    """The interface of a stateful node of a SQL query, such as a join or an aggregation, as it runs in one task."""
 
     @property
     def schema(self) -> pa.Schema: ...
@@ -83,7 +86,9 @@ class Step(Protocol):
 
 @dataclass(frozen=True)
 class FlowOperator:
-    """Runs a step. `inputs` are the schemas of its branches, which come first in the program.
+    """The operator that runs a stateful step of a SQL flow: it sorts each input's rows and passes them to `step`.
+
+    `inputs` are the schemas of its branches, which come first in the program.
 
     is_table: its rows are changes, so they get serial numbers.
     shares_time: the task's stream time is at least that of all tasks after the previous batch.
@@ -129,7 +134,7 @@ class FlowOperator:
 
 @dataclass(frozen=True)
 class MovesStep:
-    """The step of a `Moves` node. It outputs rows as `Route` does, addressed to the next stage's tasks."""
+    """The step that addresses each change of a table to the next stage's tasks that hold its old and new group."""
 
     schema: pa.Schema
     store: str
@@ -140,7 +145,10 @@ class MovesStep:
 
 @dataclass(frozen=True)
 class RejectingBySlot:
-    """An operator whose rows have slots as their source partitions."""
+    """Wraps an operator whose rows identify their source by slot, a number that encodes input and partition.
+
+    The wrapper maps the slots of rejected records back to topics and partitions.
+    """
 
     operator: Operator
     topics: tuple[str, ...]

@@ -56,7 +56,10 @@ def _nulls_last(column: pa.Array, keys: pa.BinaryArray) -> pa.BinaryArray:
 
 
 def row_orders(node: Rank, rows: pa.RecordBatch, ties: Ints | pa.BinaryArray) -> pa.BinaryArray:
-    """Bytes by which a key's rows rank. `ties` are a stream's serial numbers, or a table's identities."""
+    """Return a binary sort key for each row, from the ranking's ORDER BY columns and a tie-breaker.
+
+    `ties` are a stream's serial numbers, or a table's primary keys.
+    """
     terms = zip(node.inputs[0].computed, node.descending, strict=True)
     parts = [] if node.first_only else [sort_keys(rows[each.name], descending) for each, descending in terms]
     if isinstance(ties, np.ndarray):
@@ -75,7 +78,7 @@ def _leading(codes: Ints, orders: pa.BinaryArray, most: int) -> tuple[Ints, Ints
 
 @dataclass(frozen=True)
 class Candidates:
-    """The function of a segment after `Route`. It drops rows that enough rows of the same chunk outrank.
+    """Prunes top-N input before the shuffle: drops each row that N rows of its key in the same chunk outrank.
 
     The task's results do not depend on where chunks are cut, so a retry may cut them elsewhere.
     """

@@ -21,10 +21,11 @@ _END_OF_TIME = np.iinfo(np.int64).max
 
 @dataclass(frozen=True)
 class AsOfJoin:
-    """The store `store` has one entry per version, under the delimited key and the version's time.
+    """The as-of join operator: joins each stream row with the table row's version that was valid at its event time.
 
-    A stream row sees only the versions that came before it, and none if it is more than `retention_ms` older than the
-    newest of them. So its result does not depend on where batches are cut. Versions that no row can see are deleted.
+    The store has one entry per version, under the length-prefixed key and the version's time. A stream row sees only
+    the versions that came before it, and none if it is more than `retention_ms` older than the newest of them. So its
+    result does not depend on where batches are cut. Versions that no row can see are deleted.
     """
 
     left: pa.Schema
@@ -81,7 +82,10 @@ class AsOfJoin:
 
 
 class _Versions:
-    """Versions sorted by key code, time and position in the batch, which is -1 for a stored one."""
+    """The versions of a table's rows for an as-of join, sorted by key, time and position in the batch.
+
+    The position is -1 for a version that comes from the store.
+    """
 
     def __init__(self, codes: Ints, times: Ints, positions: Ints) -> None:
         self.codes, self.times, self.positions = codes, times, positions

@@ -34,9 +34,9 @@ _PAGE_KEYS = 1_000
 
 @dataclass(frozen=True)
 class TrackReferences:
-    """Takes the left table's changes, with `FOREIGN_KEY` and the columns of `left`.
+    """The first stage of a foreign-key join: stores each left row's foreign key, and re-keys its changes by that key.
 
-    Yields rows keyed by the foreign key.
+    Its input is the left table's changes, with `FOREIGN_KEY` and the columns of `left`.
     """
 
     left: pa.Schema
@@ -67,7 +67,9 @@ class TrackReferences:
 
 @dataclass(frozen=True)
 class MatchReferences:
-    """Takes the rows of `TrackReferences` (left) and the right table's changes. Results have the left primary key.
+    """The second stage of a foreign-key join: joins the re-keyed left rows with the right table's changes.
+
+    Results have the left primary key.
 
     Stores: the references, under the delimited foreign key and the primary key; and the right table.
     """
@@ -118,7 +120,10 @@ class MatchReferences:
     def _referring(
         self, store: Store, rows: Merged, causes: Ints, handled: pa.BinaryArray
     ) -> Iterator[tuple[Ints, pa.BinaryArray, pa.BinaryArray]]:
-        """The stored left rows that refer to changed right rows, in pages: their causes, primary keys and values."""
+        """Scan the stored left rows whose foreign key refers to a changed right row.
+
+        Yields pages of: the positions of the right rows' changes, the left primary keys, and the stored left rows.
+        """
         for start in range(0, len(causes), _PAGE_KEYS):
             some = causes[start : start + _PAGE_KEYS]
             lowers = delimited(rows.keys.take(rows.code[some]))

@@ -1,4 +1,4 @@
-"""Several buffered rows of a join in one store entry, because an entry costs far more than its bytes.
+"""Packs several buffered rows of a join into one store entry, because an entry costs far more than its bytes.
 
 A row's id is its delimited key, its time and its serial. A pack has rows that one batch gave one key within one span of
 time, and is never rewritten. Its key is its first row's id with the serial's bits inverted, which makes that negative.
@@ -27,7 +27,10 @@ _HEAD = np.dtype([("id", "V16"), ("length", ">u4")])
 
 
 def packed(ids: pa.BinaryArray, values: pa.BinaryArray, span_ms: int) -> tuple[pa.BinaryArray, pa.BinaryArray, Ints]:
-    """The keys and values of the rows' entries, and the latest time in each. Spans begin at multiples of `span_ms`."""
+    """Combine a join's buffered rows that share a key and a time span into shared store entries.
+
+    Returns the entries' keys and values, and the latest event time in each. Spans begin at multiples of `span_ms`.
+    """
     times = number_at(ids, 16)
     codes, prefixes = codes_of(pc.binary_slice(ids, 0, -16))
     if len(prefixes) == len(ids):
@@ -51,7 +54,7 @@ def packed(ids: pa.BinaryArray, values: pa.BinaryArray, span_ms: int) -> tuple[p
 
 
 def unpacked(found: pa.Table) -> pa.Table:
-    """A scan's result with one row for each row of a pack, in no particular order."""
+    """Expand the store entries that hold several rows in a scan's result to one row each, in no particular order."""
     is_pack = number_at(flat(found["key"]), 8) < 0
     if not is_pack.any():
         return found
@@ -83,5 +86,5 @@ def _cut(data: pa.Buffer, ends: Ints) -> pa.BinaryArray:
 
 
 def _runs(column: pa.BinaryArray, bounds: Ints) -> pa.BinaryArray:
-    """The elements from each bound to the next as one, without a copy."""
+    """Concatenate the binary elements between each pair of consecutive bounds into one element, without a copy."""
     return _cut(column.buffers()[2], _ends(column)[bounds])

@@ -39,7 +39,7 @@ HEAD = pa.schema(
 
 
 def with_head(*payloads: pa.Schema) -> pa.Schema:
-    """`HEAD` followed by the columns of the sides."""
+    """Return the schema of a join's rows: the metadata columns (`HEAD`), followed by the given sides' columns."""
     return nullable([*HEAD, *(field for payload in payloads for field in payload)])
 
 
@@ -70,14 +70,20 @@ class Merged:
         return len(self.side)
 
     def heads(self, positions: Ints, **replaced: npt.NDArray[np.generic]) -> list[pa.Array]:
-        """The `HEAD` columns of these rows; `time` and `deleted` may be replaced."""
+        """Return the metadata columns (`HEAD`) of the join rows at these positions.
+
+        Keyword arguments replace the `time` and `deleted` columns.
+        """
         taken = self.head.take(positions)
         return [
             pa.array(replaced[name[2:]]) if name[2:] in replaced else flat(taken.column(name)) for name in HEAD.names
         ]
 
     def payload(self, side: int, positions: Ints) -> pa.Table:
-        """The rows at these positions, which are all of that side."""
+        """Return the input rows at these positions of the merged order.
+
+        All must belong to the given side of the join.
+        """
         return self.sides[side].take(self.row[positions])
 
 
@@ -122,7 +128,7 @@ def stacked(first: Sequence[pa.Array], second: Sequence[pa.Array]) -> list[pa.Ar
 
 
 def only(rows: pa.RecordBatch, wanted: pa.BooleanArray) -> pa.RecordBatch:
-    """The wanted rows, without a copy if they are all."""
+    """Filter a record batch by the mask `wanted`, without a copy if it keeps every row."""
     return rows if wanted.true_count == len(rows) else rows.filter(wanted)
 
 

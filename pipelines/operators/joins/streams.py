@@ -67,7 +67,7 @@ class StreamSide:
 
     @property
     def stores(self) -> tuple[str, str, str]:
-        """The names of its stores."""
+        """The names of the join side's three stores: buffered rows, matched flags, and the expiry index."""
         return self.store, f"{self.store}-matched", f"{self.store}-expiry"
 
     @property
@@ -78,7 +78,9 @@ class StreamSide:
 
 @dataclass(frozen=True)
 class StreamJoin:
-    """A left row at time t matches right rows from t - `before_ms` to t + `after_ms`, both included; None is unbounded.
+    """The parameters of a stream-stream join.
+
+    A left row at time t matches right rows from t - `before_ms` to t + `after_ms`, both included; None is unbounded.
 
     semi: a left row is a result once, at its first match, with nulls on the right.
     topics: the first stage's inputs, if late rows are to become dead letters. `__slot` is input * 2**20 + partition.
@@ -95,10 +97,10 @@ class StreamJoin:
     conditional: bool = False
 
     def span_ms(self, side: int) -> int:
-        """The time span that one pack (`packs.py`) of this side may cover; 0 if the side uses no packs.
+        """The span of event time whose buffered rows may share one store entry on this join side; 0 if none may.
 
-        A pack expires with its last row, so earlier rows stay longer. That is invisible only if stream time hides
-        expired rows, and their expiry emits no result.
+        Such an entry (`packs.py`) expires with its last row, so earlier rows stay longer. That is invisible only if
+        stream time hides expired rows, and their expiry emits no result.
         """
         if self.before_ms is None or self.after_ms is None or self.semi or self.sides[side].keeps_unmatched:
             return 0
@@ -114,9 +116,10 @@ class StreamJoin:
 
 @dataclass(frozen=True)
 class FindPairs:
-    """Yields every pair within the time bounds, in the order of its later row, and then the new rows.
+    """The first half of a stream-stream join: yields every pair of rows within the time bounds, then the new rows.
 
-    A row that is unmatched at once takes its place among the pairs, with nulls for the other side.
+    Pairs are in the order of their later row. A row that is unmatched at once takes its place among the pairs, with
+    nulls for the other side.
     """
 
     join: StreamJoin
@@ -155,7 +158,10 @@ class FindPairs:
             yield self._batch(rows.heads(new), buffers, at, side)
 
     def _on_time(self, rows: Merged, context: TaskContext) -> tuple[Ints, Bools]:
-        """The time by which buffered rows have expired at each row, and which rows are not rejected as late."""
+        """Advance the join's stream time and reject late rows.
+
+        Returns the stream time at each row, by which buffered rows expire, and a mask of the rows that are kept.
+        """
         if any(side.mark is not None or side.keep_ms is None for side in self.join.sides):
             return np.full(len(rows), -_FAR_MS), np.ones(len(rows), np.bool_)
         now = np.maximum(np.maximum.accumulate(rows.time), context.stream_time_ms)
@@ -263,7 +269,7 @@ class _Buffer:
 
 
 def has_both(rows: pa.RecordBatch) -> pa.BooleanArray:
-    """Which rows of `FindPairs` have both sides, so that a further condition applies to them."""
+    """Return a mask of the join candidates that have both a left and a right row, so a further condition applies."""
     return pc.and_(*(rows.column(name).is_valid() for name in _IDS))
 
 

@@ -30,7 +30,7 @@ _TIME = pa.field("__time", pa.int64())
 
 
 class TableSide:
-    """One side's table during a batch. A version is a stored row, by key code, or one of the batch's changes.
+    """One table of a join during a batch: its stored rows and the batch's changes, each addressed by a version number.
 
     now: each row's version of its key, with its own change applied. before: without it. -1 where there is none.
     """
@@ -51,7 +51,7 @@ class TableSide:
         self.stored: Ints = in_store
 
     def columns(self, versions: Ints) -> list[pa.Array]:
-        """The side's columns of these versions."""
+        """Return the table's columns for the given row versions; null where a version is -1."""
         return picked(self._columns, versions)
 
     def times(self, versions: Ints) -> Ints:
@@ -59,7 +59,7 @@ class TableSide:
         return self._times[versions]
 
     def save(self) -> None:
-        """Stage each key's last change."""
+        """Stage each key's last change of this batch in the table's state store."""
         rows = self._rows
         last = last_of_each(rows.code, rows.side == self._side)
         if len(last):
@@ -69,7 +69,10 @@ class TableSide:
 
 @dataclass(frozen=True)
 class StreamTableJoin:
-    """Each stream row (left) meets the table's row (right) as it is at that point in the order. Store: `store`."""
+    """The stream-table join: joins each stream row (left) with the table's current row (right) for its key.
+
+    Current means at the stream row's place in the processing order. The table is kept in the state store `store`.
+    """
 
     left: pa.Schema
     right: pa.Schema
@@ -94,9 +97,10 @@ class StreamTableJoin:
 
 @dataclass(frozen=True)
 class TableTableJoin:
-    """Two tables with the same primary key. A result that no longer exists is deleted. Stores: `stores`, left first.
+    """The join of two tables on their primary key. A result that no longer exists is deleted.
 
-    With `every_change` each change has a result; otherwise each changed key has one per batch.
+    `stores` names the left and the right table's state store. With `every_change` each change has a result; otherwise
+    each changed key has one per batch.
     """
 
     left: pa.Schema

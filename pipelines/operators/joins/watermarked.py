@@ -20,7 +20,9 @@ _NEVER_MS = 1 << 59
 
 @dataclass(frozen=True)
 class SideColumns:
-    """Positions in one side's rows, which begin with its payload and end with the encoded key.
+    """The positions of the special columns in one input of a script's stream-stream join.
+
+    A row begins with its payload and ends with the encoded key.
 
     late: the event time by which a row is late. expires: the time by which it expires.
     can_match: a flag that is not true if the row fails a condition on its side alone. Such a row is not buffered.
@@ -34,7 +36,10 @@ class SideColumns:
 
 @dataclass(frozen=True)
 class FindTimelyPairs:
-    """`FindPairs` of the rows that are not late. Times are rounded up to milliseconds."""
+    """Drops the rows that are late by the watermark, then finds a stream-stream join's candidate pairs among the rest.
+
+    Times are rounded up to milliseconds.
+    """
 
     join: StreamJoin
     columns: tuple[SideColumns, SideColumns]
@@ -69,7 +74,7 @@ class FindTimelyPairs:
 
 @dataclass(frozen=True)
 class SettleTimelyPairs:
-    """`SettlePairs`, yielding only the first payload columns, as `schema`."""
+    """Emits a script's stream-stream join results and updates its buffers. It yields only the columns of `schema`."""
 
     join: StreamJoin
     schema: pa.Schema

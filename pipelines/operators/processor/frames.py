@@ -25,16 +25,16 @@ class RowForm:
     zone: str
 
     def typed(self, columns: Sequence[pa.Array], schema: StructType) -> pa.RecordBatch:
-        """Wire columns with the schema's names and Arrow types."""
+        """Reinterpret raw Arrow columns as a record batch with the Spark schema's names and types."""
         kinds = to_arrow_schema(schema, timezone=self.zone).types
         return pa.record_batch([flat(c).view(k) for c, k in zip(columns, kinds, strict=True)], names=schema.names)
 
     def keys(self, rows: pa.RecordBatch) -> list[tuple[Any, ...]]:
-        """Rows as tuples."""
+        """Convert a record batch of grouping keys to one Python tuple per row."""
         return list(zip(*(column.to_pylist() for column in rows.columns), strict=True))
 
     def slices(self, rows: pa.RecordBatch) -> Slices:
-        """See `Slices`."""
+        """Convert the batch to PySpark `Row` objects, and return a function that iterates over a range of them."""
         names, found = rows.schema.names, [tuple.__new__(Row, values) for values in self.keys(rows)]
         for row in found:
             row.__dict__["__fields__"] = names

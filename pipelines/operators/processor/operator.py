@@ -84,7 +84,7 @@ class Process:
 
 
 class _Run:
-    """One task in one batch."""
+    """The execution of a user's stateful processor for one task in one batch."""
 
     def __init__(self, spec: Process, context: TaskContext) -> None:
         self._spec, self._context, self._wave = spec, context, Wave()
@@ -129,7 +129,10 @@ class _Run:
             yield from results
 
     def _isolated(self, group: bytes, key: Any, rows: pa.RecordBatch, failed: FailedRows) -> list[pa.RecordBatch]:
-        """The results of one key's rows, without the rows that fail. A call that fails leaves no state or timer."""
+        """Call the processor with one key's rows, leaving out the rows on which it fails, and return its results.
+
+        A call that fails leaves no state or timer.
+        """
         handle, results = self._processor.handleInputRows, list[pa.RecordBatch]()
 
         def call(some: pa.RecordBatch, start: int, end: int) -> None:
@@ -211,7 +214,7 @@ class _Run:
             yield keys, spec.form.typed(columns[len(spec.key) : -1], spec.inputs[side]), bounds.tolist()
 
     def _calls(self, keys: list[Any], rows: pa.RecordBatch, bounds: list[int]) -> Iterator[tuple[bytes, Any, Any]]:
-        """The arguments of each processor call in a wave: the encoded key, the key, and its rows."""
+        """Return the arguments of the processor call for each key: the encoded key, the key, and its rows."""
         slices = self._spec.form.slices(rows)
         return zip(self._wave.groups, keys, map(slices, bounds[:-1], bounds[1:]), strict=True)
 

@@ -28,7 +28,10 @@ Values = tuple[Any, ...]
 
 @dataclass(frozen=True)
 class Variable:
-    """A state variable. `key` is a map's. `ttl_ms` is 0 for none."""
+    """The definition of a processor's value, list or map state variable. `key` is the schema of a map's keys.
+
+    `ttl_ms` is 0 if entries never expire.
+    """
 
     store: str
     kind: str
@@ -85,7 +88,7 @@ def expiry_store(variable: Variable) -> str:
 
 
 class ValueState(_State):
-    """One tuple per key."""
+    """PySpark's `ValueState`: a state variable that holds one tuple per grouping key."""
 
     def exists(self) -> bool:
         stored = self._table.get()
@@ -99,7 +102,10 @@ class ValueState(_State):
 
 
 class ListState(_State):
-    """Tuples in the order in which they were added. Appending reads nothing."""
+    """PySpark's `ListState`: a list of tuples per grouping key, in insertion order.
+
+    Appending does not read the store.
+    """
 
     def get(self) -> Iterator[Values]:
         return (value for _, value in self._live())
@@ -150,7 +156,10 @@ class MapState(_State):
 
 
 class Handle:
-    """The handle of one task and batch. `timers` is None if the query has no time mode."""
+    """The handle through which a stateful processor gets its state variables and timers, in one task and batch.
+
+    `timers` is None if the query has no time mode.
+    """
 
     def __init__(
         self, variables: Mapping[str, Variable], context: TaskContext, wave: Wave, timers: Timers | None
@@ -207,7 +216,7 @@ class Declarations:
         self._declare(stateName, MAP, valueSchema, userKeySchema, ttlDurationMs)
 
     def deleteIfExists(self, stateName: str) -> None:
-        """See `Handle`."""
+        """Do nothing instead of deleting a state variable: a query with changed variables gets empty stores."""
 
     def _declare(self, name: str, kind: str, value: Any, key: Any, ttl_ms: int | None) -> None:
         if name in self.variables:

@@ -1,4 +1,4 @@
-"""A processor's view of its stores during one batch: reads for many groups at once, and writes that it sees itself.
+"""A processor's view of its stores during one batch: it reads many keys at once, and sees its own writes.
 
 An entry's key is the group's canonical bytes, then the element's. No group's bytes are a prefix of another's.
 """
@@ -18,7 +18,7 @@ _T = TypeVar("_T")
 
 
 class Wave:
-    """The `groups` that the processor is called for next, whose state is read together.
+    """The grouping keys (`groups`) that the processor is called for next, whose state is read in one request.
 
     `group` is that of the running call, or None outside a call. `failure` is an error that a store raised: user code
     may have caught it, but the batch must fail.
@@ -31,7 +31,7 @@ class Wave:
         self.tables: list[Table] = []
 
     def savepoint(self, group: bytes) -> Callable[[], None]:
-        """A function that undoes the group's writes from now on, in all tables."""
+        """Take a savepoint: return a function that undoes all later state writes of this grouping key."""
         saved = [(table, table.writes_of(group)) for table in self.tables]
 
         def roll_back() -> None:
@@ -41,7 +41,7 @@ class Wave:
         return roll_back
 
     def current(self) -> bytes:
-        """The running call's group."""
+        """Return the encoded grouping key of the running processor call. Raises `RuntimeError` outside a call."""
         if self.group is None:
             raise RuntimeError("state and timers belong to a key; use them in the processor's handle methods only")
         return self.group
@@ -56,7 +56,11 @@ class Wave:
 
 
 class Table:
-    """One store. Its first use in a wave reads it for all of the wave's groups. A `single` one has no elements."""
+    """A processor's read cache and write buffer for one state store.
+
+    The first read loads the entries of all grouping keys that are processed together. A `single` store has one value
+    per key, instead of list or map elements.
+    """
 
     def __init__(self, store: Store, wave: Wave, *, single: bool = False) -> None:
         self.store, self._wave, self._single = store, wave, single
@@ -67,7 +71,7 @@ class Table:
         wave.tables.append(self)
 
     def get(self, element: bytes = b"") -> bytes | None:
-        """The value of an element of the current group."""
+        """Return one state element of the current grouping key, seeing buffered writes; None if it is absent."""
         group = self._wave.current()
         changes = self._changes.get(group)
         if changes is not None and element in changes:
@@ -78,7 +82,7 @@ class Table:
         return found
 
     def put(self, element: bytes, value: bytes | None) -> None:
-        """Set an element of the current group; None deletes it."""
+        """Buffer a write of one state element of the current grouping key. None deletes the element."""
         self._changes.setdefault(self._wave.current(), {})[element] = value
 
     def is_deleted(self, element: bytes) -> bool:
@@ -86,7 +90,7 @@ class Table:
         return self._changes.get(self._wave.current(), {}).get(element, b"") is None
 
     def items(self) -> list[tuple[bytes, bytes]]:
-        """The current group's elements, in the order of their bytes."""
+        """Return all (element, value) pairs of the current grouping key's state, sorted by the elements' bytes."""
         group = self._wave.current()
         page = self._page(group)
         if group in self._partial:
@@ -96,7 +100,7 @@ class Table:
         return sorted((element, value) for element, value in merged.items() if value is not None)
 
     def any(self, accept: Callable[[bytes], bool]) -> bool:
-        """Whether the current group has a value that is accepted. It reads no further than it must."""
+        """Whether any state value of the current grouping key satisfies `accept`. It reads no more than it must."""
         group = self._wave.current()
         known = {**self._page(group), **self._changes.get(group, {})}
         if any(value is not None and accept(value) for value in known.values()):
@@ -104,19 +108,19 @@ class Table:
         return group in self._partial and any(accept(value) for _, value in self.items())
 
     def changes(self) -> Iterator[tuple[bytes, bytes, bytes | None]]:
-        """Group, element and value of every write so far."""
+        """Iterate over all buffered writes as (grouping key, element, value)."""
         return ((group, *change) for group, changes in self._changes.items() for change in changes.items())
 
     def writes_of(self, group: bytes) -> dict[bytes, bytes | None]:
-        """A copy of the group's writes so far."""
+        """Return a copy of the state writes that are buffered for one grouping key."""
         return dict(self._changes.get(group, {}))
 
     def set_writes(self, group: bytes, writes: dict[bytes, bytes | None]) -> None:
-        """Replace the group's writes."""
+        """Replace the state writes that are buffered for one grouping key, as in a rollback."""
         self._changes[group] = dict(writes)
 
     def flush(self) -> None:
-        """Stage the writes."""
+        """Stage all buffered writes in the state store."""
         changes = list(self.changes())
         self.store.put(_binary([group + element for group, element, _ in changes]), _binary([c[2] for c in changes]))
 

@@ -20,7 +20,7 @@ def _time(raw: bytes) -> int:
 
 
 def timer_stores(name: str) -> tuple[str, str]:
-    """The stores of the timers of the processor `name`."""
+    """Return the names of a processor's two timer stores: one by grouping key, and one by firing time."""
     return f"{name}-timers", f"{name}-timers-by-time"
 
 
@@ -36,7 +36,7 @@ class Timers:
         self.earliest_ms = self._notes.get(self._note, NEVER)
 
     def register(self, time_ms: int) -> None:
-        """Set a timer of the current group."""
+        """Register a timer for the current grouping key that fires at `time_ms`."""
         self._table.put(_sortable(int(time_ms)), b"")
 
     def delete(self, time_ms: int) -> None:
@@ -52,7 +52,10 @@ class Timers:
         return not self._table.is_deleted(_sortable(time_ms))
 
     def due(self, until_ms: int, most: int) -> tuple[list[tuple[int, bytes]], bool]:
-        """Time and group of the first timers at or below a time, and whether more are due. Call it once."""
+        """Return the earliest timers due by `until_ms` as (time, grouping key), and whether more are due.
+
+        Call it once per batch.
+        """
         found, has_more = set(), False
         if self.earliest_ms <= until_ms:
             bounds = pa.array([_sortable(self.earliest_ms), _sortable(until_ms + 1)], pa.binary())
@@ -70,7 +73,7 @@ class Timers:
         return sorted(found), has_more
 
     def flush(self) -> None:
-        """Stage the changes."""
+        """Stage the batch's new and deleted timers in both timer stores, and update the earliest timer's time."""
         changes = list(self._table.changes())
         keys = pa.array([element + group for group, element, _ in changes], pa.binary())
         self._by_time.put(keys, pa.array([value for _, _, value in changes], pa.binary()))

@@ -1,4 +1,7 @@
-"""One state value at a time as the bytes of `operators.canonical`. A value that does not fit raises in the user's call."""
+"""Encodes and decodes single state values in the binary row format of `operators.canonical`.
+
+A value that does not fit its type raises an error inside the user's call.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ class TupleCodec:
         self._encoders, self._decoders = [each[0] for each in codecs], [each[1] for each in codecs]
 
     def encode(self, values: Sequence[Any] | dict[str, Any]) -> bytes:
-        """The bytes of a tuple, a list, a `Row`, or a dict by field name."""
+        """Encode a state value as bytes. It may be a tuple, a list, a `Row`, or a dict by field name."""
         if isinstance(values, dict):
             values = [values.get(name) for name in self._names]
         if len(values) != len(self._names):
@@ -48,7 +51,7 @@ class TupleCodec:
         return b"".join(map(_field, self._encoders, values))
 
     def decode(self, raw: bytes) -> tuple[Any, ...]:
-        """Inverse of `encode`. A nested struct is a `Row`."""
+        """Decode a state value's bytes into a tuple. A nested struct becomes a `Row`."""
         return tuple(_fields(raw, iter(self._decoders)))
 
 

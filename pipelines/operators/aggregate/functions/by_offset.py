@@ -23,7 +23,7 @@ _HIGHEST = np.iinfo(np.int64).max
 
 
 class Latest(Aggregator):
-    """The last value. Nulls are skipped unless the call says `false`."""
+    """LATEST_BY_OFFSET: a group's last value. Nulls are skipped unless the call's last argument is `false`."""
 
     commutative = True
     _latest: ClassVar[bool] = True
@@ -85,7 +85,10 @@ class Latest(Aggregator):
         return state[0]
 
     def _candidates(self, state: State, rows: Rows) -> tuple[State, Bools, Bools]:
-        """The states followed by the rows as states, and which of each hold a value that counts."""
+        """Append the input rows to the groups' states, as candidates for the earliest or latest value.
+
+        Also returns two masks: the states, and the rows, that hold an eligible value.
+        """
         counts = np.ones(len(rows.values), np.bool_) if self.call.nulls else valid(rows.values)
         if self._sequenced:
             assert rows.sequence is not None
@@ -95,13 +98,13 @@ class Latest(Aggregator):
 
 
 class Earliest(Latest):
-    """The first value. Nulls are skipped unless the call says `false`."""
+    """EARLIEST_BY_OFFSET: a group's first value. Nulls are skipped unless the call's last argument is `false`."""
 
     _latest = False
 
 
 class LatestN(Collection):
-    """The last n values, oldest first.
+    """LATEST_BY_OFFSET with a count n: a group's last n values, oldest first.
 
     If `sequenced`, each stored value is prefixed with its `Rows.sequence` in hex.
     """
@@ -142,7 +145,7 @@ class LatestN(Collection):
 
 
 class EarliestN(LatestN):
-    """The first n values, oldest first."""
+    """EARLIEST_BY_OFFSET with a count n: a group's first n values, oldest first."""
 
     @classmethod
     def plan(cls, call: AggregateCall) -> Result:

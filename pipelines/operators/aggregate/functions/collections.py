@@ -19,7 +19,10 @@ HISTOGRAM_MAX = 1_000
 
 
 class CollectSet(Collection):
-    """The distinct values in order of first appearance, null included. A second argument limits their number."""
+    """COLLECT_SET: a group's distinct values in order of first appearance, null included.
+
+    An optional second argument limits their number.
+    """
 
     @classmethod
     def plan(cls, call: AggregateCall) -> Result:
@@ -64,7 +67,7 @@ class _List:
 
 
 class CollectList(CollectSet):
-    """All values in record order. A retraction removes the last occurrence."""
+    """COLLECT_LIST: all of a group's values in record order. A retraction removes the value's last occurrence."""
 
     retracts = True
 
@@ -83,7 +86,10 @@ class CollectList(CollectSet):
 
 
 class CollectMap(Collection):
-    """The entries of all input maps; the last value of a key wins. The argument's values are already serialized."""
+    """COLLECT_MAP: the entries of all of a group's input maps; the last value of a key wins.
+
+    The maps' values arrive already serialized as JSON.
+    """
 
     @classmethod
     def plan(cls, call: AggregateCall) -> Result:
@@ -113,7 +119,10 @@ class CollectMap(Collection):
 
 
 class Attr(Collection):
-    """The value that all rows of the group share, or null while they differ. The state counts each distinct value."""
+    """ATTR: the value that all rows of a group share, or null while they differ.
+
+    The state counts each distinct value.
+    """
 
     retracts = True
 
@@ -170,7 +179,7 @@ class _StreamAttr(Attr):
 
 
 class Histogram(Attr):
-    """How often each string occurs."""
+    """HISTOGRAM: a map from each string in a group to the number of times that it occurs."""
 
     @classmethod
     def plan(cls, call: AggregateCall) -> Result:

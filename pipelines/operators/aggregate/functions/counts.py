@@ -47,12 +47,15 @@ def counted(before: pa.Array, rows: Rows, counts: pa.BooleanArray | None) -> pa.
 
 
 def running_count(before: pa.Array, rows: Rows, counts: pa.BooleanArray | None) -> pa.Array:
-    """Like `counted`, but returns the count after each row."""
+    """Return, for each row, its group's running count after that row.
+
+    `counts` marks the rows that count; None for all.
+    """
     return pa.array(rows.groups.runs.accumulate(np.add, filled(before, 0), _steps(rows, counts)))
 
 
 def merged_count(counts: pa.Array, groups: Groups) -> pa.Array:
-    """The total of each group's counts."""
+    """Merge partial counts by summing them per group."""
     return pa.array(groups.reduce(np.add, filled(counts, 0), 0))
 
 

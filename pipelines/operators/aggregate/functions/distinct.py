@@ -22,7 +22,7 @@ from pipelines.plan.types import BIGINT
 
 
 class ListedDistinct(CollectSet):
-    """The form that keeps the values in the state, so that states can be merged."""
+    """The mergeable variant of COUNT_DISTINCT, which keeps the list of distinct values inside the group's state."""
 
     result_type = pa.int64()
 
@@ -43,7 +43,7 @@ class ListedDistinct(CollectSet):
 
 
 class CountDistinct(ListedDistinct):
-    """The form that keeps the values as elements."""
+    """COUNT_DISTINCT with one store entry per distinct value. The group's state holds only their number."""
 
     store = "distinct"
 
@@ -57,7 +57,10 @@ class CountDistinct(ListedDistinct):
         return _state(rows.groups.runs.accumulate(np.add, self.result(state).to_numpy(), self._added(state, rows)))
 
     def _added(self, state: State, rows: Rows) -> Ints:
-        """1 for each row whose value is new in its group, otherwise 0."""
+        """Add the rows' values to their groups' stored sets.
+
+        Returns 1 for each row whose value was new, otherwise 0.
+        """
         assert rows.elements is not None
         listed = np.flatnonzero(_listed(state[0]))
         old = pa.array(map(json.loads, state[0].take(listed).to_pylist()), pa.list_(pa.string()))

@@ -50,7 +50,7 @@ class Sum(Updating):
 
 
 class SumList(Sum):
-    """SUM of the sums of arrays."""
+    """SUM_LIST: the sum of all numbers in all of a group's arrays."""
 
     @classmethod
     def plan(cls, call: AggregateCall) -> Result:
@@ -95,14 +95,17 @@ class Average(Updating):
 
 
 def summed(before: pa.Array, groups: Groups, values: pa.Array) -> pa.Array:
-    """Each group's sum after its values; null while it has had none. Raises `OverflowError` for decimals."""
+    """Add the values to each group's previous sum, and return the new sums; null for a group without any value yet.
+
+    Raises `OverflowError` if a decimal sum does not fit.
+    """
     if pa.types.is_decimal(before.type):
         return decimal_totals(groups.after_states(), pa.concat_arrays([before, values]))
     return masked(groups.reduce(np.add, filled(values, 0), filled(before, 0)), valid(before) | groups.have(values))
 
 
 def running_sum(before: pa.Array, rows: Rows) -> pa.Array:
-    """Like `summed`, but returns the sum after each row."""
+    """Return, for each row, its group's running sum after that row was added or retracted."""
     runs, values = rows.groups.runs, _signed(rows)
     known = runs.known(before, values)
     if not pa.types.is_decimal(before.type):
@@ -112,7 +115,7 @@ def running_sum(before: pa.Array, rows: Rows) -> pa.Array:
 
 
 def listed_sum(array: Argument) -> Result:
-    """The sum of an array's numbers, as SUM adds them. Nulls are skipped."""
+    """Build the Spark SQL expression that sums an array's numbers by the rules of SUM. Nulls are skipped."""
     type_ = _sum_type(array.type.inner[0])
     known = f"filter({array.text}, __x -> __x IS NOT NULL)"
     if type_.kind == "decimal" and type_.precision == PRECISION_MAX:

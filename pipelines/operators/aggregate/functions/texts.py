@@ -63,15 +63,15 @@ class Collection(Updating):
         return stored or []
 
     def dump(self, kept: Any) -> Any:
-        """Inverse of `load`."""
+        """Convert the in-memory collection to the JSON-serializable value that is stored as the group's state."""
         return kept
 
     @abstractmethod
     def put(self, kept: Any, text: str) -> None:
-        """Add one value."""
+        """Add one value, given as JSON text, to a group's in-memory collection."""
 
     def take(self, kept: Any, text: str) -> None:
-        """Retract one value."""
+        """Remove one retracted value, given as JSON text, from a group's in-memory collection."""
         raise NotImplementedError(f"{self.call.function} cannot retract")
 
     def join(self, kept: Any, stored: Any) -> None:
@@ -80,7 +80,7 @@ class Collection(Updating):
             self.put(kept, text)
 
     def shown(self, stored: Any) -> Any:
-        """The result of a parsed state, as a Python value."""
+        """Compute the aggregate's result, as a Python value, from a group's parsed JSON state."""
         return self.parsed(stored)
 
     def texts(self, rows: Rows) -> list[str]:

@@ -72,6 +72,6 @@ class TopK(Collection):
 
 
 class TopKDistinct(TopK):
-    """The k largest distinct values, largest first."""
+    """TOPKDISTINCT: a group's k largest distinct values, largest first."""
 
     _distinct = True
