@@ -17,7 +17,7 @@ EXPECTED = ("output.json", "error.txt")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The plugin's options."""
+    """Add the plugin's command-line options to pytest."""
     group = parser.getgroup("rollforward")
     group.addoption("--no-rollforward", action="store_true", help="do not collect folders with statements.sql as tests")
     group.addoption(

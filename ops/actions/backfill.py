@@ -40,7 +40,7 @@ class BackfillResult:
 
     @classmethod
     def of(cls, row: RecomputeRow) -> BackfillResult:
-        """The result of the slices of a request that have finished so far."""
+        """Build a backfill's result from the slices of its request that have finished so far."""
         return cls(row.query, utc_text(row.from_ms), utc_text(row.next_ms), row.dry_run, row.batch, row.counts)
 
     @property
@@ -93,7 +93,8 @@ def backfill(
     published: bool = False,
     await_driver: bool = False,
 ) -> BackfillResult:
-    """Have the driver recompute `from_ms` (inclusive) to `to_ms` (exclusive); returns what differed.
+    """Have the driver recompute a query's results from `from_ms` (inclusive) to `to_ms` (exclusive), and return the
+    counts of keys that differed.
 
     `published` is for Dagster runs, which fill the partitions themselves. With `await_driver` the request waits for a
     driver if none runs now, and raises `PipelineStopped` once the pipeline is no longer meant to run.

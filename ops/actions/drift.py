@@ -12,7 +12,10 @@ from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 
 
 def find(settings: Settings) -> list[Finding]:
-    """All differences. A finding's `act` can still be called after this function has returned."""
+    """Find all differences between the metastore and the actual cluster state, drivers included.
+
+    A finding's `act` can still be called after this function has returned.
+    """
     with metastore(settings) as opened, closing(Registry(settings.metastore)) as registry:
         return find_drift(opened, settings) + _jobs(settings, registry)
 

@@ -18,7 +18,10 @@ from statestore.errors import RollforwardError
 
 
 def remote_tasks(settings: Settings, registry: Registry, row: PipelineDefinition) -> list[TaskSpec]:
-    """The tasks that may have stores on remote servers, those of removed queries included. Call it before the drop."""
+    """The pipeline's tasks that may have stores on remote servers, those of removed queries included.
+
+    Call this before the pipeline is dropped.
+    """
     if not settings.store_server_addresses:
         return []
     stages = deployed_queries(replace(row, queries=all_entries(current_body(settings, registry, row.name))))
@@ -47,5 +50,5 @@ def delete_folders(settings: Settings, pipeline: str) -> None:
 
 
 def leftover_hints(pipeline: str, left: dict[str, str]) -> list[str]:
-    """What the user has to do about each entry of `delete_files`."""
+    """One hint per server or agent that may still have a dropped pipeline's files, telling the user to delete them."""
     return [f"Delete the folder {pipeline} in the state directory of {at} yourself: {why}" for at, why in left.items()]

@@ -36,7 +36,9 @@ UNRECOVERABLE = "unrecoverable"
 
 
 def plans_of(row: PipelineDefinition, settings: Settings, tell: Progress) -> list[dict[str, Any]]:
-    """One plan per task, with its `local_batch`. If no strategy works, `way` is `unrecoverable` and `reason` says why.
+    """Compute one recovery plan per task, with the local store's batch in `local_batch`.
+
+    If no strategy works, the strategy field `way` is `unrecoverable` and `reason` says why.
 
     With remote store servers, `server` is the one to which a new driver would assign the task.
     """
@@ -61,7 +63,10 @@ def plans_of(row: PipelineDefinition, settings: Settings, tell: Progress) -> lis
 
 
 def _stored(spec: TaskSpec, server: str, remote: RemoteStores) -> tuple[Checkpoint | None, str]:
-    """`stored_version`, on the remote server if there is one."""
+    """The checkpoint of a task's store, or None and the reason it is unusable.
+
+    Asks the remote server if there is one.
+    """
     if not server:
         return stored_version(spec)
     if server in remote.unreachable:

@@ -19,7 +19,7 @@ from statestore.server.client import StoreClient, require_answer
 
 @dataclass(frozen=True)
 class RemoteStore:
-    """A task's folder on one server: its checkpoint, or the `problem` with it."""
+    """A task's store directory on one remote server: its checkpoint, or the `problem` that makes it unusable."""
 
     address: str
     checkpoint: Checkpoint | None
@@ -44,7 +44,7 @@ class RemoteStores:
                 self.unreachable[address] = str(error)
 
     def at(self, address: str, spec: TaskSpec) -> RemoteStore | None:
-        """The task's folder on this server; None if it has none."""
+        """Ask one remote server about the task's store directory. Returns None if the server has none."""
         found = _ask(address, "describe-folder", spec)
         checkpoint = found["checkpoint"]
         if checkpoint is not None:
@@ -53,7 +53,10 @@ class RemoteStores:
         return RemoteStore(address, checkpoint, found["problem"]) if found["exists"] else None
 
     def newest(self, spec: TaskSpec) -> RemoteStore | None:
-        """The most recent of the task's folders. A task that has moved leaves an older one behind."""
+        """The task's most recent store directory among the remote servers.
+
+        A task that has moved leaves an older one behind.
+        """
 
         def rank(store: RemoteStore) -> tuple[bool, int]:
             if store.checkpoint is None:
@@ -76,7 +79,7 @@ class RemoteStores:
     def verify(
         self, address: str, spec: TaskSpec, how: Comparison, *, has_committed: bool
     ) -> VerificationResult | None:
-        """Run `StoreCheck.run` on a remote server."""
+        """Have a remote store server verify a task's store. Returns None if the store is incomplete."""
         fields = _ask(address, "verify-folder", spec, how=asdict(how), has_committed=has_committed)["verified"]
         return None if fields is None else verified_of(fields)
 

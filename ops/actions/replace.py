@@ -33,7 +33,10 @@ def current_body(settings: Settings, registry: Registry, pipeline: str) -> dict[
 
 
 def sql_file_changes(settings: Settings, registry: Registry, pipeline: str, sql: str) -> list[QueryChange]:
-    """What these statements would do to each query. Raises `InvalidInput` if the pipeline is a script."""
+    """What replacing the pipeline's SQL with these statements would do to each query.
+
+    Raises `InvalidInput` if the pipeline is a script.
+    """
     body = current_body(settings, registry, pipeline)
     if "script" in body:
         raise InvalidInput("SQL cannot replace a PySpark script", pipeline=pipeline, hint="deploy under another name")
@@ -49,9 +52,10 @@ def is_switching(registry: Registry, row: PipelineDefinition) -> bool:
 def switch_driver(
     settings: Settings, registry: Registry, before: PipelineDefinition, tell: Progress = lambda _step, _detail: None
 ) -> int | None:
-    """Steps 2 and 3.
+    """After a pipeline's code was replaced, stop the old driver, and start a new one if it is marked as running.
 
-    `before` is the definition before step 1. Returns the driver's pid, if one now runs here or under the agent.
+    `before` is the definition before the replacement. Returns the driver's pid, if one now runs here or under the
+    agent.
     """
     name, driver = before.name, registry.driver(before.name)
     if driver is not None and control.is_on_other_machine(settings, driver):

@@ -30,7 +30,10 @@ _numbers = count()
 
 @dataclass(frozen=True)
 class Skipped:
-    """A task with committed state whose store could not be compared. `expected`: it may be on a server that cannot be reached."""
+    """A task with committed state whose store could not be verified.
+
+    `expected` means that this is no failure, because the store may be on a server that cannot be reached.
+    """
 
     task: str
     reason: str
@@ -39,14 +42,17 @@ class Skipped:
 
 @dataclass(frozen=True)
 class Verification:
-    """The outcome for a set of tasks. A task with no commit and no local store is in neither list."""
+    """The outcome of verifying a set of tasks: the stores that were compared, and the tasks that were skipped.
+
+    A task with no commit and no local store is in neither list.
+    """
 
     verified: list[VerificationResult]
     skipped: list[Skipped]
 
     @property
     def differing(self) -> list[VerificationResult]:
-        """The stores that do not match."""
+        """The verification results of the stores that differ from their expected state."""
         return [one for one in self.verified if one.differs]
 
     @property
@@ -56,7 +62,7 @@ class Verification:
 
     @property
     def summary(self) -> str:
-        """The outcome in a sentence or two."""
+        """The verification's outcome in a sentence or two, for the user."""
         if not self.verified:
             why = "no complete store was found" if self.skipped else "no task has committed a batch yet"
             return f"Nothing was verified: {why}."
@@ -65,7 +71,7 @@ class Verification:
         return f"{text} Not verified: {', '.join(one.task for one in self.skipped)}." if self.skipped else text
 
     def of_query(self, *stages: str) -> Verification:
-        """The part that concerns one query, given the names of its stages."""
+        """The verification results and skipped tasks of one query, given the names of its stages."""
         return Verification(
             [one for one in self.verified if one.task.rpartition("-")[0] in stages],
             [one for one in self.skipped if one.task.rpartition("-")[0] in stages],
@@ -81,7 +87,9 @@ def verify_pipeline(
     against: Against = "digest",
     full: bool = False,
 ) -> Verification:
-    """Compare every store as `Comparison` says, on the machine that has it. The pipeline may be running.
+    """Verify each of a pipeline's stores against its checksum, changelog or snapshot, on the machine that has it.
+
+    The pipeline may be running.
 
     Raises `OutOfReach` if no snapshot leads to a store's batch.
     """

@@ -32,7 +32,7 @@ from statestore.errors import FormatUnsupported, InvalidInput, RollforwardError,
 
 @dataclass(frozen=True)
 class Call:
-    """One request in progress. Its `settings` have no agent, so the action runs on this machine."""
+    """One request that the agent is carrying out. Its `settings` name no agent, so the action runs on this machine."""
 
     settings: Settings
     registry: Registry

@@ -41,12 +41,13 @@ class Alert:
 
     @property
     def name(self) -> str:
-        """The rule's name."""
+        """The name of the Prometheus rule that raised the alert."""
         return self.labels.get("alertname", "")
 
 
 def from_api(alerts: Any) -> list[Alert]:
-    """The answer of `/api/v2/alerts`: all firing alerts, with silenced and inhibited ones marked as muted.
+    """Parse the answer of Alertmanager's `/api/v2/alerts`: all firing alerts, with silenced and inhibited ones marked
+    as muted.
 
     Malformed entries are skipped. Raises `InvalidInput` if it is not a list, or if every entry is malformed.
     """
@@ -54,9 +55,9 @@ def from_api(alerts: Any) -> list[Alert]:
 
 
 def from_webhook(payload: Any) -> list[Alert]:
-    """Parse a webhook's firing and resolved alerts.
+    """Parse the firing and resolved alerts of Alertmanager's webhook payload.
 
-    Raises like `from_api`, and also for more than `ALERTS_MAX` alerts.
+    Raises `InvalidInput` if the payload is malformed or has more than `ALERTS_MAX` alerts.
     """
     entries = _list(payload.get("alerts") if isinstance(payload, dict) else None)
     if len(entries) > ALERTS_MAX:
@@ -71,7 +72,9 @@ def storable(value: object, limit: int = TEXT_MAX) -> str:
 
 
 def storable_fields(fields: Mapping[Any, object]) -> dict[str, str]:
-    """Labels or annotations with every name and value made `storable`."""
+    """An alert's labels or annotations, with each name and value truncated and cleaned so that any database accepts
+    it.
+    """
     return {storable(name): storable(value) for name, value in fields.items()}
 
 
@@ -119,7 +122,10 @@ def _read(entry: dict[str, Any], *, ended: bool, muted: bool) -> Alert:
 
 
 def _fingerprint(text: str) -> str:
-    """The fingerprint, or its hash if it cannot be stored as it is. Truncating it could merge different alerts."""
+    """An alert's fingerprint, or its hash if it cannot be stored as it is.
+
+    Truncating it could merge different alerts.
+    """
     if text == storable(text, _FINGERPRINT_MAX):
         return text
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()

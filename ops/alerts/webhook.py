@@ -17,7 +17,7 @@ from pipelines.metastore.database import open_database
 
 
 def alert_routes(settings: Settings) -> APIRouter:
-    """The alert and incident routes. The app that includes them checks the token."""
+    """Build the HTTP routes that receive alerts and list incidents. The app that includes them checks the token."""
     router = APIRouter(tags=["alerts"])
 
     @router.post("/alerts", status_code=status.HTTP_202_ACCEPTED)

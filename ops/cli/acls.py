@@ -14,7 +14,7 @@ from ops.terminal.output import answer, say
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `acls` command to the CLI."""
     app.command(
         epilog="[bold]rollforward acls orders --source clicks --user shop[/]\n\nRun this before the first deploy, and grant what it prints."
     )(acls)

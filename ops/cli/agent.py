@@ -14,7 +14,7 @@ from ops.machine.registry import registry_of
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `agent` command to the CLI."""
     app.command(
         epilog="[bold]ROLLFORWARD_AGENT=main rollforward agent[/]\n\nGive Dagster and the command line the same "
         "`agent` and `metastore_url` settings. Run the agent under a supervisor that restarts it."

@@ -13,7 +13,7 @@ from ops.terminal.output import answer, progress, table
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `archive` command to the CLI."""
     app.command(
         epilog="[bold]rollforward archive[/]\n\n[bold]rollforward archive flights[/]\n\n"
         'Set archive_url = "s3://bucket/prefix" or "file:///folder" in rollforward.toml first. Dagster then archives every '

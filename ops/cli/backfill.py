@@ -14,7 +14,7 @@ from ops.terminal.output import answer, progress, say, table
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `backfill` command to the CLI."""
     app.command(
         epilog="[bold]rollforward backfill flights --from 2013-01-01 --to 2013-01-08 --dry-run[/]\n\n"
         "[bold]rollforward backfill shop --query hourly --from 2026-03-01T06:00 --to 2026-03-01T09:00[/]\n\n"

@@ -14,7 +14,7 @@ from ops.terminal.output import answer, confirm, progress, say
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `bootstrap` command to the CLI."""
     app.command(
         epilog="[bold]rollforward bootstrap shop --dry-run[/]\n\n[bold]rollforward bootstrap shop --yes[/]\n\n"
         "If the command is interrupted, run it again. The pipeline processes nothing until it completes."

@@ -14,7 +14,7 @@ from ops.terminal.output import answer, progress, say, table
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `clone` command to the CLI."""
     app.command(
         epilog="[bold]rollforward clone flights --as what_if[/]\n\n"
         "[bold]rollforward clone flights --as yesterday --at 2026-03-01T12:00:00 --stopped[/]\n\n"

@@ -24,7 +24,7 @@ _OFFSETS_SHOWN = 5
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `dead-letters` command to the CLI."""
     app.command(
         "dead-letters",
         epilog="[bold]rollforward dead-letters sales[/]\n\n"
@@ -131,7 +131,7 @@ def _report(done: Replayed, *, as_json: bool) -> None:
 
 
 def _export(letters: Iterable[dict[str, Any]], path: Path) -> int:
-    """Write the letters to a new file, which is deleted on failure.
+    """Write the dead letters to a new file, which is deleted on failure.
 
     Only its owner can read it, because it holds records.
     """

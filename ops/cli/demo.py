@@ -9,7 +9,7 @@ import typer
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `demo` command to the CLI."""
     app.command(
         epilog="[bold]rollforward demo --keep[/] leaves Dagster running so that you can look at it. Stop it with "
         "[bold]ROLLFORWARD_HOME=.rollforward-demo rollforward down --wipe[/]"

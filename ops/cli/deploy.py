@@ -16,7 +16,7 @@ from ops.terminal.output import answer, say, table
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `deploy` command to the CLI."""
     app.command(
         epilog="[bold]rollforward deploy job.py --pipeline orders --require exactly-once -- config.yaml[/]\n\n"
         "[bold]rollforward deploy pipelines/examples/flights.sql --pipeline flights[/]\n\n"

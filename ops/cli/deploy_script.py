@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
 
 class Guarantee(StrEnum):
-    """Values of `--require`."""
+    """The delivery guarantees that `deploy --require` accepts."""
 
     EXACTLY_ONCE = "exactly-once"
 
 
 class Start(StrEnum):
-    """Values of `--start-from`."""
+    """The starting positions that `deploy --start-from` accepts for a script's input."""
 
     EARLIEST = "earliest"
     CHECKPOINT = "checkpoint"

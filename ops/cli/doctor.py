@@ -14,7 +14,7 @@ _COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `doctor` command to the CLI."""
     app.command(epilog="[bold]rollforward doctor --json | jq '.findings[] | select(.level != \"ok\")'[/]")(doctor)
 
 

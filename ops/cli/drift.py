@@ -12,7 +12,7 @@ from ops.terminal.output import answer, progress, say, table
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `drift` command to the CLI."""
     app.command(
         epilog="[bold]rollforward drift[/]\n\n[bold]rollforward drift --repair[/]\n\n"
         "Exits with 1 if a difference remains. A repair never changes a deployed pipeline's state or input."

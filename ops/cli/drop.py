@@ -11,7 +11,7 @@ from ops.terminal.output import answer, say
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `drop` command to the CLI."""
     app.command(
         epilog="[bold]rollforward stop flights && rollforward drop flights[/]\n\n"
         "Result topics, dead letters and snapshots are kept. Delete them when they are no longer needed."

@@ -140,7 +140,7 @@ def _is_database_error(error: Exception) -> bool:
 
 
 def error_text(described: dict[str, str]) -> str:
-    """Format the result of `describe` for the terminal."""
+    """Format an error's message, hint and runbook as lines for the terminal."""
     lines = [f"error: {described['message'].strip()}"]
     if described["hint"]:
         lines.append(f"  hint: {described['hint']}")

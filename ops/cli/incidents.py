@@ -14,7 +14,7 @@ from ops.terminal.output import answer, say, table
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `incidents` command to the CLI."""
     app.command(
         epilog="[bold]rollforward incidents --json | jq '.[] | select(.closed_at == null)'[/]\n\n"
         "The setting alert_routes decides which alert starts which job."

@@ -25,7 +25,7 @@ _FOLLOW_S, _FOLLOW_AGENT_S = 0.2, 1.0
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
+    """Add the `start`, `stop`, `run` and `logs` commands to the CLI."""
     app.command(
         epilog="[bold]rollforward start flights[/]\n\nThe driver keeps running after this command exits. Dagster restarts it "
         "after a failure, until you run [bold]rollforward stop[/]."

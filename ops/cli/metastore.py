@@ -20,7 +20,7 @@ _STATEMENT_SHOWN = 80
 
 
 def register(app: typer.Typer) -> None:
-    """Add the group."""
+    """Add the `metastore` command group to the CLI."""
     group = typer.Typer(
         no_args_is_help=True,
         rich_markup_mode="rich",

@@ -26,7 +26,7 @@ _CONVERT = "load another topic, and convert it with INSERT INTO ... SELECT"
 
 
 class FileFormat(StrEnum):
-    """What --format takes."""
+    """The data file formats that `produce --format` accepts."""
 
     CSV = "csv"
     JSONL = "jsonl"
@@ -34,7 +34,7 @@ class FileFormat(StrEnum):
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `produce` command to the CLI."""
     app.command(
         epilog="[bold]rollforward produce orders orders.csv[/]\n\n"
         "[bold]rollforward produce orders orders.parquet --key shop --print-stream[/]"

@@ -18,7 +18,7 @@ FAILED = "failed"
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
+    """Add the `init` and `apply` commands to the CLI."""
     app.command(epilog="[bold]rollforward init jobs[/]")(init)
     app.command(
         epilog="[bold]rollforward apply jobs --replace[/]\n\nApplying runs the code of each script up to its first wait. "

@@ -32,7 +32,7 @@ _TABLE_ROWS = 1000
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `query` command to the CLI."""
     app.command(
         epilog="[bold]rollforward query carrier_delays --key UA[/]\n\n"
         """[bold]rollforward query flights.route_days --key '["JFK", "LAX", 2013, 1, 1]'[/]\n\n"""
@@ -104,7 +104,7 @@ def query(
 def _past(
     deployed: DeployedQuery, settings: Settings, batch: int | None, at_ms: int | None
 ) -> Iterator[PastVersion | None]:
-    """Yield the state as of a batch or a time, or None if neither is given."""
+    """Rebuild and yield a query's state as of a batch or a time. Yields None if neither is given."""
     from pipelines.reads.as_of import past_version
 
     if batch is None and at_ms is None:

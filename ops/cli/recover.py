@@ -15,7 +15,7 @@ from ops.terminal.output import answer, duration, progress, say, table
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `recover` command to the CLI."""
     app.command(
         epilog="[bold]rollforward recover flights --dry-run[/]\n\n[bold]rollforward recover flights[/]\n\n"
         "[bold]rollforward recover flights --at 2026-03-01T12:00:00 --dry-run[/]\n\n"

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `reset` command to the CLI."""
     app.command(
         epilog="[bold]rollforward stop flights && rollforward reset flights --to earliest --dry-run[/]\n\n"
         "[bold]rollforward reset flights --at 2026-03-01T00:00:00[/]\n\n"
@@ -105,7 +105,7 @@ def _confirm(pipeline: str, looked: list[WasReset], *, yes: bool, json: bool) ->
 
 
 def show(done: list[WasReset]) -> None:
-    """Print what was reset, or would be."""
+    """Print a table of the queries that were reset, or would be, with their new offsets and deleted keys."""
     table(
         ("query", "new batch", "starts at", "offsets to reprocess", "offsets skipped", "keys deleted"),
         [(o.query, o.as_batch, _offsets_text(o.offsets), o.again, o.skipped, o.keys_deleted) for o in done],

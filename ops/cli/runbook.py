@@ -11,7 +11,7 @@ from ops.terminal.output import say
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `runbook` command to the CLI."""
     app.command(epilog="Example: [bold]rollforward runbook Unavailable[/]")(runbook)
 
 

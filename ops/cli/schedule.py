@@ -24,7 +24,7 @@ QUERY_HELP = "Backfill only this table; repeat for several. Default: every table
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `schedule` command to the CLI."""
     app.command(
         epilog="[bold]rollforward schedule shop --cron '0 2 * * *' --lookback 3d --timezone Europe/Berlin[/]\n\n"
         "[bold]rollforward schedule shop --remove[/]"

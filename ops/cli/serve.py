@@ -23,7 +23,7 @@ TOKEN_VARIABLE = "ROLLFORWARD_API_TOKEN"
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `serve` command to the CLI."""
     app.command(
         epilog="[bold]rollforward serve --port 8088[/]\n\n"
         '[bold]curl -H "Authorization: Bearer $(cat .rollforward/api-token)" http://127.0.0.1:8088/pipelines[/]\n\n'

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `sql` command to the CLI."""
     app.command(
         epilog="[bold]rollforward sql[/]\n\n"
         """[bold]rollforward sql -e "SELECT * FROM totals WHERE shop = 's1';"[/]\n\n"""

@@ -14,7 +14,7 @@ PAGE_ROWS = 1_000
 
 
 def run_script(session: Session, text: str, *, as_json: bool) -> None:
-    """Run the statements and show each answer as it comes. Raises what the first failing statement raises."""
+    """Run SQL statements and print each result as it comes. The first statement that fails raises its error."""
     for parsed, result in session.run(text):
         if as_json:
             show_json(parsed, result)
@@ -23,7 +23,7 @@ def run_script(session: Session, text: str, *, as_json: bool) -> None:
 
 
 def show_json(parsed: Parsed, result: Result) -> None:
-    """One object on one line: the statement, its message, and its rows as objects.
+    """Print a statement's result as one line of JSON: the statement, its message, and its rows as objects.
 
     A push query has `columns` instead of `rows`, and a line for each row follows.
     """

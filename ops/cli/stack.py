@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
+    """Add the `up`, `status` and `down` commands to the CLI."""
     app.command(
         epilog="[bold]rollforward up[/] starts only the processes that are not running. If bootstrap_servers "
         "is set, it uses your Kafka and starts no broker or S3 server."

@@ -24,7 +24,7 @@ EPILOG = (
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `test` command to the CLI."""
     app.command(epilog=EPILOG)(test)
 
 

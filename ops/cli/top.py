@@ -25,7 +25,7 @@ _BLANK = Text()
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `top` command to the CLI."""
     app.command(epilog="[bold]rollforward top[/]\n\n[bold]rollforward top flights --once[/]")(top)
 
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
+    """Add the `verify` command to the CLI."""
     app.command(
         epilog="[bold]rollforward verify flights --sample 1[/]\n\n[bold]rollforward verify flights --changelog --json[/]\n\n"
         "To repair a store that differs, stop the pipeline, move the task's folder (<home>/state/PIPELINE/QUERY/TASK) "

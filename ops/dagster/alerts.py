@@ -66,7 +66,7 @@ def alerts(context: dg.SensorEvaluationContext) -> dg.SensorResult:
 
 
 def _poll_alerts(settings: Settings, incidents: Incidents) -> str:
-    """Steps 1 and 2. Returns a summary for the tick's skip reason."""
+    """Poll Alertmanager, and open or close incidents to match. Returns a summary for the tick's skip reason."""
     if not settings.alertmanager_url:
         return "There is no Alertmanager: set alertmanager_url or run `rollforward up --fetch-monitoring`."
     try:
@@ -90,9 +90,10 @@ def _request_for(
     known: list[str],
     asked: Container[str],
 ) -> dg.RunRequest | None:
-    """Steps 3 and 4 for an incident without a recorded run.
+    """The Dagster run request for an incident without a recorded run, or None if no run should start now.
 
-    `asked` are the pipelines that already have a request in this tick.
+    If the incident already has a run, or cannot have one, that is recorded instead. `asked` are the pipelines that
+    already have a request in this tick.
     """
     key, pipeline = run_key(incident), incident["pipeline"]
     if _linked(instance, settings, incidents, incident):

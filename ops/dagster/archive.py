@@ -23,7 +23,7 @@ _TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max
 def archive_assets(
     pipelines: Sequence[Deployed], settings: Settings
 ) -> tuple[list[dg.AssetsDefinition], list[dg.ScheduleDefinition]]:
-    """One asset for each source topic that no query writes, and the schedule of all of them."""
+    """Build an archiving asset for each source topic that no query writes, and one hourly schedule for them all."""
     outlines = [pipeline.outline for pipeline in pipelines]
     results = {
         each.topic: outline.keys.tables[each.name] for outline in outlines for each in outline.results if each.topic

@@ -103,7 +103,11 @@ def run_backfill(
     *,
     await_driver: bool = False,
 ) -> "BackfillResult":
-    """Backfill one table from within a run, logging its progress. Raises as `ops.actions.backfill.backfill` does."""
+    """Backfill one table from within a Dagster run, logging its progress.
+
+    Raises `InvalidInput` if the range cannot be recomputed, and `Unavailable` if the driver is not running or does not
+    answer.
+    """
     # Loading the definitions must not import the Kafka and RocksDB libraries.
     from ops.actions.backfill import backfill
 
@@ -134,12 +138,18 @@ def run_backfill(
 
 
 def metadata_of(done: "BackfillResult") -> dict[str, Any]:
-    """The materialization's metadata. The counts are those of the whole backfill, not of one partition."""
+    """The metadata of a backfilled partition's materialization.
+
+    The counts cover the whole backfill, not one partition.
+    """
     period = {"from": done.period_from, "to (not included)": done.period_to, "dry run": done.dry_run}
     return {**period, "batch": done.batch, **done.counts, "corrected": done.corrected}
 
 
 def check_fields(done: "BackfillResult") -> dict[str, Any]:
-    """The outcome of `equals_stream`. A correction is the purpose of a backfill, so it is only a warning."""
+    """The result fields of the asset check `equals_stream`, which passes if the backfill corrected no key.
+
+    A correction is the purpose of a backfill, so it is only a warning.
+    """
     counts = {**done.counts, "corrected": done.corrected}
     return {"passed": done.corrected == 0, "severity": dg.AssetCheckSeverity.WARN, "metadata": counts}

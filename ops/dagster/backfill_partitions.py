@@ -110,7 +110,7 @@ def _publish(
     pipelines: Sequence[Deployed],
     starts: DataStarts,
 ) -> int:
-    """Report the partitions of finished slices, a day at a time; returns how many."""
+    """Report the partitions that backfills have recomputed as materialized, a day at a time. Returns how many."""
     by_name, deadline, filled = {pipeline.name: pipeline for pipeline in pipelines}, time.monotonic() + _STEP_S, 0
     for request in requests:
         pipeline = by_name.get(request.pipeline)

@@ -111,7 +111,7 @@ def scheduled_backfill() -> None:
 
 
 def declared_schedules(registry: Registry, pipelines: Sequence[Deployed]) -> dict[str, BackfillSchedule]:
-    """The schedules by pipeline, read with one query. A damaged one is logged and left out."""
+    """The declared backfill schedules by pipeline, read with one query. A damaged one is logged and left out."""
     with registry.engine.connect() as connection:
         desired = Snapshot(connection).all(DESIRED)
     found = {}
@@ -125,7 +125,7 @@ def declared_schedules(registry: Registry, pipelines: Sequence[Deployed]) -> dic
 
 
 def backfill_schedules(registry: Registry, pipelines: Sequence[Deployed]) -> list[dg.ScheduleDefinition]:
-    """A running schedule for each pipeline that declares one."""
+    """Build an enabled Dagster schedule for each pipeline that declares a backfill schedule."""
     return [_schedule(name, schedule) for name, schedule in declared_schedules(registry, pipelines).items()]
 
 

@@ -82,7 +82,7 @@ def _sampled(rows: Iterable[BatchRow], registry: Registry, every_s: float) -> tu
 def observations(
     rows: Sequence[BatchRow], keys: Mapping[str, PipelineKeys], instance: dg.DagsterInstance
 ) -> list[dg.AssetObservation]:
-    """The observations for the rows, in order, except those that Dagster has already stored."""
+    """The asset observations for these finished batches, in order, except those that Dagster has already stored."""
     events = [event for row in rows for event in _events(row, keys)]
     stored = {key: _newest_stored(key, rows, instance) for key in {event.asset_key for event in events}}
     return [event for event in events if _row_id(event) > stored[event.asset_key]]

@@ -49,12 +49,12 @@ def pipeline_assets(pipelines: Sequence[Deployed], broken: Sequence[Broken] = ()
 
 
 def table_schema(columns: Iterable[Column]) -> dg.TableSchema:
-    """Columns as Dagster shows them."""
+    """Convert columns to a Dagster table schema, with their notes as descriptions."""
     return dg.TableSchema([dg.TableColumn(c.name, c.type, description=markdown.text(c.note) or None) for c in columns])
 
 
 def program_metadata(program: Program) -> dg.MetadataValue[Any]:
-    """Source code with syntax highlighting."""
+    """Dagster metadata that shows a pipeline's source code with syntax highlighting."""
     return dg.MetadataValue.md(markdown.block(program.text, program.language))
 
 
@@ -222,7 +222,7 @@ def _broken(pipeline: Broken) -> dg.AssetSpec:
 
 
 def unreachable_metastore(error: str) -> dg.AssetSpec:
-    """The only asset when the metastore cannot be read."""
+    """The placeholder asset that shows the error, in place of all pipelines, when the metastore cannot be read."""
     return dg.AssetSpec(
         dg.AssetKey(["metastore_unreachable"]),
         description=(

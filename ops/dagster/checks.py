@@ -11,7 +11,10 @@ import dagster as dg
 
 
 def keep_visible(instance: dg.DagsterInstance, result: dg.AssetCheckResult) -> dg.AssetCheckResult:
-    """Store a copy of the result without a run, and return the result. It must name its asset and check."""
+    """Store a copy of an asset check result without a run, so that Dagster keeps showing it.
+
+    Returns the result, which must name its asset and check.
+    """
     assert result.asset_key is not None and result.check_name is not None
     instance.report_runless_asset_event(
         dg.AssetCheckEvaluation(

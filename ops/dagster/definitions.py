@@ -69,7 +69,10 @@ def build_definitions(settings: Settings) -> dg.Definitions:
 
 
 def _with_faults_isolated(settings: Settings) -> dg.Definitions:
-    """A pipeline whose definitions cannot be built is shown as one asset with its error."""
+    """Build the Dagster definitions.
+
+    A pipeline whose definitions cannot be built is shown as one asset with its error.
+    """
     pipelines, broken = read_deployed(settings)
     pipelines, unshown = with_outlines(pipelines)
     try:
@@ -124,7 +127,7 @@ def _definitions(pipelines: list[Deployed], broken: list[Broken], settings: Sett
 
 
 def _described(spec: dg.AssetSpec, settings: Settings, owners: dict[str, tuple[str, ...]]) -> dg.AssetSpec:
-    """The spec with its owners and search tags."""
+    """A copy of the asset spec with its owners and search tags added."""
     tags = {"rollforward/service": settings.service, "rollforward/group": spec.group_name or "none"}
     return spec.replace_attributes(
         owners=list(owners.get(spec.group_name or "") or settings.owners), tags={**spec.tags, **tags}

@@ -43,7 +43,7 @@ class Deployed:
 
     @cached_property
     def outline(self) -> Outline:
-        """The description from which its assets are built."""
+        """The pipeline's source code, results and stores, from which its Dagster assets are built."""
         if self.script is not None:
             return script_outline(self.name, self.script, self.stages)
         return sql_outline(self.name, self.sql, self.queries, self.stages)
@@ -58,7 +58,7 @@ class Broken:
 
     @classmethod
     def of(cls, name: str, error: Exception) -> Broken:
-        """Build it from the exception raised while reading the pipeline or building its assets."""
+        """Describe a broken pipeline by the exception raised while reading it or building its assets."""
         return cls(name, f"{type(error).__name__}: {error}")
 
 

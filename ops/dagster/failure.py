@@ -45,7 +45,7 @@ class Failures:
             self.add(pipeline, error)
 
     def add(self, pipeline: str, error: Exception) -> None:
-        """Log an error and keep it for the end."""
+        """Log a pipeline's error, and keep it so that the run fails after all pipelines are processed."""
         self._log.error(f"{pipeline}: {error}")
         self._errors.append(error)
 

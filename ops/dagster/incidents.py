@@ -91,9 +91,9 @@ class Decision:
 def find_incident(
     status: PipelineStatus, driver: DriverRow | None, deployed_at: float, *, stopping_s: float
 ) -> Incident | None:
-    """Apply the table in the module docstring.
+    """Compare a pipeline's desired and observed states. Returns the start, recovery or stop that it needs, or None.
 
-    `stopping_s` is how long a driver that should be stopped has been seen alive.
+    The module docstring has the rules. `stopping_s` is how long a driver that should be stopped has been seen alive.
     """
     name = status.pipeline
     process = f"{name}-{deployed_at}" if driver is None else f"{name}-{driver.pid}-{driver.started_at}"
@@ -146,7 +146,9 @@ def decide(
 
 
 def _of_deployment(memory: SensorState, deployed_at: float) -> SensorState:
-    """The memory, or an empty one if it belongs to an earlier pipeline of the same name."""
+    """The sensor's state for this deployment: a fresh one if the stored one is of an earlier pipeline of the same
+    name.
+    """
     known = memory.deployed_at in (0.0, deployed_at)
     return replace(memory if known else SensorState(), deployed_at=deployed_at)
 
@@ -183,7 +185,10 @@ def _exhausted_text(incident: Incident, memory: SensorState) -> str:
 
 
 def _observed(status: PipelineStatus, driver: DriverRow | None, memory: SensorState, now: float) -> SensorState:
-    """Update the memory with this tick's status. A steady driver or a stopped pipeline resets the failure counts."""
+    """Update the sensor's state with the pipeline's current status.
+
+    A steady driver or a stopped pipeline resets the failure counts.
+    """
     undesired = status.alive and status.desired != RUNNING
     since = (now if memory.stopping_since is None else memory.stopping_since) if undesired else None
     memory = replace(memory, stopping_since=since)

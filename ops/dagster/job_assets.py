@@ -35,7 +35,7 @@ class StartConfig(dg.Config):
 
 
 def job_assets(pipelines: Sequence[Deployed]) -> list[dg.AssetsDefinition]:
-    """One definition with the job assets of all pipelines."""
+    """Build one Dagster multi-asset with an asset per pipeline. Materializing such an asset starts its pipeline."""
     by_key = {pipeline.outline.keys.job: pipeline for pipeline in pipelines}
     about = (
         "Passes while the pipeline is running. It is an error if the driver failed, and a warning in any other state."

@@ -40,7 +40,7 @@ class PipelineKeys:
     snapshots: AssetKey
 
     def all(self) -> list[AssetKey]:
-        """Every key."""
+        """All of the pipeline's asset keys."""
         return [*self.tables.values(), *self.stores.values(), self.dead_letters, self.job, self.snapshots]
 
 

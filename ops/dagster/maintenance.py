@@ -210,7 +210,10 @@ def _later_run(context: dg.ScheduleEvaluationContext, job: str) -> str | None:
 
 
 def scheduled_with_jitter(job: dg.JobDefinition, cron: str, op: str) -> dg.ScheduleDefinition:
-    """Like `scheduled`, for a job with a single op, which is configured to start with a jitter."""
+    """A schedule for a single-op job that starts with a jitter.
+
+    It skips a tick while a run is in progress, and covers missed ticks with one run.
+    """
     return scheduled(job, cron, job.description or "", {"ops": {op: {"config": {"jitter_s": JITTER_S}}}})
 
 

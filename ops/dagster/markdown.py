@@ -23,12 +23,12 @@ _BACKTICKS = re.compile("`+")
 
 
 def text(value: object) -> str:
-    """The value as inline text on one line, without leading and trailing white space."""
+    """Escape the value as Markdown text on one line, without leading and trailing white space."""
     return _LIST_NUMBER.sub(r"\1\\\2", _SYNTAX.sub(r"\\\g<0>", _one_line(value)))
 
 
 def code(value: object) -> str:
-    """The value as an inline code span on one line; empty for a blank value. Not for table cells."""
+    """Format the value as a Markdown code span on one line; empty for a blank value. Not for table cells."""
     line = _one_line(value)
     if not line:
         return ""
@@ -45,12 +45,12 @@ def block(value: object, language: str = "text") -> str:
 
 
 def bullets(items: Iterable[object]) -> str:
-    """A list with each item as text."""
+    """Format the items as a Markdown bullet list, escaping each."""
     return "\n".join(f"- {text(item)}" for item in items)
 
 
 def table(header: Sequence[object], rows: Iterable[Sequence[object]]) -> str:
-    """A table with each cell as text."""
+    """Format the rows as a Markdown table, escaping each cell."""
     lines = [_row(header), "|" + " --- |" * len(header), *(_row(row) for row in rows)]
     return "\n".join(lines)
 

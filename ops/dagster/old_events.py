@@ -72,7 +72,7 @@ def _thin_check_results(storage: SqlEventLogStorage, asset: str, now: datetime) 
 
 
 def _superseded(rows: Sequence[Row[*tuple[Any, ...]]]) -> Iterator[Row[*tuple[Any, ...]]]:
-    """Events of partitions that have a later one of the same kind. The newest row comes first."""
+    """Yield the asset events for whose partition a later event of the same type exists. `rows` must be newest first."""
     seen: set[tuple[str, str]] = set()
     for row in rows:
         if row.partition is not None and (row.dagster_event_type, row.partition) in seen:
@@ -81,7 +81,10 @@ def _superseded(rows: Sequence[Row[*tuple[Any, ...]]]) -> Iterator[Row[*tuple[An
 
 
 def _surplus(rows: Sequence[Row[*tuple[Any, ...]]], now: datetime) -> Iterator[Row[*tuple[Any, ...]]]:
-    """The rows to delete. Each starts with id, kind and time; the newest comes first."""
+    """Yield the old asset events that downsampling deletes.
+
+    `rows` must be newest first, and each must start with the event's id, type and time.
+    """
     hours: dict[str, datetime] = {}
     for row in rows:
         kind, at = row[1], row[2]

@@ -116,6 +116,6 @@ class Outline:
 
     @cached_property
     def keys(self) -> PipelineKeys:
-        """The keys of its assets."""
+        """The Dagster asset keys of the pipeline."""
         stores = [store.name for result in self.results for store in result.stores]
         return pipeline_keys(self.name, [result.name for result in self.results], stores)

@@ -44,7 +44,7 @@ class Result:
 
     @property
     def partitions(self) -> dg.TimeWindowPartitionsDefinition:
-        """From `first_ms` to the current hour or day, inclusive."""
+        """The asset's time partitions, from `first_ms` to the current hour or day, inclusive."""
         return _partitions(self.size, self.first_ms)
 
     def covered(self, from_ms: int, to_ms: int) -> Iterator[str]:

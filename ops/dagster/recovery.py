@@ -89,9 +89,9 @@ def recover(
     dry_run: bool,
     restart_if_older_than: float = 0.0,
 ) -> dict[str, Any]:
-    """Run steps 1 to 5, or only 1 and 2 with `dry_run`.
+    """Recover a pipeline: diagnose it, plan each task's recovery, kill the old driver, start a new one and report.
 
-    If it raises a `RollforwardError`, the driver may still be starting.
+    `dry_run` stops after the plan. If this raises a `RollforwardError`, the driver may still be starting.
     """
     settings = settings_now()
     detected = detected_at or time.time()
@@ -186,7 +186,10 @@ def _seconds_to_first_batch(registry: Registry, pipeline: str, detected: float) 
 def _estimate(
     context: dg.OpExecutionContext, settings: Settings, registry: Registry, pipeline: str
 ) -> list[dict[str, Any]]:
-    """Step 2. If the estimate itself fails, only log that: the driver makes its own plan."""
+    """Estimate, log and return each task's recovery plan.
+
+    A failed estimate is only logged: the driver makes its own plan.
+    """
     # Loading the definitions must not import the Kafka and RocksDB libraries.
     from ops.actions.recovery_plans import plans_of
 
@@ -210,7 +213,7 @@ def _report(
     seconds: float,
     told: dict[str, Any],
 ) -> None:
-    """Step 5."""
+    """Record the executed recovery plans as metadata of the run, and as observations of the store assets."""
     figures: dict[str, Any] = {"reason": reason, "seconds from detection to running": seconds}
     context.add_output_metadata({**told, **figures, **_work(plans), **spark_page(registry, pipeline)})
     outline = deployed(registry.pipeline(pipeline)).outline
@@ -227,7 +230,10 @@ def spark_page(registry: Registry, pipeline: str) -> dict[str, Any]:
 
 
 def _work(plans: list[dict[str, Any]]) -> dict[str, Any]:
-    """Metadata about the executed plans. Tasks recover concurrently, so the duration is that of the slowest."""
+    """Metadata about the executed recovery plans.
+
+    Tasks recover concurrently, so the duration is that of the slowest.
+    """
     return {
         "recovery plan": dg.MetadataValue.md(plans_markdown(plans)),
         "seconds of recovery": max((float(plan.get("seconds", 0.0)) for plan in plans), default=0.0),

@@ -32,7 +32,7 @@ class Reported:
     values: dict[str, Any] = field(default_factory=dict)
 
     def of(self, pipeline: Deployed) -> Reported:
-        """This one, or an empty one if it belongs to an earlier pipeline of the same name."""
+        """This materialization, or an empty one if it belongs to an earlier pipeline of the same name."""
         return self if self.values.get(DEPLOYED_AT) == pipeline.deployed_at else Reported()
 
     def rows(self, label: str) -> list[dict[str, Any]]:
@@ -72,7 +72,9 @@ def table(rows: Iterable[dict[str, str | int]], columns: dict[str, str]) -> dg.M
 def sweep(
     cursor: str | None, pipelines: Sequence[Deployed], events_of: Callable[[Deployed], Iterable[AssetEvent]]
 ) -> dg.SensorResult:
-    """A tick that visits pipelines in turn until its time is up; the cursor names the last one visited.
+    """Run a sensor tick that collects asset events from one pipeline after another until its time is up.
+
+    The cursor names the last one visited.
 
     A pipeline whose visit raises is named in the skip reason and does not affect the others.
     """

@@ -59,7 +59,10 @@ def _is_waiting(record: dg.RunRecord, now: float) -> bool:
 
 
 def runs_in_progress(instance: dg.DagsterInstance, *, now: float) -> dict[str, dg.DagsterRun]:
-    """`run_in_progress` for all pipelines. It needs only one query if no run is unfinished."""
+    """Each pipeline's newest Dagster run in progress, by pipeline name.
+
+    Needs only one query if no run is unfinished.
+    """
     if not instance.get_runs_count(dg.RunsFilter(statuses=UNFINISHED)):
         return {}
     records = instance.get_run_records(dg.RunsFilter(statuses=UNFINISHED), limit=1000)

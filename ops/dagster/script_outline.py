@@ -11,7 +11,7 @@ from pipelines.scripts.definition import QueryRecord, Script
 
 
 def script_outline(pipeline: str, script: Script, stages: Sequence[Stage]) -> Outline:
-    """One result for each query."""
+    """Describe a PySpark script for Dagster: its file names, and one result for each of its queries."""
     program = Program("python", "\n".join([f"# code {script.code[:12]}", *(f"# {name}" for name in script.files)]))
     results = tuple(
         _result(pipeline, query, [stage for stage in stages if stage.query == query.name], program, script.code)

@@ -20,7 +20,7 @@ _COMPUTED = "computed"
 
 
 def sql_outline(pipeline: str, sql: str, queries: Sequence[Query], stages: Sequence[Stage] = ()) -> Outline:
-    """One result for each query, and one for each external sink among the stages."""
+    """Describe a SQL pipeline for Dagster, with one result for each query and one for each external sink."""
     results = [_result(pipeline, query) for query in queries]
     results += [
         _of_flow(pipeline, flow, [each for each in stages if each.query == stage.query])
@@ -33,7 +33,7 @@ def sql_outline(pipeline: str, sql: str, queries: Sequence[Query], stages: Seque
 
 
 def _of_flow(pipeline: str, flow: Flow, chain: Sequence[Stage]) -> Result:
-    """A query of several sources or stages. Each stage's stores share one changelog."""
+    """Describe the result of a query with several sources or stages. Each stage's stores share one changelog."""
     sources = {read.source.topic: read.source for read in flow.reads}
     return replace(
         _result(pipeline, flow.query),

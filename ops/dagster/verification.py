@@ -31,7 +31,9 @@ class VerifyConfig(dg.Config):
 
 
 def sample_check(pipelines: Sequence[Deployed]) -> dg.AssetChecksDefinition:
-    """The check `verification` of every result that has local stores."""
+    """Build the asset check `verification`, which compares a sample of each result's local stores with the
+    changelog.
+    """
     tables = {
         pipeline.outline.keys.tables[result.name]: pipeline.name
         for pipeline in pipelines

@@ -34,7 +34,7 @@ def batch_materializations(
     *,
     reported_before: float,
 ) -> Iterator[dg.AssetMaterialization]:
-    """Events for the assets that have a newer batch and were last reported before `reported_before`."""
+    """Yield materializations of the assets that have a newer batch and were last reported before `reported_before`."""
     keys = pipeline.outline.keys
 
     def is_due(key: dg.AssetKey, batch: BatchRow) -> bool:
@@ -75,7 +75,9 @@ def _row_count(
 
 
 def _rows_written(registry: Registry, pipeline: Deployed, batch: BatchRow, last: Reported) -> tuple[int, bool]:
-    """The last reported total plus the batches since, and whether the registry had every one of them."""
+    """The total of rows written, which is the last reported total plus the rows of later batches, and whether the
+    registry still had all those batches.
+    """
     after = last.values.get("batch", -1)
     totals = select(func.count(), func.coalesce(func.sum(BatchRow.changed_keys), 0)).where(
         BatchRow.pipeline == pipeline.name,

@@ -303,8 +303,9 @@ def end_running(
     ignore_desired_state: bool = False,
     on_progress: Progress = lambda _step, _detail: None,
 ) -> bool:
-    """Like `end_driver`, but also waits for a driver that is still starting, which cannot be stopped until it has a
-    row.
+    """Stop the pipeline's driver after its current batch, and return whether there was one.
+
+    A driver that is still starting is waited for, because it cannot be stopped until it has a registry row.
 
     Another process may be starting one, such as Dagster during a crash loop. The launch is not waited for if the
     pipeline is marked as running, since someone may have restarted it, unless `ignore_desired_state` is set. Also

@@ -30,13 +30,15 @@ class AdoptedProcess:
 
     @property
     def age_s(self) -> float:
-        """How long it has been running; 0 if it has exited."""
+        """The seconds for which the driver process has been running; 0 if it has exited."""
         with suppress(psutil.NoSuchProcess):
             return float(time.time() - psutil.Process(self.pid).create_time())
         return 0.0
 
     def poll(self) -> str | None:
-        """None while it runs. Only its parent can learn its exit code."""
+        """Return None while the process runs, and "unknown" afterwards, because only its parent can learn its exit
+        code.
+        """
         return None if runs(self.pid, self.started) else "unknown"
 
 

@@ -89,7 +89,10 @@ def ask(
 def ask_configured(
     settings: Settings, action: str, pipeline: str, tell: Callable[[str, str], None], /, **arguments: Any
 ) -> Any:
-    """Like `ask`, with the agent and the database that the settings name."""
+    """Have the agent that the settings name run an action, and return its result.
+
+    Raises the action's error, or `Unavailable` if the agent is down.
+    """
     with closing(Registry(settings.metastore)) as registry:
         return ask(registry, settings.agent, action, pipeline, tell, **arguments)
 

@@ -37,7 +37,7 @@ class AgentRow(Base):
 
     @property
     def is_running(self) -> bool:
-        """Whether its heartbeat is recent."""
+        """Whether the agent is running: it has not exited cleanly, and its heartbeat is recent."""
         return not self.stopped and time.time() - self.heartbeat_at <= SILENT_S
 
 
@@ -59,7 +59,10 @@ class RequestRow(Base):
 
 
 class Mailbox:
-    """The rows of one agent. Safe for many threads and processes; every call is one short transaction."""
+    """One agent's heartbeat and requests in the shared database.
+
+    Safe for many threads and processes; every call is one short transaction.
+    """
 
     def __init__(self, engine: Engine, agent: str) -> None:
         self.agent = agent
@@ -86,7 +89,7 @@ class Mailbox:
         return None
 
     def submit(self, action: str, pipeline: str, arguments: dict[str, Any]) -> int:
-        """Add a request and return its id."""
+        """Add a request for the agent, and return its id."""
         row = RequestRow(agent=self.agent, pipeline=pipeline, action=action, arguments=arguments, asked_at=time.time())
         with Session(self._engine) as session, session.begin():
             session.add(row)
@@ -113,7 +116,7 @@ class Mailbox:
         self._write(update(RequestRow).where(RequestRow.id == number).values(progress=[step, detail]))
 
     def finish(self, number: int, answer: dict[str, Any]) -> None:
-        """Store the answer."""
+        """Store the agent's answer to a request, which completes it."""
         self._write(update(RequestRow).where(RequestRow.id == number).values(answer=answer, finished_at=time.time()))
 
     def remove(self, number: int) -> None:

@@ -64,7 +64,10 @@ def table_findings(
 
 
 def _guarded(look: Callable[[], list[Finding]], *checks: str) -> list[Finding]:
-    """The findings of `look`. If it raises any exception, a failed finding for each of `checks`."""
+    """Run `look` and return its health findings.
+
+    If it raises any exception, return a failed finding for each of `checks`.
+    """
     try:
         return look()
     except Exception as error:
@@ -139,9 +142,10 @@ def _snapshots(
 
 
 def _lacking_since(registry: Registry, deployed: DeployedQuery, snapshot: Manifest | None) -> float:
-    """When the first batch after the snapshot finished, or when the snapshot was taken if that is later.
+    """The time since which the snapshot has been out of date: when the first batch after it finished, or when it was
+    taken if that is later.
 
-    Now, if neither is known.
+    The current time if neither is known.
     """
     behind = registry.first_batch(
         deployed.pipeline, deployed.stage.query, after=-1 if snapshot is None else snapshot.batch

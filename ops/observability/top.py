@@ -28,7 +28,9 @@ Samples = Mapping[str, Mapping[tuple[tuple[str, str], ...], float]]
 
 @dataclass(frozen=True)
 class TaskView:
-    """One task. `batch` is -1 before its first commit, and `recovery` is the completed share of a running restore.
+    """One task's metrics in `rollforward top`.
+
+    `batch` is -1 before its first commit, and `recovery` is the completed share of a running restore.
 
     `snapshot_age_s` is None without a snapshot, and 0 while the newest one holds everything that is committed.
     """
@@ -44,7 +46,7 @@ class TaskView:
 
 @dataclass(frozen=True)
 class QueryView:
-    """One query. The rate is over the last 30 s, or since the driver started.
+    """One query's metrics in `rollforward top`. The rate is over the last 30 s, or since the driver started.
 
     Without a driver's metrics, `lag`, `keys` and `bytes` are as of the newest batch.
     """
@@ -62,7 +64,7 @@ class QueryView:
 
 @dataclass(frozen=True)
 class PipelineView:
-    """One pipeline. `trouble` says why it needs a recovery, or why its metrics are missing."""
+    """One pipeline in `rollforward top`. `trouble` says why it needs a recovery, or why its metrics are missing."""
 
     pipeline: str
     desired: str

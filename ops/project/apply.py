@@ -56,7 +56,7 @@ def apply_entry(
 
 
 def entry_changes(folder: Path, name: str, entry: Entry, settings: Settings, registry: Registry) -> list[QueryChange]:
-    """What `replace_entry` would do to each query."""
+    """What replacing a deployed pipeline's code with that of its `pipelines.toml` entry would do to each query."""
     if entry.is_script:
         return script_changes(_request(folder, name, entry, True), settings, registry)
     return sql_file_changes(settings, registry, name, read_text(folder / entry.file))

@@ -37,7 +37,10 @@ class Backfill(Schedule):
 
 
 class Entry(_Table):
-    """One pipeline. Paths are relative to the folder. Fields named like options of `rollforward deploy` mean the same."""
+    """One pipeline's entry in `pipelines.toml`.
+
+    Paths are relative to the folder. Fields named like options of `rollforward deploy` mean the same.
+    """
 
     file: str
     owners: list[Annotated[str, AfterValidator(check_owner)]] = []
@@ -54,7 +57,7 @@ class Entry(_Table):
 
     @property
     def is_script(self) -> bool:
-        """Whether it is a PySpark script."""
+        """Whether the pipeline's file is a PySpark script, as opposed to SQL."""
         return self.file.lower().endswith(".py")
 
     def backfill_schedule(self) -> BackfillSchedule | None:

@@ -47,7 +47,10 @@ large.writeStream.format("kafka").queryName("large").start(**kafka, topic="large
 
 
 def create_project(folder: Path) -> list[Path]:
-    """Write the files and return them. Raises `InvalidInput`, and writes nothing, if one exists."""
+    """Write a new project's starter files and return their paths.
+
+    Raises `InvalidInput`, and writes nothing, if one exists.
+    """
     paths = [folder / name for name in _FILES]
     if existing := [path.name for path in paths if path.exists()]:
         raise InvalidInput("files already exist", folder=folder, files=", ".join(existing), hint="name another folder")

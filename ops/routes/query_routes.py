@@ -33,7 +33,7 @@ class QueryIn(BaseModel):
 
 
 def query_routes(settings: Settings) -> APIRouter:
-    """The routes. They import the engine when they are first used."""
+    """Build the HTTP routes for SQL queries and key look-ups. They import the engine when they are first used."""
     routes = APIRouter(tags=["queries"])
 
     @routes.post("/query", summary="Run a pull query, a push query or PRINT", response_class=StreamingResponse)
@@ -56,7 +56,7 @@ def query_routes(settings: Settings) -> APIRouter:
         key: Annotated[str, Query(description="The key's value, or a JSON list for a key of several columns.")],
         isolation: Isolation = Isolation.READ_COMMITTED,
     ) -> Response:
-        """A list of the key's rows: none or one, or one for each window."""
+        """Returns a list of the table's rows for one key: none or one, or one for each window."""
         from pipelines.console.look_up import LookUps
 
         state = request.app.state

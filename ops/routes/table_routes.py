@@ -20,7 +20,10 @@ BATCH_HEADER = "Rollforward-Batch"
 
 
 def table_routes(settings: Settings) -> APIRouter:
-    """The routes. They import the decoders when they are first used."""
+    """Build the HTTP routes that list and read a pipeline's tables.
+
+    They import the decoders when they are first used.
+    """
     routes = APIRouter(tags=["tables"])
 
     @routes.get("/pipelines/{name}/tables", summary="List a pipeline's SQL tables with their columns")
@@ -50,7 +53,7 @@ def table_routes(settings: Settings) -> APIRouter:
         request: Request,
         timeout_s: Annotated[float, Query(gt=0, le=600, description="How long to wait for a batch to finish.")] = 60,
     ) -> StreamingResponse:
-        """The `Rollforward-Batch` header has the batch's number."""
+        """Streams the table's rows as of one committed batch, whose number is in the `Rollforward-Batch` header."""
         from pipelines.reads.result_table import TableRead, find_table
 
         row = registry_of(request, settings).pipeline(name)

@@ -80,7 +80,7 @@ def _environment_notices(found: Inspection, settings: Settings) -> Iterator[str]
 
 
 def script_changes(request: Request, settings: Settings, registry: Registry) -> list[QueryChange]:
-    """What `deploy_script` would do to the queries on our engine if it replaced the script. Stores nothing."""
+    """What replacing a deployed script would do to its queries that run on our engine. Stores nothing."""
     body = current_body(settings, registry, require_name(request.pipeline, "pipeline"))
     if body["sql"]:
         require_same_code(request.pipeline, None, {})

@@ -21,7 +21,9 @@ _DRAIN_S = 5.0
 
 @contextmanager
 def filtered_stderr() -> Iterator[int]:
-    """A file descriptor for a child's stdout and stderr."""
+    """Yield a file descriptor for a child process's output, which is copied to stderr without Java's and Spark's
+    startup lines.
+    """
     reading, writing = os.pipe()
     copying = threading.Thread(target=_copy, args=(reading,), daemon=True, name="script-output")
     copying.start()

@@ -53,7 +53,7 @@ def _encodable(text: str, stream: TextIO) -> str:
 
 
 def styled(text: str, style: str = "") -> Text:
-    """Literal text in a rich style, for `show`."""
+    """The text with a style of the `rich` library, for printing. It is never interpreted as markup."""
     return Text(_encodable(printable(text), sys.stdout), style=style)
 
 
@@ -97,7 +97,7 @@ def _json_escape(character: str) -> str:
 def table(
     headers: Sequence[str], rows: Iterable[Sequence[object]], *, thousands: bool = True, paged: bool = False
 ) -> None:
-    """Print `grid` on stdout, without dropping a character. `paged` uses the terminal's pager."""
+    """Print rows as a table on stdout, without dropping a character. `paged` uses the terminal's pager."""
     console, shown = out(), grid(headers, rows, thousands=thousands)
     widths = [_width([column.header, *column.cells]) for column in shown.columns]
     least = _COLUMN_WIDTH_MIN if console.is_terminal else _PIPE_CELL_WIDTH
@@ -116,7 +116,7 @@ def _width(cells: Iterable[object]) -> int:
 
 
 def grid(headers: Sequence[str], rows: Iterable[Sequence[object]], *, thousands: bool = True) -> Table:
-    """Rows under headers. None is a dash, and columns with numbers are right-aligned.
+    """Build a terminal table from headers and rows. None is a dash, and columns with numbers are right-aligned.
 
     Turn `thousands` off for users' data: integers then have no separators, and an empty string is not a dash.
     """
@@ -202,7 +202,9 @@ def timestamp(time_ms: int | None) -> str | None:
 
 @contextmanager
 def progress(title: str) -> Iterator[Progress]:
-    """Yields a function of (step, detail): it updates one line on a terminal, and appends a line anywhere else."""
+    """Yield a function of (step, detail) that shows progress: it updates one line on a terminal, and appends a line
+    anywhere else.
+    """
     console = _console(stderr=True)
     if console.is_terminal:
         with console.status(styled(title)) as status:
