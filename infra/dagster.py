@@ -140,7 +140,7 @@ class Dagster:
         return missing
 
     def stop(self) -> bool:
-        """Stop both processes, first the daemon, because it launches runs. Returns whether any was running."""
+        """Stop Dagster's daemon, which launches runs, and then its webserver. Returns whether either was running."""
         running = [process.stop(self.record(name), grace_s=STOP_GRACE_S) for name in (DAEMON, WEBSERVER, STORAGE)]
         return any(running)
 
@@ -172,7 +172,7 @@ class Dagster:
         return record is not None and process.is_alive(record)
 
     def record(self, name: str) -> Path:
-        """The path of the named process's record."""
+        """The path of the JSON file that identifies the named Dagster process."""
         return self.records / f"{name}.json"
 
     def log(self, name: str) -> Path:

@@ -54,11 +54,12 @@ class Monitoring:
     cache: Path
 
     def installed(self) -> bool:
-        """Whether both programs are on this machine."""
+        """Whether Prometheus and Alertmanager are both installed on this machine."""
         return all(tools.find(name, self.cache) for name in (tools.PROMETHEUS, tools.ALERTMANAGER))
 
     def start(self, watched: Monitored, *, on_step: Callable[[str], None] | None = None) -> list[str]:
-        """Start the programs that are not running, wait until they answer, and return their names.
+        """Start Prometheus and Alertmanager unless they are running, wait until they answer, and return the names of
+        those started.
 
         Raises `ToolMissing` or `StartFailed`.
         """
@@ -85,12 +86,12 @@ class Monitoring:
         return missing
 
     def stop(self) -> bool:
-        """Stop both programs. Returns whether any was running."""
+        """Stop Prometheus and Alertmanager. Returns whether either was running."""
         stopped = [process.stop(self.record(name), grace_s=STOP_GRACE_S) for name in (PROMETHEUS, ALERTMANAGER)]
         return any(stopped)
 
     def record(self, name: str) -> Path:
-        """The path of the named program's process record."""
+        """The path of the JSON file that identifies the process of Prometheus or Alertmanager, whichever is named."""
         return self.records / f"{name}.json"
 
     def port(self, name: str) -> int | None:

@@ -252,7 +252,7 @@ def _boot() -> str:
 
 
 def _is_copied(path: Path | str, leader: psutil.Process) -> bool:
-    """Whether the process was started with a different record file that still exists."""
+    """Whether the process record is a copy: the process was started with a different record file that still exists."""
     mark = _mark(leader)
     try:
         return mark is not None and not os.path.samefile(mark, path)
@@ -262,7 +262,9 @@ def _is_copied(path: Path | str, leader: psutil.Process) -> bool:
 
 
 def _marks(path: Path, record: ProcessRecord | None) -> set[str]:
-    """The marks that this record's processes may have: its path, and its original path if it was moved."""
+    """The values of ROLLFORWARD_PROCESS that identify a record's processes: the record file's path, and its original
+    path if it was moved.
+    """
     leader = _leader(record) if record else None
     return {str(path.resolve()), *filter(None, [_mark(leader) if leader else None])}
 

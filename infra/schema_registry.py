@@ -68,7 +68,7 @@ class SchemaRegistryServer:
 
     @property
     def port(self) -> int | None:
-        """The port of the last start; None if there was none."""
+        """The port on which the Schema Registry was last started, or None if it was never started."""
         return ports.kept(self.home, NAME)
 
     @property

@@ -214,7 +214,7 @@ class Stack:
         return self._status(java_home=None)
 
     def require_own(self) -> None:
-        """Raise `CopiedHome` if this home is a copy of one whose processes are running."""
+        """Raise `CopiedHome` if this data directory is a copy of one whose processes are running."""
         for name in (*PROCESSES, STORAGE, *MONITORS, SCHEMA_REGISTRY, API):
             process.require_own(self._record(name))
 
@@ -265,7 +265,9 @@ class Stack:
         return [SCHEMA_REGISTRY]
 
     def _optional(self) -> tuple[str, ...]:
-        """The optional processes: the monitoring ones, and the registry and the API if this home has ever run them."""
+        """The names of the stack's optional processes: Prometheus and Alertmanager, plus the Schema Registry and the
+        API if this data directory has ever run them.
+        """
         had = (name for name in (SCHEMA_REGISTRY, API) if (self.home / name).exists() or self._record(name).exists())
         return (*MONITORS, *had)
 

@@ -58,7 +58,10 @@ def require(name: str, cache: Path) -> Path:
 
 
 def fetch(cache: Path, progress: Progress = lambda _step, _detail: None) -> None:
-    """Put both packages into the cache, unless they are there or on PATH. Raises ToolMissing where apt cannot be used."""
+    """Download Prometheus and Alertmanager into the cache, unless they are there or on PATH.
+
+    Raises `ToolMissing` where apt cannot be used.
+    """
     with FileLock(cache / "tools.lock", timeout_s=FETCH_TIMEOUT_S):
         for package, programs in PACKAGES.items():
             if not all(find(program, cache) for program in programs):
@@ -86,7 +89,7 @@ def _fetch(package: str, cache: Path) -> None:
 
 
 def unpacked(package: str, cache: Path) -> Path:
-    """The folder in which a package is unpacked, without its dependencies. Fetches it if the cache lacks it."""
+    """The cache folder in which a Debian package is unpacked, without its dependencies. Fetches it if it is missing."""
     with FileLock(cache / "tools.lock", timeout_s=FETCH_TIMEOUT_S):
         if not _folder(cache, package).exists():
             _fetch(package, cache)
