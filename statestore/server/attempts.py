@@ -52,11 +52,16 @@ class StagedAttempt:
 
     @property
     def spools(self) -> tuple[Spool, ...]:
-        """Everything that the commit sends to Kafka."""
+        """The attempt's buffers of records that the commit sends to Kafka: changelog records, results and dead
+        letters.
+        """
         return self.changes, self.expired, self.outputs, self.addressed, self.dead
 
     def add(self, rows: pa.RecordBatch) -> None:
-        """Add one Arrow batch of `SCHEMA` or `ADDRESSED`. Raises `InvalidInput` for a malformed dead letter."""
+        """Stage one Arrow batch of rows (`SCHEMA` or `ADDRESSED`).
+
+        Raises `InvalidInput` for a malformed dead letter.
+        """
         with self._lock:
             self.rows += len(rows)
             self._split_by_destination(rows)
@@ -100,7 +105,9 @@ class StagedAttempt:
             self._held_bytes = 0
 
     def end_part(self, part: int, order: StreamProgress | None, notes: Mapping[str, int]) -> None:
-        """Mark a part as complete, and merge its operator notes, stream time and late count into the attempt's."""
+        """Mark one write stream of the attempt as complete, and merge its stream time, late count and operator notes
+        (named integers, such as cursors) into the attempt's.
+        """
         with self._lock:
             self.notes |= notes
             if order is not None:
@@ -153,7 +160,8 @@ class OpenAttempts:
         self._attempts: dict[tuple[int, int], StagedAttempt] = {}
 
     def join(self, new: StagedAttempt, part: int) -> StagedAttempt:
-        """Register a part, and return the open attempt with the batch and attempt number of `new`, or else `new`.
+        """Register one write stream ("part") of an attempt, and return the open attempt with the batch and attempt
+        number of `new`, or else `new`.
 
         Attempt numbers restart with a new JVM. A part that starts twice therefore belongs to a different attempt, which
         replaces the first. Merging the two would count rows twice.
@@ -169,7 +177,7 @@ class OpenAttempts:
         return staged
 
     def remove(self, staged: StagedAttempt) -> bool:
-        """Forget the attempt. False if it had been replaced or dropped."""
+        """Remove an attempt from the open ones. Returns False if it had already been replaced or dropped."""
         key = (staged.batch, staged.attempt)
         if self._attempts.get(key) is not staged:
             return False

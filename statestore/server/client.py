@@ -217,7 +217,7 @@ class WriteStream:
             self._writer.begin(schema)
 
     def add(self, rows: pa.RecordBatch) -> None:
-        """Send rows of `staging.SCHEMA`."""
+        """Send rows of `staging.SCHEMA` to the store server, to be staged for the commit."""
         with _translated_errors():
             self._writer.write_batch(rows)
 

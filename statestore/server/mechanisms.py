@@ -20,7 +20,10 @@ from statestore.transactions.indexed_batch import ENTRY_OVERHEAD_BYTES
 
 
 class Mechanisms:
-    """The transactional mechanism configured for each of a task's stores. Raises `InvalidConfig` for an unknown one."""
+    """Holds each store's setting for where its uncommitted writes are buffered: in memory or in the secondary store.
+
+    Raises `InvalidConfig` for an unknown setting.
+    """
 
     def __init__(self, store: StoreSpec, config: UncommittedConfig) -> None:
         self._bytes_max = config.bytes_max

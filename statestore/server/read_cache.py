@@ -86,7 +86,9 @@ class EntryCache:
             self._runs.pop()
 
     def _should_merge(self, newest: _Run, older: _Run) -> bool:
-        """Whether to merge two runs. A run may take half of the cache at most, because it is evicted as a whole."""
+        """Whether to merge two sorted runs of the cache: their sizes must be similar, and the result may take half of
+        the cache at most, because a run is evicted as a whole.
+        """
         both = newest.bytes + older.bytes
         return older.bytes <= _MERGE_SIZE_RATIO * newest.bytes and both <= self._bytes_max // 2
 

@@ -218,7 +218,7 @@ class Rewrite:
         order: StreamProgress | None,
         notes: dict[str, int] | None,
     ) -> Rewritten:
-        """Send one task's changed keys and its commit record."""
+        """Send one task's changed keys and its commit record to Kafka, and return the numbers of puts and deletes."""
         spec, store = task.spec, task.spec.store
         next_offset = [task.changelog_offset()]
         puts = deletes = 0

@@ -48,7 +48,7 @@ class RowChecks:
                 self._check_records(topic, rows if matches.true_count == len(rows) else rows.filter(matches))
 
     def check_keys(self, keys: pa.BinaryArray) -> None:
-        """Raises `InvariantBroken` unless the stored keys are this task's."""
+        """Raise `InvariantBroken` unless all these state keys are well-formed and belong to this task."""
         spec = self._spec
         if keys.null_count:
             raise InvariantBroken("a row has no key", task=spec.name)

@@ -57,7 +57,7 @@ _COMMIT_WAIT_S = 60.0
 
 
 class TaskState(Enum):
-    """A task's lifecycle state. The module's docstring shows the transitions."""
+    """A task's lifecycle state: closed, running, or broken by a failure until it is reopened."""
 
     CLOSED = "closed"
     RUNNING = "running"
@@ -284,7 +284,10 @@ class Task:
             raise Unavailable(f"{problem}; the batch will be retried", task=self.spec.name)
 
     def entry(self, key: bytes, isolation: Isolation) -> bytes | None:
-        """The stored value of one stored key."""
+        """Look up one encoded key in the task's store.
+
+        Returns the value as it is stored, or None if the key is missing.
+        """
         return self._running.entry(key, isolation)
 
     def entries(self, lower: bytes | None, upper: bytes | None, isolation: Isolation) -> Iterator[Entry]:

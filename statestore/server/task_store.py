@@ -116,7 +116,7 @@ class TaskStore:
     # Reading.
 
     def forget_reads(self) -> None:
-        """Drop the hashes that earlier attempts have collected."""
+        """Drop the entry hashes that earlier attempts' reads have collected for updating the store's checksum."""
         self._hashes.clear()
 
     def read(self, keys: pa.BinaryArray) -> pa.BinaryArray:
@@ -138,7 +138,10 @@ class TaskStore:
         return RangeScan(cursors, ranges, limit, self.gaps.ends)
 
     def entry(self, key: bytes, isolation: Isolation) -> bytes | None:
-        """The stored value of one stored key."""
+        """Look up one encoded key in the task's store.
+
+        Returns the value as it is stored, or None if the key is missing.
+        """
         return self._placement.get_many(TransactionView(self.transaction, isolation), [key])[0]
 
     def entries(self, lower: bytes | None, upper: bytes | None, isolation: Isolation) -> Iterator[Entry]:
