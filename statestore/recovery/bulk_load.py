@@ -33,7 +33,7 @@ ToEntries = Callable[[Columns], Mapping[str, Entries]]
 
 @contextmanager
 def replacement_database(folder: Path, rocks: RocksConfig, *, copied: Database | None = None) -> Iterator[Database]:
-    """Open a new database next to `folder` (step 1), and flush, close and sync it on exit (step 3).
+    """Open a new database next to `folder` for a bulk load, and flush, close and sync it on exit.
 
     After an error the new directory is unusable.
 
@@ -65,7 +65,7 @@ def load(
     piece_bytes: int,
     headers: bool = False,
 ) -> int:
-    """Ingest a range of the changelog as SST files (step 2), and return the number of records loaded.
+    """Ingest a range of the changelog as SST files, and return the number of records loaded.
 
     placed: converts changelog records to store entries by column family.
     headers: whether `placed` needs the records' headers.

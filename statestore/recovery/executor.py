@@ -345,7 +345,7 @@ class RecoveryExecutor:
             self._database = None
 
     def close(self) -> None:
-        """Release the database after `run` has raised."""
+        """Close the database that a failed recovery has left open."""
         self._close()
 
 

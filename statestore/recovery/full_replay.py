@@ -49,5 +49,5 @@ def rebuild(
 
 
 def stored_entries(records: Columns) -> Entries:
-    """Convert changelog records to entries of a timestamped store. The columnar form of `replay.stored_entries`."""
+    """Convert columns of changelog records to store entries, whose values are prefixed with their timestamps."""
     return Entries(records.keys.fill_null(b""), records.stamped())

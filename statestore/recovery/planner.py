@@ -197,7 +197,9 @@ def _as_reported(option: StrategyOption, best: StrategyOption) -> StrategyOption
 
 
 def _local(spec: TaskSpec, facts: RecoveryFacts, committed: ChangelogPosition) -> list[StrategyOption]:
-    """The strategies that keep the local store: nothing, roll back and roll forward."""
+    """The recovery options that keep the local store (do nothing, roll back, roll forward), each with its cost or the
+    reason that it cannot be used.
+    """
     assert facts.position is not None
     refused = checks.why_not_local(spec, facts, committed)
     if refused:

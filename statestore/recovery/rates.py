@@ -57,7 +57,7 @@ class Rates:
         return self.begin_restore_s + size / self.restore_bytes_per_s.get(scheme, 60e6)
 
     def with_replay(self, records: int, seconds: float) -> Rates:
-        """The rates, updated with a measured replay."""
+        """A copy of the recovery speed estimates, updated with a measured changelog replay."""
         if records < _RECORDS_MIN or seconds <= 0:
             return self
         return replace(
@@ -65,14 +65,14 @@ class Rates:
         )
 
     def with_rebuild(self, records: int, seconds: float) -> Rates:
-        """The rates, updated with a measured bulk load."""
+        """A copy of the recovery speed estimates, updated with a measured bulk load."""
         if records < _RECORDS_MIN or seconds <= 0:
             return self
         now = _moving_average(self.rebuild_records_per_s, _REBUILD_GUESS, records / seconds)
         return replace(self, rebuild_records_per_s=now)
 
     def with_restore(self, size: int, seconds: float, scheme: str) -> Rates:
-        """The rates, updated with a measured snapshot download."""
+        """A copy of the recovery speed estimates, updated with a measured snapshot download."""
         if size < _BYTES_MIN or seconds <= 0:
             return self
         guess = _RESTORE_GUESS.get(scheme, 0.0)
@@ -88,7 +88,7 @@ def _moving_average(before: float, guess: float, now: float) -> float:
 
 
 def load_rates(folder: Path) -> Rates:
-    """Read the rates saved in `folder`, or return the initial values if there are none."""
+    """Read the recovery speed estimates saved in `folder`, or return the initial values if there are none."""
     try:
         fields = json.loads((folder / FILE).read_text())
         restore = {str(k): float(v) for k, v in fields["restore_bytes_per_s"].items()}
@@ -99,7 +99,10 @@ def load_rates(folder: Path) -> Rates:
 
 
 def save_rates(folder: Path, rates: Rates) -> None:
-    """Replace the file atomically. Tasks that finish at the same time overwrite each other, which is harmless."""
+    """Save the recovery speed estimates atomically.
+
+    Tasks that finish together overwrite each other, which is harmless.
+    """
     fields = asdict(rates)
     kept = {name: fields[name] for name in ("replay_records_per_s", "rebuild_records_per_s", "restore_bytes_per_s")}
     # The name includes the thread, because a server recovers its tasks in several threads.
