@@ -17,7 +17,10 @@ _NUMBERS_MAX = 200_000
 
 
 class _EncodedStep(NamedTuple):
-    """An encoded `HistoryEntry`, and how much it counts towards `_NUMBERS_MAX`."""
+    """One batch's entry in a task's history, encoded as JSON.
+
+    `numbers` is its weight towards the history's size limit.
+    """
 
     batch: int
     numbers: int
@@ -63,11 +66,11 @@ class BatchHistory:
         self._numbers -= self._steps.popleft().numbers
 
     def since_last(self) -> tuple[HistoryEntry, ...]:
-        """The whole history, oldest first."""
+        """The task's committed batches since its last snapshot, oldest first."""
         return tuple(HistoryEntry.decode(kept.body) for kept in self._steps)
 
     def forget(self, batch: int) -> None:
-        """Drop the steps before `batch`, which a snapshot now holds.
+        """Drop the history entries before `batch`, which a snapshot now holds.
 
         The next snapshot's history starts with `batch`.
         """

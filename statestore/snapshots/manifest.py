@@ -68,7 +68,9 @@ class HistoryEntry:
 
 @dataclass(frozen=True)
 class Manifest:
-    """A snapshot's manifest; the module's docstring describes the fields.
+    """A snapshot's manifest: the task and batch that it belongs to, its files and its checksum.
+
+    The module's docstring describes the fields.
 
     `stores` gives each changelog's topic id and next offset after `batch`.
     """
@@ -97,7 +99,7 @@ class Manifest:
         return sum(file.bytes for file in self.files)
 
     def encode(self) -> bytes:
-        """The JSON that is written to object storage."""
+        """The manifest as the JSON that is written to object storage."""
         return _json(self)
 
 

@@ -37,7 +37,7 @@ class Repository:
         return sorted(batch for batch in found if batch is not None)
 
     def read(self, batch: int) -> Manifest:
-        """One manifest. Raises `ObjectMissing`, `DataCorrupted`, `FormatUnsupported`."""
+        """Read the manifest of a batch's snapshot. Raises `ObjectMissing`, `DataCorrupted` or `FormatUnsupported`."""
         key = self.layout.manifest(batch)
         manifest = parse(self.objects.get(key), key)
         if manifest.batch != batch:
@@ -75,6 +75,6 @@ class Repository:
         return all(info is not None and info.bytes == file.bytes for info, file in found)
 
     def files(self) -> dict[str, ObjectInfo]:
-        """Every stored file, by its sha256."""
+        """List the data files of all the task's snapshots in object storage, keyed by SHA-256."""
         found = ((self.layout.sha256_of(info.key), info) for info in self.objects.list(self.layout.files))
         return {sha256: info for sha256, info in found if sha256 is not None}

@@ -38,7 +38,7 @@ class Snapshots:
             self.objects.head("connect")
 
     def repository(self, spec: TaskSpec, batches_topic_id: str) -> Repository:
-        """The task's snapshots."""
+        """The repository through which one task's snapshots in object storage are listed and read."""
         return Repository(self.objects, layout_of(spec, batches_topic_id))
 
     def close(self) -> None:
