@@ -169,7 +169,7 @@ def _task_history(
 
 
 def _has_diverged(spec: TaskSpec, manifest: Manifest, found: RecoveryFacts) -> bool:
-    """Whether the snapshot diverges from the committed history. Its steps cannot be trusted then."""
+    """Whether the snapshot diverges from the committed history. Its list of earlier batches cannot be trusted then."""
     reason = why_snapshot_diverged(spec, manifest, found)
     if reason:
         log.error("snapshot does not match the committed history", task=spec.name, batch=manifest.batch, error=reason)
@@ -177,7 +177,7 @@ def _has_diverged(spec: TaskSpec, manifest: Manifest, found: RecoveryFacts) -> b
 
 
 def _near(repository: Repository, batch: int | None, at_ms: int | None) -> Iterator[Manifest]:
-    """The manifests around a batch or a time, newest first."""
+    """Yield the manifests of the few snapshots just after and before a batch or a time, newest first."""
     after: list[Manifest] = []
     before = 0
     at_most = None

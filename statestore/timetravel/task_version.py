@@ -117,9 +117,10 @@ class TaskVersions:
         return found, "; ".join(reasons)
 
     def _why_not(self, manifest: Manifest, step: HistoryEntry) -> str:
-        """Run recovery's checks on the snapshot as if `step` were the last commit.
+        """Why the snapshot cannot be the starting point for building the past batch `step`, or "" if it can.
 
-        Tombstone retention is not checked, because reading the tail detects compaction directly.
+        Runs recovery's checks as if `step` were the last commit. Tombstone retention is not checked, because reading
+        the changelog detects compaction directly.
         """
         assert self._facts.position is not None
         stores = {
@@ -131,7 +132,7 @@ class TaskVersions:
         return why_not_snapshot(self.spec, manifest, facts, stores[self.spec.store.name])
 
     def _why_unreadable(self, step: HistoryEntry) -> str:
-        """Why a windowed store cannot be read at this step, or "" if it can."""
+        """Why a windowed store cannot be read as of this past batch, or "" if it can."""
         if self.spec.store.retention_ms is None or step.order is not None:
             return ""
         return "stream time was not recorded, so the windows in retention cannot be determined"
@@ -301,7 +302,11 @@ class TaskVersions:
         return [candidate.manifest for candidate in self._facts.snapshots if candidate.manifest is not None]
 
     def _nearest_before(self, near: int) -> HistoryEntry | None:
-        """The fallback start if no chain reaches `near`: the latest snapshot before it, or else the empty store."""
+        """The batch to replay from if no gapless history reaches batch `near`: that of the latest snapshot up to it, or
+        else the empty store's.
+
+        None if neither is available.
+        """
         batches = [m.batch for m in self._manifests() if m.batch <= near and m.batch in self.history.steps]
         if batches:
             return self.history.steps[max(batches)]
@@ -309,10 +314,10 @@ class TaskVersions:
 
 
 def _first_lost(start: int, end: int, markers: set[int]) -> int | None:
-    """The first offset from `start` to `end` (exclusive) that is not in `markers`, or None."""
+    """The first changelog offset from `start` to `end` (exclusive) that `markers` does not account for, or None."""
     return next((offset for offset in range(start, end) if offset not in markers), None)
 
 
 def _last_complete_batch(chain: Sequence[HistoryEntry], store: str, lost: int) -> int:
-    """The last batch that ends before the lost record."""
+    """The last batch whose changelog records all come before the missing record at offset `lost`."""
     return max(step.batch for step in chain if step.offsets[store] <= lost)
