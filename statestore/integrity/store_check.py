@@ -66,7 +66,7 @@ class StoreCheck:
             return replace(self.with_changelog(spec, database, how.percent), digest_differs=by_digest is not None)
 
     def with_changelog(self, spec: TaskSpec, database: TaskDatabase, percent: float) -> VerificationResult:
-        """Compare key by key with the changelog."""
+        """Compare a task's store, or a sample of it, key by key with its changelog."""
 
         def progressed(done: int, total: int) -> None:
             self.on_progress(spec.name, f"{done:,} of {total:,} offsets")

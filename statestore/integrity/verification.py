@@ -182,7 +182,10 @@ def _name_of(base: StartingPoint) -> str:
 
 
 def _by_digest(spec: TaskSpec, database: TaskDatabase, past: TaskVersions, batch: int) -> VerificationResult | None:
-    """Compare the store's checksum with that of a complete snapshot of the same batch; None if there is no such one."""
+    """Compare the store's checksum with that of a complete snapshot of the same batch.
+
+    None if there is no such snapshot.
+    """
     bases, _ = past.bases(batch)
     manifest = bases[0].manifest if bases else None
     if manifest is None or manifest.digest is None or len(bases[0].chain) > 1 or not past.has_all_files(manifest):
