@@ -63,7 +63,7 @@ def _code(error: ClientError) -> str:
 
 
 class S3Objects(ObjectStore):
-    """Objects of one bucket. The bucket has to exist."""
+    """An object store under a prefix of one S3 bucket. The bucket has to exist."""
 
     def __init__(self, bucket: str, prefix: str, config: ObjectsConfig) -> None:
         self._bucket = bucket
@@ -219,7 +219,10 @@ class S3Objects(ObjectStore):
                 )
 
     def _delete(self, names: Sequence[str]) -> Sequence[dict[str, str]]:
-        """Delete objects, and return the per-object errors. Falls back to one request per object if it must."""
+        """Delete objects, and return the per-object errors.
+
+        Falls back from a bulk request to one request per object.
+        """
         try:
             objects = {"Objects": [{"Key": name} for name in names], "Quiet": True}
             errors: Sequence[dict[str, str]] = self._client.delete_objects(Bucket=self._bucket, Delete=objects).get(

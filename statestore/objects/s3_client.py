@@ -21,7 +21,10 @@ _CHECKSUM_OPTIONS = ("request_checksum_calculation", "response_checksum_validati
 
 
 def new_client(config: ObjectsConfig) -> Any:
-    """Credentials come from boto3's own chain, or from the profile `default` of `config.credentials_file`."""
+    """Create a boto3 S3 client.
+
+    Credentials come from boto3's own chain, or from the profile `default` of `config.credentials_file`.
+    """
     # Many other servers reject the CRC32 checksums that boto3 adds by default. The AWS_ variables still decide if set.
     checksums = [name for name in _CHECKSUM_OPTIONS if config.endpoint_url and f"AWS_{name.upper()}" not in os.environ]
     client = boto3.Session(botocore_session=_session(config.credentials_file)).client(
@@ -44,7 +47,7 @@ def new_client(config: ObjectsConfig) -> Any:
 
 
 def _add_content_md5(request: Any, **_: Any) -> None:
-    """Older servers require this header of a multi-object deletion."""
+    """Add the Content-MD5 header to a request. Older S3 servers require it for a multi-object deletion."""
     if "Content-MD5" not in request.headers:
         digest = hashlib.md5(request.body, usedforsecurity=False).digest()
         request.headers["Content-MD5"] = base64.b64encode(digest).decode()
