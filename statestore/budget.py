@@ -19,17 +19,17 @@ class UncommittedBudget:
         self._lock = Lock()
 
     def join(self, task: object) -> None:
-        """Add a task that shares the budget. Idempotent."""
+        """Add a task to those that share the memory budget. Idempotent."""
         with self._lock:
             self._tasks.add(task)
 
     def leave(self, task: object) -> None:
-        """Remove a task, which enlarges the share of the others."""
+        """Remove a task from the shared memory budget, which enlarges the share of the other tasks."""
         with self._lock:
             self._tasks.discard(task)
 
     @property
     def share_bytes(self) -> int:
-        """The current share of each task."""
+        """The bytes of uncommitted data that each task may keep: the budget divided by the number of tasks."""
         with self._lock:
             return self.bytes_max // max(1, len(self._tasks))

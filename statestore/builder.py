@@ -61,11 +61,11 @@ class StoreBuilder(Generic[T]):
         return replace(self, caching_enabled=True)
 
     def with_caching_disabled(self) -> Self:
-        """Write and log every put."""
+        """Turn off the record cache, so that every put goes straight to the store and its changelog."""
         return replace(self, caching_enabled=False)
 
     def with_logging_enabled(self, topic_config: Mapping[str, str] | None = None) -> Self:
-        """Keep a changelog. `topic_config` overrides the topic settings of the store type."""
+        """Give the store a changelog topic. `topic_config` overrides the store type's settings for that topic."""
         return replace(self, logging_enabled=True, topic_config=topic_config or {})
 
     def with_logging_disabled(self) -> Self:
@@ -79,7 +79,7 @@ class StoreBuilder(Generic[T]):
         return changelog_topic.configured(self.supplier.get().changelog_config(), topic=self.topic_config)
 
     def build(self, defaults: StoreDefaults | None = None, *, cache: RecordCache | None = None) -> T:
-        """A new, unopened store. `cache` is required if caching is enabled."""
+        """Build a new, unopened store. `cache`, the task's record cache, is required if caching is enabled."""
         if self.caching_enabled and cache is None:
             raise ValueError(f"store {self.name} has caching enabled, but no RecordCache was passed as cache")
         used = cache if self.caching_enabled else None
@@ -93,7 +93,9 @@ _WITH_TIMES: dict[type[Kind], type[Kind]] = {KeyValue: TimestampedKeyValue, Wind
 
 
 class TimestampedBuilder(StoreBuilder[T]):
-    """A builder of timestamped stores.
+    """A builder of stores that keep a timestamp with each value.
+
+    It makes a plain in-memory supplier timestamped, since such a store has no stored format to preserve.
 
     It upgrades a plain in-memory supplier, which has no stored format to preserve.
     """

@@ -134,7 +134,7 @@ class _ReadOnlyTransaction(DirectTransaction):
         _refuse(self.store)
 
     def drop(self, space: str) -> None:
-        """Does nothing: the owner drops expired segments, and reads skip them anyway."""
+        """Ignore a request to drop a column family: the owning process drops expired segments, and reads skip them."""
 
 
 def _refuse(store: str) -> NoReturn:

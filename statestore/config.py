@@ -68,7 +68,7 @@ class StoreSpec:
 
 @dataclass(frozen=True)
 class UncommittedConfig:
-    """Where a pipeline's task keeps a batch until it commits.
+    """Settings for where a pipeline's task keeps a batch's writes until it commits.
 
     mechanism: the value of the default `TransactionalMechanism`.
     bytes_max: the memory budget. It applies separately to staged rows, uncommitted writes and the producer's queue.
@@ -99,7 +99,7 @@ class TaskSpec:
 
     @property
     def transactional_id(self) -> str:
-        """`<pipeline>-<task id>`."""
+        """The task's Kafka transactional id, `<pipeline>-<task id>`."""
         return f"{self.pipeline}-{self.name}"
 
 
@@ -242,10 +242,10 @@ class StreamConfig:
 
     @property
     def transactional_id(self) -> str:
-        """`<application>-<partition>`."""
+        """The task's Kafka transactional id, `<application>-<partition>`."""
         return f"{self.application}-{self.partition}"
 
     @property
     def task_folder(self) -> Path:
-        """The task's own folder."""
+        """The task's state folder, `<folder>/<application>/<partition>`."""
         return self.folder / self.application / str(self.partition)

@@ -40,7 +40,10 @@ class ChangelogRecord:
 
 
 RestoreCallback = Callable[[Sequence[ChangelogRecord]], None]
-"""Puts changelog records into a store, in their order; only key, value, time and headers of each are to be read."""
+"""A callback that applies changelog records to a store, in order.
+
+It may read only each record's key, value, timestamp and headers.
+"""
 
 
 @dataclass(frozen=True)
@@ -67,7 +70,10 @@ class StoreVersion:
 
 
 class StoreContext(ABC):
-    """What a store receives in `init`. `record` is the `RecordContext` being processed, or None."""
+    """The task's services for a state store, passed to `init`: registration, changelog writes and metrics.
+
+    `record` is the input record being processed, or None.
+    """
 
     metrics: Metrics
     record: RecordContext | None = None
@@ -108,7 +114,7 @@ class StoreContext(ABC):
 
     @abstractmethod
     def version_entries(self, store: str, version: StoreVersion) -> tuple[str, Changes]:
-        """The column family and entries that store `version`."""
+        """Encode a store's checkpoint for writing. Returns its column family and its key-value entries."""
 
     @abstractmethod
     def log(self, record: ChangelogRecord) -> None:

@@ -243,12 +243,12 @@ def arm(folder: Path, name: str, *, passes: int = 0, with_signal: str = "SIGKILL
 
 
 def is_armed(folder: Path, name: str) -> bool:
-    """True until the point has fired."""
+    """Whether the failpoint is armed and has not fired yet."""
     return (folder / name).exists()
 
 
 def reach(name: str) -> None:
-    """Send this process the armed signal if the point is armed and its passes are used up."""
+    """Mark a failpoint in the code. If a test has armed it and its skip count is used up, signal this process."""
     if FOLDER is None:
         return
     point = Path(FOLDER, name)

@@ -18,7 +18,7 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class LostInput:
-    """A loss that `StreamConfig.accept_loss` let pass: the task was at `committed_offset` and resumed at `resumed_at`.
+    """Lost input that `StreamConfig.accept_loss` tolerated: the task resumed at `resumed_at`, not `committed_offset`.
 
     `resumed_at` is higher if records were deleted before the task read them, and lower if the topic was truncated.
     If `recreated` is set, the topic was deleted and created again: `resumed_at` is the start of the new topic, and
@@ -33,7 +33,7 @@ class LostInput:
 
 
 class Inputs:
-    """The input partitions of one task."""
+    """Decides where a task resumes each input partition, and detects input records that Kafka has lost."""
 
     def __init__(self, config: StreamConfig, reader: Reader) -> None:
         self._config = config
@@ -45,7 +45,9 @@ class Inputs:
     def resume(
         self, committed: Mapping[TopicPartition, int], committed_ids: Mapping[str, str], ids: Mapping[str, str]
     ) -> dict[TopicPartition, int]:
-        """The next offset of each input; the log start for a new one. Raises `Unrecoverable` for a loss not accepted.
+        """The offset at which to resume each input partition; the log start for a new one.
+
+        Raises `Unrecoverable` if input was lost and `accept_loss` is not set.
 
         `ids` are the current topic ids, and `committed_ids` those of the last commit, where it has them.
         """
@@ -83,7 +85,7 @@ class Inputs:
             )
 
     def skipped(self, where: TopicPartition, offset: int) -> None:
-        """Record that the program skipped `offset`, so that `require_no_loss` checks it."""
+        """Remember a gap in the consumed offsets, so that the next commit checks whether records were deleted there."""
         self._gaps.setdefault(where, offset)
 
     def require_no_loss(self) -> None:

@@ -37,7 +37,7 @@ _NOTHING: Iterator[Any] = iter(())
 
 
 def piece_sizes(largest: int) -> Iterator[int]:
-    """Yield growing piece sizes up to `largest`. They start small because most reads need only a few entries."""
+    """Yield growing chunk sizes for a scan, up to `largest`. They start small because most reads need few entries."""
     size = _FIRST
     while True:
         yield size
@@ -51,14 +51,20 @@ class Flat(chain[T]):
 
     @classmethod
     def of(cls, pieces: Iterator[list[T]]) -> Self:
-        """Flatten the pieces. Consume either the entries or `pieces`, never both."""
+        """Flatten an iterator of lists into an iterator of entries.
+
+        Consume either the entries or `pieces`, never both.
+        """
         flat = cast(Self, cls.from_iterable(pieces))
         flat.pieces = pieces
         return flat
 
 
 def in_pieces(entries: Iterable[T]) -> Iterator[list[T]]:
-    """The entries as lists: a `Flat`'s own, or new ones of `piece_sizes`. `entries` must not be partly consumed."""
+    """Split the entries into lists of growing size, or reuse the lists behind a `Flat` iterator.
+
+    `entries` must not be partly consumed.
+    """
     return entries.pieces if isinstance(entries, Flat) else _cut_up(entries)
 
 
@@ -133,7 +139,7 @@ class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
         self._piece.clear()
 
     def _next_piece(self) -> Iterator[tuple[K, V]] | None:
-        """An iterator over the rest of the current piece, or else over the next piece. None at the end."""
+        """An iterator over the rest of the current list of entries, or else over the next list. None at the end."""
         while not length_hint(self._left):
             if self._closed_reason:
                 raise InvalidStateStore(self._closed_reason)

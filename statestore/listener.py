@@ -37,19 +37,19 @@ class RestoreListener:
     """
 
     def on_restore_start(self, restoring: Restoring) -> None:
-        """A restore starts."""
+        """Called when a store starts to restore from its changelog."""
 
     def on_batch_restored(self, restoring: Restoring, *, offset: int, records: int) -> None:
-        """Another `records` records were restored, up to `offset`."""
+        """Called after each restored batch, with its number of `records` and the changelog `offset` reached."""
 
     def on_restore_end(self, restoring: Restoring, *, records: int) -> None:
-        """The restore is complete, with `records` records in total."""
+        """Called when a store's restore is complete, with the total number of `records` restored."""
 
     def on_restore_suspended(self, restoring: Restoring, *, records: int) -> None:
-        """The restore was interrupted after `records` records."""
+        """Called when a store's restore is interrupted, with the number of `records` restored so far."""
 
     def on_snapshot_downloaded(self, *, done: int, total: int) -> None:
-        """`done` of `total` bytes of a snapshot are downloaded. Only pipelines use snapshots."""
+        """Called when `done` of `total` bytes of a snapshot have been downloaded. Only pipelines use snapshots."""
 
 
 @contextmanager
@@ -165,7 +165,7 @@ class RestoreMeter(RestoreListener):
             self._now = None
 
     def figures(self) -> dict[str, Any] | None:
-        """`unit`, `amount`, `percent`, `per_second` and `left_s` of the running restore; None if there is none."""
+        """The running restore's progress: `unit`, `amount`, `percent`, `per_second` and `left_s`. None if none runs."""
         return self._now
 
     def _begin(self, unit: str) -> None:

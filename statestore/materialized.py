@@ -68,15 +68,15 @@ class Materialized(Generic[K, V]):
         return replace(self, caching_enabled=True)
 
     def with_caching_disabled(self) -> Self:
-        """Write and log every put."""
+        """Turn off the record cache, so that every put goes straight to the store and its changelog."""
         return replace(self, caching_enabled=False)
 
     def with_logging_enabled(self, topic_config: Mapping[str, str] | None = None) -> Self:
-        """Keep a changelog."""
+        """Give the store a changelog topic. `topic_config` overrides the store type's settings for that topic."""
         return replace(self, logging_enabled=True, topic_config=topic_config or {})
 
     def with_logging_disabled(self) -> Self:
-        """Keep no changelog."""
+        """Keep no changelog topic for the store."""
         return replace(self, logging_enabled=False, topic_config={})
 
     def with_transactionality_enabled(self) -> Self:
@@ -88,7 +88,7 @@ class Materialized(Generic[K, V]):
         return replace(self, transactionality=False)
 
     def store_supplier(self, kind: type[Kind] | None = None, **options: Any) -> StoreSupplier[Any] | None:
-        """The supplier that was given, or else a new one for the store class `kind`. None if there is neither."""
+        """The configured store supplier, or else a new one for the store class `kind`. None if there is neither."""
         supplier = self.supplier
         if supplier is None and kind is not None and self.store_name is not None:
             kept = {} if self.retention_ms is None else {"retention_ms": self.retention_ms}
@@ -103,7 +103,7 @@ class Materialized(Generic[K, V]):
         windows: Windows | None = None,
         **options: Any,
     ) -> StoreBuilder[T]:
-        """A builder with these settings. Caching is left out for stores that cannot be cached.
+        """Create a store builder with these settings. Caching is left out for stores that cannot be cached.
 
         Raises `TypeError` if a serde is missing, or if there is neither a supplier nor a name and `kind`.
 
@@ -126,7 +126,10 @@ class Materialized(Generic[K, V]):
         return builder.with_logging_disabled()
 
     def transactional(self, defaults: StoreDefaults | None = None) -> bool:
-        """Whether the store will be transactional. This value decides first, then the supplier, then the defaults."""
+        """Whether the store will be transactional.
+
+        An explicit setting decides first, then the supplier, then the defaults.
+        """
         if self.transactionality is not None:
             return self.transactionality
         if self.supplier is not None:
@@ -150,15 +153,15 @@ class StreamJoined:
     transactionality: bool | None = None
 
     def with_transactionality_enabled(self) -> Self:
-        """Make both stores transactional."""
+        """Make both stores of the stream-stream join transactional."""
         return replace(self, transactionality=True)
 
     def with_transactionality_disabled(self) -> Self:
-        """Make neither store transactional."""
+        """Make both stores of the stream-stream join non-transactional."""
         return replace(self, transactionality=False)
 
     def store_suppliers(self) -> tuple[StoreSupplier[Any] | None, StoreSupplier[Any] | None]:
-        """The suppliers of this side and of the other side."""
+        """The store suppliers of the join's two sides, with the join's transactional setting applied."""
         this, other = self.this_supplier, self.other_supplier
         return (
             None if this is None else this.with_transactionality(self.transactionality),

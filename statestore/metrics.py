@@ -117,5 +117,8 @@ def _sensor(sensors: dict[tuple[str, str], _Sensor], name: str, store: str, now_
 
 
 def _of(store: str, known: Mapping[tuple[str, str], T]) -> list[tuple[str, T]]:
-    """One store's (name, value) pairs. Iterates over a copy, because the writer may be adding more."""
+    """One store's (metric name, value) pairs, sorted by name.
+
+    Iterates over a copy, as the writer may be adding more.
+    """
     return sorted(((name, one) for (owner, name), one in list(known.items()) if owner == store), key=itemgetter(0))

@@ -25,7 +25,7 @@ class Position:
         object.__setattr__(self, "offsets", MappingProxyType(frozen))
 
     def advanced(self, topic: str, partition: int, offset: int) -> Position:
-        """A copy that includes this offset. A lower offset than the known one changes nothing."""
+        """A copy of the position with this topic partition advanced to `offset`. A lower offset changes nothing."""
         partitions = self.offsets.get(topic, {})
         if partitions.get(partition, -1) >= offset:
             return self
@@ -40,7 +40,7 @@ class Position:
         return result
 
     def of(self, partition: int) -> Position:
-        """The position restricted to one partition number, which is all that a task's store reads."""
+        """A copy of the position with only this partition number of each topic, which is all that a task reads."""
         found = {topic: offsets[partition] for topic, offsets in self.offsets.items() if partition in offsets}
         return Position({topic: {partition: offset} for topic, offset in found.items()})
 
@@ -53,19 +53,20 @@ class Position:
         )
 
     def to_json(self) -> str:
-        """Canonical JSON: equal positions give equal strings."""
+        """Serialize the offsets by topic and partition as canonical JSON: equal positions give equal strings."""
         plain = {topic: {str(p): o for p, o in sorted(ps.items())} for topic, ps in sorted(self.offsets.items())}
         return json.dumps(plain, separators=(",", ":"))
 
     @classmethod
     def from_json(cls, text: str) -> Position:
-        """Reads what `to_json` wrote."""
+        """Parse a position from JSON of the form `{topic: {partition: offset}}`."""
         return cls({topic: {int(p): int(o) for p, o in ps.items()} for topic, ps in json.loads(text).items()})
 
     def to_bytes(self) -> bytes:
-        """Serialize as Kafka Streams does: version 0, then 4-byte counts and lengths and 8-byte offsets, big-endian.
+        """Serialize the position in Kafka Streams' binary format.
 
-        Kafka Streams sizes its buffer in bits instead of bytes and sends all of it, so the result is padded with zeros.
+        That is version 0, then 4-byte counts and lengths and 8-byte offsets, big-endian. Kafka Streams sizes its buffer
+        in bits instead of bytes and sends all of it, so the result is padded with zeros.
         """
         parts = [struct.pack(">bi", 0, len(self.offsets))]
         room = 8 + 32
@@ -78,7 +79,7 @@ class Position:
 
     @classmethod
     def from_bytes(cls, raw: bytes) -> Position:
-        """Parse Kafka Streams' format. Raises `FormatUnsupported` for a version other than 0."""
+        """Parse a position from Kafka Streams' binary format. Raises `FormatUnsupported` for a version other than 0."""
         version, topics = struct.unpack_from(">bi", raw)
         if version != 0:
             raise FormatUnsupported("the position header has an unsupported version", found=version, supported=0)

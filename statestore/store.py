@@ -64,7 +64,7 @@ class StateStore(ABC):
 
     @abstractmethod
     def is_open(self) -> bool:
-        """True between `init` and `close`."""
+        """Whether the store is open: true between `init` and `close`."""
 
     def commit(self, offset: int | None) -> None:
         """Commit all writes since the last commit, together with `offset`.
@@ -118,7 +118,7 @@ class KeyValueStore(StateStore):
         return existing
 
     def put_all(self, entries: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """`put` each entry in the order given."""
+        """Write each (key, value) pair in the order given. A value of None deletes the key."""
         for key, value in entries:
             self.put(key, value)
 
@@ -149,15 +149,15 @@ class KeyValueStore(StateStore):
     def reverse_range(
         self, lower: bytes | None, upper: bytes | None, isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> StoreIterator[bytes, bytes]:
-        """`range`, descending."""
+        """Iterate over the entries between two keys, both inclusive, in descending key order. None is an open end."""
         return self.scan(lower=lower, upper=upper, reverse=True, isolation=isolation)
 
     def all(self, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> StoreIterator[bytes, bytes]:
-        """Every entry, ascending."""
+        """Iterate over every key and value, in ascending key order."""
         return self.scan(lower=None, upper=None, isolation=isolation)
 
     def reverse_all(self, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> StoreIterator[bytes, bytes]:
-        """Every entry, descending."""
+        """Iterate over every key and value, in descending key order."""
         return self.scan(lower=None, upper=None, reverse=True, isolation=isolation)
 
     def prefix_scan(

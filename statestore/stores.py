@@ -54,7 +54,7 @@ def persistent_key_value_store(
 
 
 def persistent_transactional_key_value_store(name: str, *, mechanism: _Mechanism = None) -> StoreSupplier[KeyValue]:
-    """`persistent_key_value_store` with `transactional=True`."""
+    """A transactional, sorted key-value store in RocksDB."""
     return persistent_key_value_store(name, True, mechanism=mechanism)
 
 
@@ -68,7 +68,7 @@ def persistent_timestamped_key_value_store(
 def persistent_transactional_timestamped_key_value_store(
     name: str, *, mechanism: _Mechanism = None
 ) -> StoreSupplier[TimestampedKeyValue]:
-    """`persistent_timestamped_key_value_store` with `transactional=True`."""
+    """A transactional, sorted key-value store in RocksDB that keeps a timestamp with each value."""
     return persistent_timestamped_key_value_store(name, True, mechanism=mechanism)
 
 
@@ -121,7 +121,10 @@ def persistent_transactional_versioned_key_value_store(
     *,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[Versioned]:
-    """`persistent_versioned_key_value_store` with `transactional=True`."""
+    """A transactional store in RocksDB that keeps each key's earlier values and can be read as of a timestamp.
+
+    `persistent_versioned_key_value_store` describes the arguments.
+    """
     return persistent_versioned_key_value_store(name, history_retention, segment_interval, True, mechanism=mechanism)
 
 
@@ -133,7 +136,10 @@ def in_memory_versioned_key_value_store(
     *,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[Versioned]:
-    """`persistent_versioned_key_value_store`, but in memory."""
+    """A store in memory that keeps each key's earlier values and can be read as of a timestamp.
+
+    `persistent_versioned_key_value_store` describes the arguments.
+    """
     return StoreSupplier(
         name,
         Versioned,
@@ -180,7 +186,10 @@ def persistent_transactional_window_store(
     segment_interval: Duration | None = None,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[Window]:
-    """`persistent_window_store` with `transactional=True`."""
+    """A transactional store in RocksDB with a value per key and time window.
+
+    `persistent_window_store` describes the arguments.
+    """
     return persistent_window_store(
         name,
         retention,
@@ -202,7 +211,10 @@ def persistent_timestamped_window_store(
     segment_interval: Duration | None = None,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[TimestampedWindow]:
-    """`persistent_window_store` with a timestamp kept for each value."""
+    """A store in RocksDB with a value and its timestamp per key and time window.
+
+    `persistent_window_store` describes the arguments.
+    """
     options = _windows(retention, window_size, retain_duplicates, segment_interval)
     return StoreSupplier(name, TimestampedWindow, options, transactionality=transactional, mechanism=mechanism)
 
@@ -216,7 +228,10 @@ def persistent_transactional_timestamped_window_store(
     segment_interval: Duration | None = None,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[TimestampedWindow]:
-    """`persistent_timestamped_window_store` with `transactional=True`."""
+    """A transactional store in RocksDB with a value and its timestamp per key and time window.
+
+    `persistent_window_store` describes the arguments.
+    """
     return persistent_timestamped_window_store(
         name,
         retention,
@@ -237,7 +252,7 @@ def in_memory_window_store(
     *,
     mechanism: _Mechanism = None,
 ) -> StoreSupplier[Window]:
-    """`persistent_window_store`, but in memory."""
+    """A store in memory with a value per key and time window. `persistent_window_store` describes the arguments."""
     options = _windows(retention, window_size, retain_duplicates, None)
     return StoreSupplier(name, Window, options, persistent=False, transactionality=transactional, mechanism=mechanism)
 
@@ -266,14 +281,17 @@ def persistent_session_store(
 def persistent_transactional_session_store(
     name: str, retention: Duration, *, segment_interval: Duration | None = None, mechanism: _Mechanism = None
 ) -> StoreSupplier[Session]:
-    """`persistent_session_store` with `transactional=True`."""
+    """A transactional store in RocksDB with a value per key and session.
+
+    `persistent_session_store` describes the arguments.
+    """
     return persistent_session_store(name, retention, True, segment_interval=segment_interval, mechanism=mechanism)
 
 
 def in_memory_session_store(
     name: str, retention: Duration, transactional: bool | None = None, *, mechanism: _Mechanism = None
 ) -> StoreSupplier[Session]:
-    """`persistent_session_store`, but in memory."""
+    """A store in memory with a value per key and session. `persistent_session_store` describes the arguments."""
     options = {"retention_ms": to_ms(retention)}
     return StoreSupplier(name, Session, options, persistent=False, transactionality=transactional, mechanism=mechanism)
 

@@ -187,7 +187,7 @@ class StreamTask:
 
     @property
     def lost_input(self) -> list[LostInput]:
-        """The losses of input that this object has accepted because `accept_loss` is set."""
+        """The input losses that this task has tolerated, instead of failing, because `accept_loss` is set."""
         return list(self._lost)
 
     # Processing.
@@ -276,7 +276,7 @@ class StreamTask:
                 session.outbox.send()
 
     def commit(self) -> None:
-        """Commit all taken records with their writes and outputs, or none of them.
+        """Commit the offsets of all processed records together with their store writes and outputs, or none of them.
 
         Raises `Unavailable` if a retry can help: open the task if it is closed, then seek to `next_offset`. The other
         errors are final: `Fenced` if another instance owns the task, `InvalidInput` if Kafka rejects a record,
@@ -306,9 +306,9 @@ class StreamTask:
         self._sent_at_s = self._clock()
 
     def _commit_past_markers(self) -> None:
-        """Before a clean stop, commit the offsets past trailing markers.
+        """Before a clean stop, commit the input offsets past any trailing Kafka transaction markers.
 
-        All work is committed, so errors are only logged.
+        All work is already committed, so errors are only logged.
         """
         session = self.session
         try:
@@ -336,9 +336,7 @@ class StreamTask:
 
     @contextmanager
     def _resolving_failures(self) -> Iterator[None]:
-        """Wrap Kafka writes: close the task if it is fenced, and after other failures find out whether the commit
-        happened.
-        """
+        """Wrap Kafka writes: close the task if it is fenced, and after other errors check if the commit happened."""
         session = self.session
         number = session.note.number + 1
         try:

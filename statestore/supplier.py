@@ -30,7 +30,7 @@ S = TypeVar("S", bound=Kind)
 S2 = TypeVar("S2", bound=Kind)
 
 Duration = timedelta | int
-"""A `timedelta`, or a whole number of milliseconds."""
+"""A duration: a `timedelta`, or an integer number of milliseconds."""
 
 _CACHED: dict[type[Kind], type[Kind]] = {
     KeyValue: CachedKeyValue,
@@ -86,7 +86,10 @@ class StoreSupplier(Generic[S]):
         return self.mechanism is not None or (defaults or StoreDefaults()).transactional
 
     def with_transactionality(self, transactional: bool | None) -> StoreSupplier[S]:
-        """A copy that is transactional or not, whatever the defaults are. None changes nothing."""
+        """A copy of the store supplier that is transactional or not, whatever the defaults are.
+
+        None changes nothing.
+        """
         return self if transactional is None else replace(self, transactionality=transactional)
 
     def as_kind(self, kind: type[S2]) -> StoreSupplier[S2]:

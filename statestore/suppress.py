@@ -17,14 +17,14 @@ from statestore.kinds.suppression import Eviction, SuppressionBuffer
 
 
 class WhenFull(Enum):
-    """What happens when the buffer is over its limits."""
+    """What a suppression buffer does when it exceeds its limits: emit changes early, or fail."""
 
     EMIT = "emit"
     SHUT_DOWN = "shut_down"
 
 
 def record_time(key: bytes, context: RecordContext) -> int:
-    """The default buffer time: the record's timestamp."""
+    """Return the record's timestamp, from which a suppressed change's wait is measured by default."""
     return context.timestamp_ms
 
 
@@ -53,7 +53,10 @@ class Suppression:
         buffer_time: Callable[[bytes, RecordContext], int] = record_time,
         final_results: bool = False,
     ) -> None:
-        """With `final_results` a delete is not forwarded, because no earlier value of its key was."""
+        """Set up the suppression.
+
+        `final_results` drops deletes, because no earlier value of their key was forwarded.
+        """
         self._buffer = buffer
         self._forward = forward
         self._wait_ms = wait_ms

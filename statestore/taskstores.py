@@ -118,7 +118,7 @@ class TaskStores(StoreContext):
         return folder
 
     def transaction(self, store: str, mechanism: TransactionalMechanism | None, *, persistent: bool) -> Transaction:
-        """Create the store's transaction. An in-memory store uses the indexed batch for every mechanism."""
+        """Create the store's transaction. An in-memory store buffers its writes in memory, whatever the mechanism."""
         if persistent:
             self._discard_outdated_commit(store)
             if mechanism in (None, TransactionalMechanism.INDEXED_BATCH):
@@ -140,7 +140,10 @@ class TaskStores(StoreContext):
         )
 
     def _finish_commit(self, store: str) -> None:
-        """Finish or roll back what a secondary store left in a crash, for a store that no longer uses one."""
+        """Finish or roll back a transaction that a crash left in a temporary RocksDB.
+
+        This is for a store that no longer keeps its uncommitted writes there.
+        """
         if (self.folder / f"{store}.commit").exists() or (self.folder / f"{store}.uncommitted").exists():
             secondary = self._secondary(store)
             try:
@@ -194,7 +197,7 @@ class TaskStores(StoreContext):
 
     @property
     def counters(self) -> dict[tuple[str, str], float]:
-        """The totals by (metric name, store name). `metrics` also has rates and latencies."""
+        """The metric totals by (metric name, store name). `metrics` also has rates and latencies."""
         return self.metrics.totals()
 
     def restore_begins(self) -> None:

@@ -16,7 +16,7 @@ K = TypeVar("K")
 
 
 class Windowed(NamedTuple, Generic[K]):
-    """A key in one window or session."""
+    """A record key together with the start and end of its time window or session."""
 
     key: K
     start_ms: int
@@ -94,7 +94,7 @@ class SessionWindows:
 
 @dataclass(frozen=True)
 class SlidingWindows:
-    """Windows around records that are at most `difference_ms` apart."""
+    """Sliding windows, which group records whose timestamps are at most `difference_ms` apart."""
 
     difference_ms: int
     grace_ms: int = 0

@@ -22,7 +22,10 @@ _OVERHEAD_BYTES = 50
 
 @dataclass(frozen=True)
 class CacheEntry:
-    """A cached value, or None for a delete, and the input record that wrote it. A clean entry equals the stored one."""
+    """A record cache entry: the value, or None for a delete, and the input record that wrote it.
+
+    An entry is dirty until it has been written to the store.
+    """
 
     value: bytes | None
     record: RecordContext | None = None
@@ -30,12 +33,12 @@ class CacheEntry:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the value and topic name, plus a fixed overhead."""
+        """The bytes that a cache entry counts for: its value, its input record's topic name and a fixed overhead."""
         return len(self.value or b"") + (len(self.record.topic) if self.record else 0) + _OVERHEAD_BYTES
 
 
 Slot = tuple[str, bytes]
-"""Space and key."""
+"""Identifies a cache entry within one store: its column family and key."""
 WriteBack = Callable[[Slot, CacheEntry], None]
 
 
@@ -60,7 +63,7 @@ class RecordCache:
         return self._size_bytes
 
     def namespace(self, name: str, write_back: WriteBack) -> Namespace:
-        """Create a store's namespace. `write_back` is called once for each dirty entry."""
+        """Create a store's section of the shared cache. `write_back` is called once to write each dirty entry."""
         with self.lock:
             if name in self._namespaces:
                 raise ValueError(f"the cache is already used by a store named {name!r}")
@@ -81,7 +84,7 @@ class RecordCache:
         self._used.pop((name, slot), None)
 
     def released(self, name: str) -> None:
-        """Unregister a closed namespace."""
+        """Unregister a closed store's section of the shared cache."""
         self._namespaces.pop(name, None)
 
     def shrink(self) -> None:
@@ -124,7 +127,7 @@ class Namespace:
             self._cache.shrink()
 
     def delete(self, slot: Slot) -> CacheEntry | None:
-        """Remove an entry without writing it, and return it."""
+        """Remove an entry from the cache without writing it to the store, and return it."""
         with self._cache.lock:
             self._dirty.pop(slot, None)
             return self._remove(slot)
@@ -145,10 +148,9 @@ class Namespace:
             return {space for space, _ in self._entries}
 
     def flush(self) -> bool:
-        """Write all dirty entries in the order of their last put, and keep them as clean. Returns whether there were
-        any.
+        """Write all dirty cache entries to the store in the order of their last put, and keep them cached as clean.
 
-        Entries that a write-back makes dirty again are left for the next flush.
+        Returns whether there were any. Entries that a write-back makes dirty again are left for the next flush.
         """
         with self._cache.lock:
             dirty = list(self._dirty)
@@ -157,20 +159,23 @@ class Namespace:
             return bool(dirty)
 
     def evict(self, slot: Slot) -> None:
-        """Write an entry if it is dirty, and remove it, unless the write-back has made it dirty again."""
+        """Evict a cache entry, first writing it to the store if it is dirty.
+
+        It stays if that write dirties it again.
+        """
         self._write(slot)
         if slot not in self._dirty:
             self._remove(slot)
 
     def clear(self) -> None:
-        """Remove all entries without writing them."""
+        """Discard all of the store's cached entries without writing them."""
         with self._cache.lock:
             self._dirty.clear()
             for slot in list(self._entries):
                 self._remove(slot)
 
     def close(self) -> None:
-        """Remove all entries without writing them, and unregister the namespace."""
+        """Discard the store's cached entries without writing them, and unregister the store from the cache."""
         self.clear()
         self._cache.released(self._name)
 

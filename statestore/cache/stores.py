@@ -25,7 +25,10 @@ from statestore.store import Isolation
 from statestore.transactions.base import Transaction
 
 Listener = Callable[[bytes, Change, RecordContext | None], None]
-"""Gets stored key, new and old value, and the record that wrote the new one: each flushed key once."""
+"""A callback that is called once for each key that the record cache flushes.
+
+It gets the stored key, the new and old value, and the input record that wrote the new value.
+"""
 
 
 class Cached(Kind):
@@ -39,7 +42,7 @@ class Cached(Kind):
         self._send_old_values = False
 
     def set_flush_listener(self, listener: Listener, *, send_old_values: bool = False) -> None:
-        """Call `listener` for each flushed entry. With `send_old_values` it also gets the previously stored value."""
+        """Call `listener` for each entry that the cache flushes. `send_old_values` adds the previously stored value."""
         self._listener = listener
         self._send_old_values = send_old_values
 
@@ -61,11 +64,14 @@ class Cached(Kind):
         self._transaction = CachedTransaction(self.transaction, namespace)
 
     def flush_cache(self) -> bool:
-        """Write, log and forward the dirty entries. Returns whether there were any."""
+        """Write the dirty cache entries to the store, its changelog and the flush listener.
+
+        False if there were none.
+        """
         return self.cached.flush()
 
     def commit(self, offset: int | None) -> None:
-        """Flush, then commit."""
+        """Flush the record cache, then commit the store."""
         self.flush_cache()
         super().commit(offset)
 
@@ -126,7 +132,7 @@ class Cached(Kind):
 
 
 class CachedKeyValue(Cached, KeyValue):
-    """A plain key-value store with a cache. Its position includes cached writes."""
+    """A key-value store with a record cache. Its position (the input offsets it reflects) includes cached writes."""
 
     def _opened(self) -> None:
         super()._opened()

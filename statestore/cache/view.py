@@ -15,7 +15,7 @@ from statestore.transactions.write_buffer import merge
 
 
 class CachedTransaction(Transaction):
-    """Overlays a store's cache on the transaction `inner`."""
+    """A store transaction whose reads check the record cache before the wrapped transaction `inner`."""
 
     def __init__(self, inner: Transaction, cached: Namespace) -> None:
         super().__init__(inner.store, inner.base)

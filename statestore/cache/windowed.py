@@ -1,4 +1,7 @@
-"""Window and session stores with a record cache. Their position includes only flushed writes."""
+"""Window and session stores with a record cache.
+
+Their position (the input offsets that they reflect) includes only flushed writes.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ from statestore.windows import Windowed
 
 
 class CachedSegmented(Cached, Segmented):
-    """A cached segmented store. Reads include cached entries, and lateness is checked when an entry is flushed."""
+    """The base of cached window and session stores.
+
+    Reads include cached entries. Whether a write is too late is checked when its entry is flushed.
+    """
 
     def _opened(self) -> None:
         super()._opened()

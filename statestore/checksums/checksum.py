@@ -36,7 +36,7 @@ def updated_checksum(digest: str, *, added: Iterable[int], removed: Iterable[int
 
 
 def digest_of(entries: Iterable[Entry]) -> tuple[str, int]:
-    """The checksum of the entries, and their number."""
+    """Return the order-independent checksum of the key-value entries, and their count."""
     digest, count = EMPTY, 0
     for keys, hashes in hashed(entries):
         digest, count = updated_checksum(digest, added=hashes, removed=()), count + len(keys)
@@ -44,7 +44,7 @@ def digest_of(entries: Iterable[Entry]) -> tuple[str, int]:
 
 
 def hashed(entries: Iterable[Entry]) -> Iterator[tuple[Sequence[bytes], list[int]]]:
-    """Yield the entries' keys and hashes in chunks."""
+    """Hash the key-value entries in chunks, and yield each chunk's keys and hashes."""
     rest = iter(entries)
     while chunk := list(islice(rest, _CHUNK)):
         keys, values = zip(*chunk, strict=True)

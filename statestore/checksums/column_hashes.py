@@ -21,7 +21,7 @@ _xxh3 = external(library.__file__, "XXH3_64bits_withSeed", types.uint64, types.i
 
 
 def column_hashes(keys: pa.BinaryArray, values: pa.BinaryArray) -> Hashes:
-    """The hash of each entry. A null value means no entry, and gives 0."""
+    """The 64-bit hash of each key-value pair in two Arrow columns. A null value means no entry, and gives 0."""
     return _hashes(as_field(keys), as_field(values))
 
 

@@ -1,1 +1,1 @@
-"""Records and entries as Arrow columns, and the compiled loops over them."""
+"""Kafka records and store entries as Arrow columns, and the Numba-compiled loops that process them."""

@@ -19,7 +19,9 @@ _NOTHING = pa.py_buffer(b"\0")
 
 
 def as_field(column: pa.BinaryArray) -> Field:
-    """View a binary column as a `Field`. The caller must keep the column alive while the field is in use.
+    """View an Arrow binary column as (data address, offsets, null flags), without copying.
+
+    The caller must keep the column alive while the view is in use. Raises `InvariantBroken` for another type.
 
     Raises `InvariantBroken` for another type.
     """
@@ -39,7 +41,7 @@ def column_of(data: pa.Buffer, ends: Ends, nulls: Bools) -> pa.BinaryArray:
 
 
 def nulls_of(column: pa.Array) -> Bools:
-    """Which values are null."""
+    """A boolean array that is true where the Arrow column is null."""
     if not column.null_count:
         return np.zeros(len(column), np.bool_)
     bits = np.frombuffer(column.buffers()[0], np.uint8)

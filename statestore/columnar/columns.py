@@ -79,7 +79,7 @@ class Columns:
 
     @classmethod
     def joined(cls, chunks: Sequence[Columns]) -> Columns:
-        """Concatenate one or more chunks."""
+        """Concatenate one or more chunks of columnar records into one."""
         return cls(
             pa.concat_arrays([chunk.keys for chunk in chunks]),
             pa.concat_arrays([chunk.values for chunk in chunks]),
@@ -105,7 +105,7 @@ class Columns:
         )
 
     def stamped(self) -> pa.LargeBinaryArray:
-        """The values, each prefixed with its timestamp, as `layouts.timestamped` stores them."""
+        """The record values, each prefixed with its 8-byte big-endian timestamp, as timestamped stores keep them."""
         count = len(self.keys)
         prefixes = self.times_ms.astype(">i8")
         ends = np.arange(count + 1) * prefixes.itemsize
@@ -115,7 +115,7 @@ class Columns:
 
 
 def column(items: Sequence[bytes | None]) -> pa.LargeBinaryArray:
-    """Convert a list to an Arrow column."""
+    """Convert a list of byte strings and Nones to an Arrow binary column."""
     if None in items:
         return pa.array(items, pa.large_binary())
     # Faster than Arrow's builder, which checks each object's type.
@@ -133,6 +133,6 @@ def integers(keys: pa.LargeBinaryArray, start: int, stop: int | None) -> npt.NDA
 
 
 def records_of(timed: Iterable[Timed]) -> pa.RecordBatch:
-    """Convert (key, value, timestamp) tuples to a batch of `RECORDS`."""
+    """Convert (key, value, timestamp) tuples to an Arrow record batch with the schema `RECORDS`."""
     rows = [dict(zip(RECORDS.names, record, strict=True)) for record in timed]
     return pa.RecordBatch.from_pylist(rows, schema=RECORDS)

@@ -27,7 +27,7 @@ def from_pairs(records: Iterable[Headers]) -> pa.ListArray:
 
 
 def to_pairs(headers: pa.ListArray) -> list[Headers]:
-    """Each record's headers."""
+    """Convert an Arrow headers column to a tuple of (name, value) pairs for each record."""
     if not has_any(headers):
         return [()] * len(headers)
     pairs = list(zip(*(field.to_pylist() for field in headers.flatten().flatten()), strict=True))
@@ -51,7 +51,7 @@ def to_parts(headers: pa.ListArray) -> tuple[np.ndarray, pa.BinaryArray, pa.Bina
 
 
 def without(headers: pa.ListArray, names: Collection[str]) -> pa.ListArray:
-    """The column without the headers of these names."""
+    """Remove the headers with these names from an Arrow column of Kafka record headers."""
     flat = headers.flatten()
     kept = pc.invert(pc.is_in(flat.field(0), value_set=pa.array(list(names), pa.string())))
     if not kept.false_count:
@@ -61,7 +61,7 @@ def without(headers: pa.ListArray, names: Collection[str]) -> pa.ListArray:
 
 
 def with_header_bytes(values: pa.BinaryArray, headers: pa.ListArray | None) -> pa.BinaryArray:
-    """Each value followed by the bytes of its record's headers, to measure the record."""
+    """Append each record's header bytes to its value, so that the result's length measures both."""
     if headers is None or not has_any(headers):
         return values
     ends, names, contents = to_parts(headers.cast(HEADERS))

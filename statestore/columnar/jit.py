@@ -35,7 +35,7 @@ def compiled(function: Callable[P, T]) -> Callable[P, T]:
 
 
 def compiled_in_place(function: Callable[P, T]) -> Callable[P, T]:
-    """`compiled` without reference counting, for a function that neither allocates nor returns arrays.
+    """Compile a function with Numba, without reference counting. It must neither allocate nor return arrays.
 
     The caller must keep the arrays alive. Numba otherwise updates an atomic count for every slice and every array that
     a loop selects, which took a third of the time of JSON parsing.

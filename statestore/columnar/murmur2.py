@@ -16,7 +16,7 @@ _Words = npt.NDArray[np.uint32]
 
 
 def murmur2(keys: pa.BinaryArray) -> npt.NDArray[np.int32]:
-    """Hashes of the keys, shape (n,). Keys must not be null. Keys of one length are hashed together."""
+    """The murmur2 hash of each key. Keys must not be null. Keys of equal length are hashed in one vectorized pass."""
     offsets = np.frombuffer(keys.buffers()[1], dtype=np.int32)[keys.offset : keys.offset + len(keys) + 1]
     data = np.frombuffer(keys.buffers()[2] or b"", dtype=np.uint8)
     lengths = np.diff(offsets)
@@ -47,5 +47,5 @@ def _hash_equal_length(taken: npt.NDArray[np.uint8]) -> _Words:
 
 
 def partitions_of(keys: pa.BinaryArray, partitions: int) -> npt.NDArray[np.int32]:
-    """The partition of each key, in 0 .. partitions-1, shape (n,)."""
+    """The Kafka partition of each key, from 0 to `partitions` - 1, as Java's default partitioner chooses it."""
     return (murmur2(keys) & np.int32(0x7FFFFFFF)) % np.int32(partitions)

@@ -19,7 +19,7 @@ _WORD = 0xFFFFFFFF
 
 
 def murmur3(keys: pa.BinaryArray) -> npt.NDArray[np.int32]:
-    """Hashes of the keys, shape (n,). Keys must not be null."""
+    """The Murmur3 hash of each key, as Spark computes it. Keys must not be null."""
     _, ends, data = keys.buffers()
     offsets = np.frombuffer(ends, np.int32)[keys.offset : keys.offset + len(keys) + 1]
     return _murmur3(read_only(np.frombuffer(data or b"", np.uint8)), read_only(offsets))
@@ -55,12 +55,12 @@ def _murmur3(data: npt.NDArray[np.uint8], ends: Ends) -> npt.NDArray[np.int32]:
 
 
 def tasks_of(keys: pa.BinaryArray, tasks: int) -> npt.NDArray[np.int32]:
-    """The task of each key, in 0 .. tasks-1, shape (n,)."""
+    """The number of the task that owns each key: the key's Murmur3 hash modulo `tasks`."""
     return np.mod(murmur3(keys), np.int32(tasks))
 
 
 def task_of(key: bytes, tasks: int) -> int:
-    """The task of one key."""
+    """The number of the task that owns the key: the key's Murmur3 hash modulo `tasks`."""
     return int(tasks_of(pa.array([key], pa.binary()), tasks)[0])
 
 

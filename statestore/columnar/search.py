@@ -19,7 +19,10 @@ _MOST = np.iinfo(np.int32).max
 
 
 def gathered(pieces: Sequence[tuple[pa.BinaryArray, Rows]]) -> pa.BinaryArray:
-    """Gather one column from several: each row is copied from the piece that has it, and is null if none does."""
+    """Assemble one Arrow column from several (column, row indexes) pairs.
+
+    Each output row is copied from the column whose index for that row is not -1, and is null if there is none.
+    """
     count = len(pieces[0][1])
     sizes, nulls = np.zeros(count + 1, np.int64), np.ones(count, np.bool_)
     fields = [(as_field(column), read_only(rows)) for column, rows in pieces]
@@ -72,7 +75,10 @@ def _used(data: pa.Buffer, ends: Ends, nulls: Bools) -> pa.BinaryArray:
 
 @compiled
 def _measure(column: Field, rows: Rows, sizes: _Sizes, nulls: Bools) -> None:
-    """Write each found row's size to `sizes[row + 1]`, so that a cumulative sum gives the Arrow offsets."""
+    """Record the size of each value that `rows` selects from the column, and mark that output row as not null.
+
+    Sizes go to `sizes[row + 1]`, so that a cumulative sum gives the Arrow offsets.
+    """
     (_, ends, column_nulls) = column
     for row in range(len(rows)):
         at = rows[row]

@@ -16,7 +16,7 @@ _WIDTH_MAX = 8 * _WORD
 
 
 def last_in_order(keys: pa.LargeBinaryArray) -> npt.NDArray[np.int64]:
-    """Rows of the last occurrence of each key, in ascending order of the keys as unsigned bytes."""
+    """The row index of each key's last occurrence, in ascending order of the keys as unsigned bytes."""
     if not len(keys):
         return np.zeros(0, np.int64)
     ends = np.frombuffer(keys.buffers()[1], np.int64)[keys.offset : keys.offset + len(keys) + 1]

@@ -94,7 +94,7 @@ class Changelogs:
         return Changelog(topic, about.topic_id, partition, first, end, int(retention), policy)
 
     def extend(self) -> None:
-        """Raise the retention and record size limit of the topics that `ensure` found too low. Nothing is ever lowered."""
+        """Raise the changelog topics' retention and record size limit where they are too low. Never lowers them."""
         for topic, low in self._too_low.items():
             wanted = {name: str(value) for name, (_, value) in low.items()}
             if not wanted:
@@ -146,7 +146,10 @@ class Changelogs:
         return max(about.partitions for about in inputs.values())
 
     def require_empty(self, changelogs: Iterable[Changelog]) -> None:
-        """On a first start, raise if a changelog has or had records. The whole input would be applied a second time."""
+        """Raise `Unrecoverable` if a changelog has or had records, on a start without committed input offsets.
+
+        The whole input would otherwise be applied a second time.
+        """
         for changelog in changelogs:
             if changelog.first > 0 or any(
                 self._reader.read(changelog.topic, changelog.partition, start=changelog.first)

@@ -25,7 +25,10 @@ _BYTES_MAX = 4096
 
 @dataclass(frozen=True)
 class OffsetMetadata:
-    """The metadata of one commit. `number` increases by one with each commit of the task, by any instance."""
+    """The metadata that a task commits with its input offsets: the instance, and each store's changelog offset.
+
+    `number` increases by one with each commit of the task, by any instance.
+    """
 
     owner: str = ""
     number: int = 0
@@ -34,7 +37,7 @@ class OffsetMetadata:
     input_ids: dict[str, str] = field(default_factory=dict)
 
     def encode(self) -> str:
-        """The JSON string to commit with the offsets."""
+        """Serialize the commit metadata as the JSON string that is committed with the consumer offsets."""
         stores = {name: [at.topic_id, at.offset] for name, at in self.stores.items()}
         fields = {"v": _VERSION, "owner": self.owner, "number": self.number, "stores": stores}
         times = [self.stream_times.get(name, -1) for name in stores] if self.stream_times else []

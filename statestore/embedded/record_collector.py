@@ -20,7 +20,7 @@ HEADER_OVERHEAD_BYTES = 150
 
 @dataclass(frozen=True)
 class Output:
-    """A record for one of the application's output topics. Partition -1 is chosen by key, as Java clients do."""
+    """A record for an output topic. With partition -1, the key determines the partition, as in Java clients."""
 
     topic: str
     key: bytes | None
@@ -93,7 +93,7 @@ class RecordCollector:
         reach("program.delivered")
 
     def ended(self) -> None:
-        """Reset the state after the transaction has committed."""
+        """Clear what was tracked for the Kafka transaction, once it has committed."""
         self.begun = False
         self.outputs.clear()
         self.largest = (0, "")

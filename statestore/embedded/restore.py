@@ -63,7 +63,7 @@ class RestorePlan:
 def plan_restore(
     store: str, local: StoreVersion, committed: ChangelogPosition | None, changelog: Changelog, now_ms: int
 ) -> RestorePlan:
-    """Choose the cheapest correct strategy. Raises `Unrecoverable` if there is none.
+    """Choose the cheapest correct way to restore a store from its changelog. Raises `Unrecoverable` if none exists.
 
     `committed` is the store's position in the task's last commit. If it is None, the whole changelog is restored.
     """
@@ -142,10 +142,10 @@ def load_store(
     read_at: Moment,
     piece_bytes: int,
 ) -> int:
-    """Bulk-load the plan's offsets into `database`, and return the number of records.
+    """Bulk-load the planned changelog range into `database`, and return the number of records.
 
-    `database` is a copy of the store's current one. The caller swaps it in and reopens the store. For `read_at`, see
-    `restore_store`.
+    `database` is a copy of the store's current one. The caller swaps it in and reopens the store. `read_at` must have
+    been taken before the task's last commit was read.
     """
     age = _Age.of(kind, plan, changelog, read_at)
     restoring = Restoring(kind.name, changelog.topic, changelog.partition, plan.start, plan.end)
@@ -162,7 +162,7 @@ def load_store(
 def restore_store(
     kind: Kind, plan: RestorePlan, changelog: Changelog, reader: Reader, listener: RestoreListener, read_at: Moment
 ) -> int:
-    """Replay the plan's offsets into an open store, and return the number of records applied.
+    """Replay the planned changelog range into an open store, and return the number of records applied.
 
     `read_at` must have been taken before the task's last commit was read. Raises `Unavailable` if compaction may have
     removed tombstones meanwhile.
@@ -199,7 +199,10 @@ def _replay(
 
 @dataclass(frozen=True)
 class _Age:
-    """The age of the version that a restore starts from. `since_ms` is its `written_at_ms`."""
+    """Tracks the age of the state that a restore starts from, to compare it with the tombstone retention.
+
+    `since_ms` is when that state was written.
+    """
 
     changelog: Changelog
     since_ms: int
@@ -207,7 +210,7 @@ class _Age:
 
     @classmethod
     def of(cls, kind: Kind, plan: RestorePlan, changelog: Changelog, read_at: Moment) -> _Age:
-        """The age of the local store if it is rolled forward, and otherwise of an empty store created now."""
+        """Measure age from the local store's last write if the restore starts from it, and otherwise from `read_at`."""
         local_ms = kind.committed_version.written_at_ms
         return cls(changelog, local_ms if plan.way is Strategy.ROLL_FORWARD else read_at.at_ms, read_at)
 

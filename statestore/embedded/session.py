@@ -89,7 +89,10 @@ class Committed:
 
     @classmethod
     def read(cls, config: StreamConfig, *, stable: bool = True) -> Committed:
-        """Read them from Kafka. With `stable`, wait for open transactions that commit offsets to end."""
+        """Read the consumer group's committed input offsets and their metadata from Kafka.
+
+        With `stable`, wait for open transactions that commit offsets to end.
+        """
         group = GroupOffsets(config.kafka, config.application)
         found = group.committed([(topic, config.partition) for topic in config.inputs], stable=stable)
         notes = [note for _, text in found.values() if (note := OffsetMetadata.decode(text)) is not None]
@@ -115,7 +118,7 @@ class TaskParts:
 
 @dataclass
 class TaskSession:
-    """One ownership of a task. After any method has raised, it can only be closed.
+    """One period in which this process owns a task. After any method has raised, the session can only be closed.
 
     next: the input offsets for the next commit.
     plans: how each store was restored.
@@ -201,7 +204,10 @@ class TaskSession:
             self._restore_all(known, changelogs)
 
     def _restore_all(self, known: Mapping[str, ChangelogPosition], changelogs: Mapping[str, Changelog]) -> None:
-        """Plan every store's restore first, so that if one is impossible the data on disk stays unchanged and readable."""
+        """Open all stores and restore them from their changelogs.
+
+        Every restore is planned first, so that if one is impossible the data on disk stays unchanged and readable.
+        """
         self.context.restoring = True
         for store in self.parts.stores:
             self._open_if_intact(store, logged=store.name in changelogs)
@@ -228,7 +234,10 @@ class TaskSession:
         self.context.restored()
 
     def _open_if_intact(self, store: Store, *, logged: bool) -> None:
-        """Open a store, unless it is corrupt or new. Other processes would read a new one as empty."""
+        """Open a store, unless it is corrupt or new.
+
+        If a new one were opened, other processes would read it as empty.
+        """
         persistent = self._kinds[store.name].persistent()
         try:
             if logged and persistent and self.context.version(store.name, persistent=True) is None:
@@ -282,7 +291,10 @@ class TaskSession:
         return replace(plan, stream_time_ms=self.note.stream_times.get(name, -1))
 
     def _plan_histories(self, known: Mapping[str, ChangelogPosition], changelogs: Mapping[str, Changelog]) -> None:
-        """A versioned store and its history changelog share their data: if one starts from nothing, both do."""
+        """Plan a full replay for both a versioned store and its history changelog if either needs one.
+
+        The two restore into the same data.
+        """
         for history in self._kinds.values():
             if not isinstance(history, VersionLog):
                 continue

@@ -38,7 +38,7 @@ class Admin(AdminRequester):
     """A Kafka admin client. It is the only thing that creates topics: auto-creation is off in the other clients."""
 
     def describe(self, names: Sequence[str]) -> dict[str, Topic]:
-        """The topics that exist among `names`."""
+        """Fetch the id and partition count of each named topic that exists."""
         if not names:
             return {}
         return request_with_retries(
@@ -239,7 +239,7 @@ class Admin(AdminRequester):
         request_with_retries(self._admin, self._config, "incremental_alter_configs", question, topic=topic)
 
     def trim(self, topic: str, partition: int, *, before: int) -> None:
-        """Delete the records before this offset."""
+        """Delete the partition's records before this offset."""
         where = ck.TopicPartition(topic, partition, before)
 
         def question() -> None:
@@ -321,5 +321,5 @@ def _with_settings(topic: NewTopic, settings: dict[str, str]) -> NewTopic:
 
 
 def is_same_id(recorded: str, found: str) -> bool:
-    """Whether `found` may be the topic whose id was `recorded`. An id from before topic ids existed matches any."""
+    """Whether the topic id `found` matches the `recorded` one. A placeholder from before topic ids matches any."""
     return recorded in (found, NO_TOPIC_ID)

@@ -81,12 +81,12 @@ class Block:
 
     @cached_property
     def record_headers(self) -> list[Headers]:
-        """The headers of each record; empty unless they were asked for."""
+        """Each record's headers as (name, value) pairs. They are empty unless the read requested headers."""
         return [()] * len(self) if self.header_lists is None else to_pairs(self.header_lists)
 
     @cached_property
     def header_lists(self) -> pa.ListArray | None:
-        """The headers as a column; None if no record has any, or if they were not asked for."""
+        """The record headers as an Arrow column; None if no record has any, or the read did not request them."""
         if all(run.headers is None for run in self.runs):
             return None
         return self._column(lambda run: pa.nulls(len(run), HEADERS) if run.headers is None else run.headers)
@@ -123,7 +123,7 @@ class BlockReader:
         self._config = config
 
     def read(self, topic: str, partition: int, *, start: int, end: int, headers: bool = False) -> Iterator[Block]:
-        """Yield the committed records from `start` (inclusive) to `end` (exclusive), with their `headers` if set.
+        """Yield blocks of the committed records from offset `start` to `end` (exclusive). `headers` adds their headers.
 
         Raises `OffsetsGone` if some of them were deleted, and `Unavailable` if the log ends before `end` or Kafka sends
         nothing within the request timeout.
@@ -146,7 +146,10 @@ class BlockReader:
         pool.append(consumer)
 
     def read_once(self, topic: str, partition: int, *, start: int, end: int, headers: bool = False) -> Iterator[Block]:
-        """Like `read`, for a long range: uses a dedicated consumer with larger fetches. `headers` gives exact times."""
+        """Yield blocks of the committed records of a long offset range, using a dedicated consumer with larger fetches.
+
+        With `headers`, record headers are read too, and a timestamp header overrides the record's timestamp.
+        """
         if start >= end:
             return
         consumer = self._consumer({"fetch.message.max.bytes": 4 * 1024 * 1024}, headers=headers)
@@ -262,7 +265,7 @@ class _Range:
             raise unavailable("read of a range", event.text, self._config, **self._where())
 
     def _require_in_log(self) -> None:
-        """Raise unless the log still covers the rest of the range."""
+        """Raise unless the Kafka partition still holds all offsets that are left to read."""
         first, last = LogBounds(self._config).begin_and_end(self._topic, self._partition)
         if self._next < first:
             raise OffsetsGone(

@@ -56,7 +56,7 @@ _TRANSIENT = {
 
 
 def client_settings(config: KafkaConfig, **settings: object) -> dict[str, Any]:
-    """The settings for any client, plus `settings`, in whose names underscores stand for dots."""
+    """The librdkafka settings common to all clients, plus `settings`, in whose names underscores stand for dots."""
     return {
         "bootstrap.servers": config.bootstrap_servers,
         "socket.keepalive.enable": True,
@@ -69,7 +69,7 @@ def client_settings(config: KafkaConfig, **settings: object) -> dict[str, Any]:
 
 
 def reader_settings(config: KafkaConfig) -> dict[str, Any]:
-    """`client_settings` of a consumer that reads records. Unlike Java's client, librdkafka checks no CRCs by default."""
+    """The librdkafka settings of a consumer that reads records. They turn on CRC checks, which Java has by default."""
     return {"check.crcs": True, **client_settings(config)}
 
 
@@ -82,7 +82,7 @@ def corrupt_batch_error(error: str, topic: str | None, partition: int | None, of
 
 
 def new_client(make: Callable[[dict[str, Any]], Client], config: KafkaConfig, settings: dict[str, Any]) -> Client:
-    """Create a client with `make`. A rejected setting raises `InvalidConfig`, with the settings' values masked."""
+    """Create a Kafka client with `make`. A rejected setting raises `InvalidConfig`, with setting values masked."""
     try:
         return make(with_provider(settings))
     except ck.KafkaException as raised:
@@ -187,5 +187,5 @@ class AdminRequester:
         return self._config
 
     def connect(self) -> None:
-        """Connect ahead of the first request. If no broker answers, that request reports it."""
+        """Connect the Kafka admin client ahead of its first request. If no broker answers, that request reports it."""
         _ = self._admin

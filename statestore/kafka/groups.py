@@ -36,7 +36,7 @@ class GroupOffsets:
         return {(one.topic, one.partition): (one.offset, one.metadata or "") for one in found if one.offset >= 0}
 
     def commit(self, positions: list[ck.TopicPartition]) -> None:
-        """Commit outside of any transaction."""
+        """Commit the consumer group's offsets synchronously, outside of any transaction."""
         self._with_consumer("commit", lambda consumer: _checked(consumer.commit(offsets=positions, asynchronous=False)))
 
     def _with_consumer(self, what: str, question: Callable[[ck.Consumer], Answer], *, stable: bool = True) -> Answer:

@@ -173,7 +173,7 @@ class Consumer:
             )
 
     def unassign(self) -> None:
-        """Stop fetching."""
+        """Remove the consumer's partition assignment, so that it stops fetching."""
         _assign(self._handle, None)
 
     def consume(self, limit: int, timeout_s: float) -> list[Records | Event]:
@@ -229,7 +229,7 @@ def queue(producer: binding.Producer, topic: str, records: pa.RecordBatch, parti
 def queue_yielding_rejected(
     producer: binding.Producer, topic: str, records: pa.RecordBatch, partition: int, *, skip: int = 0
 ) -> Iterator[tuple[bytes | None, bytes | None, int, Headers]]:
-    """Copy all records into the producer's queue. One that the client rejects is yielded before the rest are queued."""
+    """Copy records into the producer's queue, and yield each one that the client rejects before continuing."""
     while len(records := records.slice(queue(producer, topic, records, partition, skip=skip))):
         key, value, time_ms = (column[0].as_py() for column in records.columns[:3])
         headers = to_pairs(records.column(3)[:1])[0] if records.num_columns > 3 else ()
@@ -275,7 +275,7 @@ def _consumer(settings: Mapping[str, object], refresh: Any) -> int:
 
 
 def _runs(found: Integers, *, headers: bool) -> Iterator[Records | Event]:
-    """Split the messages into runs of records of one partition, and the events between them."""
+    """Convert librdkafka messages to columnar batches of one partition's records, and errors or EOFs between them."""
     end = 0
     while end < len(found):
         start = end
@@ -296,7 +296,7 @@ class _Message:
 
     @property
     def code(self) -> int:
-        """The error code: 0 for a record, anything else for an event."""
+        """The librdkafka message's error code: 0 for a record, anything else for an error or a partition EOF."""
         return _lower(self._words[messages.ERR])
 
     @property

@@ -70,9 +70,9 @@ _error_destroy = _client("error_destroy", types.void, types.intp)
 
 @compiled
 def run(memory: Integers, messages: Integers, start: int) -> tuple[int, int, int]:
-    """The end index of the run that begins at `start`, and the total sizes of its keys and of its values.
+    """Return the end index of the run of messages that begins at `start`, and its total key and value bytes.
 
-    A run is consecutive records of one partition, or a single event.
+    A run is consecutive records of one partition, or a single error or partition EOF.
     """
     first = messages[start] // _WORD - 1
     if memory[first + ERR] & _LOWER:
@@ -115,7 +115,7 @@ def copy(
     offsets: Integers,
     times_ms: Integers,
 ) -> bool:
-    """Copy a run's keys, values, offsets and timestamps into the given buffers.
+    """Copy the keys, values, offsets and timestamps of librdkafka messages into the given buffers.
 
     The `ends` of `keys` and `values` are Arrow offsets: one more than there are records, starting with 0.
     Returns whether a record may have headers, which is cheapest to see while its value is in the cache.
@@ -141,7 +141,7 @@ def copy(
 
 @compiled
 def header_sizes(memory: Integers, messages: Integers) -> tuple[int, int, int]:
-    """The number of headers in a run of records, and the total bytes of their names and of their values."""
+    """The number of headers in these librdkafka messages, and the total bytes of their names and of their values."""
     # The results of the client's calls: a message's header list, then a header's name, value and value size.
     out = np.zeros(4, np.int64)
     at, count, names, values = np.int64(out.ctypes.data), 0, 0, 0
@@ -158,7 +158,10 @@ def header_sizes(memory: Integers, messages: Integers) -> tuple[int, int, int]:
 
 @compiled
 def copy_headers(memory: Integers, messages: Integers, ends: Ends, names: Field, values: Field) -> None:
-    """Copy a run's headers into columns of the sizes that `header_sizes` gave. `ends` are each record's Arrow offsets."""
+    """Copy the headers of librdkafka messages into preallocated name and value columns.
+
+    `ends` receives the Arrow offsets that delimit each record's headers.
+    """
     (name_bytes, name_ends, name_nulls), (value_bytes, value_ends, value_nulls) = names, values
     out = np.zeros(4, np.int64)
     at, count = np.int64(out.ctypes.data), 0

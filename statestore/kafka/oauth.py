@@ -23,7 +23,10 @@ Provider = Callable[[str | None], tuple[Any, ...]]
 
 
 def with_provider(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings with a `Provider` under `CALLBACK`, if they ask for one. Raises `InvalidConfig`."""
+    """The Kafka client settings with the OAuth token function resolved to a callable, if they configure one.
+
+    Raises `InvalidConfig` if that function cannot be imported or set up.
+    """
     found = dict(settings)
     if found.get(_TYPE) == "aws_iam" and found.get(_METHOD) == "oidc":
         # The binding would do this itself, but not for our own consumer.

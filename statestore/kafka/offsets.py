@@ -60,7 +60,7 @@ def list_all_offsets(
     committed: bool = False,
     none: int | None = None,
 ) -> list[dict[tuple[str, int], int]]:
-    """Run several `list_offsets` requests concurrently. One request can ask for only one offset per partition."""
+    """Run several Kafka ListOffsets requests concurrently. One request can ask for only one offset per partition."""
     isolation = ck.IsolationLevel.READ_COMMITTED if committed else ck.IsolationLevel.READ_UNCOMMITTED
 
     def question() -> list[dict[tuple[str, int], int]]:
@@ -98,7 +98,7 @@ def require_leaders(admin: AdminClient, config: KafkaConfig, partitions: Iterabl
 
 
 def _offset(future: Future[Any]) -> int:
-    """The offset from a response. "Unknown partition" is made retriable: a broker may just have started."""
+    """The offset in a ListOffsets response. "Unknown partition" is made retriable: a broker may just have started."""
     error = future.exception()
     if isinstance(error, ck.KafkaException) and error.args[0].code() == ck.KafkaError.UNKNOWN_TOPIC_OR_PART:
         raise ck.KafkaException(ck.KafkaError(ck.KafkaError._NOENT, error.args[0].str()))

@@ -54,7 +54,10 @@ def message_bytes(config: KafkaConfig) -> int:
 
 
 def sent_time_ms(time_ms: int) -> int:
-    """The timestamp to send. 0 becomes 1, because the client would replace 0 with the current time."""
+    """The timestamp to give a produced record.
+
+    0 becomes 1, because the client would replace 0 with the current time.
+    """
     return time_ms or 1
 
 
@@ -128,7 +131,10 @@ class TransactionalProducer:
         return self._client
 
     def _call(self, what: str, call: Callable[[float], object], limit_s: float | None = None) -> None:
-        """Run `call(timeout_s)`, retry retriable errors until the timeout, and translate all others."""
+        """Run the Kafka producer call `call(timeout_s)`, and retry retriable errors until the timeout.
+
+        All other client errors are translated into this package's exceptions.
+        """
         deadline = time.monotonic() + (self._config.request_timeout_s if limit_s is None else limit_s)
         while True:
             try:
@@ -219,9 +225,9 @@ class TransactionalProducer:
             self._call("produce", _raising(raised))
 
     def produce_many(self, topic: str, records: pa.RecordBatch, *, partition: int = -1, skip: int = 0) -> None:
-        """Queue records of `columns.RECORDS` in their order, without the first `skip` bytes of each value.
+        """Queue an Arrow batch of (key, value, timestamp) rows for producing, in order.
 
-        A fourth column holds their headers.
+        The first `skip` bytes of each value are dropped. An optional fourth column holds the record headers.
         """
         # Imported late because it loads Numba, which callers that produce single records do not need.
         from statestore.kafka import librdkafka
@@ -329,7 +335,10 @@ class TransactionalProducer:
         return self._members[group]
 
     def commit(self) -> None:
-        """Commit. After `Unavailable` the outcome is unknown until a new producer with the same id is initialized."""
+        """Commit the Kafka transaction.
+
+        After `Unavailable` the outcome is unknown until a new producer with the same id is initialized.
+        """
         if self._transactions:
             self._call("commit_transaction", self._producer.commit_transaction)
             self._begun = False

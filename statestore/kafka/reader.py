@@ -51,7 +51,7 @@ _ERROR = methodcaller("error")
 
 
 class _Ended(Enum):
-    """Why the rest of a chunk is ignored: the end offset was reached, or the client reported an offset reset."""
+    """Why the rest of the polled messages is ignored: the end offset was reached, or the client reset its offset."""
 
     AT_STOP = "at stop"
     ASTRAY = "astray"
@@ -229,7 +229,7 @@ class Reader(LogBounds):
     def _messages(
         self, topic: str, partition: int, start: int, end: int | None, isolation: str, limit: int
     ) -> Iterator[list[ck.Message]]:
-        """Yield the records before `end` in chunks of at most `limit` messages, without events."""
+        """Yield a partition's records from `start` to `end` (exclusive), in lists of at most `limit` messages."""
         if end is not None and start >= end:
             return
         first, last = self.begin_and_end(topic, partition)
@@ -254,7 +254,7 @@ class Reader(LogBounds):
         yield from self._consumed(topic, {partition: _Span(start, last if end is None else end)}, isolation, limit)
 
     def _consumed(self, topic: str, spans: dict[int, _Span], isolation: str, limit: int) -> Iterator[list[ck.Message]]:
-        """Yield the messages of all spans in chunks. Each chunk belongs to one partition."""
+        """Consume each partition's offset range, and yield the messages in lists that each belong to one partition."""
         spans = {partition: span for partition, span in spans.items() if span.next < span.stop}
         if not spans:
             return

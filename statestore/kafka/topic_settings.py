@@ -21,12 +21,15 @@ _NO_LIMIT_MS = 100 * 365 * 86_400_000
 
 
 def required(settings: Mapping[str, str]) -> dict[str, str]:
-    """The settings without which the topic could lose data."""
+    """Select the topic settings that are mandatory, because the topic could lose data without them."""
     return {name: value for name, value in settings.items() if name not in OPTIONAL}
 
 
 def most_accepted(wanted: Mapping[str, str], accepts: Callable[[dict[str, str]], bool]) -> dict[str, str]:
-    """The required settings, and each optional one with the first of its values that the cluster `accepts`."""
+    """Choose the topic settings that the cluster `accepts`.
+
+    These are all required ones, and each optional one with its wanted value or else its first accepted fallback.
+    """
     chosen = required(wanted)
     for name in (name for name in wanted if name in OPTIONAL):
         for value in (wanted[name], *_fallbacks(name, wanted[name])):
@@ -37,7 +40,7 @@ def most_accepted(wanted: Mapping[str, str], accepts: Callable[[dict[str, str]],
 
 
 def _fallbacks(name: str, wanted: str) -> list[str]:
-    """The values to try instead of `wanted`: smaller ones for the record size, larger ones for the other settings."""
+    """Fallback values for a topic setting that the cluster rejects: smaller for the record size, otherwise larger."""
     if not wanted.isdecimal():
         return []
     return [str(value) for value in OPTIONAL[name] if (value < int(wanted)) == (name == RECORD_BYTES)]

@@ -145,7 +145,7 @@ class Kind(StateStore):
         self._position = self._committed.position
 
     def _mark(self) -> None:
-        """Record the layout in the checkpoint, and mark a non-transactional store as running."""
+        """Record the data format in the store's checkpoint, and mark a non-transactional store as running."""
         version = replace(self._committed, layout=self.layout, running=self._unprotected)
         if version != self._committed:
             self._write_version(version if not self._unprotected else replace(version, offset=None))
@@ -185,7 +185,7 @@ class Kind(StateStore):
         self._committed = version
 
     def rollback(self) -> None:
-        """Discard the open transaction's writes, position and stream time."""
+        """Discard the open transaction's writes, and reset the input offsets and stream time to the last commit."""
         self.transaction.rollback()
         if self.transactional():
             self._read_version()
@@ -298,7 +298,7 @@ class Kind(StateStore):
         self._observe(time_ms)
 
     def load(self, records: Columns) -> Mapping[str, Entries]:
-        """The bulk form of `restore`: return the records' changes by column family, in order, without writing them.
+        """Convert columnar changelog records to ordered entries by column family for a bulk load. Writes nothing.
 
         The caller loads them into a new database, applies `loaded` and `expired` after the last records, and reopens
         the store on that database. Until then the store is unusable.
@@ -368,12 +368,15 @@ class Kind(StateStore):
         return self._stream_time_ms
 
     def _stream_time(self, isolation: Isolation) -> int:
-        """The stream time at this isolation level."""
+        """The store's stream time: that of the last commit for READ_COMMITTED, otherwise the current one."""
         committed = isolation is Isolation.READ_COMMITTED and self.transactional()
         return self._version_seen().stream_time_ms if committed else self._stream_time_ms
 
     def _version_seen(self) -> StoreVersion:
-        """The checkpoint that READ_COMMITTED reads see. `_committed` is updated only just after a commit's write."""
+        """The store's checkpoint as READ_COMMITTED reads see it.
+
+        The copy in `_committed` lags briefly during a commit.
+        """
         found = self.context.version(self._name, persistent=self._persistent, seen_by=self.transaction)
         return found or StoreVersion()
 
@@ -456,7 +459,7 @@ class Kind(StateStore):
 
 
 def logged_time(record: ChangelogRecord) -> int:
-    """The exact timestamp that the store gave the changelog record."""
+    """A changelog record's exact timestamp: the one in its timestamp header if it has one, otherwise its own."""
     exact = header_time(record.headers) if record.headers else None
     return record.timestamp_ms if exact is None else exact
 
@@ -470,13 +473,13 @@ def require_time(what: str, time_ms: int) -> None:
 
 
 def require_key(key: bytes) -> None:
-    """Raises `TypeError` for anything but bytes."""
+    """Raise `TypeError` unless the key is bytes."""
     if not isinstance(key, bytes):
         raise TypeError(f"a key must be bytes, not {type(key).__name__}")
 
 
 def require_keys(keys: Iterable[object]) -> None:
-    """`require_key` for many keys. Checks each distinct type only once."""
+    """Raise `TypeError` unless every key is bytes. Checks each distinct type only once."""
     for other in set(map(type, keys)) - {bytes}:
         if not issubclass(other, bytes):
             raise TypeError(f"a key must be bytes, not {other.__name__}")

@@ -44,7 +44,10 @@ class Change:
 
 @dataclass(frozen=True)
 class Buffered:
-    """A key's latest change. `prior` is the value that downstream still has, from before the key was buffered."""
+    """A key's latest change in a suppression buffer.
+
+    `prior` is the value that downstream still has, from before the key was buffered.
+    """
 
     change: Change
     prior: bytes | None
@@ -52,12 +55,15 @@ class Buffered:
 
     @property
     def size_bytes(self) -> int:
-        """The size that counts towards the buffer's byte limit. `old` is not counted if it equals `prior`."""
+        """The bytes that a change counts towards the suppression buffer's limit.
+
+        The old value is not counted if it equals the value that downstream last saw.
+        """
         values = [self.change.new, self.prior, None if self.change.old == self.prior else self.change.old]
         return sum(len(value) for value in values if value is not None) + _context_size(self.context)
 
     def to_bytes(self, buffer_time_ms: int) -> bytes:
-        """The changelog value in format 3."""
+        """Encode the buffered change as a changelog value, in the current format (version 3)."""
         same = self.change.old is not None and self.change.old == self.prior
         return b"".join(
             (
@@ -147,7 +153,7 @@ class _Reader:
 def restored(
     value: bytes, headers: Headers, *, own_context: RecordContext, buffered: Buffered | None
 ) -> tuple[int, Buffered]:
-    """Decode a changelog record of any format into its buffer time and change.
+    """Decode a suppression buffer's changelog record, in any format version, into its buffer time and change.
 
     Formats without a context use `own_context`, that of the changelog record. Formats without a prior value use
     `buffered`, the key's current entry. Raises `FormatUnsupported` for an unknown format.

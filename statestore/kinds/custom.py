@@ -33,7 +33,7 @@ from statestore.transactions.direct import DirectTransaction
 
 
 class Custom(Kind):
-    """The task's wrapper of a custom store. `mechanism` and `persistent` are ignored, because the store decides.
+    """Wraps a user-defined state store for a task. `mechanism` and `persistent` are ignored: the store decides.
 
     Raises `TypeError` if `make` does not return a `StateStore`, and `ValueError` if that has another name.
     """
@@ -65,7 +65,10 @@ class Custom(Kind):
         return not self.transactional() and self.context.exactly_once
 
     def init(self, context: StoreContext) -> None:
-        """Open the store. Raises `TaskCorrupted` like any store, and `ValueError` if it needs a restore callback."""
+        """Open the custom store. Raises `TaskCorrupted` if it may hold uncommitted data.
+
+        Raises `ValueError` if it has a changelog but registers no restore callback.
+        """
         super().init(context)
         self._callback = None
         try:
@@ -118,7 +121,7 @@ class Custom(Kind):
         topic_id: str | None = None,
         at_ms: int | None = None,
     ) -> None:
-        """Pass the records to the store's callback. An empty call ends a restore, and commits the store."""
+        """Pass changelog records to the custom store's restore callback. An empty list ends the restore and commits."""
         super().restore(records, offset=offset, topic_id=topic_id, at_ms=at_ms)
         if not records:
             self.store.commit(offset)
@@ -178,7 +181,7 @@ class _CustomContext(StoreContext):
         self._refuse()
 
     def _refuse(self) -> NoReturn:
-        """Reject nested stores, because the inner one would survive a wipe of the outer one."""
+        """Raise because a custom store tried to open another store inside itself, which would survive its wipe."""
         raise InvalidStateStore(
             "a custom store cannot open another store inside itself",
             store=self._kind.name,

@@ -20,7 +20,7 @@ _INT = struct.Struct(">i")
 
 
 def pack_values(values: list[bytes]) -> bytes:
-    """Encode a list of values."""
+    """Encode a list of byte strings in the format of Kafka Streams' list serde."""
     parts = [_VARIABLE_SIZE, _INT.pack(len(values))]
     for value in values:
         parts += [_INT.pack(len(value)), value]
@@ -28,7 +28,7 @@ def pack_values(values: list[bytes]) -> bytes:
 
 
 def unpack_values(raw: bytes) -> list[bytes]:
-    """Reads what `pack_values` wrote. Raises `DataCorrupted` for anything else."""
+    """Decode a list of byte strings from the format of Kafka Streams' list serde. Raises `DataCorrupted` if invalid."""
     if raw[:1] != _VARIABLE_SIZE:
         raise DataCorrupted("not a list of values", starts_with=raw[:1].hex())
     values, at = [], 1 + _INT.size
@@ -51,7 +51,7 @@ class ListValue(Kind):
     loads: ClassVar[bool] = True
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """Append a value to those of the key; None removes them all."""
+        """Append a value to the key's list. None deletes the whole list."""
         require_key(key)
         packed = None if value is None else pack_values([*self.get(key), value])
         self.transaction.put(self._name, key, packed)
@@ -65,6 +65,6 @@ class ListValue(Kind):
         return [] if raw is None else unpack_values(raw)
 
     def all(self, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> StoreIterator[bytes, bytes]:
-        """Each value with its key, keys ascending, values of a key in the order of their puts."""
+        """Iterate over all (key, value) pairs in ascending key order, with each key's values in insertion order."""
         lists = self.transaction.scan(self._name, isolation=isolation)
         return self._iterate(in_pieces((key, value) for key, raw in lists for value in unpack_values(raw)))

@@ -92,10 +92,10 @@ class LruMap(KeyValue):
         return len(self._used)
 
     def _restored(self, records: Sequence[ChangelogRecord]) -> Mapping[str, Changes]:
-        """Evictions during a restore are not logged, because the changelog already has them.
+        """Return the writes that restore the LRU map from changelog records, with deletes for entries over capacity.
 
-        Earlier releases logged an eviction after the put that caused it, so all records are applied before any is
-        evicted.
+        These evictions are not logged, because the changelog already has them. Earlier releases logged an eviction
+        after the put that caused it, so all records are applied before any is evicted.
         """
         changes: list[tuple[bytes, bytes | None]] = []
         with self._lock:

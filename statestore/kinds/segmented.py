@@ -45,7 +45,7 @@ Placed = tuple[bytes, int, bytes, bytes]
 
 
 class SegmentScan:
-    """A scan of an in-memory store that opens its segments lazily, one after the other."""
+    """A scan of an in-memory window or session store that opens each time segment only when it reaches it."""
 
     def __init__(self, numbers: Iterable[int], open_segment: OpenSegment, lock: AbstractContextManager[object]) -> None:
         self._waiting = deque(numbers)
@@ -73,7 +73,7 @@ class SegmentScan:
 
 
 class Segmented(Kind):
-    """A store whose entries expire by segment. Times and durations are in milliseconds.
+    """A store that keeps entries in time segments, each of which expires as a whole. Times are in milliseconds.
 
     placed_at: the slice of a stored key that holds its 8-byte timestamp, counted from the end.
     """
@@ -149,7 +149,7 @@ class Segmented(Kind):
                 self.transaction.put_all(self._segments.space(number), changes)
 
     def _placed_by_segment(self, writes: ChangeColumns, times_ms: list[int]) -> tuple[dict[int, list[Change]], int]:
-        """Group writes by segment, and count the late ones. Each is judged by the stream time when it arrives."""
+        """Group writes by time segment, and count and drop those that are late by the stream time at their arrival."""
         stream_time_ms, live_ms = self._stream_time_ms, self._live_from(self._stream_time_ms)
         placed: dict[int, list[Change]] = {}
         late = 0
@@ -193,7 +193,10 @@ class Segmented(Kind):
             scan.hold(number)
 
     def _restored(self, records: Sequence[ChangelogRecord]) -> Mapping[str, Changes]:
-        """Advance stream time over all records first, so that entries that have expired by then are never written."""
+        """Group changelog records by time segment for a restore.
+
+        Stream time is advanced over all records first, so that entries that have expired by then are never written.
+        """
         for record in records:
             self._observe(self._place(record.key)[0])
         changes: dict[str, list[Change]] = {}
@@ -276,7 +279,10 @@ class Segmented(Kind):
         reverse: bool,
         isolation: Isolation,
     ) -> Iterator[list[Entry]]:
-        """The entries of these segments within `bounds`, as lists. No list spans two segments."""
+        """Yield lists of the entries of these time segments whose keys are within `bounds`.
+
+        No list spans two segments.
+        """
         transaction = self.transaction
         lower, upper = bounds
 

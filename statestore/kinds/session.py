@@ -24,7 +24,7 @@ Sessions = StoreIterator[Windowed[bytes], bytes]
 
 
 class Session(Segmented):
-    """A session store of bytes."""
+    """A store of session windows, whose keys and values are bytes."""
 
     layout = "session/1"
     # key · end · start
@@ -82,7 +82,10 @@ class Session(Segmented):
     def backward_find_sessions(
         self, key: bytes, earliest_end_ms: int, latest_start_ms: int, isolation: Isolation = _UNCOMMITTED
     ) -> Sessions:
-        """`find_sessions`, descending."""
+        """Iterate in descending order over one key's sessions that overlap a time range.
+
+        They end at `earliest_end_ms` or later and start at `latest_start_ms` or earlier.
+        """
         return self._find_key(key, earliest_end_ms, latest_start_ms, reverse=True, isolation=isolation)
 
     def find_sessions_range(
@@ -93,7 +96,10 @@ class Session(Segmented):
         latest_start_ms: int,
         isolation: Isolation = _UNCOMMITTED,
     ) -> Sessions:
-        """`find_sessions` for the keys from `lower` to `upper`. None is unbounded."""
+        """Iterate over the sessions of the keys from `lower` to `upper` that overlap a time range. None is unbounded.
+
+        They end at `earliest_end_ms` or later and start at `latest_start_ms` or earlier.
+        """
         return self._find_range(lower, upper, earliest_end_ms, latest_start_ms, reverse=False, isolation=isolation)
 
     def backward_find_sessions_range(
@@ -104,7 +110,10 @@ class Session(Segmented):
         latest_start_ms: int,
         isolation: Isolation = _UNCOMMITTED,
     ) -> Sessions:
-        """`find_sessions_range` in the opposite order."""
+        """Iterate in reverse order over the sessions of the keys from `lower` to `upper` that overlap a time range.
+
+        They end at `earliest_end_ms` or later and start at `latest_start_ms` or earlier. None is unbounded.
+        """
         return self._find_range(lower, upper, earliest_end_ms, latest_start_ms, reverse=True, isolation=isolation)
 
     def find_ended(self, earliest_end_ms: int, latest_end_ms: int, isolation: Isolation = _UNCOMMITTED) -> Sessions:
@@ -117,7 +126,7 @@ class Session(Segmented):
         return self.find_sessions(key, 0, MAX_TIME_MS, isolation)
 
     def backward_fetch(self, key: bytes, isolation: Isolation = _UNCOMMITTED) -> Sessions:
-        """`fetch`, descending."""
+        """Iterate over every session of one key, latest end first."""
         return self.backward_find_sessions(key, 0, MAX_TIME_MS, isolation)
 
     def fetch_range(self, lower: bytes | None, upper: bytes | None, isolation: Isolation = _UNCOMMITTED) -> Sessions:
@@ -127,7 +136,7 @@ class Session(Segmented):
     def backward_fetch_range(
         self, lower: bytes | None, upper: bytes | None, isolation: Isolation = _UNCOMMITTED
     ) -> Sessions:
-        """`fetch_range` in the opposite order."""
+        """Iterate in reverse order over all sessions of the keys from `lower` to `upper`. None is unbounded."""
         return self.backward_find_sessions_range(lower, upper, 0, MAX_TIME_MS, isolation)
 
     def _find_key(

@@ -21,12 +21,12 @@ from statestore.spaces.base import Changes
 from statestore.store import TransactionalMechanism
 
 EMPTY_MIN_TIME: Final = 2**63 - 1
-"""The least buffer time of an empty buffer."""
+"""What an empty suppression buffer reports as its earliest buffer time: the largest 64-bit integer."""
 
 
 @dataclass(frozen=True)
 class Eviction:
-    """A change that leaves the buffer, with the record it came from."""
+    """A key's change that is emitted from a suppression buffer, with the input record that caused it."""
 
     key: bytes
     change: Change
@@ -42,7 +42,7 @@ class PriorValue:
 
 
 class SuppressionBuffer(Kind):
-    """The store behind a `Suppression`; pass it to the task.
+    """The state store in which a `Suppression` holds back each key's latest update. Pass it to the task.
 
     It is kept in memory by default and restored from its changelog.
     """
@@ -72,9 +72,9 @@ class SuppressionBuffer(Kind):
             self._place(key, *_read(raw))
 
     def commit(self, offset: int | None) -> None:
-        """Flush, then commit.
+        """Write the changed keys to the changelog, then commit the store.
 
-        With Kafka transactions, call `flush_cache` before their commit, to include the changelog.
+        With Kafka transactions, call `flush_cache` before their commit, so that they include those records.
         """
         self.flush_cache()
         super().commit(offset)
@@ -99,7 +99,10 @@ class SuppressionBuffer(Kind):
         return self._ordered.peekitem(0)[0][0] if self._ordered else EMPTY_MIN_TIME
 
     def put(self, buffer_time_ms: int, key: bytes, change: Change, context: RecordContext) -> None:
-        """Hold a change back. A key that is there already keeps its buffer time and its prior value."""
+        """Buffer a key's change instead of emitting it.
+
+        A key that is already buffered keeps its time and prior value.
+        """
         if change is None or context is None:
             raise TypeError("change and context must not be None")
         buffered = self._buffered(key)
@@ -129,7 +132,7 @@ class SuppressionBuffer(Kind):
             self._dirty[key] = None
 
     def flush_cache(self) -> bool:
-        """Log each key that has changed since the last flush. Returns whether there were any."""
+        """Write each key that has changed since the last flush to the changelog. Returns whether there were any."""
         found = bool(self._dirty)
         for key in self._dirty if self._logged else ():
             buffered = self._buffered(key)

@@ -42,7 +42,7 @@ class TimestampedKeyValue(KeyValue):
 
     @cached_property
     def _moving(self) -> AbstractContextManager[object]:
-        """The migration lock. A reader's thread may migrate a value, but not during the writer's put or commit."""
+        """The lock that keeps a reader from upgrading a plain value to a timestamped one during a put or commit."""
         return RLock()
 
     def commit(self, offset: int | None) -> None:
@@ -55,7 +55,7 @@ class TimestampedKeyValue(KeyValue):
 
     @property
     def upgrading(self) -> bool:
-        """Whether the store still has plain values to migrate."""
+        """Whether the store still has values without a timestamp that must be upgraded to the timestamped format."""
         return self._upgrading
 
     def get(self, key: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> bytes | None:

@@ -23,7 +23,7 @@ _KEYS_PER_SCAN = 10_000
 
 
 class VersionExpiry:
-    """The sweep of one store. It works on the oldest segment, in key order."""
+    """Incrementally deletes one versioned store's expired versions, oldest time segment first, in key order."""
 
     def __init__(self, segments: Segments, timelines: Timelines) -> None:
         self._segments = segments
@@ -32,7 +32,7 @@ class VersionExpiry:
         self._swept_key: bytes | None = None
 
     def reset(self) -> None:
-        """Forget the position in the segment. Call it after a rollback or a restore."""
+        """Forget how far the deletion of expired versions has got. Call this after a rollback or a restore."""
         self._keys.clear()
         self._swept_key = None
 
@@ -53,7 +53,10 @@ class VersionExpiry:
                 self.reset()
 
     def _sweep_row(self, transaction: Transaction, history: VersionLog, space: str, limit: int) -> int:
-        """Remove up to `limit` of the next key's oldest versions. Returns how many it looked at."""
+        """Remove up to `limit` of the next key's oldest versions from an expired segment.
+
+        Returns how many it visited.
+        """
         key = self._keys[0]
         raw = transaction.get(space, key)
         assert raw is not None, "only the sweep writes to an expired segment"

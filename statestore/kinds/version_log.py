@@ -24,7 +24,10 @@ from statestore.spaces.base import Changes
 
 
 class LoggedVersion(NamedTuple):
-    """One record of a history changelog. `valid_to_ms` is None for a deletion and for an expired version."""
+    """One version of a key, as recorded in a versioned store's history changelog.
+
+    `valid_to_ms` is None for a deletion and for an expired version.
+    """
 
     key: bytes
     valid_from_ms: int
@@ -46,7 +49,7 @@ class VersionLog(Kind):
         self._restored_versions = restored
 
     def append(self, version: LoggedVersion) -> None:
-        """Send the version with the open transaction."""
+        """Write one version of a key to the history changelog, in the open transaction."""
         if version.value is not None and version.valid_to_ms is not None:
             value: bytes | None = pack(version.value, version.valid_to_ms)
         else:

@@ -45,7 +45,7 @@ class ResultOrder(Enum):
 
 
 def default_segment_interval_ms(history_retention_ms: int) -> int:
-    """Kafka Streams' default segment interval. A shorter history has fewer segments."""
+    """Kafka Streams' default segment interval for a versioned store. A shorter history retention has fewer segments."""
     for longest_ms, parts, least_ms in ((60_000, 3, 2_000), (300_000, 5, 20_000), (3_600_000, 12, 60_000)):
         if history_retention_ms <= longest_ms:
             return max(history_retention_ms // parts, least_ms)
@@ -117,7 +117,7 @@ class Versioned(Kind):
         return valid_to
 
     def delete(self, key: bytes, timestamp_ms: int) -> VersionedRecord[bytes] | None:
-        """Put a tombstone.
+        """Delete the key from this timestamp on, by adding a tombstone version.
 
         Returns the version that was valid at that time; None if there was none or the put is late.
         """
@@ -250,7 +250,7 @@ class Versioned(Kind):
         return {space: changes.items() for space, changes in batch.changes.items()}
 
     def _restore_version(self, cells: Writable, version: LoggedVersion) -> None:
-        """Put one version into the key's history. The newest value is never changed."""
+        """Restore one version from the history changelog into its key's history. The newest value is never changed."""
         key, from_ms, value, to_ms, expired = version
         timelines = self._timelines
         latest = timelines.latest(cells, key)
@@ -293,7 +293,7 @@ class _RestoreBatch:
 
 @dataclass(frozen=True)
 class _View:
-    """Point reads of the store at one isolation level."""
+    """Reads single keys through a store's transaction, at a fixed isolation level."""
 
     transaction: Transaction
     isolation: Isolation

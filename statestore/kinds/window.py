@@ -124,7 +124,7 @@ class Window(Segmented):
         self._log_write(stored_key, value)
 
     def put_all(self, entries: Iterable[tuple[bytes, bytes | None, int]]) -> None:
-        """`put` each (key, value, start) in the order given. Faster than separate calls."""
+        """Write many (key, value, window start) entries in the order given. Faster than separate `put` calls."""
         wanted = list(entries)
         keys, values = [key for key, _, _ in wanted], [value for _, value, _ in wanted]
         starts_ms = [start_ms for _, _, start_ms in wanted]
@@ -175,7 +175,7 @@ class Window(Segmented):
         return self._fetch_key(key, from_ms, to_ms, reverse=False, isolation=isolation)
 
     def backward_fetch(self, key: bytes, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED) -> OneKey:
-        """`fetch`, descending."""
+        """(window start, value) of the key's windows that start from `from_ms` to `to_ms`, in descending order."""
         return self._fetch_key(key, from_ms, to_ms, reverse=True, isolation=isolation)
 
     def fetch_range(
@@ -197,7 +197,10 @@ class Window(Segmented):
         to_ms: int,
         isolation: Isolation = _UNCOMMITTED,
     ) -> ManyKeys:
-        """`fetch_range` in the opposite order."""
+        """Iterate in reverse order over the windows of a key range that start from `from_ms` to `to_ms`.
+
+        The keys are those from `lower` to `upper`. None is unbounded.
+        """
         return self._fetch_range(lower, upper, from_ms, to_ms, reverse=True, isolation=isolation)
 
     def fetch_all(self, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED) -> ManyKeys:
@@ -205,15 +208,15 @@ class Window(Segmented):
         return self.fetch_range(None, None, from_ms, to_ms, isolation)
 
     def backward_fetch_all(self, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED) -> ManyKeys:
-        """`fetch_all` in the opposite order."""
+        """Iterate in reverse order over the windows of all keys that start from `from_ms` to `to_ms`."""
         return self.backward_fetch_range(None, None, from_ms, to_ms, isolation)
 
     def all(self, isolation: Isolation = _UNCOMMITTED) -> ManyKeys:
-        """Every entry that is not expired."""
+        """Iterate over the unexpired windows of all keys."""
         return self.fetch_all(0, MAX_TIME_MS, isolation)
 
     def backward_all(self, isolation: Isolation = _UNCOMMITTED) -> ManyKeys:
-        """`all` in the opposite order."""
+        """Iterate in reverse order over the unexpired windows of all keys."""
         return self.backward_fetch_all(0, MAX_TIME_MS, isolation)
 
     def _fetch_key(self, key: bytes, from_ms: int, to_ms: int, *, reverse: bool, isolation: Isolation) -> OneKey:

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 
 def lower_bound(key: bytes | None) -> bytes | None:
-    """A lower bound for all stored keys whose user key is `key` or greater. None is unbounded."""
+    """A lower scan bound for stored keys (user key plus suffix) whose user key is `key` or greater.
+
+    None is unbounded.
+    """
     return key
 
 
 def upper_bound(key: bytes | None, suffix: bytes) -> bytes | None:
-    """An upper bound for all stored keys whose user key is `key` or smaller.
+    """An upper scan bound for stored keys (user key plus suffix) whose user key is `key` or smaller.
 
     `suffix` is the largest possible suffix.
     """
@@ -24,5 +27,5 @@ def upper_bound(key: bytes | None, suffix: bytes) -> bytes | None:
 
 
 def within(key: bytes, lower: bytes | None, upper: bytes | None) -> bool:
-    """Whether `key` lies between the two, both included; None is an open end."""
+    """Whether `key` lies between `lower` and `upper`, both inclusive. A bound of None is open."""
     return (lower is None or lower <= key) and (upper is None or key <= upper)

@@ -26,19 +26,22 @@ Version = tuple[int, bytes | None]
 
 @dataclass(frozen=True)
 class History:
-    """One key's row in a segment. `versions` holds at least one (valid from, value), newest first and without gaps."""
+    """One key's superseded versions within one time segment of a versioned store.
+
+    `versions` holds at least one (valid from, value), newest first and without gaps.
+    """
 
     next_ms: int
     versions: tuple[Version, ...]
 
     @classmethod
     def of(cls, value: bytes | None, valid_from_ms: int, valid_to_ms: int) -> History:
-        """A row with one version."""
+        """Create a key's version history with a single value and its validity interval."""
         return cls(valid_to_ms, ((valid_from_ms, value),))
 
     @classmethod
     def marker(cls, time_ms: int) -> History:
-        """A row for a tombstone that has no validity interval."""
+        """Create a placeholder history that only records a deletion at `time_ms`, with an empty validity interval."""
         return cls.of(None, time_ms, time_ms)
 
     @property
@@ -48,11 +51,11 @@ class History:
 
     @property
     def is_marker(self) -> bool:
-        """Whether the row is only a tombstone that has no validity interval."""
+        """Whether this version history is only a placeholder for a deletion, with an empty validity interval."""
         return self.next_ms == self.oldest_ms
 
     def at(self, time_ms: int) -> int:
-        """The index of the version valid at `time_ms`, which must lie between the row's bounds."""
+        """The index of the version valid at `time_ms`, which must lie within the time span of this history."""
         return next(index for index, (valid_from, _) in enumerate(self.versions) if valid_from <= time_ms)
 
     def valid_to(self, index: int) -> int:
@@ -60,20 +63,20 @@ class History:
         return self.next_ms if index == 0 else self.versions[index - 1][0]
 
     def replaced(self, index: int, time_ms: int, value: bytes | None) -> History:
-        """A copy in which the version at `index` is replaced."""
+        """A copy of the version history in which the version at `index` is replaced."""
         return replace(self, versions=(*self.versions[:index], (time_ms, value), *self.versions[index + 1 :]))
 
     def inserted(self, index: int, time_ms: int, value: bytes | None) -> History:
-        """A copy with a new version just after the one at `index` in time."""
+        """A copy of the version history with a new version that follows the one at `index` in time."""
         return replace(self, versions=(*self.versions[:index], (time_ms, value), *self.versions[index:]))
 
     def with_oldest(self, time_ms: int, value: bytes | None) -> History:
-        """A copy with a new oldest version, which is valid until the previous oldest."""
+        """A copy of the version history with a version added before all others, valid until the previous oldest."""
         kept = () if self.is_marker else self.versions
         return replace(self, versions=(*kept, (time_ms, value)))
 
     def with_newest(self, value: bytes | None, valid_from_ms: int, valid_to_ms: int) -> History:
-        """A copy with a new newest version. A gap before it means that the key was deleted, and becomes a tombstone.
+        """A copy of the version history with a version added after all others. A gap before it becomes a tombstone.
 
         Versions that extend past `valid_from_ms` are truncated. A crash in the middle of a put can leave them in a
         non-transactional store.
@@ -89,7 +92,7 @@ class History:
         return History(time_ms, kept) if kept else History.marker(time_ms)
 
     def to_bytes(self) -> bytes:
-        """The stored form."""
+        """Serialize the key's version history to the bytes that are stored in its segment."""
         parts = [_BOUNDS.pack(self.next_ms, self.oldest_ms)]
         parts += [_VERSION.pack(time, _TOMBSTONE if value is None else len(value)) for time, value in self.versions]
         parts += [value for _, value in reversed(self.versions) if value is not None]
@@ -97,7 +100,7 @@ class History:
 
     @classmethod
     def from_bytes(cls, raw: bytes) -> History:
-        """Reads what `to_bytes` wrote. Raises `DataCorrupted` for anything else."""
+        """Parse a key's version history from its stored bytes. Raises `DataCorrupted` if they are malformed."""
         try:
             next_ms, oldest_ms = _BOUNDS.unpack_from(raw)
             versions: list[Version] = []

@@ -16,15 +16,15 @@ PREFIX = b"\xff" * 9
 
 
 def local_keys(names: pa.BinaryArray) -> pa.BinaryArray:
-    """The task-local keys with these names."""
+    """Prefix each name to make a task-local key: one that stays with the task that wrote it, whatever its hash."""
     return pc.binary_join_element_wise(pa.scalar(PREFIX, pa.binary()), names, pa.scalar(b"", pa.binary()))
 
 
 def is_local(key: bytes) -> bool:
-    """Whether the key is task-local."""
+    """Whether the key has the prefix of task-local keys, which are not assigned to a task by their hash."""
     return key.startswith(PREFIX)
 
 
 def are_local(keys: pa.BinaryArray) -> pa.BooleanArray:
-    """For each key, whether it is task-local."""
+    """For each key, whether it has the prefix of task-local keys, which are not assigned to a task by their hash."""
     return pc.starts_with(keys, PREFIX)

@@ -14,7 +14,7 @@ PREFIX = local.PREFIX + b"\xff"
 
 
 def store_prefix(name: str) -> bytes:
-    """What every stored key of this store begins with."""
+    """The key prefix that separates the named store's entries from those of the task's other stores."""
     encoded = name.encode()
     if not 0 < len(encoded) < 255:
         raise ValueError(f"a store name must have 1 to 254 bytes: {name!r}")

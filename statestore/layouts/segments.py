@@ -20,13 +20,19 @@ MIN_INTERVAL_MS = 60_000
 
 
 def default_interval_ms(retention_ms: int) -> int:
-    """Half the retention, at least a minute: two to three segments are live."""
+    """The default time span of a store segment: half the retention, and at least a minute.
+
+    Two to three segments are then live.
+    """
     return max(retention_ms // 2, MIN_INTERVAL_MS)
 
 
 @dataclass(frozen=True)
 class Segments:
-    """The segments of one store. `suffix` is added to their names to distinguish another value format."""
+    """Maps timestamps to a store's time segments, each a column family, and computes which are still retained.
+
+    `suffix` is added to their names to distinguish another value format.
+    """
 
     store: str
     retention_ms: int
@@ -48,14 +54,17 @@ class Segments:
         return f"{self.store}.{number * self.interval_ms}{self.suffix}"
 
     def placed(self, entries: Entries, times_ms: npt.NDArray[Any]) -> dict[str, Entries]:
-        """Group entries by the column family of their timestamps, keeping their order."""
+        """Group entries by the column family of the time segment that each falls into, keeping their order."""
         rows = self.rows(times_ms)
         if len(rows) == 1:
             return dict.fromkeys(rows, entries)
         return {space: entries.taken(mine) for space, mine in rows.items()}
 
     def rows(self, times_ms: npt.NDArray[Any]) -> dict[str, npt.NDArray[np.intp]]:
-        """Group the indexes of `times_ms` by column family, in ascending order. Empty groups are left out."""
+        """Group the indexes of `times_ms` by the column family of their time segment, in ascending order.
+
+        Empty groups are left out.
+        """
         numbers = times_ms.astype(np.int64) // self.interval_ms
         order = np.argsort(numbers, kind="stable")
         found, firsts = np.unique(numbers[order], return_index=True)
@@ -72,7 +81,7 @@ class Segments:
         return space.startswith(f"{self.store}.") and space.endswith(self.suffix)
 
     def oldest_live(self, stream_time_ms: int) -> int:
-        """The oldest segment that is retained at this stream time."""
+        """The number of the oldest time segment that is still retained at this stream time."""
         return max(stream_time_ms - self.retention_ms, 0) // self.interval_ms
 
     def readable_from(self, stream_time_ms: int) -> int:

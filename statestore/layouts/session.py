@@ -17,12 +17,12 @@ _GREATEST = _SUFFIX.pack(MAX_TIME_MS, MAX_TIME_MS)
 
 
 def pack(key: bytes, start_ms: int, end_ms: int) -> bytes:
-    """The stored key."""
+    """Encode a session store key: the record key, then the session's end and start as 8-byte big-endian integers."""
     return key + _SUFFIX.pack(end_ms, start_ms)
 
 
 def unpack(stored: bytes) -> tuple[bytes, int, int]:
-    """Key, start and end of a stored key."""
+    """Decode a session store key into the record key, the session's start and its end."""
     end_ms, start_ms = _SUFFIX.unpack_from(stored, len(stored) - _SUFFIX.size)
     return stored[: -_SUFFIX.size], start_ms, end_ms
 

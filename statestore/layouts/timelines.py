@@ -43,7 +43,10 @@ class Writable(Readable, Protocol):
 
 
 class Timelines:
-    """The version logic of one store. `known` holds the numbers of the segments that its writer sees, ascending."""
+    """Reads and inserts the timestamped versions of keys in one versioned store.
+
+    `known` holds the numbers of the time segments that its writer sees, ascending.
+    """
 
     def __init__(self, segments: Segments) -> None:
         self._segments = segments
@@ -81,7 +84,7 @@ class Timelines:
                     yield record
 
     def valid_at(self, cells: Readable, key: bytes, time_ms: int) -> VersionedRecord[bytes] | None:
-        """The version that is valid at a time, as the writer sees it."""
+        """The version of a key that is valid at `time_ms`, as the store's writer sees it; None if there is none."""
         latest = self.latest(cells, key)
         if latest is not None and latest.valid_from_ms <= time_ms:
             return latest

@@ -19,7 +19,7 @@ _HEADER = "rollforward.timestamp"
 
 
 def pack(value: bytes, timestamp_ms: int) -> bytes:
-    """The stored value."""
+    """Prefix the value with its timestamp, as 8 big-endian bytes. Raises `ValueError` if the timestamp does not fit."""
     try:
         return _TIME.pack(timestamp_ms) + value
     except error:

@@ -22,18 +22,21 @@ _START = Struct(">q")
 
 
 def pack(key: bytes, start_ms: int, sequence: int = 0) -> bytes:
-    """The stored key."""
+    """Encode a window store key: the record key, the 8-byte window start and a 4-byte sequence number."""
     return key + _SUFFIX.pack(start_ms, sequence)
 
 
 def pack_all(keys: Iterable[bytes], starts_ms: list[int]) -> list[bytes]:
-    """`pack` for many keys, with sequence 0. Each distinct start is encoded only once."""
+    """Encode a window store key for each record key and window start, with sequence number 0.
+
+    Each distinct start is encoded only once.
+    """
     suffixes = {start_ms: _SUFFIX.pack(start_ms, 0) for start_ms in set(starts_ms)}
     return list(map(add, keys, map(suffixes.__getitem__, starts_ms)))
 
 
 def unpack(stored: bytes) -> tuple[bytes, int, int]:
-    """Key, start and sequence of a stored key."""
+    """Decode a window store key into the record key, the window start and the sequence number."""
     start_ms, sequence = _SUFFIX.unpack_from(stored, len(stored) - _SUFFIX.size)
     return stored[: -_SUFFIX.size], start_ms, sequence
 
@@ -46,7 +49,7 @@ def starts_of_key(key: bytes, entries: list[Entry]) -> list[tuple[int, bytes]]:
 
 
 def next_sequence(sequence: int) -> int:
-    """The sequence of the write after the one that had `sequence`."""
+    """The next sequence number for a window store that retains duplicates. It wraps to 0 after 31 bits."""
     return (sequence + 1) & MAX_SEQUENCE
 
 

@@ -81,7 +81,7 @@ def _parse(raw: bytes, folder: Path) -> Checkpoint:
 
 
 def checkpoint_entries(checkpoint: Checkpoint) -> tuple[str, Changes]:
-    """The column family and entries that store `checkpoint`."""
+    """Encode a task's checkpoint for writing. Returns its column family and its key-value entries."""
     return CHECKPOINT, [(_KEY, json.dumps(asdict(checkpoint), separators=(",", ":")).encode())]
 
 
@@ -132,23 +132,26 @@ class TaskDatabase:
 
     @property
     def is_between_versions(self) -> bool:
-        """Whether the stores may hold a part of the batch after the checkpoint's."""
+        """Whether the copy of a large batch into the database is incomplete, so data may be ahead of the checkpoint."""
         applying = self.database.get(CHECKPOINT, _APPLYING)
         return applying is not None and applying == (self.database.get(CHECKPOINT, _KEY) or b"")
 
     def secondary_store(self, store: str, copy_bytes_max: int = COPY_BYTES_MAX) -> SecondaryStoreTransaction:
-        """A transaction whose uncommitted writes are in a temporary RocksDB."""
+        """Create a transaction for the store that keeps its uncommitted writes in a temporary RocksDB."""
         return SecondaryStoreTransaction(store, self.database, self.folder, self._config, copy_bytes_max=copy_bytes_max)
 
     def commit_in_steps(self, transaction: Transaction, checkpoint: Checkpoint) -> None:
-        """Commit a transaction that has spilled to the secondary store. The `applying` key is set during the copy."""
+        """Commit a transaction that has spilled to disk, by copying it into the database in several writes.
+
+        The `applying` key marks the database as between two versions during the copy.
+        """
         self.database.put(CHECKPOINT, _APPLYING, self.database.get(CHECKPOINT, _KEY) or b"")
         reach("apply.marked")
         space, entries = checkpoint_entries(checkpoint)
         transaction.commit(space, [*entries, (_APPLYING, None)])
 
     def finish_commit(self, store: str) -> None:
-        """After a crash, finish an interrupted `commit_in_steps`, or discard the writes if their copy had not started."""
+        """After a crash, finish copying a spilled transaction into the database, or discard it if no copy began."""
         secondary = self.secondary_store(store)
         try:
             if not self.is_between_versions:
@@ -160,7 +163,7 @@ class TaskDatabase:
             self.database.write({CHECKPOINT: [(_APPLYING, None)]})
 
     def entries(self, checkpoint: Checkpoint) -> tuple[str, Changes]:
-        """The column family and entries that store `checkpoint`."""
+        """Encode a task's checkpoint for writing. Returns its column family and its key-value entries."""
         return checkpoint_entries(checkpoint)
 
     def close(self) -> None:

@@ -27,7 +27,10 @@ def create_staging_folder(folder: Path) -> Path:
 
 
 def retired_folder(folder: Path) -> Path:
-    """Where the old directory is moved during the swap. While it exists, the staging directory is complete."""
+    """The path to which a task's old directory is moved while it is being replaced.
+
+    While it exists, the staging directory with the replacement is complete.
+    """
     return folder.with_name(f"{folder.name}.replaced")
 
 
@@ -58,7 +61,7 @@ def swap_in(folder: Path, *, points: str) -> None:
 
 
 def finish_swap(folder: Path) -> None:
-    """Finish a `swap_in` that a crash has interrupted. Call this before opening `folder`."""
+    """Finish replacing a task's directory if a crash interrupted the swap. Call this before opening `folder`."""
     old, new = retired_folder(folder), staging_folder(folder)
     if not old.exists():
         return

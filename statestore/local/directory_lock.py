@@ -34,7 +34,7 @@ def _file(folder: Path) -> Path:
 
 
 class FolderLock:
-    """An exclusive lock, held from construction until `close`. A forked child does not inherit it.
+    """An exclusive file lock on a task's directory, held until `close`. A forked child does not inherit it.
 
     Raises `LockHeld` if another process, or another `FolderLock` in this process, holds it.
     """

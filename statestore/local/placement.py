@@ -35,7 +35,7 @@ _SORTED_MIN = 1_000
 
 
 class Readable(Protocol):
-    """A database, or an open transaction at one isolation level."""
+    """The read interface that a database and a view of an open transaction have in common."""
 
     def spaces(self) -> list[str]: ...
 
@@ -56,11 +56,11 @@ class TransactionView:
         return self.transaction.spaces(self.isolation)
 
     def get_many(self, space: str, keys: list[bytes]) -> list[bytes | None]:
-        """Values of the keys, in their order."""
+        """The values of the keys in this column family, in the same order, with None for a missing key."""
         return self.transaction.get_many(space, keys, self.isolation)
 
     def scan(self, space: str, *, lower: bytes | None = None, upper: bytes | None = None) -> Iterator[Entry]:
-        """Entries between two keys, both included."""
+        """Iterate over a column family's entries between two keys, both inclusive."""
         return self.transaction.scan(space, lower=lower, upper=upper, isolation=self.isolation)
 
 
@@ -75,7 +75,7 @@ class Placement:
 
     @property
     def windowed(self) -> bool:
-        """Whether keys carry a window."""
+        """Whether the store is windowed, so that each key ends with its window's start."""
         return self._segments is not None
 
     def routing_keys(self, keys: pa.BinaryArray) -> pa.BinaryArray:
@@ -150,7 +150,7 @@ class Placement:
         return [self._store] if segments is None else [segments.space(number) for number in segments.numbers(known)]
 
     def get_many(self, source: Readable, keys: list[bytes]) -> list[bytes | None]:
-        """Values of a few keys, in their order."""
+        """Look up a few keys one by one, each in its own column family, and return their values in the same order."""
         return [source.get_many(self.space(key), [key])[0] for key in keys]
 
     def states(self, source: Readable, keys: pa.BinaryArray) -> pa.BinaryArray:

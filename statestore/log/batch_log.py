@@ -53,18 +53,18 @@ def slot_of(number: int, partition: int) -> int:
 
 
 def split_slot(slot: int) -> tuple[int, int]:
-    """Decode a slot into the input topic's index and the partition."""
+    """Decode the integer that identifies an input partition into the input topic's index and the partition number."""
     return divmod(slot, _SLOTS_PER_INPUT)
 
 
 def slot_label(slot: int) -> str:
-    """A slot as text: the partition, preceded by the input number and a colon unless it is the first input."""
+    """Format an input partition's integer id as `<input>:<partition>`, or just `<partition>` for the first input."""
     number, partition = split_slot(slot)
     return f"{number}:{partition}" if number else str(partition)
 
 
 def slot_of_label(label: str) -> int:
-    """Parse `<partition>` or `<input>:<partition>` into a slot. Raises `ValueError`."""
+    """Parse `<partition>` or `<input>:<partition>` into the input partition's integer id. Raises `ValueError`."""
     number, _, partition = label.rpartition(":")
     return slot_of(int(number or 0), int(partition))
 
@@ -169,7 +169,7 @@ class Planned:
 
     @property
     def all_marks(self) -> dict[str, int]:
-        """The batch's watermarks and trigger marks, plus `PARTIAL` if it covers only part of its trigger's input.
+        """The batch's watermarks and trigger state, plus `PARTIAL` if it covers only part of its trigger's input.
 
         `PARTIAL` is computed and not stored, because shortening a batch changes it.
         """
@@ -179,7 +179,7 @@ class Planned:
 
     @property
     def is_replay(self) -> bool:
-        """Whether the batch takes corrected dead letters."""
+        """Whether the batch reprocesses corrected dead-letter records instead of reading new input."""
         return self.replay is not None and self.replay.offsets > 0
 
     @property
@@ -191,7 +191,8 @@ class Planned:
     def next_floor(self) -> int:
         """The oldest batch that the query can be rewound to after this batch.
 
-        That is this batch if it replays dead letters or is a backfill that was not cancelled, and otherwise `floor`.
+        That is this batch if it replays dead letters or is a backfill that was not cancelled. Otherwise it is
+        unchanged.
         """
         return self.floor if self.recompute is None and not self.is_replay else self.batch
 
@@ -238,9 +239,9 @@ class CommitRecord:
     notes: dict[str, int] | None = None
 
     def checkpoint(self, tasks: int, at_ms: int) -> Checkpoint:
-        """The checkpoint of a store at this commit.
+        """Build the checkpoint that a task's local store holds at this commit.
 
-        `tasks` is the stage's task count, and `at_ms` its `written_at_ms`.
+        `tasks` is the stage's task count, and `at_ms` the time to record as the checkpoint's write time.
         """
         return Checkpoint(self.batch, self.stores, at_ms, plan=self.plan, tasks=tasks, digest=self.digest)
 
@@ -259,7 +260,7 @@ class TaskProgress:
 
 @dataclass(frozen=True)
 class LoggedCommit:
-    """A commit record with its offset and CreateTime in ms.
+    """A task's commit record as read from Kafka, with its offset and CreateTime in ms.
 
     `follows` is true if no commit record is missing between this one and the previous one, or the start of the
     partition.
@@ -273,10 +274,10 @@ class LoggedCommit:
 
 @dataclass(frozen=True)
 class DriverLog:
-    """The contents of the driver's partition. Before the first driver, `epoch` is -1 and the rest is empty.
+    """The driver's latest records in the batch log: its epoch, the planned and finished batches, and the plan texts.
 
-    `origin` is set only for a clone: `state`, `pipeline`, `batch`, `keys`. `finished` is the whole record of batch
-    `done`.
+    Before the first driver, `epoch` is -1 and the rest is empty. `origin` is set only for a clone: `state`, `pipeline`,
+    `batch`, `keys`. `finished` is the whole record of batch `done`.
     """
 
     epoch: int
@@ -288,7 +289,7 @@ class DriverLog:
 
 
 def encode(value: object) -> bytes:
-    """Encode one of this module's dataclasses as a record value.
+    """Encode a batch log dataclass as a JSON record value, with the format version.
 
     Fields that are None are omitted, as in older records.
     """
@@ -343,7 +344,7 @@ def _epoch(newest: Mapping[bytes, Record]) -> int:
 
 
 class BatchesLog:
-    """Reads the batches topic of one query."""
+    """Reads a query's batch log: the Kafka topic that records its planned and finished batches and task commits."""
 
     def __init__(self, reader: Reader, topic: str, *, tasks: int) -> None:
         self.topic = topic
@@ -362,7 +363,7 @@ class BatchesLog:
         return self._position_in(self._newest(task, uncommitted=uncommitted))
 
     def task_progress(self, task: int) -> TaskProgress:
-        """The newest epoch, the newest finished batch and the task's commit record, fetched in one read."""
+        """Fetch the newest driver's epoch, the newest finished batch and the task's commit record in one read."""
         newest = self._reader.newest(self.topic, [self.driver_partition, task])
         driver = newest[self.driver_partition]
         return TaskProgress(_epoch(driver), self._done_in(driver), self._position_in(newest[task]))
@@ -382,7 +383,7 @@ class BatchesLog:
         return CommitRecord(**fields, stores=stores, order=None if order is None else StreamProgress(**order))
 
     def is_marked(self, key: bytes) -> bool | None:
-        """Whether the driver's partition has a record with this key; None if the partition is empty.
+        """Whether the driver's partition of the batch log has a record with this key; None if the partition is empty.
 
         It reads uncommitted records too, so it never waits for a transaction that a killed writer left open.
         """
@@ -416,13 +417,13 @@ class BatchesLog:
         return [record for chunk in chunks for record in chunk]
 
     def done_record(self, batch: int) -> Done | None:
-        """The "done" record of a batch; None once compaction has removed it."""
+        """The batch log record that marks this batch as finished; None if there is none, as after compaction."""
         records = self._all(self.driver_partition, self._reader.begin_and_end(self.topic, self.driver_partition)[0])
         found = (_done(record, self.topic) for record in reversed(records) if record.key == DONE)
         return next((done for done in found if done.batch == batch), None)
 
     def driver_log(self, *, uncommitted: bool = False) -> DriverLog:
-        """The latest records of the driver's partition. Call after `init_transactions` of the driver's id.
+        """Read the driver's latest records from the batch log. Call after `init_transactions` of the driver's id.
 
         With `uncommitted`, open and aborted transactions are included, for observers that must not block.
         """

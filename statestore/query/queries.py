@@ -50,7 +50,7 @@ def _plain(value: Any) -> Any:
 
 @dataclass(frozen=True)
 class KeyQuery(Query[V | None], Generic[K, V]):
-    """The value of one key in a key-value store, without its timestamp."""
+    """A query for the value of one key in a key-value store, without its timestamp."""
 
     key: K
     kinds: ClassVar[tuple[type, ...]] = (KeyValue,)
@@ -65,7 +65,7 @@ class KeyQuery(Query[V | None], Generic[K, V]):
 
 @dataclass(frozen=True)
 class TimestampedKeyQuery(Query[ValueAndTimestamp[V] | None], Generic[K, V]):
-    """The value and timestamp of one key in a typed timestamped store."""
+    """A query for the value and timestamp of one key in a typed timestamped store."""
 
     key: K
     kinds: ClassVar[tuple[type, ...]] = (TimestampedKeyValue,)
@@ -83,7 +83,7 @@ class TimestampedKeyQuery(Query[ValueAndTimestamp[V] | None], Generic[K, V]):
 
 @dataclass(frozen=True)
 class RangeQuery(Query[StoreIterator[K, V]], Generic[K, V]):
-    """The entries of a key-value store between two keys, or with a key prefix."""
+    """A query for the entries of a key-value store between two keys, or with a key prefix."""
 
     lower: K | None = None
     upper: K | None = None
@@ -93,35 +93,35 @@ class RangeQuery(Query[StoreIterator[K, V]], Generic[K, V]):
 
     @classmethod
     def with_range(cls, lower: K | None, upper: K | None) -> Self:
-        """The keys from `lower` to `upper`."""
+        """Create a query for the keys from `lower` to `upper`, both inclusive."""
         return cls(lower, upper)
 
     @classmethod
     def with_lower_bound(cls, lower: K) -> Self:
-        """The keys from `lower` upwards."""
+        """Create a query for the keys from `lower` upwards, inclusive."""
         return cls(lower, None)
 
     @classmethod
     def with_upper_bound(cls, upper: K) -> Self:
-        """The keys up to `upper`."""
+        """Create a query for the keys up to `upper`, inclusive."""
         return cls(None, upper)
 
     @classmethod
     def with_no_bounds(cls) -> Self:
-        """All keys."""
+        """Create a range query for all keys."""
         return cls()
 
     @classmethod
     def with_prefix(cls, prefix: bytes) -> Self:
-        """Keys whose bytes begin with `prefix`."""
+        """Create a query for the keys whose bytes begin with `prefix`."""
         return cls(prefix=prefix)
 
     def with_ascending_keys(self) -> Self:
-        """Smallest key first."""
+        """A copy of the query that returns keys in ascending order."""
         return replace(self, order=ResultOrder.ASCENDING)
 
     def with_descending_keys(self) -> Self:
-        """Greatest key first."""
+        """A copy of the query that returns keys in descending order."""
         return replace(self, order=ResultOrder.DESCENDING)
 
     def ask(self, store: Any, isolation: Isolation) -> StoreIterator[K, V]:
@@ -161,7 +161,7 @@ class TimestampedRangeQuery(RangeQuery[K, ValueAndTimestamp[V]], Generic[K, V]):
 
 @dataclass(frozen=True)
 class WindowKeyQuery(Query[StoreIterator[int, V]], Generic[K, V]):
-    """(window start, value) of one key's windows that start from `from_ms` to `to_ms`."""
+    """A query for the (window start, value) of one key's windows that start from `from_ms` to `to_ms`."""
 
     key: K
     from_ms: int
@@ -178,7 +178,7 @@ class WindowKeyQuery(Query[StoreIterator[int, V]], Generic[K, V]):
 
 @dataclass(frozen=True)
 class WindowRangeQuery(Query[StoreIterator[Windowed[K], V]], Generic[K, V]):
-    """The windows of all keys in a time range, or all sessions of one key."""
+    """A query for the windows of all keys in a time range, or for all sessions of one key."""
 
     key: K | None = None
     from_ms: int | None = None
@@ -187,12 +187,12 @@ class WindowRangeQuery(Query[StoreIterator[Windowed[K], V]], Generic[K, V]):
 
     @classmethod
     def with_key(cls, key: K) -> Self:
-        """All sessions of this key, from a session store."""
+        """Create a query for all sessions of this key in a session store."""
         return cls(_require(key))
 
     @classmethod
     def with_window_start_range(cls, from_ms: int, to_ms: int) -> Self:
-        """The windows that start from `from_ms` to `to_ms`, from a window store."""
+        """Create a query for the windows of a window store that start from `from_ms` to `to_ms`."""
         return cls(None, from_ms, to_ms)
 
     def answered_by(self, store: Any) -> bool:
@@ -210,7 +210,7 @@ class WindowRangeQuery(Query[StoreIterator[Windowed[K], V]], Generic[K, V]):
 
 @dataclass(frozen=True)
 class VersionedKeyQuery(Query[VersionedRecord[V] | None], Generic[K, V]):
-    """The newest version of a key, or the one valid at a time (KIP-960)."""
+    """A query for the newest version of a key, or the one valid at a given time (KIP-960)."""
 
     key: K
     as_of_ms: int | None = None
@@ -221,11 +221,11 @@ class VersionedKeyQuery(Query[VersionedRecord[V] | None], Generic[K, V]):
 
     @classmethod
     def with_key(cls, key: K) -> Self:
-        """The newest version."""
+        """Create a query for the newest version of this key."""
         return cls(key)
 
     def as_of(self, as_of_ms: int) -> Self:
-        """The version that was valid at this time."""
+        """A copy of the query that asks for the version that was valid at this time."""
         return replace(self, as_of_ms=as_of_ms)
 
     def ask(self, store: Any, isolation: Isolation) -> VersionedRecord[V] | None:
@@ -235,7 +235,7 @@ class VersionedKeyQuery(Query[VersionedRecord[V] | None], Generic[K, V]):
 
 @dataclass(frozen=True)
 class MultiVersionedKeyQuery(Query[Iterator[VersionedRecord[V]]], Generic[K, V]):
-    """The versions of a key that were valid at any time in a range."""
+    """A query for the versions of a key that were valid at any time in a range."""
 
     key: K
     from_ms: int | None = None
@@ -248,7 +248,7 @@ class MultiVersionedKeyQuery(Query[Iterator[VersionedRecord[V]]], Generic[K, V])
 
     @classmethod
     def with_key(cls, key: K) -> Self:
-        """All versions."""
+        """Create a query for all versions of this key."""
         return cls(key)
 
     def from_time(self, from_ms: int | None) -> Self:
@@ -260,11 +260,11 @@ class MultiVersionedKeyQuery(Query[Iterator[VersionedRecord[V]]], Generic[K, V])
         return replace(self, to_ms=to_ms)
 
     def with_ascending_timestamps(self) -> Self:
-        """Oldest first."""
+        """A copy of the query that returns the oldest version first."""
         return replace(self, order=ResultOrder.ASCENDING)
 
     def with_descending_timestamps(self) -> Self:
-        """Newest first."""
+        """A copy of the query that returns the newest version first."""
         return replace(self, order=ResultOrder.DESCENDING)
 
     def ask(self, store: Any, isolation: Isolation) -> Iterator[VersionedRecord[V]]:

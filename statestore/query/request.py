@@ -31,7 +31,7 @@ class StateQueryRequest(Generic[R]):
 
     @staticmethod
     def in_store(name: str) -> InStore:
-        """Start a request for this store."""
+        """Start building a query request for the store with this name."""
         return InStore(name)
 
     def with_position_bound(self, bound: Position) -> Self:
@@ -70,7 +70,7 @@ class InStore:
     store_name: str
 
     def with_query(self, query: Query[R]) -> StateQueryRequest[R]:
-        """Complete the request."""
+        """Create the request that runs this query on the store."""
         return StateQueryRequest(self.store_name, query)
 
 

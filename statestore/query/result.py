@@ -29,7 +29,7 @@ class FailureReason(Enum):
 
 @dataclass(frozen=True)
 class QueryResult(Generic[R]):
-    """The result of one partition. The answer is at least as recent as `position`."""
+    """One partition's result of an interactive query. The answer reflects at least the input offsets in `position`."""
 
     answer: R | None = None
     failure_reason: FailureReason | None = None
@@ -44,7 +44,7 @@ class QueryResult(Generic[R]):
 
     @property
     def result(self) -> R | None:
-        """The answer. Raises `ValueError` for a partition that failed."""
+        """The query's answer for this partition. Raises `ValueError` if the query failed there."""
         if self.failure_reason is not None:
             raise ValueError(f"a failed query has no result: {self.failure_reason.value}: {self.failure_message}")
         return self.answer
@@ -52,7 +52,7 @@ class QueryResult(Generic[R]):
 
 @dataclass(frozen=True)
 class StateQueryResult(Generic[R]):
-    """The results by partition."""
+    """The results of an interactive query, by partition."""
 
     partition_results: Mapping[int, QueryResult[R]]
 

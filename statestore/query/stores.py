@@ -107,7 +107,7 @@ class QueryableStores:
         self._lock = Lock()
 
     def add(self, store: Any, partition: int = 0, *, active: bool = True) -> None:
-        """Register a store as this partition. Pass `active=False` for a standby replica."""
+        """Register a store for interactive queries on this partition. Pass `active=False` for a standby replica."""
         with self._lock:
             known = self._stores.get(store.name, {})
             self._stores = {**self._stores, store.name: {**known, partition: (store, active)}}

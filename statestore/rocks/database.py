@@ -113,8 +113,9 @@ class Database(Backend):
                 self._db.close()
 
     def _require_whole(self) -> None:
-        """Raise `TaskCorrupted` if the files have gaps, or `LockHeld` if they only seem to because the database is in
-        use.
+        """Check the RocksDB files for gaps before opening, and raise `TaskCorrupted` if there are any.
+
+        Raises `LockHeld` instead if the database is in use, because its files may then only seem to have gaps.
         """
         problem = files.find_inconsistency(self.folder)
         if not problem:
@@ -134,8 +135,7 @@ class Database(Backend):
     # The stored list of column families.
 
     def _reconcile_spaces(self, found: set[str]) -> None:
-        """Check the column families found against the stored list. A missing one is an error; an unlisted one is
-        dropped.
+        """Compare the column families on disk with the stored list: raise for a missing one, drop an unlisted one.
 
         A column family is listed before it gets data, and unlisted before it is dropped.
         """
@@ -353,7 +353,7 @@ class Database(Backend):
     # Writing.
 
     def put(self, space: str, key: bytes, value: bytes) -> None:
-        """Set one key, faster than `write`."""
+        """Write one key to a column family. This is faster than a write batch."""
         with self._write_lock:
             self._require_open()
             if space not in self._families:

@@ -95,11 +95,14 @@ class Manifest:
 
     @property
     def flushed(self) -> int:
-        """The sequence number up to which every column family is flushed."""
+        """The RocksDB sequence number up to which every column family is flushed."""
         return max((sequence for log, sequence in self._until.items() if log <= self.keep), default=0)
 
     def apply(self, record: bytes) -> None:
-        """Apply one version edit. Raises `ValueError` for a tag that this RocksDB version does not write."""
+        """Apply one version edit from a RocksDB MANIFEST.
+
+        Raises `ValueError` for a tag that this RocksDB does not write.
+        """
         tags = _tags(record)
         family, log = tags.get(_FAMILY, 0), tags.get(_LOG_NUMBER)
         self.keep = max(self.keep, tags.get(_KEEP, 0))
@@ -145,7 +148,10 @@ def _sequences(log: bytes) -> tuple[int, int] | None:
 
 
 def _tags(record: bytes) -> dict[int, int]:
-    """A version edit's integer fields by tag. The last of a repeated tag wins, and other fields count as 0."""
+    """Parse a RocksDB MANIFEST version edit into its integer fields by tag.
+
+    The last of a repeated tag wins, and other fields count as 0.
+    """
     at, found = 0, {}
     while at < len(record):
         tag, at = _varint(record, at)
@@ -184,7 +190,10 @@ def _in_turn(*fields: Callable[[bytes, int], tuple[int, int]]) -> Callable[[byte
 
 
 def _file(raw: bytes, at: int) -> tuple[int, int]:
-    """Skip a new-file entry: level, number, size, smallest and largest key and sequence number, then tagged fields."""
+    """Skip a new-file entry in a RocksDB MANIFEST record.
+
+    Its fields are level, number, size, smallest and largest key and sequence number, then tagged fields.
+    """
     _, at = _in_turn(_varint, _varint, _varint, _text, _text, _varint, _varint)(raw, at)
     while True:
         tag, at = _varint(raw, at)

@@ -22,7 +22,7 @@ CHUNK = 1000
 def stop_at_bound(
     pieces: Iterable[list[Entry]], lower: bytes | None, upper: bytes | None, *, upper_inclusive: bool, reverse: bool
 ) -> Iterator[list[Entry]]:
-    """Stop an iteration, which started at one bound, at the other bound.
+    """Pass on a scan's lists of entries until its end bound: `upper`, or `lower` for a reverse scan.
 
     Bounds are applied here because rocksdict's are broken: its lower bound sets the upper one, and it keeps neither key
     alive.

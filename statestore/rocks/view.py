@@ -66,7 +66,7 @@ class PinnedIterator:
         return entries
 
     def short_scan(self, lower: bytes, upper: bytes) -> list[Entry] | None:
-        """All entries between two keys, both inclusive, or None if there are `_FEW` or more."""
+        """All entries between two keys, both inclusive, or None if there are too many (`_FEW` or more)."""
         with self._lock:
             if self._iterator is None:
                 raise InvalidStateStore("store is closed", folder=self._folder)

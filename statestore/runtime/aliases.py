@@ -24,7 +24,7 @@ class _Aliases(MetaPathFinder, Loader):
         return None
 
     def get_code(self, fullname: str) -> CodeType:
-        """The code that `python -m` runs for an old name."""
+        """The code that `python -m` runs for a moved module's old name: it runs the new module as `__main__`."""
         source = f"import runpy; runpy.run_module({self._moved[fullname]!r}, run_name='__main__', alter_sys=True)"
         return compile(source, fullname, "exec")
 

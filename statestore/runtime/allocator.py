@@ -29,7 +29,7 @@ def trim() -> None:
 
 
 def trim_periodically() -> None:
-    """Fix the mmap threshold, and start a daemon thread that calls `trim` every `EVERY_S` seconds."""
+    """Set glibc's mmap threshold, and start a daemon thread that regularly returns free memory to the OS."""
     library = ctypes.CDLL(None)
     if hasattr(library, "mallopt"):
         library.mallopt(_M_MMAP_THRESHOLD, _MAPPED_BYTES)

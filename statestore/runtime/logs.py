@@ -9,8 +9,7 @@ import structlog
 
 
 def to_stderr(*lines: Any) -> None:
-    """Send this process's log to stderr, with the level and an ISO time in UTC. `lines` are further structlog
-    processors.
+    """Send this process's log to stderr, with the level and an ISO time in UTC. `lines` are extra processors.
 
     `sys.stderr` is looked up whenever a logger is created. A program that runs the command line in-process gives it a
     temporary stderr, which must not be written to after it is closed.
@@ -30,7 +29,7 @@ def json_to_stderr() -> None:
 
 
 def mask_with(masked: Callable[[str], str]) -> None:
-    """From now on, every text in this process's log lines passes through `masked` just before the line is rendered."""
+    """Install a log processor that passes every string in a log event through `masked` before it is rendered."""
 
     def mask(_logger: object, _level: str, fields: MutableMapping[str, Any]) -> dict[str, Any]:
         return {name: _masked(value, masked) for name, value in fields.items()}

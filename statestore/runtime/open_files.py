@@ -5,7 +5,7 @@ from contextlib import suppress
 
 
 def raise_open_files_limit() -> None:
-    """Raise the soft limit to the hard one. The usual 1,024 is used up by the producers and stores of a few dozen tasks."""
+    """Raise the soft limit on open files to the hard limit. A few dozen tasks use up the usual 1,024."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     # Some systems report a hard limit that they do not grant.
     with suppress(ValueError, OSError):

@@ -27,14 +27,14 @@ Range = tuple[bytes | None, bytes | None]
 
 @dataclass(frozen=True)
 class ChangeColumns:
-    """Changes as two parallel lists, which avoids a tuple per change and its garbage collection cost."""
+    """Key-value writes as two parallel lists, which avoids a tuple per write and its garbage collection cost."""
 
     keys: list[bytes]
     values: list[bytes | None]
 
     @classmethod
     def of(cls, changes: Changes) -> ChangeColumns:
-        """Convert changes to columns. A `ChangeColumns` is returned as it is."""
+        """Convert (key, value) pairs to parallel lists of keys and values, unless they are in that form already."""
         if isinstance(changes, cls):
             return changes
         rows = list(changes)
@@ -63,32 +63,32 @@ class Backend(ABC):
     @property
     @abstractmethod
     def persistent(self) -> bool:
-        """Whether the content outlives the process."""
+        """Whether the backend's data outlives the process."""
 
     @property
     @abstractmethod
     def is_open(self) -> bool:
-        """True until `close`."""
+        """Whether the storage backend has not been closed yet."""
 
     @abstractmethod
     def spaces(self) -> list[str]:
-        """Names of the spaces that exist, sorted."""
+        """The names of the existing column families, sorted."""
 
     @abstractmethod
     def create(self, space: str) -> None:
-        """Create an empty space, unless it exists."""
+        """Create an empty column family, unless it exists."""
 
     @abstractmethod
     def drop(self, space: str) -> None:
-        """Delete a space and its contents, if it exists. Running scans keep their view."""
+        """Delete a column family and its contents, if it exists. Running scans keep their view."""
 
     @abstractmethod
     def get(self, space: str, key: bytes) -> bytes | None:
-        """The value of one key; None if there is none or the space does not exist."""
+        """The value of one key; None if there is none or the column family does not exist."""
 
     @abstractmethod
     def get_many(self, space: str, keys: list[bytes]) -> list[bytes | None]:
-        """Values of the keys, in their order."""
+        """The values of the keys in this column family, in the same order, with None for a missing key."""
 
     @abstractmethod
     def scan(
@@ -117,7 +117,7 @@ class Backend(ABC):
         *,
         sync: bool = False,
     ) -> None:
-        """Apply the changes of all spaces atomically, creating missing spaces. A value of None deletes.
+        """Apply changes to several column families atomically, creating missing ones. A value of None deletes.
 
         deleted: key ranges that are deleted before the changes are applied.
         sync: return only when this write and all earlier ones are durable.
@@ -132,7 +132,7 @@ class Backend(ABC):
 
     @abstractmethod
     def estimate(self, space: str) -> int:
-        """An estimate of the number of keys; exact in memory; 0 if the space does not exist."""
+        """An estimate of the number of keys in a column family; exact in memory; 0 if it does not exist."""
 
     @abstractmethod
     def flush(self) -> None:

@@ -1,4 +1,4 @@
-"""The in-memory backend, with one sorted dict per space. After a restart it is restored from the changelog."""
+"""The in-memory backend, with one sorted dict per column family. After a restart it is restored from the changelog."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ class MemoryBackend(Backend):
             return len(self._spaces.get(space, ()))
 
     def flush(self) -> None:
-        """Does nothing, because nothing is stored on disk."""
+        """Flushing does nothing, because the in-memory backend stores nothing on disk."""
 
     def close(self) -> None:
         with self._lock:

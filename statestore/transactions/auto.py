@@ -49,7 +49,7 @@ class AutoTransaction(Transaction):
 
     @property
     def spilled(self) -> bool:
-        """Whether the open transaction is in the secondary store."""
+        """Whether the open transaction's writes have moved from memory to a temporary RocksDB."""
         return self._active is self._large
 
     def get(self, space: str, key: bytes, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> bytes | None:
@@ -65,7 +65,7 @@ class AutoTransaction(Transaction):
         self._spill_if_full()
 
     def put_all(self, space: str, changes: Changes) -> None:
-        """Write in chunks, because one call may exceed the memory limit."""
+        """Write many changes in chunks, so that they can spill to disk once they exceed the memory limit."""
         if isinstance(changes, ChangeColumns) and len(changes) * ENTRY_OVERHEAD_BYTES <= self.bytes_max:
             self._active.put_all(space, changes)
             self._spill_if_full()
@@ -104,7 +104,7 @@ class AutoTransaction(Transaction):
             self.spill()
 
     def spill(self) -> None:
-        """Continue the open transaction in the secondary store."""
+        """Move the open transaction's writes from memory to a temporary RocksDB, and continue there."""
         if self.spilled:
             return
         try:

@@ -68,7 +68,7 @@ class Transaction(ABC):
         return self._failed
 
     def _require_whole(self) -> None:
-        """Raises `Unavailable` if a write has failed."""
+        """Raise `Unavailable` if a write in this transaction has failed, because it then cannot be committed."""
         if self.failed:
             raise Unavailable(
                 "the transaction cannot be committed because one of its writes failed",
@@ -79,7 +79,7 @@ class Transaction(ABC):
     @property
     @abstractmethod
     def transactional(self) -> bool:
-        """False if writes go directly to the backend."""
+        """Whether writes are isolated until the commit. False if they go directly to the storage backend."""
 
     @property
     @abstractmethod

@@ -31,7 +31,7 @@ class Metadata:
     entries: list[Change]
 
     def to_bytes(self) -> bytes:
-        """The JSON line of the commit file."""
+        """Serialize the commit's metadata entries as the JSON line of the commit marker file."""
         pairs = [(key.hex(), None if value is None else value.hex()) for key, value in self.entries]
         return json.dumps({"format": FORMAT, "space": self.space, "entries": pairs}, separators=(",", ":")).encode()
 
@@ -43,7 +43,7 @@ class CommitFile:
         self.path = path
 
     def write(self, metadata: Metadata) -> None:
-        """Create the file atomically and durably."""
+        """Create the commit marker file with this metadata, atomically and durably."""
         line = metadata.to_bytes()
         temporary = self.path.with_name(self.path.name + ".tmp")
         with temporary.open("wb") as file:
@@ -55,7 +55,10 @@ class CommitFile:
         self._sync_folder()
 
     def read(self) -> Metadata | None:
-        """The file's metadata, or None if there is no file. Raises `TaskCorrupted` if it is corrupt."""
+        """The metadata in the commit marker file, or None if there is no file.
+
+        Raises `TaskCorrupted` if it is corrupt.
+        """
         try:
             checksum, line = self.path.read_bytes().rstrip(b"\n").split(b"\n")
         except FileNotFoundError:
@@ -78,7 +81,7 @@ class CommitFile:
         return Metadata(fields["space"], entries)
 
     def delete(self) -> None:
-        """Delete the file durably, if it exists."""
+        """Delete the commit marker file durably, if it exists."""
         self.path.unlink(missing_ok=True)
         self._sync_folder()
 

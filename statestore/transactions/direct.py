@@ -75,16 +75,16 @@ class DirectTransaction(Transaction):
         return self.base.short_scan(space, lower, upper)
 
     def commit(self, space: str, metadata: Changes) -> None:
-        """Write the metadata. The changes are already in the backend."""
+        """Commit by writing only the metadata: a non-transactional store's changes are already in the backend."""
         self._require_whole()
         self.base.write({space: metadata})
         self.dirty = False
 
     def rollback(self) -> None:
-        """Does nothing, because direct writes cannot be undone."""
+        """A rollback does nothing, because a non-transactional store's writes cannot be undone."""
 
     def recover(self) -> None:
-        """Does nothing, because a commit is a single write."""
+        """Crash recovery does nothing, because a non-transactional store's commit is a single write."""
 
     def close(self) -> None:
-        """Does nothing, because this mechanism holds no resources."""
+        """Closing does nothing, because direct writes to the backend hold no resources."""

@@ -175,7 +175,10 @@ class IndexedBatchTransaction(Transaction):
         self._ended += 1
 
     def recover(self) -> None:
-        """Discard the buffer. Uncommitted changes never reach the backend, so there is no commit to finish."""
+        """Recover by discarding the write buffer.
+
+        Uncommitted changes never reach the backend, so no commit is half done.
+        """
         self.rollback()
 
     def close(self) -> None:

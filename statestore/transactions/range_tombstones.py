@@ -9,7 +9,7 @@ from statestore.spaces.base import Range
 
 
 class RangeTombstones:
-    """Disjoint key ranges in key order. Immutable, so readers can keep one while the writer continues."""
+    """An immutable set of deleted key ranges, disjoint and in key order. Readers can keep one while writes go on."""
 
     def __init__(self, ranges: Iterable[Range] = ()) -> None:
         self._ranges: list[tuple[bytes, bytes | None]] = []
@@ -29,11 +29,11 @@ class RangeTombstones:
         return iter(self._ranges)
 
     def with_range(self, added: Range) -> RangeTombstones:
-        """A copy with one more range."""
+        """A copy of the set of deleted key ranges, with one more range."""
         return RangeTombstones([*self._ranges, added])
 
     def cover(self, key: bytes) -> bool:
-        """Whether `key` lies in one of the ranges."""
+        """Whether `key` lies in one of the deleted key ranges."""
         at = bisect_right(self._lowers, key) - 1
         if at < 0:
             return False

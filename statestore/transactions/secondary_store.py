@@ -60,7 +60,10 @@ def _decode(raw: bytes) -> bytes | None:
 
 
 class SecondaryStoreTransaction(Transaction):
-    """A transaction of any size in bounded memory. `copy_bytes_max` limits the size of each write during commit."""
+    """A transaction that keeps uncommitted writes in a temporary RocksDB, so it can have any size in bounded memory.
+
+    `copy_bytes_max` limits the size of each write during commit.
+    """
 
     base: Database
 
@@ -277,16 +280,16 @@ class SecondaryStoreTransaction(Transaction):
         self.base.write({**last, metadata.space: metadata.entries}, sync=True)
 
     def _batches(self) -> Iterator[tuple[str, ChangeColumns]]:
-        """The changes of each column family, in pieces of about `copy_bytes_max`."""
+        """Yield each column family's changes from the temporary store, in chunks of about `copy_bytes_max`."""
         for name in sorted(self._written()):
             for keys, raws in self._opened().columns(name, self._copy_bytes_max):
                 # `_decode`, inlined to save a call per value.
                 yield name, ChangeColumns(keys, [raw[1:] if raw[0] else None for raw in raws])
 
     def rollback(self) -> None:
-        """Discard the changes.
+        """Discard the transaction's uncommitted changes.
 
-        If the commit file exists they are already committed, and the commit is finished instead.
+        If the commit marker file exists they are already committed, and the commit is finished instead.
         """
         if self.commit_file.path.exists():
             self.recover()
@@ -328,7 +331,7 @@ class SecondaryStoreTransaction(Transaction):
                 self._dropped.add(name)
 
     def _discard(self) -> None:
-        """Delete the temporary store's directory. Nothing in it may have been committed."""
+        """Delete the temporary store's directory. It must hold no committed changes that still have to be copied."""
         temporary, self._temporary = self._temporary, None
         self._ranges, self._dropped = {}, set()
         self._bytes = self._numbered = 0

@@ -38,7 +38,7 @@ class WriteBuffer:
         return len(self._changes) if columns is None else len(columns)
 
     def __bool__(self) -> bool:
-        """Whether it has any write, delete or range delete."""
+        """Whether the write buffer holds any write, delete or range delete."""
         return bool(self._columns or self._changes or self._ranges)
 
     def put(self, key: bytes, value: bytes | None) -> None:
@@ -62,9 +62,9 @@ class WriteBuffer:
             self._forget_order()
 
     def _materialize(self) -> None:
-        """Convert the columns to the dict.
+        """Convert buffered changes that are held as parallel key and value lists into a dict.
 
-        It is filled first, so lock-free readers always find the changes in one form.
+        The dict is filled before the lists are dropped, so lock-free readers always find the changes in one form.
         """
         if self._columns is not None:
             self._changes = dict(iter(self._columns))
@@ -81,7 +81,7 @@ class WriteBuffer:
             self._forget_order()
 
     def find(self, key: bytes) -> tuple[bool, bytes | None]:
-        """(True, value) if the key was written or deleted here; (False, None) if the committed value applies."""
+        """Look up a key in the write buffer: (True, value) if it was written or deleted, otherwise (False, None)."""
         if self._columns is not None:
             with self._lock:
                 self._materialize()
@@ -108,7 +108,7 @@ class WriteBuffer:
 
     @property
     def deleted(self) -> RangeTombstones:
-        """The deleted ranges. Changes in `items` are newer, and take precedence."""
+        """The key ranges that the transaction has deleted. Buffered writes are newer, and take precedence."""
         return self._ranges
 
     def clear(self) -> None:

@@ -48,7 +48,7 @@ class TypedKeyValueStore(TypedStore[Any, K, V], Generic[K, V]):
             return self.values.deserialize(self.store.put_if_absent(self._key(key), self.values.serialize(value)))
 
     def put_all(self, entries: Iterable[tuple[K, V | None]]) -> None:
-        """`put` each entry in the order given."""
+        """Write each (key, value) pair in the order given. A value of None deletes the key."""
         with self._timed("put-all"):
             self.store.put_all([(self._key(key), self.values.serialize(value)) for key, value in entries])
 
@@ -69,16 +69,16 @@ class TypedKeyValueStore(TypedStore[Any, K, V], Generic[K, V]):
     def reverse_range(
         self, lower: K | None, upper: K | None, isolation: Isolation = Isolation.READ_UNCOMMITTED
     ) -> StoreIterator[K, V]:
-        """`range` in descending order. `lower` is still the smaller key."""
+        """Iterate over the entries between two keys, in descending key order. `lower` is still the smaller key."""
         return self._range(lower, upper, reverse=True, isolation=isolation)
 
     def all(self, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> StoreIterator[K, V]:
-        """Every entry, ascending."""
+        """Iterate over every key and value, in ascending key order."""
         with self._timed("all"):
             return self._typed(self.store.all(isolation))
 
     def reverse_all(self, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> StoreIterator[K, V]:
-        """Every entry, descending."""
+        """Iterate over every key and value, in descending key order."""
         with self._timed("all"):
             return self._typed(self.store.reverse_all(isolation))
 
@@ -114,9 +114,9 @@ class TypedTimestampedKeyValueStore(TypedKeyValueStore[K, ValueAndTimestamp[V]],
         super().__init__(store, keys, timestamped(values) if kept else without_time(values))
 
     def put_if_different(self, key: K, value: ValueAndTimestamp[V], old: bytes | None) -> bool:
-        """Put the value, unless `old` has the same value with the same or an earlier timestamp.
+        """Write a timestamped value, unless the key already has that value with the same or an earlier timestamp.
 
-        Returns whether it was put. `old` is the result of `get_raw`.
+        Returns whether it was written. `old` is the key's stored bytes, from `get_raw`.
         """
         new = self.values.serialize(value)
         if new is not None and old is not None and new[8:] == old[8:] and new[:8] >= old[:8]:

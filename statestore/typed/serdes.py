@@ -27,15 +27,15 @@ class Serde(Generic[T]):
     decode: Callable[[bytes], T]
 
     def serialize(self, value: T | None) -> bytes | None:
-        """The bytes of a value. Raises `TypeError` or `ValueError` if the value does not fit the serde."""
+        """Serialize a value to bytes. Raises `TypeError` or `ValueError` if the value does not fit the serde."""
         return None if value is None else self.encode(value)
 
     def deserialize(self, raw: bytes | None) -> T | None:
-        """The value of the bytes. Raises `InvalidInput` if they have another format."""
+        """Deserialize bytes to a value. Raises `InvalidInput` if they have another format."""
         return None if raw is None else self.read(raw)
 
     def read(self, raw: bytes) -> T:
-        """`deserialize` for bytes that are not None."""
+        """Deserialize bytes that are known not to be None. Raises `InvalidInput` if they have another format."""
         try:
             return self.decode(raw)
         except (ValueError, struct.error) as error:
@@ -71,17 +71,17 @@ def _text(value: str) -> bytes:
 
 
 INTEGER: Serde[int] = _packed("integer", ">i", (int,))
-"""A 4-byte big-endian integer. Negative keys sort after positive ones."""
+"""The serde for 4-byte big-endian integers. Negative keys sort after positive ones."""
 LONG: Serde[int] = _packed("long", ">q", (int,))
-"""An 8-byte big-endian integer. Negative keys sort after positive ones."""
+"""The serde for 8-byte big-endian integers. Negative keys sort after positive ones."""
 DOUBLE: Serde[float] = _packed("double", ">d", (int, float))
-"""An 8-byte IEEE 754 number."""
+"""The serde for 8-byte IEEE 754 floating-point numbers."""
 STRING: Serde[str] = Serde("string", _text, lambda raw: raw.decode())
-"""A UTF-8 string."""
+"""The serde for UTF-8 strings."""
 BYTES: Serde[bytes] = Serde("bytes", _bytes, lambda raw: raw)
-"""Bytes, unchanged."""
+"""The serde that passes bytes through unchanged."""
 JSON: Serde[Any] = Serde("json", lambda value: json.dumps(value, separators=(",", ":")).encode(), json.loads)
-"""Any JSON value, as UTF-8 text."""
+"""The serde for any JSON value, as UTF-8 text."""
 
 
 @dataclass(frozen=True)

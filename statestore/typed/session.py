@@ -47,7 +47,10 @@ class TypedSessionStore(TypedStore[Session, K, V], Generic[K, V]):
     def backward_find_sessions(
         self, key: K, earliest_end_ms: int, latest_start_ms: int, isolation: Isolation = _UNCOMMITTED
     ) -> StoreIterator[Windowed[K], V]:
-        """`find_sessions`, descending."""
+        """Iterate in descending order over one key's sessions that overlap a time range.
+
+        They end at `earliest_end_ms` or later and start at `latest_start_ms` or earlier.
+        """
         raw = self._key(key)
         with self._timed("fetch"):
             return self._typed(self.store.backward_find_sessions(raw, earliest_end_ms, latest_start_ms, isolation))
@@ -60,7 +63,10 @@ class TypedSessionStore(TypedStore[Session, K, V], Generic[K, V]):
         latest_start_ms: int,
         isolation: Isolation = _UNCOMMITTED,
     ) -> StoreIterator[Windowed[K], V]:
-        """`find_sessions` for the keys from `lower` to `upper`."""
+        """Iterate over the sessions of the keys from `lower` to `upper` that overlap a time range.
+
+        They end at `earliest_end_ms` or later and start at `latest_start_ms` or earlier.
+        """
         bounds = self._bounds(lower, upper)
         with self._timed("fetch"):
             return self._typed(self.store.find_sessions_range(*bounds, earliest_end_ms, latest_start_ms, isolation))
@@ -73,7 +79,11 @@ class TypedSessionStore(TypedStore[Session, K, V], Generic[K, V]):
         latest_start_ms: int,
         isolation: Isolation = _UNCOMMITTED,
     ) -> StoreIterator[Windowed[K], V]:
-        """`find_sessions_range` in reverse order. `lower` is still the smaller key."""
+        """Iterate in reverse order over the sessions of the keys from `lower` to `upper` that overlap a time range.
+
+        They end at `earliest_end_ms` or later and start at `latest_start_ms` or earlier. `lower` is still the smaller
+        key.
+        """
         bounds = self._bounds(lower, upper)
         with self._timed("fetch"):
             return self._typed(
@@ -93,7 +103,7 @@ class TypedSessionStore(TypedStore[Session, K, V], Generic[K, V]):
             return self._typed(self.store.fetch(self._key(key), isolation))
 
     def backward_fetch(self, key: K, isolation: Isolation = _UNCOMMITTED) -> StoreIterator[Windowed[K], V]:
-        """`fetch`, descending."""
+        """Iterate over every session of one key, latest end first."""
         with self._timed("fetch"):
             return self._typed(self.store.backward_fetch(self._key(key), isolation))
 
@@ -108,7 +118,7 @@ class TypedSessionStore(TypedStore[Session, K, V], Generic[K, V]):
     def backward_fetch_range(
         self, lower: K | None, upper: K | None, isolation: Isolation = _UNCOMMITTED
     ) -> StoreIterator[Windowed[K], V]:
-        """`fetch_range` in the opposite order."""
+        """Iterate in reverse order over all sessions of the keys from `lower` to `upper`."""
         bounds = self._bounds(lower, upper)
         with self._timed("fetch"):
             return self._typed(self.store.backward_fetch_range(*bounds, isolation))

@@ -46,7 +46,7 @@ class TypedWindowStore(TypedStore[Window, K, V], Generic[K, V]):
     def backward_fetch(
         self, key: K, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED
     ) -> StoreIterator[int, V]:
-        """`fetch`, descending."""
+        """(window start, value) of the key's windows that start from `from_ms` to `to_ms`, in descending order."""
         with self._timed("fetch"):
             return self._of_key(self.store.backward_fetch(self._key(key), from_ms, to_ms, isolation))
 
@@ -61,7 +61,10 @@ class TypedWindowStore(TypedStore[Window, K, V], Generic[K, V]):
     def backward_fetch_range(
         self, lower: K | None, upper: K | None, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED
     ) -> StoreIterator[Windowed[K], V]:
-        """`fetch_range` in reverse order. `lower` is still the smaller key."""
+        """Iterate in reverse order over the windows of a key range that start from `from_ms` to `to_ms`.
+
+        The keys are those from `lower` to `upper`. `lower` is still the smaller key.
+        """
         bounds = self._bounds(lower, upper)
         with self._timed("fetch"):
             return self._windowed(self.store.backward_fetch_range(*bounds, from_ms, to_ms, isolation))
@@ -74,17 +77,17 @@ class TypedWindowStore(TypedStore[Window, K, V], Generic[K, V]):
     def backward_fetch_all(
         self, from_ms: int, to_ms: int, isolation: Isolation = _UNCOMMITTED
     ) -> StoreIterator[Windowed[K], V]:
-        """`fetch_all` in the opposite order."""
+        """Iterate in reverse order over the windows of all keys that start from `from_ms` to `to_ms`."""
         with self._timed("fetch"):
             return self._windowed(self.store.backward_fetch_all(from_ms, to_ms, isolation))
 
     def all(self, isolation: Isolation = _UNCOMMITTED) -> StoreIterator[Windowed[K], V]:
-        """Every entry that is not expired."""
+        """Iterate over the unexpired windows of all keys."""
         with self._timed("all"):
             return self._windowed(self.store.all(isolation))
 
     def backward_all(self, isolation: Isolation = _UNCOMMITTED) -> StoreIterator[Windowed[K], V]:
-        """`all` in the opposite order."""
+        """Iterate in reverse order over the unexpired windows of all keys."""
         with self._timed("all"):
             return self._windowed(self.store.backward_all(isolation))
 
