@@ -60,7 +60,7 @@ class Condition:
 
 
 def key_bytes(query: Query, conditions: Sequence[Condition]) -> list[bytes] | None:
-    """The keys to look up, if the conditions name them."""
+    """The serialized store keys that a pull query's conditions restrict it to; None if the store must be scanned."""
     given = {c.column: c.values for c in reversed(conditions) if c.values is not None}
     keys = query.group_by
     if any(key.name not in given for key in keys):
@@ -93,9 +93,9 @@ def key_ranges(query: Query, conditions: Sequence[Condition]) -> list[Bounds]:
 
 
 def condition_of(node: Node, alias: str, known: dict[str, PlanColumn]) -> Condition | None:
-    """The condition if the node compares a column with literals of its type.
+    """Convert a WHERE condition that compares a column with literals of its type to a `Condition`.
 
-    Otherwise None, for the expression compiler.
+    Returns None for any other condition, which is left to the expression compiler.
     """
     try:
         condition = _condition(node, alias, known)

@@ -150,7 +150,7 @@ class MetastoreExecutor:
     # Definitions.
 
     def _warned(self, result: Result, statement: t.CreateSource, text: str) -> Result:
-        """The result, with a line for each way in which the source does not match its schemas."""
+        """Add a warning to a CREATE statement's result for each mismatch between its columns and their schemas."""
         if not names_schema_format(text):
             return result
         with self._catalogue() as catalogue:
@@ -209,9 +209,9 @@ class MetastoreExecutor:
         return Result(f"{done}: {', '.join(wanted).upper() or 'there was no query'}")
 
     def _whole(self, query_id: str) -> str:
-        """The pipeline that consists of just this query.
+        """Return the name of the pipeline whose only query has this id.
 
-        Rejects one of several queries, which start and stop only together.
+        Rejects a query whose pipeline has several queries, because those start and stop only together.
         """
         pipeline = self._query(query_id).pipeline
         if pipeline.upper() != query_id:

@@ -1,4 +1,4 @@
-"""The rows of one key, from a table's store, without parsing any SQL."""
+"""Looks up the rows of one key in a table's state store, without parsing any SQL."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class LookUps:
         self._tables: dict[tuple[str, str], _Table] = {}
 
     def rows(self, pipeline: str, table: str, key: str, isolation: Isolation) -> list[dict[str, Any]]:
-        """The rows of a key, given as text for `typed_key`.
+        """Look up a table's rows for one key, which is given as a string.
 
         Raises `InvalidInput` if the pipeline has no such aggregation.
         """

@@ -36,15 +36,15 @@ class Store(Protocol):
     """What a pull query reads: `pipelines.reads.store_reader.StoreReader`."""
 
     def get(self, key: bytes, isolation: Isolation) -> Iterator[Row]:
-        """The entry of one key, if there is one."""
+        """Yield the state store's row for this key, if there is one."""
 
     def scan(self, lower: bytes | None, upper: bytes | None, isolation: Isolation) -> Iterator[Row]:
-        """Entries between two keys, both included."""
+        """Yield the state store's rows whose keys are between `lower` and `upper`, both included."""
 
 
 @dataclass(frozen=True)
 class Pull:
-    """A planned query. `query` maintains the store that can answer it, if there is one.
+    """The plan of a pull query. `query` is the deployed aggregation whose store can answer it, if there is one.
 
     A row must pass `conditions` and `where`. `schema` has the source's columns that these and the outputs read.
     """
@@ -58,7 +58,7 @@ class Pull:
     limit: int | None
 
     def answering(self, spark: Spark) -> Callable[[pa.RecordBatch], list[tuple[Any, ...]]]:
-        """A function from rows of the source to rows of the answer. It ignores the limit."""
+        """Build a function that filters and projects a batch of source rows into result rows. It ignores LIMIT."""
         computed = Computed(self.schema, self.outputs, spark, where=self.where)
 
         def answer(given: pa.RecordBatch) -> list[tuple[Any, ...]]:
@@ -71,7 +71,7 @@ class Pull:
         return answer
 
     def rows(self, store: Store, isolation: Isolation, spark: Spark) -> Iterator[tuple[Any, ...]]:
-        """The answer from the store, in the order of its tasks and keys."""
+        """Answer the pull query from the state store. The rows come in the order of the store's tasks and keys."""
         assert self.query is not None
         keys = key_bytes(self.query, self.conditions)
         if keys is not None:
@@ -84,7 +84,7 @@ class Pull:
 
 @planning_budget()
 def plan_pull(select: Select, relation: Relation, query: Query | None = None) -> Pull:
-    """`query` is the aggregation that maintains the relation, if there is one."""
+    """Plan a pull query over a stream or table. `query` is the aggregation that maintains that table, if any."""
     _check_clauses(select)
     known = _columns(relation.source)
     rows = RowExpressions(relation.source, (select.source.alias or select.source.name).text)

@@ -1,4 +1,4 @@
-"""The parts of push queries and PRINT that pull queries do not have."""
+"""Runs stateful push queries in memory, applies LIMIT to live results, and formats records for PRINT."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def _timed(source: Source, blocks: Iterable[Records]) -> Iterator[tuple[int, Mes
 
 
 def printed(blocks: Iterable[Records | None], interval: int) -> Iterator[Chunk]:
-    """Every `interval`-th record: partition, offset, time, key, value and headers."""
+    """Yield every `interval`-th record as a row for PRINT: partition, offset, time, key, value and headers."""
     numbers = count()
     for records in blocks:
         if records is None:

@@ -40,7 +40,7 @@ class Selects:
     spark: Spark
 
     def select(self, select: t.Select, properties: dict[str, str], catalogue: Catalogue) -> Result:
-        """A pull query, or with EMIT CHANGES a push query."""
+        """Run a SELECT: as a pull query, or with EMIT CHANGES as a push query."""
         is_flow = bool(select.joins or select.source.query is not None or row_numbers(select))
         if is_flow and select.emit is None:
             message = "a pull query cannot have a join, a subquery or ROW_NUMBER()"
@@ -57,7 +57,7 @@ class Selects:
         return self._push(select, relation, from_beginning=from_beginning)
 
     def print(self, statement: t.Print) -> Result:
-        """The records of a topic, whatever their format."""
+        """Run PRINT: follow a topic and return its records as they arrive, whatever their format."""
         tail = TopicTail(
             self.settings.kafka_config(), statement.topic, from_beginning=statement.from_beginning, headers=True
         )

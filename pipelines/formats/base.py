@@ -33,7 +33,7 @@ BLOCK_ROWS_MIN, BLOCK_ROWS_MIN_COLD = 16, 500
 
 
 def is_worth_compiling(records: int) -> bool:
-    """Whether a block of this size goes to a compiled scanner."""
+    """Whether a block has enough records to be worth decoding with a JIT-compiled scanner instead of one by one."""
     return records >= (BLOCK_ROWS_MIN if "numba" in sys.modules else BLOCK_ROWS_MIN_COLD)
 
 
@@ -65,24 +65,27 @@ class Codec:
 
     @classmethod
     def shapes_of(cls, schema: Schema) -> dict[str, Shape]:
-        """What a registered schema describes, by full name. Only Protobuf has several. Raises ValueError."""
+        """Describe the record types of a registered schema in format-independent form, by their full names.
+
+        Only a Protobuf schema has several. Raises ValueError if the schema is invalid.
+        """
         raise NotImplementedError
 
     @classmethod
     def type_of(cls, schema: Schema) -> SqlType:
-        """The inferred type of the first shape from `shapes_of`. Raises ValueError."""
+        """Infer the SQL type of a registered schema's first record type. Raises ValueError for an invalid schema."""
         return inferred_type(next(iter(cls.shapes_of(schema).values())))[0]
 
     @classmethod
     def name_of(cls, schema: Schema, body: bytes) -> str:
-        """The name, among `shapes_of`, of a record's type, given the bytes after its schema id.
+        """The full name of a record's type within its schema, given the record's bytes after the schema id.
 
         It is empty for the first type. Raises ValueError.
         """
         return ""
 
     def own_schema(self) -> Schema:
-        """The schema of what `write` returns, if the format has a `schema_type`."""
+        """The schema to register for the records that this codec writes. Only Schema Registry formats have one."""
         raise NotImplementedError
 
     def read(self, raw: bytes) -> Row:
@@ -90,15 +93,15 @@ class Codec:
         raise NotImplementedError
 
     def read_block(self, raws: pa.BinaryArray) -> Block | None:
-        """Decode many records, none null, as `read` would. None leaves all of them to `read`."""
+        """Decode many non-null records into columns at once. Returns None to have them all decoded one by one."""
         return None
 
     def write(self, row: Row) -> bytes | None:
-        """Encode one row, without the header. None stands for a null key or value."""
+        """Serialize one row, without the schema id header. Returns None for a null key or value."""
         raise NotImplementedError
 
     def write_block(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
-        """Encode many rows, without the header."""
+        """Serialize many rows, given as columns, without the schema id header."""
         import pyarrow as pa
 
         rows = zip(*(column.to_pylist() for column in columns), strict=True)
@@ -109,12 +112,12 @@ class Codec:
         return b""
 
     def serialize(self, row: Row) -> bytes | None:
-        """One row as it is written to Kafka."""
+        """Serialize one row to the bytes that are written to Kafka, including any schema id header."""
         body = self.write(row)
         return None if body is None else self.header() + body
 
     def read_stored(self, body: bytes) -> Row:
-        """Decode what `write` returned."""
+        """Decode a key or value that this codec serialized without the schema id header, as a state store holds it."""
         return self.read(body)
 
     def spark_expression(self, expressions: Sequence[str]) -> str | None:
@@ -127,7 +130,7 @@ class Codec:
         return True
 
     def from_json(self, text: str) -> bytes | None:
-        """The record that this JSON in a test file stands for. Raises ValueError if there is none."""
+        """Serialize a key or value that a test file gives as JSON. Raises ValueError if it does not fit the columns."""
         from pipelines.formats.row_decoder import exact_json, row_of
 
         return self.serialize(row_of(exact_json(text.encode()), self.layout, self.types))
@@ -145,7 +148,7 @@ def _any_type(_type: SqlType) -> str | None:
 
 @dataclass(frozen=True)
 class Format:
-    """A value of KEY_FORMAT and VALUE_FORMAT.
+    """A serialization format that KEY_FORMAT and VALUE_FORMAT can name, and what it can hold.
 
     codec: its `Codec` class, as `module:name`.
     rejects: given a column's type, None if the format can hold it; otherwise the reason, which may be empty.
@@ -173,7 +176,7 @@ class Format:
 
     @property
     def codec_class(self) -> type[Codec]:
-        """Imports the codec's module."""
+        """Import and return the format's `Codec` class."""
         module, name = self.codec.split(":")
         found: type[Codec] = getattr(importlib.import_module(module), name)
         return found

@@ -1,4 +1,4 @@
-"""Columns as the pieces that Avro and Protobuf records are made of. A null input gives a null piece."""
+"""Vectorized encodings, such as varints, for building Avro and Protobuf records. Null input gives null output."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _DECIMAL_BYTES = 16
 
 
 def joined(*pieces: pa.BinaryArray | bytes) -> pa.BinaryArray:
-    """Concatenate the pieces of each row."""
+    """Concatenate binary columns and constant bytes, row by row."""
     return pc.binary_join_element_wise(*pieces, b"")
 
 
 def where_valid(column: pa.Array, pieces: pa.BinaryArray) -> pa.BinaryArray:
-    """The pieces, null where the column is null."""
+    """Return the binary column `pieces`, with null in each row in which `column` is null."""
     return pc.if_else(column.is_valid(), pieces, pa.scalar(None, pa.binary())) if column.null_count else pieces
 
 
@@ -46,7 +46,7 @@ def double_bytes(column: pa.DoubleArray) -> pa.BinaryArray:
 
 
 def unscaled_bytes(column: pa.Decimal128Array) -> pa.BinaryArray:
-    """The unscaled values in two's complement, big-endian, in as few bytes as hold them."""
+    """Encode each decimal's unscaled value in big-endian two's complement, in as few bytes as possible."""
     content = np.frombuffer(column.buffers()[1] or b"", np.uint8, (column.offset + len(column)) * _DECIMAL_BYTES)
     matrix = content.reshape(-1, _DECIMAL_BYTES)[column.offset :, ::-1]
     needed = np.ones(matrix.shape, np.bool_)
@@ -56,7 +56,7 @@ def unscaled_bytes(column: pa.Decimal128Array) -> pa.BinaryArray:
 
 
 def decimal_buffer(data: npt.NDArray[np.uint8], starts: Ints, sizes: Ints) -> pa.Buffer:
-    """The Arrow decimal buffer of the unscaled values at these byte ranges.
+    """Build an Arrow decimal buffer from the big-endian unscaled values at these byte ranges of `data`.
 
     Each has at most 16 bytes; an empty one is zero.
     """
@@ -79,7 +79,7 @@ def elements(column: pa.ListArray) -> tuple[pa.Array, npt.NDArray[np.int32]]:
 
 
 def concatenated(pieces: pa.BinaryArray, ends: npt.NDArray[np.int32]) -> pa.BinaryArray:
-    """Concatenate the pieces of each row's elements."""
+    """Concatenate the encoded list elements of each row into one binary value. `ends` are the lists' offsets."""
     return pc.binary_join(pa.ListArray.from_arrays(pa.array(ends), pieces), b"")
 
 

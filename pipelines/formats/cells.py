@@ -1,4 +1,4 @@
-"""Where a compiled scanner leaves a block's values, and how they become Arrow columns.
+"""The intermediate arrays that the JSON and Avro scanners decode records into, and their conversion to Arrow columns.
 
 Each column, and each part of a nested one, is a node with one cell per record, or per element of the list around it. A
 cell is a 64-bit value and a state; `json/scanner.py` defines both.
@@ -24,7 +24,7 @@ ROOT = 1
 
 @dataclass
 class Node:
-    """A column or a part of one. `within` is the nearest list or map around it, or 0."""
+    """A column or nested field in a record scanner's type tree. `within` numbers the enclosing list or map, or is 0."""
 
     type: SqlType
     within: int
@@ -44,14 +44,17 @@ def _is_readable(type_: SqlType) -> bool:
 
 
 def bytes_of(raws: pa.BinaryArray) -> tuple[Bytes, Ends]:
-    """A block's bytes, and where its records begin and end."""
+    """The data buffer of a binary Arrow array, and the offsets at which its values begin and end."""
     _, offsets, buffer = raws.buffers()
     ends = np.frombuffer(offsets, np.int32)[raws.offset : raws.offset + len(raws) + 1]
     return read_only(np.frombuffer(buffer or b"", np.uint8)), read_only(ends)
 
 
 class Tree:
-    """The nodes of a layout in preorder. Node 0 comes first; its only cell receives the values that are discarded."""
+    """The columns of a key or value and their nested parts, as numbered nodes in preorder, for a record scanner.
+
+    Node 0 comes first, and receives the values that are discarded.
+    """
 
     def __init__(self, layout: Layout, root: SqlType) -> None:
         self.layout = layout
@@ -68,9 +71,10 @@ class Tree:
         return number
 
     def filled(self, count: int, size: int, scan: Callable[[Ints, Ints, Bytes], int]) -> tuple[Ints, Ints, Bytes]:
-        """The table, values and states after a scan of `count` records of `size` bytes in all.
+        """Allocate a scanner's output arrays for `count` records of `size` bytes in all, and run `scan` to fill them.
 
-        `scan` returns 0, or the node of a list that has run out of room; then it is called again with more.
+        Returns the node table, the values and their states. `scan` returns 0, or the node of a list that has run out of
+        room; then it is called again with more.
         """
         while True:
             table = self.table.copy()
@@ -89,7 +93,10 @@ class Tree:
 
 @dataclass(frozen=True)
 class Cells:
-    """What one scan found. The entries of an undecided record are valid, but meaningless."""
+    """The values that a scanner decoded from a block of records, before they become Arrow columns.
+
+    The entries of a record that is left to the row-by-row decoder are valid, but meaningless.
+    """
 
     tree: Tree
     data: Bytes
@@ -98,7 +105,7 @@ class Cells:
     states: Bytes
 
     def columns(self, count: int) -> list[pa.Array]:
-        """The layout's columns; null where they are not used."""
+        """Build the Arrow columns from the scanned values. A column that is not needed is all null."""
         layout = self.tree.layout
         numbers = self.tree.nodes[ROOT].children if layout.wrapped else [ROOT]
         return [
@@ -111,7 +118,7 @@ class Cells:
         raise NotImplementedError
 
     def texts(self, cells: Ints, valid: pa.Buffer | None, kind: pa.DataType) -> pa.Array:
-        """The bytes that the cells point to, as strings or binary."""
+        """Build a string or binary column from `cells`, which encode byte ranges of the scanned records."""
         ends = np.zeros(len(cells) + 1, np.int32)
         text = np.empty(int(((cells & 0xFFFFFFFF) >> 1).sum()), np.uint8)
         scanner.copy_texts(self.data, cells, ends, text)

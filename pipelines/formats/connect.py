@@ -39,7 +39,7 @@ UNKNOWN_SCALE = (
 
 
 def scalar_shape(type_: SqlType, name: object, parameters: object) -> Shape:
-    """A scalar of this physical type, with Connect's name and parameters if it has any.
+    """Describe a scalar schema field, given its physical type and any Kafka Connect logical type name and parameters.
 
     As in ksqlDB, Debezium's times are inferred as the numbers that they are.
     """

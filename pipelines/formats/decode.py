@@ -37,7 +37,7 @@ PLACES = ("ROWPARTITION", "ROWOFFSET")
 
 
 def bounds_of(source: Source) -> tuple[str, ...]:
-    """The columns of a row's window, if the source is windowed."""
+    """The names WINDOWSTART and WINDOWEND if the source is windowed; otherwise empty."""
     return WINDOW_BOUNDS if source.window_type else ()
 
 
@@ -192,8 +192,9 @@ def _own_times(times: pa.Array, _columns: dict[str, pa.Array], errors: pa.Array)
 
 
 def row_times(source: Source) -> Times:
-    """Build a function that takes the records' timestamps, columns and errors, and returns ROWTIME and the updated
-    errors.
+    """Build a function that computes ROWTIME from the records' timestamps, columns and errors.
+
+    It returns the times and the updated errors.
     """
     if source.timestamp is None:
         return _own_times

@@ -29,7 +29,10 @@ _SQL_ESCAPES = {"'": "\\'", "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 
 
 class DelimitedCodec(Codec):
-    """Decimals in values are written without an exponent. Keys keep Java's `0E-16`, because state is stored under it."""
+    """The codec of the DELIMITED format, in which a key or value is one line of CSV.
+
+    Decimals in values are written without an exponent. Keys keep Java's `0E-16`, because state is stored under it.
+    """
 
     keeps_null = False
 

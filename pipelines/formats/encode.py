@@ -30,7 +30,7 @@ class KeyEncoder:
     all_null: bool = False
 
     def stored(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
-        """The stored keys of at least one column."""
+        """Serialize one or more key columns to the keys that state stores use, which have no schema id header."""
         keys = self.codec.write_block(columns)
         if self.all_null or not any(column.null_count for column in columns):
             return keys
@@ -38,16 +38,19 @@ class KeyEncoder:
         return pc.if_else(known, keys, pa.scalar(None, pa.binary()))
 
     def output(self, stored: pa.BinaryArray) -> pa.BinaryArray:
-        """The keys to write to Kafka. The stored keys may end with their window."""
+        """Convert state store keys, which may end with their window, to Kafka keys by prefixing the format's header."""
         return _with_header(self.codec, stored)
 
     @property
     def exact(self) -> bool:
-        """Whether `stored` gives the keys that Spark gives. If not, existing state needs the expression of `spark`."""
+        """Whether keys serialized in Python equal those that Spark serializes, byte for byte.
+
+        If not, existing state needs the Spark SQL expression from `spark`.
+        """
         return self.codec.matches_spark
 
     def spark(self, expressions: Sequence[str]) -> str:
-        """The stored key as Spark SQL. Raises `InvalidConfig` if the format has no such form."""
+        """Spark SQL that serializes the key as state stores hold it. Raises `InvalidConfig` if the format has none."""
         key = spark_expression(self.codec, expressions)
         if self.all_null or not expressions:
             return key
@@ -57,12 +60,12 @@ class KeyEncoder:
 
 @dataclass(frozen=True)
 class ValueEncoder:
-    """Encodes values."""
+    """Serializes result columns to the values of Kafka records."""
 
     codec: Codec
 
     def encode(self, columns: Sequence[pa.Array]) -> pa.BinaryArray:
-        """The values to write to Kafka."""
+        """Serialize the columns to one Kafka record value per row, including the format's header."""
         return _with_header(self.codec, self.codec.write_block(columns))
 
 
@@ -79,7 +82,7 @@ def value_encoder(query: Query) -> ValueEncoder:
 
 
 def spark_expression(codec: Codec, expressions: Sequence[str]) -> str:
-    """The codec's Spark SQL. Raises `InvalidConfig` if it has none."""
+    """Spark SQL that serializes the expressions in the codec's format. Raises `InvalidConfig` if there is none."""
     found = codec.spark_expression(expressions)
     if found is None:
         raise InvalidConfig("Spark SQL cannot write this format", codec=type(codec).__name__)
@@ -87,7 +90,10 @@ def spark_expression(codec: Codec, expressions: Sequence[str]) -> str:
 
 
 def source_keys(source: Source) -> Callable[[pa.BinaryArray], pa.BinaryArray]:
-    """A function from a table's record keys to the bytes under which an aggregation of edition 0 stores its rows."""
+    """Build a function that maps a table's record keys to the keys under which an aggregation stores the table's rows.
+
+    It is for queries that were deployed under the original planning rules (edition 0).
+    """
     return functools.partial(_source_keys, source)
 
 

@@ -32,7 +32,7 @@ class BodyReader(Protocol):
 
 
 def bodies_of(raws: pa.BinaryArray, start: int = HEADER_SIZE) -> pa.BinaryArray:
-    """Each record from `start` on."""
+    """Remove the first `start` bytes of each record, by default its schema id header."""
     return pc.binary_replace_slice(raws, 0, start, b"")
 
 
@@ -63,7 +63,10 @@ def header_of(layout: Layout, schema: Schema) -> bytes:
 
 
 def pinned_schema(layout: Layout, kind: str) -> Schema | None:
-    """The schema whose defaults apply, if there is one. Raises `InvalidConfig` if it is gone."""
+    """The schema that VALUE_SCHEMA_ID names, whose defaults fill missing fields; None if none applies.
+
+    Raises `InvalidConfig` if the registry no longer has it.
+    """
     if not layout.schema_id or layout.is_original:
         return None
     # The test runner has schemas of its own, under other ids.
@@ -95,7 +98,7 @@ def merged(layout: Layout, count: int, parts: Sequence[tuple[Positions, Block | 
 
 
 class BlockWriter(Codec):
-    """A codec that writes a row as a block of one."""
+    """A codec that serializes whole columns, and a single row as columns of length one."""
 
     def write(self, row: Row) -> bytes | None:
         pairs = zip(row, self.layout.columns, strict=True)

@@ -10,7 +10,7 @@ from pipelines.plan import Column
 
 
 def header_column(column: Column, records: Records) -> pa.Array:
-    """One of `Source.headers` for each record. Of several headers with one name, the last counts."""
+    """Build a column from the records' Kafka headers: a list of all headers, or the last value of a named one."""
     headers, type_ = records.record_headers or [()] * len(records), arrow_type(column.type)
     if pa.types.is_list(type_):
         return pa.array([list(each) for each in headers], type_)

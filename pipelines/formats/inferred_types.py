@@ -1,4 +1,4 @@
-"""The SQL type of a schema's shape: the one that ksqlDB infers, as far as SQL has it."""
+"""Infers the SQL type of a registered schema, as ksqlDB does wherever SQL has such a type."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class _TooLarge(Exception):
 
 
 def inferred_type(shape: Shape, deployed: SqlType | None = None) -> tuple[SqlType, list[str]]:
-    """The type, with names in upper case, and warnings about fields that it leaves out or merges.
+    """Infer a schema's SQL type, with names in upper case. Also returns warnings about fields left out or merged.
 
     What SQL has no type for, or is nested too deeply, is a STRING, which takes its JSON. Where `deployed` has a union,
     a oneof or a map in another form, the result keeps that form.
@@ -33,7 +33,7 @@ def inferred_type(shape: Shape, deployed: SqlType | None = None) -> tuple[SqlTyp
 
 
 def is_quotable(name: str) -> bool:
-    """A name from the registry becomes SQL text, and must not be able to end its quotes."""
+    """Whether a name from the Schema Registry is safe to put in back quotes in SQL text: it cannot end the quotes."""
     return 0 < len(name) <= _NAME_LENGTH_MAX and "`" not in name and "${" not in name and name.isprintable()
 
 

@@ -1,6 +1,6 @@
-"""The format of internal topics, version 1: a record's value is an Arrow IPC stream of rows, and its key is their port.
+"""The format of the internal topics between stages, version 1: a record's value is an Arrow IPC stream of rows.
 
-A port is one of the row schemas that a stage hands to the next. The key is its number as decimal text.
+A stage may hand rows of several schemas, called ports, to the next. A record's key is its port number in decimal.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def to_ipc(rows: pa.RecordBatch) -> pa.Buffer:
 
 
 def encode_rows(rows: pa.RecordBatch) -> Iterator[bytes]:
-    """Record values of about `CHUNK_BYTES` at most. One row is never split."""
+    """Serialize rows to Arrow IPC record values of at most about `CHUNK_BYTES` each. A row is never split."""
     if rows.num_rows > 1 and rows.nbytes > CHUNK_BYTES:
         size = max(1, min(rows.num_rows // 2, rows.num_rows * CHUNK_BYTES * 9 // (rows.nbytes * 10)))
         for start in range(0, rows.num_rows, size):
@@ -33,12 +33,12 @@ def encode_rows(rows: pa.RecordBatch) -> Iterator[bytes]:
 
 
 def port_key(port: int) -> bytes:
-    """The key of a port's records."""
+    """The record key for the rows of a stage's output number `port` in an internal topic: that number in decimal."""
     return b"%d" % port
 
 
 def decode_rows(blocks: Iterable[Records], port: int = 0) -> Iterator[pa.RecordBatch]:
-    """The rows of one port, in their order."""
+    """Decode, in order, the rows of the stage output numbered `port` from the records of an internal topic."""
     wanted = port_key(port)
     for records in blocks:
         for key, value in zip(records.keys.to_pylist(), records.values, strict=True):

@@ -1,4 +1,4 @@
-"""What a codec converts: the columns of a key or value, and one row of them."""
+"""Defines the column layout and the row type of the keys or values that a codec serializes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Layout:
 
     @property
     def is_original(self) -> bool:
-        """Whether to read without the conversions of Connect's and Debezium's types, as queries of edition 0 do."""
+        """Whether to decode without converting Connect's and Debezium's types, as older queries (edition 0) do."""
         return self.version1 or not self.edition
 
     def root(self, types: Sequence[SqlType]) -> SqlType:

@@ -42,7 +42,10 @@ def mismatches(shapes: Sequence[Shape], type_: SqlType, path: str = "") -> Itera
 
 
 def _alternatives(shape: Shape, type_: SqlType) -> list[Shape]:
-    """A union as a record of its branches if it is declared so, and otherwise as the branches themselves."""
+    """The schema types that a declared type is checked against.
+
+    A union is one record of its branches if it is declared as such a STRUCT, and otherwise each of its branches.
+    """
     branches = shape.parts if shape.kind == UNION else {shape.aliases[0]: shape} if shape.aliases else {}
     if named := branch_fields(branches, type_):
         return [Shape(RECORD, parts={named.get(name, name): branch for name, branch in branches.items()})]

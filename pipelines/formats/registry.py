@@ -20,7 +20,7 @@ def register(form: Format) -> None:
 
 
 def format_named(name: str) -> Format:
-    """The format of a plan. Raises `InvalidConfig` for an unknown one."""
+    """Look up a serialization format by the name that a plan gives. Raises `InvalidConfig` for an unknown name."""
     if name not in FORMATS:
         raise InvalidConfig("plan has an unknown format", format=name)
     return FORMATS[name]
@@ -44,7 +44,7 @@ def value_codec(source: Source, *, version1: bool = False, used: frozenset[str] 
 
 
 def as_result(source: Source) -> Source:
-    """The source, to read a topic that a query of any edition has written.
+    """Adjust a source so that it can read a result topic written under any version (edition) of the planning rules.
 
     Edition 0 wrote a length before bare Avro bytes, under the schema that other programs use for bytes without one.
     """
@@ -79,7 +79,7 @@ def _with_options(layout: Layout, of: Source | Query) -> Layout:
 
 
 def conforming(own: Codec, conventions: Conventions | None) -> Codec:
-    """The codec that writes the same columns by a topic's conventions."""
+    """Wrap a codec so that it writes with the schema and key style of a topic's other producers, if any are given."""
     given = conventions or Conventions()
     header, template = (given.key_header, given.key_template) if own.layout.key else (given.value_header, "")
     if not header and not template:

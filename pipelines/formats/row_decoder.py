@@ -54,7 +54,10 @@ _EPOCH, _MILLISECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=
 
 
 def row_of(value: Any, layout: Layout, types: Sequence[SqlType]) -> Row:
-    """The columns of a parsed key or value."""
+    """Convert a parsed key or value to a row of typed column values.
+
+    Raises ValueError or ArithmeticError if it does not fit the columns.
+    """
     try:
         return _columns(value, layout, types)
     except (ValueError, ArithmeticError):
@@ -123,13 +126,13 @@ class _MinusZero(int):
 
 
 class FineTime(int):
-    """A time in microseconds or nanoseconds. A time column gets its `milliseconds`, any other the number itself."""
+    """An integer time in microseconds or nanoseconds. A time column gets its `milliseconds`, any other the integer."""
 
     milliseconds: int
 
     @classmethod
     def of(cls, ticks: int, per_millisecond: int) -> FineTime:
-        """The time of `ticks`, given the number of ticks per millisecond."""
+        """Wrap an integer time in a sub-millisecond unit, noting its value in milliseconds."""
         found = cls(ticks)
         found.milliseconds = ticks // per_millisecond
         return found
@@ -243,7 +246,7 @@ def _nested(value: Any, type_: SqlType, version1: bool) -> Any:
 
 
 def _text(value: Any) -> str:
-    """Compact JSON in which numbers keep their digits. It uses one stack frame per level."""
+    """Serialize a parsed value as compact JSON in which numbers keep their digits. Uses one stack frame per level."""
     if isinstance(value, _Written):
         return value.text
     if isinstance(value, _MinusZero):

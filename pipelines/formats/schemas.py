@@ -62,7 +62,7 @@ class MemorySchemas:
 
 
 class _Cached(SchemaRegistry):
-    """A registry that is asked once for each schema, so an outage stops only the records of a new one."""
+    """A Schema Registry client that caches schemas, so an outage stops only the records of a schema not yet seen."""
 
     def __init__(self, url: str, config: Mapping[str, str], patience_s: float) -> None:
         super().__init__(url, config, patience_s)
@@ -91,7 +91,7 @@ _override: ContextVar[Schemas | None] = ContextVar("schemas", default=None)
 
 
 def environment_of(settings: Settings) -> dict[str, str]:
-    """The variables with which a worker finds the registry of these settings; none if they name no registry."""
+    """The environment variables that give a Spark worker the Schema Registry settings; empty if none is configured."""
     if not settings.schema_registry_url:
         return {}
     config, patience = json.dumps(settings.schema_registry), str(settings.request_timeout_s)
@@ -99,14 +99,14 @@ def environment_of(settings: Settings) -> dict[str, str]:
 
 
 def connect(settings: Settings) -> None:
-    """Use the registry of these settings in this process. Nothing is sent until a schema is needed."""
+    """Make this process use the Schema Registry that the settings name. Nothing is sent until a schema is needed."""
     global _connected
     _connected = environment_of(settings)
 
 
 @contextmanager
 def using(schemas: Schemas) -> Iterator[None]:
-    """Use these schemas in this thread, within the block."""
+    """Make this thread look up schemas in `schemas` instead of the configured Schema Registry, within the block."""
     token = _override.set(schemas)
     try:
         yield
@@ -115,7 +115,7 @@ def using(schemas: Schemas) -> Iterator[None]:
 
 
 def current() -> Schemas:
-    """The schemas of this process. Raises `InvalidConfig` if no registry is configured."""
+    """The Schema Registry client, or its stand-in, of this process. Raises `InvalidConfig` if none is configured."""
     if (schemas := _override.get()) is not None:
         return schemas
     given = _connected or os.environ

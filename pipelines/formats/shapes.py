@@ -43,11 +43,11 @@ class Shape:
     caveats: dict[str, str] = field(default_factory=dict)
 
     def part(self, name: str) -> Shape | None:
-        """The field of this name, in any case."""
+        """The part of the schema that describes the field `name`, matched ignoring case; None if there is none."""
         return self.parts.get(name) or next((v for k, v in self.parts.items() if k.upper() == name.upper()), None)
 
     def reachable(self) -> Iterator[Shape]:
-        """This shape and all within it, each once."""
+        """Yield this part of a schema and all parts nested in it, each once."""
         seen, left = {self}, [self]
         while left:
             yield (shape := left.pop())
@@ -56,7 +56,7 @@ class Shape:
 
 
 def time_factors(time: tuple[str, int] | None, kind: str) -> tuple[int, int]:
-    """What to multiply and then divide a number with this `Shape.time` by, for a column of this kind."""
+    """The multiplier and divisor that convert a time from its unit in the schema to that of a column of this kind."""
     if time is None or kind not in ("timestamp", "date", "time"):
         return 1, 1
     own, ticks = time
@@ -66,7 +66,7 @@ def time_factors(time: tuple[str, int] | None, kind: str) -> tuple[int, int]:
 
 
 def decimal_shape(precision: int | None, scale: int) -> Shape:
-    """A decimal. One whose scale no DECIMAL has is a STRING."""
+    """Describe a schema's decimal field. It is inferred as STRING if its scale is too large for any SQL DECIMAL."""
     if scale < 0:
         digits = min(PRECISION_MAX, abs(precision or PRECISION_MAX) - scale)
         return Shape(SCALAR, SqlType("decimal", digits, 0), scale=scale)
@@ -86,9 +86,9 @@ def fields_of(type_: SqlType) -> dict[str, SqlType]:
 
 
 def branch_fields(branches: Mapping[str, Shape], type_: SqlType) -> dict[str, str]:
-    """If the type is a STRUCT with a field per branch of a union: the field of each branch that has one.
+    """Map the branches of a schema's union to the fields of a declared STRUCT that are named after them.
 
-    Otherwise it is empty, and the value of each branch converts to the type itself.
+    The result is empty if the type is no such STRUCT. The value of each branch then converts to the type itself.
     """
     declared = fields_of(type_)
     found, of_record = {}, ("struct", "string") if len(branches) > 1 else ("struct",)

@@ -22,7 +22,7 @@ def no_sample(_topic: str) -> list[tuple[bytes | None, bytes | None]]:
 
 @dataclass(frozen=True)
 class RecordType:
-    """A schema, or one message of a Protobuf schema."""
+    """One type that a topic's records may have: a registered schema, or one message of a Protobuf schema."""
 
     schema_id: int
     name: str
@@ -43,7 +43,7 @@ class TopicSchemas:
 
     @property
     def subject(self) -> str:
-        """The subject by the default strategy."""
+        """The Schema Registry subject of the topic's keys or values under the default TopicNameStrategy."""
         return schemas.subject_of(self.topic, key=self.key)
 
     def record_types(self, name: str = "", schema_id: int = 0) -> list[RecordType]:
@@ -74,9 +74,7 @@ class TopicSchemas:
         return named or found
 
     def _by_record_name(self, name: str) -> list[RecordType]:
-        """Look up a record type under its TopicRecordNameStrategy subject, and then under its RecordNameStrategy
-        subject.
-        """
+        """Look up a record type under its TopicRecordNameStrategy subject, then its RecordNameStrategy subject."""
         for subject in (f"{self.topic}-{name}", name) if name else ():
             if found := [each for each in self._latest(subject) if each.name == name]:
                 return found

@@ -1,4 +1,4 @@
-"""Columns as the texts that Spark writes for them."""
+"""Formats Arrow columns of bytes, decimals and doubles as the strings that Spark writes for them."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def _rounded_integer(size: float) -> tuple[int, int]:
 
 
 def _generated_digits(size: float) -> tuple[int, int]:
-    """The digits and their power of ten, by Steele and White's method as Java 17 applies it.
+    """Generate the decimal digits of a double and their power of ten, by Steele and White's method as in Java 17.
 
     Java takes the narrower margin on both sides of a power of two, estimates the first digit's place from a tangent of
     the logarithm, writes at least two digits, and computes in wrapping 64-bit integers if the operands fit at first.

@@ -54,7 +54,7 @@ _regions = cache(available_timezones)
 
 
 def tokens(pattern: str) -> list[str]:
-    """The pattern's runs of one letter, quoted texts and other characters."""
+    """Split a Java time pattern into tokens: runs of one letter, quoted strings and other characters."""
     return [match.group() for match in _TOKEN.finditer(pattern)]
 
 
@@ -63,7 +63,7 @@ def _is_field(token: str) -> bool:
 
 
 def _checked(pattern: str, *, reads: bool) -> list[str]:
-    """The tokens, with every optional section closed. Raises ValueError for an invalid pattern."""
+    """Validate a Java time pattern and return its tokens, with every optional section closed. Raises ValueError."""
     found, depth = tokens(pattern), 0
     for token in found:
         depth += (token == "[") - (token == "]")
@@ -78,7 +78,10 @@ def _checked(pattern: str, *, reads: bool) -> list[str]:
 
 
 def for_spark(pattern: str, *, reads: bool) -> str:
-    """The pattern as Spark takes it, for parsing without the day's name. Raises ValueError for an invalid pattern."""
+    """Convert a Java time pattern to Spark's syntax. Raises ValueError for an invalid pattern.
+
+    If the pattern is for parsing (`reads`), the weekday name is dropped.
+    """
     kept = (token for token in _checked(pattern, reads=reads) if not (reads and token[0] == "E"))
     return "".join(token.replace("u", "y").replace("aa", "a") if _is_field(token) else token for token in kept)
 
@@ -89,7 +92,7 @@ def names_day(pattern: str) -> bool:
 
 
 def without_optional_zone(pattern: str) -> str | None:
-    """The pattern for those of its texts that have no zone or offset; None if all have one."""
+    """Remove a time pattern's optional sections that have a zone or offset. None if the pattern always requires one."""
     sections: list[list[str]] = [[]]
     for token in _checked(pattern, reads=True):
         if token == "[":
@@ -197,7 +200,7 @@ def _milliseconds(parts: dict[str, str]) -> int:
 
 
 def _offset_s(zone: str, day: date, seconds: int) -> int:
-    """How far the zone is ahead of UTC at that time of its day."""
+    """The time zone's offset from UTC, in seconds, at the given local date and time of day."""
     if zone.upper() in ("Z", "UT", "UTC", "GMT"):
         return 0
     if match := _OFFSET_PARTS.fullmatch(zone):

@@ -33,7 +33,7 @@ _Path = tuple[int, ...]
 
 
 class TimeUnitCheck:
-    """Checks the TIMESTAMP values of the columns `used`, including nested ones."""
+    """Finds TIMESTAMP values in the columns `used`, also nested ones, that were written in a unit finer than ms."""
 
     def __init__(self, source: Source, used: Collection[str]) -> None:
         self._source = source
@@ -41,7 +41,7 @@ class TimeUnitCheck:
         self._fields = [(each, path) for each in columns for path in _timestamps(parse_type(each.type))]
 
     def errors(self, records: Records, columns: dict[str, pa.Array], errors: pa.Array) -> pa.Array:
-        """Add to `errors` those of the records, which were decoded to `columns`."""
+        """Return `errors` with one added for each record whose TIMESTAMP looks like microseconds or nanoseconds."""
         found: dict[int, str] = {}
         for column, path in self._fields:
             name, times, rows = _flattened(column, columns[column.name], path)
@@ -60,7 +60,7 @@ class TimeUnitCheck:
         return pc.coalesce(errors, pa.array(map(found.get, range(len(errors))), pa.string())) if found else errors
 
     def _fits(self, raws: pa.Array, column: Column, path: _Path, type_: SqlType) -> np.ndarray:
-        """Which records decode if the field at `path` is declared with this type."""
+        """A mask of the records that decode without error if the field at `path` is declared with this type."""
         changed = replace(column, type=_with_type(parse_type(column.type), path, type_).spark)
         columns = tuple(changed if each is column else each for each in self._source.columns)
         codec = (key_codec if column.key else value_codec)(replace(self._source, columns=columns))

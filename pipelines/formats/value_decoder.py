@@ -1,4 +1,4 @@
-"""A block of keys or values as columns, with a reason for each record that is bad.
+"""Decodes a block of keys or values into columns, with an error reason for each bad record.
 
 A codec decodes the block at once where it can. The records that it leaves undecided are read one by one, so every
 reason comes from `Codec.read`.
@@ -28,7 +28,7 @@ class BlockDecoder:
         self._types = [arrow_type(column.type) for column in codec.layout.columns]
 
     def decode(self, raws: pa.BinaryArray) -> Decoded:
-        """The columns and reasons, each with one entry per record."""
+        """Decode keys or values. Returns the columns, and each record's error, which is null for a good record."""
         if not raws.null_count:
             return self._present(raws)
         columns, reasons = self._present(raws.drop_null())
@@ -72,7 +72,7 @@ class BlockValues:
         self._block = BlockDecoder(value_codec(source, version1=version1, used=used))
 
     def decode(self, values: pa.BinaryArray) -> Decoded:
-        """The columns and reasons, each with one entry per record."""
+        """Decode record values. Returns the columns, and each record's error, which is null for a good record."""
         columns, reasons = self._block.decode(values)
         if reasons.null_count < len(reasons):
             reasons = pc.binary_join_element_wise("value does not fit the columns: ", reasons, "")

@@ -34,7 +34,7 @@ def split_key(raw: bytes, source: Source) -> tuple[bytes, int, int]:
 
 
 def split_keys(raws: pa.BinaryArray, source: Source) -> tuple[pa.BinaryArray, list[pa.Int64Array], pa.StringArray]:
-    """The keys without their windows, the windows' starts and ends, and why a key has no window."""
+    """Split windowed keys. Returns the bare keys, the windows' starts and ends, and an error for each invalid key."""
     rows: list[tuple[bytes | None, int | None, int | None, str | None]] = []
     for raw in raws.to_pylist():
         try:
@@ -47,7 +47,7 @@ def split_keys(raws: pa.BinaryArray, source: Source) -> tuple[pa.BinaryArray, li
 
 
 def join_key(key: bytes, start: int, end: int, window_type: str) -> bytes:
-    """Inverse of `split_key`."""
+    """Append a window's bounds to a serialized key, in Kafka Streams' format for windowed keys."""
     if window_type == SESSION:
         return session.pack(key, start, end)
     return key + start.to_bytes(_BOUND, "big", signed=True)

@@ -25,7 +25,10 @@ _TITLE_HINT = "if the header is not the first line, use --skip-lines"
 
 
 def read_csv(text: str, delimiter: str | None, skip_lines: int) -> tuple[pa.Table, str]:
-    """The rows that are not empty, and the delimiter. An empty cell is null. Raises `InvalidInput`."""
+    """Parse CSV text into a table of strings, without empty rows. Also returns the delimiter.
+
+    An empty field is null. Raises `InvalidInput` for malformed text.
+    """
     for _ in range(skip_lines):
         text = _LINE.sub("", text, count=1)
     if declared := _DECLARED.match(text):
@@ -103,7 +106,7 @@ def _without_padding(text: str, delimiter: str) -> str:
 
 
 def _cells(text: str, delimiter: str, width: int) -> pa.Table:
-    """All rows, the header among them."""
+    """Parse CSV text into a table of strings with `width` columns, in which the header is the first row."""
     uneven: list[arrow_csv.InvalidRow] = []
 
     def on_uneven(row: arrow_csv.InvalidRow) -> str:

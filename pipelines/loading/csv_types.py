@@ -29,9 +29,10 @@ _DOUBLE_DIGITS, _DECIMAL_DIGITS = 15, 38
 def typed_columns(
     cells: pa.Table, delimiter: str, decimal: str | None, texts: Collection[str]
 ) -> tuple[pa.Table, dict[str, str], list[str]]:
-    """The table with numbers and booleans, the types of the text columns that hold times, and notices for the user.
+    """Infer the types of a CSV table's string columns, and convert those that hold numbers or booleans.
 
-    `decimal` is the decimal mark, if the user named it. Columns in `texts` stay text. Raises `InvalidInput`.
+    Returns the table, the SQL types of the string columns that hold times, and notices for the user. `decimal` is the
+    decimal mark, if the user named it. Columns in `texts` stay text. Raises `InvalidInput`.
     """
     values = {name: _present(cells[name].combine_chunks()) for name in cells.column_names if name not in texts}
     values = {name: each for name, each in values.items() if each.null_count < len(each)}
@@ -70,7 +71,10 @@ def _all(values: pa.StringArray, form: str) -> bool:
 def _mark(
     name: str, values: pa.StringArray, fits: list[str], given: str | None, shown: set[str], delimiter: str
 ) -> str:
-    """The column's decimal mark. `fits` are those that its values allow, `shown` those that some column requires."""
+    """Choose a CSV column's decimal mark, a point or a comma.
+
+    `fits` are the marks that its values allow, and `shown` those that some column of the file requires.
+    """
     marked = values.filter(pc.match_substring_regex(values, "[.,]"))
     if given is not None and given not in fits:
         value = values.filter(pc.invert(_matches(values, _NUMBERS[given])))[0].as_py()

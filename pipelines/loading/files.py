@@ -38,10 +38,10 @@ _CHUNK_ROWS = 10_000
 
 @dataclass(frozen=True)
 class Options:
-    """The user's options for reading a file. Those that are None are detected.
+    """The user's options for reading a data file. Those that are None are detected.
 
-    `texts` must be columns of the file. It need not have the `declared` ones, nor `declared_texts`, which are in upper
-    case.
+    `texts` names columns to keep as strings, which the file must have. It need not have the columns in `declared`, nor
+    those in `declared_texts`, which are in upper case.
     """
 
     format: str | None = None
@@ -164,7 +164,7 @@ def _sql_type(kind: pa.DataType, column: str) -> SqlType:
 
 
 def _physical(values: pa.Array, kind: SqlType) -> pa.Array:
-    """The values as the engine holds them: times are numbers, in days or ms."""
+    """Convert an Arrow column to the engine's representation, in which times are numbers of days or milliseconds."""
     if pa.types.is_dictionary(values.type):
         values = values.dictionary_decode()
     if kind.is_nested:

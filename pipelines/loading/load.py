@@ -38,8 +38,9 @@ _TRANSACTION_MS_MAX = 900_000
 
 
 def undeclared(file: DataFile, topic: str, key: str | None, values: Source | None = None) -> Source:
-    """The `Source` for writing a topic whose key, or whole schema, is undeclared: the key in KAFKA format, values in
-    JSON.
+    """Build the `Source` for loading a file into a topic whose key, or whole schema, no stream declares.
+
+    The key is in KAFKA format. Values are JSON, unless `values` declares them.
     """
     found = values or Source("", topic, "json", ())
     if key is None:
@@ -76,7 +77,10 @@ def records_of(
 
 
 def _encoded(rows: Sequence[dict[str, Any]], names: list[str], codec: Codec, before: int) -> list[bytes | None]:
-    """The keys or values of rows that follow `before` others."""
+    """Serialize the keys or values of a chunk of a file's rows. Raises `InvalidInput` for a row that does not fit.
+
+    `before` is the number of rows before the chunk, for the row number in that error.
+    """
     layout = Layout(tuple(Column(name, name, "") for name in names))
     try:
         fitted = zip(*(row_of(row, layout, codec.types) for row in rows), strict=True)
@@ -102,7 +106,7 @@ def _key_column(file: DataFile, key: str) -> tuple[str, SqlType]:
 
 
 def create_stream(file: DataFile, topic: str, key: str | None) -> str:
-    """The statement that reads what `load` writes. Raises `InvalidInput`."""
+    """Generate the CREATE STREAM statement that reads a data file's rows from the topic. Raises `InvalidInput`."""
     keyed = None if key is None else _key_column(file, key)[0]
     columns = [f"  {_name(name)} {_type(kind)}{' KEY' * (name == keyed)}" for name, kind in file.columns().items()]
     if not columns:
@@ -133,7 +137,10 @@ def load(
     sent: Callable[[int], None],
     partitioner: str = "",
 ) -> bool:
-    """Write all records or none. Creates the topic with `partitions` if it is missing, and returns whether it was."""
+    """Write the records to the topic in one Kafka transaction.
+
+    A missing topic is created with `partitions`. Returns whether it was created.
+    """
     kafka = settings.kafka_config()
     admin = Admin(kafka)
     is_new = not admin.describe([topic])

@@ -18,7 +18,7 @@ def same_letters(one: str, other: str) -> bool:
 
 
 def column_named(name: str, names: Sequence[str]) -> str:
-    """The column that the user means, in any case and with any punctuation. Raises `InvalidInput`."""
+    """Find the file's column with this name, ignoring case and punctuation. Raises `InvalidInput` if there is none."""
     for form in (str, str.upper, _letters):
         if form(name) and (found := next((each for each in names if form(each) == form(name)), None)) is not None:
             return found
@@ -26,9 +26,7 @@ def column_named(name: str, names: Sequence[str]) -> str:
 
 
 def renamed(names: Sequence[str], declared: Collection[str]) -> list[str]:
-    """Replace each name with the declared one that differs only in case, spaces and punctuation, if that is
-    unambiguous.
-    """
+    """Rename a file's columns to declared names that differ only in case, spaces and punctuation, if unambiguous."""
     missing, unread = _others(declared, names), _others(names, declared)
 
     def new(name: str) -> str:
@@ -39,7 +37,7 @@ def renamed(names: Sequence[str], declared: Collection[str]) -> list[str]:
 
 
 def notices_of(given: Sequence[str], names: Sequence[str], declared: Collection[str]) -> list[str]:
-    """What to tell the user about a file whose columns, `given` in it, are loaded under `names`."""
+    """Notices for the user about a file's columns that are renamed on loading, and declared columns that it lacks."""
     found = [f"Column {old!r} is loaded as {new}." for old, new in zip(given, names, strict=True) if old != new]
     if names and (missing := _others(declared, names)):
         unread = (
@@ -50,6 +48,6 @@ def notices_of(given: Sequence[str], names: Sequence[str], declared: Collection[
 
 
 def _others(names: Collection[str], known: Collection[str]) -> list[str]:
-    """The names that are not known in any case, each once."""
+    """The distinct `names` that are not among `known`, ignoring case."""
     upper = {each.upper() for each in known}
     return list({name.upper(): name for name in names if name.upper() not in upper}.values())

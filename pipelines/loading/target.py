@@ -23,7 +23,10 @@ _PARTITIONS_MAX, _OFFSETS, _RECORDS_MAX = 16, 100, 200
 
 
 def newest_records(topic: str, kafka: KafkaConfig) -> tuple[list[Sampled], int]:
-    """Some of the last records, newest first, and the number of partitions. A missing topic has none of either."""
+    """Sample a topic's latest records, newest first, and return them with its partition count.
+
+    A missing topic gives no records and 0.
+    """
     admin = Admin(kafka)
     if (found := admin.describe([topic]).get(topic)) is None:
         return [], 0
@@ -40,7 +43,7 @@ def newest_records(topic: str, kafka: KafkaConfig) -> tuple[list[Sampled], int]:
 
 
 def conventions_in(target: Source, keys: Codec, values: Codec, kafka: KafkaConfig, *, is_table: bool) -> Conventions:
-    """Sample the topic, and infer its conventions with `conventions_of`."""
+    """Sample a topic, and infer the schemas, key serialization and partitioner that its producers use."""
     has_one_spelling = target.key_format == "kafka" and target.partitioner
     matters = (keys.layout.columns and not has_one_spelling) or format_named(target.value_format).schema_type
     records, partitions = newest_records(target.topic, kafka) if matters else ([], 0)
@@ -48,7 +51,7 @@ def conventions_in(target: Source, keys: Codec, values: Codec, kafka: KafkaConfi
 
 
 def declared_conventions(target: Source, kafka: KafkaConfig, *, is_table: bool) -> Conventions:
-    """`conventions_in` for records that are made of the declared columns."""
+    """Infer how a topic's producers serialize and partition, for writing records of the source's declared columns."""
     return conventions_in(target, key_codec(target), value_codec(target), kafka, is_table=is_table)
 
 
@@ -65,7 +68,7 @@ def require_no_schema(topic: str, kafka: KafkaConfig, *, has_registry: bool, key
 
 
 def partitions_for(keys: Sequence[bytes | None], topic: str, partitioner: str, admin: Admin) -> list[int]:
-    """The partition of each key; -1 where the client's own choice is right."""
+    """The partition of each key under the named partitioner; -1 where the Kafka producer should choose."""
     found = admin.describe([topic]).get(topic) if partitioner else None
     if found is None:
         return [-1] * len(keys)

@@ -17,13 +17,13 @@ from pipelines.plan.conventions import Conventions
 
 
 def key_bytes(source: Source, given: Mapping[str, Any], conventions: Conventions | None = None) -> bytes | None:
-    """The key; None if there is no key column, or all of them are null."""
+    """Serialize a record's key from column values. None if there is no key column, or all key columns are null."""
     codec = conforming(key_codec(source), conventions)
     return _serialized(codec, given) if any(given.get(each.name) is not None for each in codec.layout.columns) else None
 
 
 def value_bytes(source: Source, given: Mapping[str, Any], conventions: Conventions | None = None) -> bytes | None:
-    """The value; None for an unwrapped value that is null."""
+    """Serialize a record's value from column values. None for an unwrapped value that is null."""
     return _serialized(conforming(value_codec(source), conventions), given)
 
 

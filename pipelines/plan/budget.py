@@ -56,7 +56,7 @@ def spend(work: int, at: int | None = None) -> None:
 
 
 def metered(generate: Callable[_Arguments, str]) -> Callable[_Arguments, str]:
-    """Charge every call of a function for the text that it returns."""
+    """Decorate a function so that each call spends planning budget for the length of the text that it returns."""
 
     @wraps(generate)
     def charged(*arguments: _Arguments.args, **keywords: _Arguments.kwargs) -> str:

@@ -47,14 +47,14 @@ class Delay:
 
     @property
     def grace_ms(self) -> int:
-        """The grace period that a window or join of these rows needs."""
+        """The grace period that a window or join needs so as not to drop these delayed rows as late."""
         if self.is_own:
             return 0
         return self.behind_input_ms if self.behind_rows_ms is None else self.behind_rows_ms
 
 
 def rows_of(plan: SqlPlan) -> Node:
-    """The plan as the tree of a flow, with only what affects time."""
+    """A SQL plan's tree of operators. For a single `Query`, one is built with only what affects event time."""
     if plan.flow is not None:
         return plan.flow.rows
     query = plan.query
@@ -88,7 +88,7 @@ def _writers_first(plans: Sequence[SqlPlan]) -> Iterator[SqlPlan]:
 
 
 def _merged(delays: Sequence[Delay | None]) -> Delay | None:
-    """The delay of the rows of several inputs together."""
+    """How late rows can arrive when several inputs with these delays are merged; None if no input is delayed."""
     known = [each for each in delays if each is not None]
     if len(delays) == 1 or not known:
         return delays[0]
@@ -119,7 +119,10 @@ def delay_of(node: Node, topics: Mapping[str, Delay], query: str) -> Delay | Non
 
 
 def with_upstream_grace(plans: Sequence[SqlPlan]) -> list[SqlPlan]:
-    """The plans, with each grace period raised to the delay of its input. Those of edition 0 stay as they are."""
+    """Return the plans with each grace period raised to cover how long upstream queries hold results back.
+
+    Plans under the original planning rules (edition 0) stay as they are.
+    """
     topics = topic_delays(plans)
     return [_adjusted(plan, topics) if topics and plan.query.edition else plan for plan in plans]
 

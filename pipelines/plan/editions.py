@@ -1,4 +1,6 @@
-"""Editions of the planning rules. A query keeps the edition of its first deployment, also through replacements.
+"""Editions: versions of the SQL planning rules.
+
+A query keeps the edition of its first deployment, also through replacements.
 
 A correction that changes what the readers of a result topic get applies only from the edition that made it.
 
@@ -26,13 +28,13 @@ EDITION = 1
 
 @dataclass(frozen=True)
 class Editions:
-    """The edition of each `deployed` query, by its name, and that of all `others`."""
+    """The version (edition) of the planning rules for each `deployed` query, by its name, and for all `others`."""
 
     deployed: tuple[tuple[str, int], ...] = ()
     others: int = EDITION
 
     def of(self, query: str) -> int:
-        """The edition in which to plan the query."""
+        """The version (edition) of the planning rules to use for the named query."""
         return dict(self.deployed).get(query, self.others)
 
 
@@ -40,10 +42,13 @@ NONE_DEPLOYED, ALL_ORIGINAL = Editions(), Editions(others=0)
 
 
 def read_by(query: Query, source: Source | None = None) -> Source:
-    """The query's source, or the given source of its flow, marked with the query's edition for the decoder."""
+    """Return the query's source, or `source` if given, with the query's version of the planning rules (`edition`) set.
+
+    The decoder needs that version to read records as the query did when it was first deployed.
+    """
     return replace(source or query.source, edition=query.edition)
 
 
 def editions_of(stages: Iterable[Stage]) -> Editions:
-    """The editions of the SQL queries among these deployed stages."""
+    """The version (edition) of the planning rules that each SQL query among these deployed stages uses."""
     return Editions(tuple((query.name, query.edition) for query in map(result_query, stages) if query is not None))

@@ -90,7 +90,7 @@ class Node:
 
     @property
     def columns(self) -> frozenset[str]:
-        """The names of the columns that it reads."""
+        """The names of the columns that the expression reads."""
         found: set[str] = set()
         for node in in_order([self]):
             found.update(node.value[1] if node.op == "opaque" else [node.value] if node.op == "column" else ())
@@ -98,7 +98,7 @@ class Node:
 
     @property
     def calls(self) -> tuple[str, ...]:
-        """The functions that it calls, those in its opaque parts included."""
+        """The names of the functions that the expression calls, also in its parts that are plain Spark SQL."""
         names: list[str] = []
         for node in in_order([self]):
             names += node.value[2] if node.op == "opaque" else [node.op] if node.op in CALLS or node.op == "now" else []
@@ -135,12 +135,12 @@ class PythonCall:
 
     @classmethod
     def of(cls, function: str, type_: str, arguments: Sequence[str]) -> PythonCall:
-        """Build a call. Spark needs at least one argument, so a constant is passed first."""
+        """Build the Spark SQL call of a Python function. Spark needs an argument, so a constant is passed first."""
         return cls(function, type_, f"{quote(_PYTHON + function)}({', '.join(['0', *arguments])})")
 
     @classmethod
     def within(cls, tree: Node) -> list[PythonCall]:
-        """The calls in a tree."""
+        """Find the calls of user-defined Python functions in an expression tree."""
         return [cls(*json.loads(name.removeprefix(_PYTHON))) for name in tree.calls if name.startswith(_PYTHON)]
 
     @property
@@ -153,22 +153,22 @@ class PythonCall:
 
     @property
     def value(self) -> str:
-        """The result in Spark SQL, which fails if the function did."""
+        """Spark SQL for the Python function's return value. It raises the function's error if the call failed."""
         return f"CASE WHEN {self.sql}.error IS NULL THEN {self.sql}.value ELSE raise_error({self.sql}.error) END"
 
 
 def column(name: str, type_: str) -> Node:
-    """A column of the rows."""
+    """Build the expression tree node that reads the column `name`."""
     return Node("column", type_, value=name)
 
 
 def literal(value: bool | int | str | None, type_: str) -> Node:
-    """A constant."""
+    """Build the expression tree node of a literal value."""
     return Node("literal", type_, value=value)
 
 
 def opaque(sql: str, type_: str, columns: Iterable[str], calls: Iterable[str]) -> Node:
-    """Spark SQL that only Spark evaluates."""
+    """Build the expression node for Spark SQL that only Spark can evaluate, with the columns and functions it uses."""
     return Node("opaque", type_, value=[sql, sorted(columns), list(calls)])
 
 
@@ -187,7 +187,10 @@ def in_order(roots: Sequence[Node]) -> Iterator[Node]:
 
 
 def numbered(roots: Sequence[Node]) -> tuple[list[tuple[Node, list[int]]], list[int]]:
-    """The distinct nodes of the trees in order, each with the positions of its operands; and those of the roots."""
+    """Flatten expression trees into a list of their distinct nodes, operands first.
+
+    Returns that list, in which each node comes with the positions of its operands, and the positions of the roots.
+    """
     steps: list[tuple[Node, list[int]]] = []
     positions: dict[Node, int] = {}
     known: dict[tuple[Any, ...], int] = {}
@@ -200,7 +203,7 @@ def numbered(roots: Sequence[Node]) -> tuple[list[tuple[Node, list[int]]], list[
 
 
 def tree_to_json(tree: Node) -> list[list[Any]]:
-    """The stored form: `[operation, type, value, *positions of operands]` for each node, with the root last.
+    """Serialize an expression tree: `[operation, type, value, *positions of operands]` for each node, root last.
 
     Below the root, only a cast keeps the parameters of a nested type. Each field of a wide struct would repeat them.
     """
@@ -216,7 +219,7 @@ def tree_to_json(tree: Node) -> list[list[Any]]:
 
 
 def tree_from_json(stored: Sequence[Sequence[Any]]) -> Node:
-    """Inverse of `tree_to_json`. Raises ValueError for an unknown operation."""
+    """Rebuild an expression tree from its stored list of nodes. Raises ValueError for an unknown operation."""
     nodes: list[Node] = []
     for op, type_, value, *operands in stored:
         nodes.append(Node(op, type_, tuple(nodes[position] for position in operands), value))

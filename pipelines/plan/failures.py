@@ -34,7 +34,7 @@ def failure_of(place: str) -> str:
 
 
 def failure_reason(place: str, tree: Node) -> str:
-    """The reason for a failure of the tree, which computes `place`."""
+    """The dead letter reason for a failure of the expression that computes `place`, with its likely causes."""
     calls = set(tree.calls)
     causes = [cause for cause, functions in _CAUSES.items() if calls.intersection(functions.split())]
     return failure_of(place) + (f"; likely cause: {', or '.join(causes)}" if causes else "")

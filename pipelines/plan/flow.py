@@ -38,7 +38,10 @@ class Read:
 
 @dataclass(frozen=True)
 class Compute:
-    """A filter and new columns. With an `identity` the filter deletes rows. `kept` columns pass unchanged."""
+    """A plan node that filters rows and computes new columns. The `kept` columns pass through unchanged.
+
+    For a table, `identity` is the primary key, and a row that fails the filter is deleted.
+    """
 
     rows: Node
     columns: tuple[Output, ...]
@@ -49,11 +52,11 @@ class Compute:
 
 @dataclass(frozen=True)
 class Keyed:
-    """An input of a stateful node. `key` routes its rows; None stands for the identity of a table's row.
+    """One input of a stateful plan node, such as a join.
 
-    The node gets the columns `kept` and `computed`. `layouts` are the kept columns of earlier versions.
-
-    identity: that of a table whose rows keep their `key`, because it is made of these columns.
+    `key` assigns its rows to tasks; None means a table's primary key. The node gets the columns `kept` and `computed`.
+    `layouts` are the kept columns of earlier query versions. `identity` is the table's primary key if `key` consists
+    only of its columns, so that a row's `key` never changes.
     """
 
     rows: Node
@@ -75,9 +78,10 @@ class References:
 
 @dataclass(frozen=True)
 class Moves:
-    """The stage before a `Group` or `Rank` of a table whose rows may change their key. It knows each row's task.
+    """The stage before the aggregation or ranking of a table whose rows may change their grouping key.
 
-    It evaluates that node's input, so its own has only the rows.
+    It tracks which task holds each row. It evaluates the input expressions of the node after it, so its own input has
+    only the rows.
     """
 
     inputs: tuple[Keyed]
@@ -85,7 +89,7 @@ class Moves:
 
 @dataclass(frozen=True)
 class Join:
-    """Its rows have the kept columns of both inputs, and the result's `key`.
+    """A plan node that joins two inputs. Its rows have the kept columns of both, and the result's `key`.
 
     retention_ms: how long an as-of join keeps old versions.
     window_ms: the size of the window whose start is in the key, or 0.
@@ -121,7 +125,9 @@ class Group:
 
 @dataclass(frozen=True)
 class Rank:
-    """Top-N: the first `most` rows of each key, with their rank in the column `number`. Its input computes the sort values.
+    """A top-N plan node: it keeps the first `most` rows of each key, with their rank in the column `number`.
+
+    Its input computes the values to sort by.
 
     first_only: the first row to arrive stays, so no result ever changes.
     """
@@ -160,12 +166,15 @@ class Flow:
 
     @property
     def stateful(self) -> list[Stateful]:
-        """The nodes that are stages, in their order."""
+        """The plan's stateful nodes in execution order. Each runs as one stage."""
         return [node for node in nodes_of(self.rows) if not isinstance(node, Read | Compute)]
 
     @property
     def tracks_shown(self) -> bool:
-        """Whether the last stage stores the result's keys. They must stay in one task, and not expire with a window."""
+        """Whether the query's last stage stores the result's keys, to avoid tombstones for rows never emitted.
+
+        That is possible only if the keys stay in one task and do not expire with a window.
+        """
         last = self.stateful[-1:] if self.query.edition else []
         return any(
             (isinstance(node, Join) and node.kind == TABLE_TABLE) or (isinstance(node, Group) and node.window is None)
@@ -179,12 +188,12 @@ class Flow:
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """The inputs of the first stage."""
+        """The distinct topics that the query reads, which are all inputs of its first stage."""
         return tuple(dict.fromkeys(read.source.topic for read in self.reads))
 
 
 def nodes_of(node: Node) -> Iterator[Node]:
-    """The tree in post-order."""
+    """Yield every node of a plan tree in post-order: the inputs of a node before the node."""
     if isinstance(node, Compute):
         yield from nodes_of(node.rows)
     elif not isinstance(node, Read):
@@ -219,7 +228,10 @@ def stores_of(node: Stateful) -> tuple[str, ...]:
 
 
 def stages_of(flow: Flow, pipeline: str) -> list[Stage]:
-    """The flow's stages, in order. The last has the query's name, and the others add a number to it."""
+    """Split a flow, a SQL plan with a tree of operators, into the stages that run it, in order.
+
+    The last stage has the query's name, and the others add a number to it.
+    """
     query, nodes = flow.query, flow.stateful
     stored = {"query": json.loads(query_to_json(query)), "rows": _plain(flow.rows)}
     inputs = tuple(_input(topic, flow) for topic in flow.topics)
@@ -251,7 +263,7 @@ def stages_of(flow: Flow, pipeline: str) -> list[Stage]:
 
 
 def flow_of(stage: Stage) -> Flow | None:
-    """The flow that the stage is part of; None for a stage of another kind."""
+    """Load the flow, a SQL query's tree of operators, that the stage is part of; None for a stage of another kind."""
     if stage.kind != SQL_FLOW or not isinstance(stage.definition, dict):
         return None
     query = query_from_json(json.dumps(stage.definition["query"]))
@@ -259,7 +271,7 @@ def flow_of(stage: Stage) -> Flow | None:
 
 
 def with_rows(stage: Stage, rows: Node) -> Stage:
-    """A flow's stage with another tree of the same stateful nodes."""
+    """Copy a stage with its tree of plan nodes replaced by `rows`, which must have the same stateful nodes."""
     assert isinstance(stage.definition, dict)
     return replace(stage, definition={**stage.definition, "rows": _plain(rows)})
 

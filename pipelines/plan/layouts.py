@@ -34,19 +34,19 @@ _Aggregating = TypeVar("_Aggregating", Query, Group)
 
 
 def new_slot(name: str, earlier: Sequence[object]) -> str:
-    """The slot of an aggregate that is added to a plan with these earlier layouts."""
+    """The id (slot) under which the state of a newly added aggregate is stored, given the store's earlier layouts."""
     return f"{name}.{len(earlier) + 1}"
 
 
 def stored_inputs(node: Stateful) -> dict[int, str]:
-    """The store of each input whose `kept` columns the node stores, by the input's position."""
+    """For each input whose rows a join or ranking node stores, map the input's position to the store's name."""
     if isinstance(node, Join):
         return {1: "right"} if node.kind in (STREAM_TABLE, AS_OF) else {0: "left", 1: "right"}
     return {0: "ranked"} if isinstance(node, Rank) else {}
 
 
 def after(old: Stage, new: Stage) -> Stage:
-    """The SQL stage `new`, extended with the layouts of `old` so that it can read the state that `old` stored.
+    """Add the stored value layouts of the SQL stage `old` to its replacement `new`, so that it can read the old state.
 
     For a script, the compiler does this.
     """
@@ -59,7 +59,7 @@ def after(old: Stage, new: Stage) -> Stage:
 
 
 def with_layouts_of(deployed: Stage, planned: Stage) -> Stage:
-    """Give a stage that was replanned from the deployed statement the layouts that earlier replacements have left."""
+    """Give a stage that was replanned from its deployed SQL the stored value layouts of earlier query versions."""
     flow = flow_of(deployed)
     nodes = [] if flow is None else flow.stateful
     parts = [deployed.definition, *nodes, *(each for node in nodes for each in node.inputs)]

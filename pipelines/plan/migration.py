@@ -42,16 +42,16 @@ class Migration:
 
 @dataclass(frozen=True)
 class _Slots:
-    """An aggregation: what to call each slot, and the slots of its earlier layouts."""
+    """The ids (slots) under which aggregates store state: the current ones with labels, and earlier versions' ones."""
 
     labels: dict[str, str]
     earlier: list[list[str]]
 
 
 def migration_of(old: Stage, new: Stage) -> Migration:
-    """Compare two versions of a stage. `new` must already have its layouts (`plan/layouts.py`).
+    """Compare two versions of a stage, and return which stores can be migrated and which changes require a rebuild.
 
-    Stores are named as in `QueryChange.stores`.
+    `new` must already have the value layouts of `old` (`plan/layouts.py`). Stores are named as in `QueryChange.stores`.
     """
     found, before, after = Migration(), old.definition, new.definition
     if isinstance(before, Query) and isinstance(after, Query):
@@ -66,12 +66,12 @@ def migration_of(old: Stage, new: Stage) -> Migration:
 
 
 def script_slots(aggregate: Mapping[str, Any]) -> list[str]:
-    """The slot of each call in a script's aggregate, given the aggregate's entry in the stage definition."""
+    """The id (slot) under which each aggregate of a script stores its state, from the stage's `aggregate` entry."""
     return [call.get("slot", f"A{number}") for number, call in enumerate(aggregate["calls"])]
 
 
 def stage_slots(stage: Stage) -> list[str]:
-    """The aggregate slots of a script's stage; empty if it has no aggregate."""
+    """The ids (slots) under which the aggregates of a script's stage store their state; empty if it has none."""
     aggregate = stage.definition.get("aggregate") if isinstance(stage.definition, dict) else None
     return [] if aggregate is None else script_slots(aggregate)
 

@@ -76,7 +76,7 @@ def time_group(query: Query) -> TimeGroup | None:
 
 
 def require_time_group(query: Query) -> TimeGroup:
-    """How the query is grouped by time. Raises `InvalidInput` if it is not, or if it aggregates a table."""
+    """Return how the query is grouped by time. Raises `InvalidInput` if it is not, or if it aggregates a table."""
     found = time_group(query)
     if found is None and query.changelog and not query.stateless:
         raise InvalidInput(
@@ -95,7 +95,7 @@ def require_time_group(query: Query) -> TimeGroup:
 
 
 def backfill_queries(queries: Sequence[Query], names: Sequence[str] = ()) -> list[Query]:
-    """The named queries, or without names all that are grouped by time.
+    """Select the queries to backfill: the named ones, or without names all that are grouped by time.
 
     Raises `InvalidInput` for an unknown name, for a named query that is not grouped by time, and if none is.
     """
@@ -136,7 +136,7 @@ def _of_one(key: GroupKey, *, own_time: bool) -> TimeGroup | None:
 
 
 def _is_rowtime(moment: Node) -> bool:
-    """Whether it is the row's time, in UTC or in a literal zone."""
+    """Whether the expression is ROWTIME as a timestamp, in UTC or converted to a literal time zone."""
     if moment.op == "from_utc_timestamp" and moment.operands[1].op == "literal":
         moment = moment.operands[0]
     return moment.op == "timestamp_millis" and (moment.operands[0].op, moment.operands[0].value) == (

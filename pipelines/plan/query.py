@@ -94,12 +94,11 @@ class GroupKey:
 
 @dataclass(frozen=True)
 class Aggregate:
-    """One aggregate call, named `A0`, `A1` and so on. `function` is its name in `operators/aggregate/registry.py`, in
-    lower case.
+    """One aggregate call in a plan, named `A0`, `A1` and so on.
 
-    `type` is the accumulator's type: the result type, the type of the sum for avg, or the argument type for the
-    functions in `ORDERED`. `most` limits how many values are kept. With `nulls`, null counts as a value. `slot` is set
-    by a replacement; see `plan/layouts.py`.
+    `function` is its name in `operators/aggregate/registry.py`, in lower case. `type` is the accumulator's type: the
+    result type, the type of the sum for avg, or the argument type for the functions in `ORDERED`. `most` limits how
+    many values are kept. With `nulls`, null counts as a value. `slot` is set by a replacement; see `plan/layouts.py`.
     """
 
     name: str
@@ -112,7 +111,7 @@ class Aggregate:
 
     @property
     def stored_as(self) -> str:
-        """What identifies its state in all versions of the query."""
+        """The id under which the aggregate's state is stored. It stays the same across versions of the query."""
         return self.slot or self.name
 
 
@@ -330,7 +329,7 @@ def _used(values: dict[str, Any], kind: type[Query | Source | Aggregate], later:
 
 
 def _convert_expressions(plan: dict[str, Any], convert: Callable[[Any], Any]) -> list[Any]:
-    """Replace each expression among a plan's plain values, and return the new ones."""
+    """Apply `convert` in place to each expression of a plan given as a dictionary, and return the converted ones."""
     places = [(plan, name) for name in ("where", "having", "timestamp")]
     places += [(each, "expression") for part in ("group_by", "outputs", "tables") for each in plan.get(part, ())]
     places += [(each, "argument") for layout in (plan["aggregates"], *plan.get("layouts", ())) for each in layout]
@@ -370,7 +369,7 @@ def same_plan(planned: Query, deployed: Query) -> bool:
 
 
 def query_from_json(text: str) -> Query:
-    """Inverse of `query_to_json`. Raises ValueError for another version."""
+    """Parse a query plan from its canonical JSON. Raises ValueError for an unsupported format version."""
     found: dict[str, Any] = json.loads(text)
     version = found.pop("version", None)
     if version not in (1, PLAN_VERSION):
@@ -392,7 +391,7 @@ def query_from_json(text: str) -> Query:
 
 
 def source_to_fields(source: Source) -> dict[str, Any]:
-    """A source as a stage's input stores it."""
+    """Convert a `Source` to the dictionary that is stored in the JSON of a stage's input."""
     return _used(asdict(source), Source, _LATER_INPUT)
 
 
@@ -403,5 +402,5 @@ def source_from_fields(fields: dict[str, Any]) -> Source:
 
 
 def plan_hash(query: Query) -> str:
-    """SHA-256 of the canonical text, in hex: the identity under which a batch was planned."""
+    """The SHA-256 of a query plan's canonical JSON, in hex. It identifies the plan under which a batch was planned."""
     return hashlib.sha256(query_to_json(query).encode()).hexdigest()

@@ -82,12 +82,15 @@ def script_code(stage: Stage) -> str | None:
 
 
 def is_same_script(old: Stage, new: Stage) -> bool:
-    """Whether both are stages of the same script. One that is deployed again may have more layouts, and another hash."""
+    """Whether two stages come from the same PySpark script code.
+
+    Their plan hashes may still differ, because a redeployed stage may list more stored value layouts.
+    """
     return script_code(old) is not None and script_code(old) == script_code(new)
 
 
 def compare(deployed: Mapping[str, Sequence[Stage]], wanted: Mapping[str, Sequence[Stage]]) -> list[QueryChange]:
-    """The change to every query: first the wanted ones in their order, then the removed ones."""
+    """Compare deployed and wanted queries, and return the change to each: wanted ones first, then removed ones."""
     changes = [_change(name, deployed.get(name), stages) for name, stages in wanted.items()]
     writers = [query for stages in deployed.values() for query in map(result_query, stages) if query is not None]
     changes = [_keeping_records(change, writers) for change in changes]
@@ -141,7 +144,10 @@ def _differences(old: Stage, new: Stage) -> list[str]:
 
 
 def _row_identity(query: Query) -> object:
-    """What decides the bytes that identify a table's row. An aggregation stores them, unless they are the record's key."""
+    """The plan settings that determine which bytes identify a row of the source table.
+
+    An aggregation stores those bytes, unless they are the record's key.
+    """
     source = query.source
     is_decoded = source.key_format != "kafka" if query.edition else source.key_format in ("avro", "protobuf", "json_sr")
     columns = [column for column in source.columns if column.key and is_decoded and not query.stateless]
@@ -149,7 +155,7 @@ def _row_identity(query: Query) -> object:
 
 
 def _continued(old: Stage, new: Stage) -> Stage:
-    """The new stage with what it inherits from the old one: start offsets, layouts, and its sink's first batch id."""
+    """Return the replacement stage `new` with the start offsets, value layouts and first sink batch id of `old`."""
     new = layouts.after(old, new)
     if isinstance(new.definition, Query) or isinstance(old.definition, Query) or len(old.inputs) != len(new.inputs):
         return new

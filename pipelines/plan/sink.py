@@ -43,7 +43,7 @@ def sink_stage(query: str, plan: SinkPlan, *, on_error: str = "", interval_s: fl
 
 
 def sink_plan(stage: Stage) -> SinkPlan | None:
-    """What the stage delivers; None for a stage of another kind."""
+    """The external sink and table that a stage writes to, and its source; None if it is not a SQL sink stage."""
     if stage.kind != SQL_SINK or not isinstance(stage.definition, dict) or stage.inputs[0].source is None:
         return None
     return SinkPlan(source=stage.inputs[0].source, **stage.definition)
@@ -65,7 +65,7 @@ class SinkColumn:
 
 
 def columns_of(plan: SinkPlan) -> list[SinkColumn]:
-    """The relation's columns, and the bounds of its window."""
+    """The columns of the sink's table: those of the delivered stream or table, plus its window bounds if it has any."""
     found = [(column.name, parse_type(column.type), column.key) for column in plan.source.columns]
     found += [(name, SqlType("timestamp"), True) for name in WINDOW_BOUNDS if plan.source.window_type]
     return [SinkColumn(sink_column(name), name, kind, key and plan.is_table) for name, kind, key in found]

@@ -29,7 +29,7 @@ class SqlPlan:
 
     @property
     def sources(self) -> list[Source]:
-        """The streams and tables that it reads, from left to right. A self-join has its source twice."""
+        """The streams and tables that the query reads, from left to right. A self-join has its source twice."""
         return [self.query.source] if self.flow is None else [read.source for read in self.flow.reads]
 
     @property
@@ -39,26 +39,26 @@ class SqlPlan:
 
     @property
     def streams(self) -> set[str]:
-        """The topics that it reads as streams."""
+        """The topics that the query reads as streams."""
         if self.flow is None:
             return set(self.topics) - self.tables
         return {read.source.topic for read in self.flow.reads if not read.identity}
 
     @property
     def tables(self) -> set[str]:
-        """The topics that it reads as tables."""
+        """The topics that the query reads as tables."""
         if self.flow is None:
             return {self.query.source.topic} if self.query.changelog else set()
         return {read.source.topic for read in self.flow.reads if read.identity}
 
     @property
     def tables_read_in_full(self) -> set[str]:
-        """The tables that it reads from the beginning even with `from_latest`."""
+        """The table topics that the query reads from the beginning, even if it starts at the latest offsets."""
         return set() if self.flow is None else self.tables
 
     @property
     def topics_with_headers(self) -> set[str]:
-        """The topics whose headers it computes with."""
+        """The source topics from whose record headers the query reads columns."""
         return {source.topic for source in self.sources if source.headers}
 
     def reads_in_several_ways(self, topic: str) -> bool:
@@ -67,12 +67,12 @@ class SqlPlan:
 
     @property
     def nodes(self) -> list[Node]:
-        """The steps before `query`, in post-order. Empty if `query` reads the source itself."""
+        """The plan nodes before the query's last step, in post-order. Empty if that step reads the source itself."""
         return [] if self.flow is None else list(nodes_of(self.flow.rows))
 
     @property
     def stateful(self) -> list[Stateful]:
-        """The stateful `nodes`, such as joins. Each is one stage."""
+        """The query's stateful plan nodes, such as joins. Each runs as one stage."""
         return [] if self.flow is None else self.flow.stateful
 
     @property
@@ -88,24 +88,27 @@ class SqlPlan:
 
     @property
     def source_window(self) -> Window | None:
-        """The window by which `query` aggregates the source. Other windows belong to `stateful` nodes."""
+        """The window of a single-step query that aggregates its source directly; None for any other query."""
         return self.query.window if self.flow is None else None
 
     @property
     def in_record_order(self) -> bool:
-        """Whether its results can depend on the order of the source records."""
+        """Whether the query's results can depend on the order of the source records."""
         return self.flow is not None or self.query.in_record_order
 
     def with_query(self, query: Query) -> SqlPlan:
-        """The same plan with a changed last step."""
+        """Return a copy of the plan whose last step, which writes the result, is `query`."""
         return SqlPlan(query, None if self.flow is None else replace(self.flow, query=query))
 
     def plans(self, pipeline: str) -> list[Query | Stage]:
-        """Its entries in `Pipeline.plans`. Deployment may still add a stage; see `table_stages.in_stages`."""
+        """The query's entries in `Pipeline.plans`: its single `Query`, or the stages of its operator tree.
+
+        Deployment may still add a stage; see `table_stages.in_stages`.
+        """
         return [self.query] if self.flow is None else [*stages_of(self.flow, pipeline)]
 
     def stages(self, pipeline: str) -> list[Stage]:
-        """The `plans` as stages."""
+        """The stages that run this SQL query, in order."""
         return [stage_of(plan) for plan in self.plans(pipeline)]
 
 
@@ -118,7 +121,7 @@ def sql_plan_of(stage: Stage) -> SqlPlan | None:
 
 
 def single_query(stage: Stage) -> Query | None:
-    """The query that this stage computes as a whole, with any state in its primary store; None for other stages.
+    """The SQL query that this one stage computes entirely, with any state in its primary store; None for other stages.
 
     Backfills and reads of a SQL query's store need such a stage.
     """
@@ -126,12 +129,15 @@ def single_query(stage: Stage) -> Query | None:
 
 
 def single_queries(stages: Iterable[Stage]) -> list[Query]:
-    """The `single_query` of each stage that has one."""
+    """The SQL queries that one of these stages computes entirely by itself."""
     return [query for query in map(single_query, stages) if query is not None]
 
 
 def result_query(stage: Stage) -> Query | None:
-    """The SQL query whose result topic the stage writes. That of a flow is given the flow's first source."""
+    """The SQL query whose result topic the stage writes, or None if it writes no such topic.
+
+    For a query with several steps, this is the last step, with the query's first source as its source.
+    """
     plan = None if stage.output.internal else sql_plan_of(stage)
     if plan is None:
         return None
@@ -142,7 +148,7 @@ def result_query(stage: Stage) -> Query | None:
 
 
 def with_every_change(stage: Stage) -> Stage:
-    """A stage of a SQL query as it is with `emit='every-record'`. Its stores are the same."""
+    """Copy a SQL query's stage so that it emits a result for every input record. Its stores stay the same."""
     if isinstance(stage.definition, Query):
         return replace(stage, definition=replace(stage.definition, emission=EVERY_RECORD))
     query = replace(query_from_json(json.dumps(stage.definition["query"])), emission=EVERY_RECORD)

@@ -99,7 +99,7 @@ class Stage:
 
     @property
     def text(self) -> str:
-        """The canonical JSON of the plan. A SQL query keeps its own text, and so its hash."""
+        """The stage's canonical JSON. For a single SQL `Query` it is the query's JSON, so the hash is the same."""
         if isinstance(self.definition, Query):
             return query_to_json(self.definition)
         inputs = [{**asdict(each), "source": each.source and source_to_fields(each.source)} for each in self.inputs]
@@ -107,12 +107,12 @@ class Stage:
 
     @property
     def fingerprint(self) -> str:
-        """The code fingerprint: an unfinished batch is retried under it."""
+        """The SHA-256 of the stage's canonical JSON. An unfinished batch is retried under the plan with this hash."""
         return hashlib.sha256(self.text.encode()).hexdigest()
 
 
 def stage_of(plan: Query | Stage) -> Stage:
-    """The plan as a stage."""
+    """Wrap a SQL `Query` in a `Stage`. A `Stage` is returned unchanged."""
     if isinstance(plan, Stage):
         return plan
     window = plan.window
@@ -148,7 +148,7 @@ def by_row_stage(query: str) -> str:
 
 
 def stage_from_json(text: str) -> Stage:
-    """Inverse of `Stage.text`. Raises ValueError for an unknown version."""
+    """Parse a stage from its canonical JSON. Raises ValueError for an unknown format version."""
     found = json.loads(text)
     if found.get("version") != STAGE_VERSION or "stage" not in found:
         return stage_of(query_from_json(text))

@@ -8,9 +8,9 @@ from pipelines.plan.stage import Stage
 
 
 def orders_moved_keys(stage: Stage) -> bool:
-    """Whether it reads a table and orders the records of a key that has moved between partitions.
+    """Whether the stage reads a table and must order the records of a key that has moved between partitions.
 
-    It can do so only within a batch. So over a backlog, its batches must end at one time in all partitions.
+    It can order them only within a batch. So on a backlog, its batches must end at the same time in all partitions.
     """
     if stage.upstream:
         return False

@@ -20,7 +20,10 @@ OWNERS = "owners"
 
 
 def in_stages(plans: Iterable[Query | Stage], pipeline: str, deployed: Sequence[Stage] = ()) -> list[Query | Stage]:
-    """The plans as they are deployed. Queries among the `deployed` stages keep their number of stages."""
+    """Return the plans with a routing stage added before each aggregation of a table that has several tasks.
+
+    Queries among the `deployed` stages keep their number of stages.
+    """
     alone = {stage.name for stage in deployed if not stage.upstream}
     found: list[Query | Stage] = []
     for plan in plans:
@@ -46,7 +49,7 @@ def _by_row(query: Query, pipeline: str) -> Stage:
 
 
 def by_row_query(stage: Stage) -> Query | None:
-    """The query whose first stage this is; None for a stage of another kind."""
+    """If the stage is the routing stage before a table's aggregation, return that aggregation query; otherwise None."""
     if stage.kind != SQL_BY_ROW or not isinstance(stage.definition, dict):
         return None
     return query_from_json(json.dumps(stage.definition["query"]))

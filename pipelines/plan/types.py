@@ -34,7 +34,7 @@ class SqlType:
 
     @cached_property
     def spark(self) -> str:
-        """The type's name in a plan; `parse_type` reads it."""
+        """The SQL type's name as a plan stores it, such as `decimal(10,2)`. `parse_type` parses it."""
         return self._written({})
 
     @property
@@ -49,7 +49,7 @@ class SqlType:
 
     @cached_property
     def depth(self) -> int:
-        """How many levels of ARRAY, MAP and STRUCT it has."""
+        """How many levels of ARRAY, MAP and STRUCT the type has."""
         return max((1 + inner.depth for inner in self.inner), default=0)
 
     @metered
@@ -120,7 +120,7 @@ def map_of(key: SqlType, value: SqlType) -> SqlType:
 
 
 def parse_type(text: str) -> SqlType:
-    """Inverse of `SqlType.spark`."""
+    """Parse a type name as a plan stores it, such as `array<bigint>`, into a `SqlType`."""
     tokens = [match.group(match.lastgroup or 0) for match in _TOKEN.finditer(text)]
     spend(STEP // 8 * len(tokens))
     return _parse(tokens[::-1])

@@ -44,7 +44,10 @@ _deep = threading.Lock()
 
 
 class _Parser(Spark.parser_class):  # type: ignore[misc,valid-type]
-    """Leaves calls as they are written. sqlglot would rewrite them, time patterns included, into its own functions."""
+    """A sqlglot parser for Spark SQL that leaves function calls as they are written.
+
+    The default parser would rewrite them, time patterns included, into sqlglot's own functions.
+    """
 
     FUNCTIONS: dict[str, object] = {}  # noqa: RUF012
     FUNCTION_PARSERS = {name: Spark.parser_class.FUNCTION_PARSERS[name] for name in ("CAST", "TRIM")}  # noqa: RUF012
@@ -52,7 +55,7 @@ class _Parser(Spark.parser_class):  # type: ignore[misc,valid-type]
 
 @lru_cache(maxsize=4096)
 def translated(sql: str) -> Node:
-    """The tree of a Spark SQL expression."""
+    """Parse a Spark SQL expression into a plan's expression tree."""
     dialect = Spark()
     tokens = dialect.tokenize(sql)
     try:

@@ -21,14 +21,17 @@ class _Conflict(Exception):
 
 
 def conflicts(old: Query, new: Query) -> list[str]:
-    """What `new` would change about the records of `old`, each with how to avoid it."""
+    """Describe how query version `new` would change the meaning of records that `old` wrote, and how to avoid it."""
     found = [_key_conflict(old, new) if old.key_format == new.key_format else ""]
     found.append(_value_conflict(old, new) if old.value_format == new.value_format else "")
     return [each for each in found if each]
 
 
 def with_written_fields(old: Query, new: Query) -> Query:
-    """`new` with the Protobuf fields that earlier versions wrote and it lacks, so that no later one reuses their numbers."""
+    """Return the query version `new`, noting the Protobuf fields that earlier versions wrote and it lacks.
+
+    This keeps later versions from reusing their field numbers.
+    """
     if old.value_format != new.value_format or new.value_format not in _NUMBERED or _value_conflict(old, new):
         return new
     fields = _struct(new.outputs)
@@ -47,7 +50,7 @@ def _written(query: Query) -> SqlType:
 
 
 def _by_name(query: Query) -> bool:
-    """Whether it writes values with a registered schema, whose fields have their own numbers."""
+    """Whether the query writes values with a topic's existing schema, whose fields have their own numbers."""
     return query.conventions is not None and bool(query.conventions.value_header)
 
 
@@ -85,7 +88,10 @@ def _value_conflict(old: Query, new: Query) -> str:
 
 
 def _merged(old: SqlType, new: SqlType, path: str) -> SqlType:
-    """The new type, with the last fields of the old one that it lacks. Raises `_Conflict`."""
+    """Merge two versions of a type whose fields go by position: return `new`, plus the trailing fields only `old` has.
+
+    Raises `_Conflict` if a field's name changes, or its type changes other than by widening.
+    """
     if not old.is_nested or old.kind != new.kind:
         widens = (old.kind, new.kind) in (("int", "bigint"), ("decimal", "decimal")) and common(old, new) == new
         if old != new and not widens:

@@ -36,7 +36,7 @@ raised as `InvalidInput`, with the same `code` attribute. The [SQL reference](sq
 
 
 def page() -> str:
-    """The text of the page."""
+    """Return the Markdown of the reference page that lists every SQL error code with its meaning and remedy."""
     rows = (f"| `{code}` | {_escaped(code.meaning)} | {_escaped(code.remedy)} |\n" for code in sorted(Code))
     return _INTRODUCTION + "".join(rows)
 

@@ -26,7 +26,7 @@ class Refusal(Exception):
         self.code = code
 
     def moved(self, at: int) -> Refusal:
-        """The same error at another offset."""
+        """Return a copy of this SQL validation error that points at the text offset `at`."""
         return Refusal(at, self.message, self.hint, self.code)
 
 

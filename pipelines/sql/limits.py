@@ -86,7 +86,7 @@ def check_plan(query: Query, at: int) -> None:
 
 
 def _expressions(query: Query) -> Iterator[tuple[str, int]]:
-    """The Spark SQL of a plan, each text with how often the engine repeats it to serialize a result."""
+    """Yield each Spark SQL expression of a plan, with the number of times that the engine repeats it in its query."""
     keys, values = (FORMATS[form].sql_copies for form in (query.key_format, query.value_format))
     once = (query.where, query.having, query.timestamp, *(aggregate.argument for aggregate in query.aggregates))
     yield from ((text, 1) for text in once if text)
@@ -97,7 +97,10 @@ def _expressions(query: Query) -> Iterator[tuple[str, int]]:
 
 @dataclass
 class _Level:
-    """An open parenthesis or CASE: how often Spark copies it, its terms so far, and those of its latest operand."""
+    """One nesting level, an open parenthesis or CASE, while the terms of a Spark SQL expression are counted.
+
+    It holds how often Spark copies the level, its terms so far, and the terms of its latest operand.
+    """
 
     copies: int = 1
     terms: int = 0
@@ -105,7 +108,7 @@ class _Level:
 
 
 def _terms(text: str, at: int) -> int:
-    """How many terms Spark SQL has once Spark has rewritten it. Rejects text that is nested too deeply."""
+    """Count the terms of a Spark SQL expression after Spark's rewrites. Rejects text that is nested too deeply."""
     levels, previous = [_Level()], ""
     for token in _SPARK_TOKEN.findall(text):
         spend(STEP // 8)

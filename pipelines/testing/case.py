@@ -56,7 +56,7 @@ def _batch_records(inputs: Path) -> int | None:
 
 
 def script_files(folder: Path) -> tuple[Path, Path, Path] | None:
-    """The script, input and output of a case that has a script instead of statements."""
+    """The paths of a test case's PySpark script, input and expected output; None if it is not a script case."""
     is_script = (folder / SCRIPT).exists() and not (folder / STATEMENTS).exists()
     return (folder / SCRIPT, folder / INPUT, folder / OUTPUT) if is_script else None
 

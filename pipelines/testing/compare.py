@@ -68,11 +68,10 @@ def same(wanted: Record, actual: Record) -> bool:
 
 
 def equal(wanted: Any, actual: Any) -> bool:
-    """Whether two JSON values are equal. Numbers compare by value, so 1 equals 1.0, and an expected string can match a
-    number.
+    """Whether two JSON values are equal. Numbers compare by value, so 1 equals 1.0.
 
-    Unnecessary quotes around the first field of a DELIMITED line are ignored, because versions of Commons CSV differ in
-    that.
+    An expected string can match a number. Unnecessary quotes around the first field of a DELIMITED line are ignored,
+    because versions of Commons CSV differ in that.
     """
     if isinstance(wanted, dict) and isinstance(actual, dict):
         return wanted.keys() == actual.keys() and all(equal(wanted[name], actual[name]) for name in wanted)

@@ -1,6 +1,4 @@
-"""The metastore for tests: the real validation logic over definitions in memory, with a stub in which every topic
-exists.
-"""
+"""An in-memory metastore for tests. It runs the real validation against a stub cluster in which every topic exists."""
 
 from __future__ import annotations
 
@@ -115,7 +113,7 @@ class EveryTopic:
 
 
 class Definitions:
-    """What the statements so far have defined, and the records that they have `inserted`."""
+    """The streams, tables and queries that a test's statements have defined so far, and the records they `inserted`."""
 
     def __init__(self) -> None:
         self._memory = Memory()
@@ -191,7 +189,7 @@ class Definitions:
             yield replace(plans[pipeline], emission=EVERY_RECORD)
 
     def chains(self) -> Iterator[list[Stage]]:
-        """The stages of each of `queries`, with the grace periods that they have in one file."""
+        """Yield each running query's stages, with the grace periods it would get if all were in one pipeline."""
         pipelines, plans = self._memory.in_order("pipeline"), list[SqlPlan]()
         for pipeline, query in zip(pipelines, self.queries(), strict=True):
             plan = self.catalogue.plan(pipeline, query.name)

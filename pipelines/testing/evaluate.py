@@ -1,4 +1,4 @@
-"""Runs one query of a case: its production programs, over stores and topics in memory."""
+"""Runs one query of a test case with the production operators, over stores and topics in memory."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def evaluate(
     spark: Callable[[], SparkSession],
     batch_records: int | None = None,
 ) -> list[Stored]:
-    """What a chain of stages writes for the records of `log`, which are in the order in which they were written.
+    """Run a query's stages in memory over the records of `log`, which are in write order, and return the output.
 
     `result` says how its output topic is read. A batch takes `batch_records` of the query's input, by default all.
     """

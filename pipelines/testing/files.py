@@ -1,4 +1,4 @@
-"""Reads the files of a case."""
+"""Reads the files of a test case."""
 
 from __future__ import annotations
 

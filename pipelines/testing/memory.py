@@ -114,7 +114,7 @@ class _MemoryAttempt:
 
 
 class MemoryStage:
-    """One stage with its tasks' committed state. `results` is how large a result may be."""
+    """Runs one stage of a query in memory, and holds its tasks' committed state. `results` limits a result's size."""
 
     def __init__(
         self,
@@ -183,7 +183,7 @@ class MemoryStage:
 
 
 class MemoryQuery:
-    """A chain of stages. `session` returns Spark, and is called only for programs with Spark segments."""
+    """Runs a query's stages in memory. `session` returns Spark, and is called only if a stage needs it."""
 
     def __init__(
         self, stages: Sequence[tuple[Stage, Program]], session: Callable[[], SparkSession] | None = None
@@ -222,7 +222,7 @@ class MemoryQuery:
         return BatchOutput([m for each in outputs for m in each.messages], letters, sum(each.late for each in outputs))
 
     def drain(self, now_ms: int = 1) -> list[BatchOutput]:
-        """Run batches without input for as long as a stage's clock asks for one."""
+        """Run batches without input while any stage has time-driven work that is due, and return their outputs."""
         outputs: list[BatchOutput] = []
         while any(each.clock.is_due(each.progress, now_ms) for each in self.stages):
             if len(outputs) == _IDLE_BATCHES_MAX:

@@ -1,6 +1,4 @@
-"""Runs SQL test cases: validates the statements as the metastore does, then sends the records through the queries in
-order.
-"""
+"""Runs SQL test cases: validates the statements as the metastore does, then runs the records through the queries."""
 
 from __future__ import annotations
 
@@ -65,7 +63,10 @@ def run_case(
 
 
 def _check_rejection(statements: str, expected: str, *, strict: bool) -> str | None:
-    """The last statement must be rejected with the expected error, and all others accepted."""
+    """Check that a test's last statement is rejected with the expected error, and that all others are accepted.
+
+    Returns a description of the failure, or None.
+    """
     definitions = Definitions()
     done = 0
     try:
@@ -82,7 +83,10 @@ def _check_rejection(statements: str, expected: str, *, strict: bool) -> str | N
 
 
 def _error_difference(error: Exception, expected: str) -> str | None:
-    """error.txt holds a code, part of the message, or a code on its first line and part of the message below."""
+    """Describe how an error differs from the one that a test's error.txt expects; None if it matches.
+
+    The file holds a code, part of the message, or a code on its first line and part of the message below.
+    """
     first, _, rest = expected.partition("\n")
     if (code := first.strip()) in Code.__members__:
         if getattr(error, "code", None) != code:
@@ -156,8 +160,9 @@ def _run(case: Case, spark: Session, batch_records: int | None = None) -> tuple[
 def _in_order(
     logs: list[list[tuple[str, Stored]]], stages: Sequence[Stage], delayed: Collection[str]
 ) -> list[tuple[str, Stored]]:
-    """The input and the earlier queries' results. A query with state takes them merged by time, as it would live.
+    """Combine the test's input and earlier queries' results into the input of one query.
 
+    For a stateful query they are merged by timestamp, as they would arrive live.
     A window or join sorts the results in the `delayed` topics that it reads as streams, as the driver does.
     """
     topics = {each.topic for each in stages[0].inputs}

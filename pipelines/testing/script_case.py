@@ -1,4 +1,4 @@
-"""Runs a case whose pipeline is a PySpark script."""
+"""Runs a test case whose pipeline is a PySpark script."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def run_script_case(
     strict: bool = False,
     batch_records: int | None = None,
 ) -> Outcome:
-    """Like `run_case`, for a script.
+    """Run one test case of a PySpark script. Anything that goes wrong becomes the outcome's error.
 
     `files` are the script, its input and its expected output. By default each record is a batch.
     """

@@ -42,7 +42,7 @@ from statestore.errors import InvalidInput
 
 
 class _Waiting(BaseException):
-    """Ends the script where it would wait. It passes through `except Exception`."""
+    """Raised to end a tested script where it would wait. `except Exception` does not catch it."""
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ class ScriptUnderTest:
 
     @property
     def topics(self) -> set[str]:
-        """The topics that its queries read."""
+        """The topics that the script's queries read."""
         return {source.topic for query in self._queries for source in query.compiled.stages[0][0].inputs}
 
     def send(self, topic: str, values: Iterable[Any], *, timestamp_ms: int | None = None) -> dict[str, list[Any]]:
@@ -130,9 +130,10 @@ def _stop_script() -> None:
 
 @contextmanager
 def _ending_sleep_loops(started: Callable[[], int]) -> Iterator[None]:
-    """Once `started` counts a query, the script's own sleeps are skipped, and reaching one again is its first wait.
+    """Patch `time.sleep` so that a tested script's polling loop ends the script instead of blocking.
 
-    A single sleep is no wait, because more queries may follow it.
+    Once `started` counts a query, the script's sleeps are skipped, and reaching the same one again raises `_Waiting`. A
+    single sleep is no wait, because more queries may follow it.
     """
     sleep, seen, script_threads = time.sleep, set(), {threading.get_ident()}
 
@@ -159,7 +160,10 @@ def _ending_sleep_loops(started: Callable[[], int]) -> Iterator[None]:
 
 @contextmanager
 def _as_main(session: SparkSession, script: Path, arguments: Sequence[str]) -> Iterator[None]:
-    """The script gets `session` however it asks for one, and cannot stop it."""
+    """Set up the process to run a PySpark script as the main program, within the block.
+
+    The script gets `session` however it asks for one, and cannot stop it.
+    """
     context, folder, modules = session.sparkContext, script.parent, set(sys.modules)
     workers_path = os.pathsep.join(filter(None, [str(folder), context.environment.get("PYTHONPATH")]))
 
@@ -207,7 +211,7 @@ def _encoded(value: Any) -> bytes | None:
 
 
 def _json(value: Any) -> str:
-    """Numbers keep the digits that they were written with."""
+    """Serialize a value as JSON. Numbers keep the digits that they were written with."""
     if isinstance(value, Mapping):
         return f"{{{','.join(f'{json.dumps(name)}:{_json(each)}' for name, each in value.items())}}}"
     if isinstance(value, list | tuple):

@@ -25,7 +25,7 @@ SMALL = {
 
 
 def small_session(java_home: Path | None) -> SparkSession:
-    """The shared session. It starts at the first call, and restarts if other code in this process has stopped Spark."""
+    """Return the test run's shared Spark session, starting it on first use or if other code has stopped Spark."""
     session = _started(java_home)
     if session.sparkContext._jsc is None:
         _started.cache_clear()

@@ -50,7 +50,10 @@ class _Adapter:
         self._writer, self._pinned, self._shapes = writer, pinned, AvroShapes(writer)
 
     def part(self, schema: Any, type_: SqlType, newer: Any) -> Any:
-        """Rewrite one part of the schema. `newer` is the same part of the pinned schema, or None."""
+        """Rewrite one part of a writer's Avro schema so that it decodes into the SQL type `type_`.
+
+        `newer` is the same part of the schema version whose defaults apply, or None.
+        """
         part = self._writer.resolved(schema)
         union = part if part["type"] == "union" else {"branches": [schema]}
         branches = self._shapes.branches(union)
@@ -90,7 +93,7 @@ class _Adapter:
         return schema
 
     def _counterpart(self, part: _Part, newer: Any) -> _Part | None:
-        """The pinned schema's version of a record, array or map."""
+        """Find the matching record, array or map in the Avro schema version whose defaults apply, or return None."""
         if newer is None or self._pinned is None:
             return None
         found = self._pinned.resolved(newer)
@@ -134,7 +137,10 @@ class _Adapter:
 
 
 def _datum(schema: Parsed, of: Any, default: Any) -> Any:
-    """A default as fastavro writes it. In a schema, bytes are the characters of ISO 8859-1."""
+    """Convert a field's default from an Avro schema's JSON to the Python value that fastavro writes.
+
+    In a schema, bytes are written as the characters of ISO 8859-1.
+    """
     part = schema.resolved(of)
     if default is None:
         return None

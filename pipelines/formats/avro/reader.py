@@ -1,4 +1,4 @@
-"""A block of Avro records as Arrow columns: the writer's schema is compiled against the columns for the scanner."""
+"""Decodes blocks of Avro records into Arrow columns, by compiling the writer's schema to instructions for a scanner."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class BlockReader:
         self._program = np.array(self._steps, np.int64)
 
     def read(self, raws: pa.BinaryArray) -> Block:
-        """See `Codec.read_block`."""
+        """Decode a block of Avro records. Returns the columns, and the positions of records to decode one by one."""
         data, ends = bytes_of(raws)
         # Cells point into the data, so enum symbols and defaults are appended to it.
         sizes = np.array([len(symbol) for symbol in self._symbols], np.int64)
@@ -81,7 +81,10 @@ class BlockReader:
         return self._steps[-1]
 
     def _compile(self, schema: Any, node: int, open_: tuple[str, ...]) -> None:
-        """Add the instructions that read a part of the schema into a node. `open_` names the parts around it."""
+        """Add the scanner instructions that read a part of the Avro schema into the column or nested field `node`.
+
+        `open_` names the enclosing parts of the schema.
+        """
         part, target = self._schema.resolved(schema), self._tree.nodes[node].type
         kind = part["type"]
         if part.get("logicalType") == DECIMAL and kind in ("bytes", "fixed") and node:
@@ -132,7 +135,7 @@ class BlockReader:
                 self._emit(scanner.UNSURE)
 
     def _constant(self, value: Any, node: int) -> None:
-        """Fill a node with a value of its type."""
+        """Add the scanner instructions that set a column or nested field to a constant, such as a schema default."""
         target = self._tree.nodes[node]
         type_ = target.type
         if value is None:
@@ -154,8 +157,9 @@ class BlockReader:
             self._emit(scanner.CONSTANT, node, int(bits))
 
     def _variable_scale(self, node: int, target: SqlType) -> None:
-        """Add the instructions for a variable-scale decimal. Its scale precedes its bytes, so it is read like a union's
-        index.
+        """Add the scanner instructions for a variable-scale decimal.
+
+        Its scale precedes its bytes, so it is read like a union's index.
         """
         scales = range(target.scale + 1)
         self._union([{"type": "bytes", "logicalType": DECIMAL, "scale": scale} for scale in scales], node, ())
@@ -174,8 +178,9 @@ class BlockReader:
         loop[2] = len(self._steps)
 
     def _entry(self, entry: dict[str, Any], children: list[int], open_: tuple[str, ...]) -> None:
-        """Add the instructions for a map entry that is a record of key and value. The key is a string, possibly
-        optional.
+        """Add the scanner instructions for a map entry that is an Avro record of a key and a value.
+
+        The key is a string, possibly optional.
         """
         if entry["type"] != "record":
             self._emit(scanner.UNSURE)

@@ -1,6 +1,6 @@
-"""The compiled loop that runs a writer's schema, as a list of instructions, over Avro records and fills cells.
+"""The JIT-compiled loop that decodes Avro records by running instructions compiled from the writer's schema.
 
-Like the JSON scanner, it leaves a record undecided unless the row decoder would give the same values.
+It marks a record as undecided, for the row-by-row decoder to read, unless that decoder would give the same values.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _long: Any = np.int64
 
 @compiled_in_place
 def _varint(data: Bytes, at: int, end: int) -> tuple[int, int]:
-    """The end of the zigzag number at `at`, or -1, and its value."""
+    """Read the zigzag varint at offset `at`. Returns the offset after it, or -1 if it is invalid, and its value."""
     bits = shift = 0
     while at < end and (shift < 63 or data[_index(at)] <= 1):
         byte = _long(data[_index(at)])
@@ -74,7 +74,10 @@ def scan(
     stack: Ints,
     undecided: npt.NDArray[np.bool_],
 ) -> int:
-    """Fill the cells and `undecided`. `doubles` is a view of `values`. Returns 0, or a node that needs more room."""
+    """Decode Avro records into `values` and `states`, and mark in `undecided` those to decode one by one.
+
+    `doubles` is a view of `values`. Returns 0, or the number of a list or map node that needs more room.
+    """
     for row in range(len(undecided)):
         at, end = _long(ends[row]), _long(ends[row + 1])
         step, slot, depth, doubtful = _long(0), row, _long(0), False

@@ -1,4 +1,4 @@
-"""Avro schemas: parsed for reading, and made from SQL types."""
+"""Parses Avro schemas for reading, and generates them from SQL types for writing."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ for _name in ("bytes", "fixed"):
 
 @dataclass(frozen=True)
 class Parsed:
-    """A schema as the field `value` of a record that fastavro can read, and its named types."""
+    """A parsed Avro schema with its named types. For fastavro, it is wrapped as the field `value` of a record."""
 
     record: Any
     named: dict[str, Any]
 
     @property
     def root(self) -> dict[str, Any]:
-        """The schema itself."""
+        """The Avro schema's top-level type as a dictionary, without the record that wraps it."""
         return self.resolved(self.record["fields"][0]["type"])
 
     def resolved(self, schema: Any) -> dict[str, Any]:
@@ -82,16 +82,17 @@ def parsed(schema: Schema) -> Parsed:
 
 
 def is_raw(root: dict[str, Any], *, original: bool = False) -> bool:
-    """Whether a body of this schema is bare bytes without a length. `original` is as in `Layout`.
+    """Whether a record body with this Avro schema is bare bytes, without a length prefix.
 
-    Of decimals, only Connect's have no length: the clients in other languages write one.
+    With `original`, for queries under the first decoding rules, only a schema marked `RAW` counts. Of decimals, only
+    Connect's have no length: the clients in other languages write one.
     """
     is_confluents = "logicalType" not in root or "connect.name" in root
     return root["type"] == "bytes" and (RAW in root or (is_confluents and not original))
 
 
 def _prepared(schema: Any) -> Any:
-    """The schema with our names for logical types and defaults."""
+    """Copy an Avro schema with its logical types and `default` attributes renamed, to bypass fastavro's handling."""
     if isinstance(schema, list):
         return [_prepared(each) for each in schema]
     if not isinstance(schema, dict):
@@ -104,7 +105,7 @@ def _prepared(schema: Any) -> Any:
 
 
 def schema_of(root: SqlType, name: str = "", *, raw: bool = False) -> Schema:
-    """The schema that results are written with. Every field, element and map value may be null.
+    """Generate the Avro schema for results of the SQL type `root`. Every field, element and map value may be null.
 
     With `raw`, the root is bytes or a decimal without a length. `RAW` tells readers of every edition so.
     """

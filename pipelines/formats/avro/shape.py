@@ -1,4 +1,4 @@
-"""The shapes of an Avro schema."""
+"""Converts an Avro schema to `Shape`s, the format-independent description of a schema."""
 
 from __future__ import annotations
 
@@ -22,14 +22,17 @@ _PRIMITIVES = {
 
 
 class AvroShapes:
-    """Derives the `Shape` of each part of one Avro schema."""
+    """Converts the parts of one Avro schema to `Shape`s, the format-independent description of a schema."""
 
     def __init__(self, schema: Parsed) -> None:
         self._schema = schema
         self._records: dict[str, Shape] = {}
 
     def of(self, schema: Any) -> Shape:
-        """The shape of a part of the schema. Raises ValueError or TypeError for malformed attributes."""
+        """Convert a part of the Avro schema to a `Shape`, its format-independent description.
+
+        Raises ValueError or TypeError for malformed attributes.
+        """
         part = self._schema.resolved(schema)
         kind = part["type"]
         if kind == "union":
@@ -63,7 +66,10 @@ class AvroShapes:
         return shape
 
     def _is_map_entry(self, schema: Any, shape: Shape) -> bool:
-        """Only a map with string keys is inferred as a MAP, since the format can write no other."""
+        """Whether an Avro array's item is a Kafka Connect map entry with a string key.
+
+        Only such an array is inferred as a MAP, since the format can write no other keys.
+        """
         part = self._schema.resolved(schema)
         is_marked = part.get("connect.internal.type") == "MapEntry" or part.get("name", "").endswith(".MapEntry")
         if not is_marked or shape.parts.keys() != {"key", "value"}:

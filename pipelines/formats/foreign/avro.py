@@ -33,7 +33,7 @@ _PREFERRED = {"int": "int", "bigint": "long", "double": "double", "string": "str
 
 
 def writer(schema: Schema, root: SqlType, lone: str) -> Write:
-    """Build a writer for the schema.
+    """Build a function that serializes values of the SQL type `root` with a registered Avro schema.
 
     `lone` names the only column if it is not wrapped; it may then match a record's field. Raises `Mismatch`.
     """

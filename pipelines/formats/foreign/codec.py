@@ -1,4 +1,4 @@
-"""The codec that writes a key or value by a topic's `Conventions`."""
+"""A codec that serializes keys or values as the other producers of a topic do."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class ForeignCodec(Codec):
 
     @cached_property
     def writer(self) -> Write | None:
-        """The function that writes with the topic's schema, or None if the much faster `own` writes the same bytes.
+        """The function that serializes with the topic's schema; None if the faster default codec writes the same bytes.
 
         Raises `Mismatch`.
         """
@@ -74,7 +74,10 @@ class ForeignCodec(Codec):
 
     @property
     def is_own_schema(self) -> bool:
-        """Whether the header's schema is the one that follows from the columns. Raises `Mismatch`."""
+        """Whether the topic's schema equals the one generated from the columns.
+
+        Raises `Mismatch` if it is a schema of another format.
+        """
         own = self._own.own_schema()
         if self._schema.type != own.type:
             raise Mismatch(f"the schema is of type {self._schema.type}, not {own.type}")

@@ -1,4 +1,4 @@
-"""Infers a topic's `Conventions` from its newest records and its subjects."""
+"""Infers how a topic's producers serialize and partition, from its newest records and its Schema Registry subjects."""
 
 from __future__ import annotations
 
@@ -41,9 +41,10 @@ class Sampled:
 def conventions_of(
     target: Source, keys: Codec, values: Codec, records: Sequence[Sampled], partitions: int, *, is_table: bool
 ) -> Conventions:
-    """How to write into `target`. `keys` and `values` are the writer's own codecs, and `records` are newest first.
+    """Infer the schemas, key serialization and partitioner with which to write to the topic of `target`.
 
-    Raises `InvalidInput` if the records would not fit the topic's schemas, or would land in other partitions than theirs.
+    `keys` and `values` are the writer's own codecs, and `records` are a sample of the topic, newest first. Raises
+    `InvalidInput` if the records would not fit the topic's schemas, or would land in other partitions than theirs.
     """
     found = Conventions(value_header=_value_header(target, values, records).hex())
     if not keys.layout.columns:
@@ -59,7 +60,11 @@ def conventions_of(
 
 
 def _value_header(target: Source, own: Codec, records: Sequence[Sampled]) -> bytes:
-    """The subject's latest schema, or else one of the records'. Empty to register the schema of the columns."""
+    """Choose the schema to write a topic's values with, and return its wire format header.
+
+    It is the first that fits the columns: the subject's latest schema, then those of the sampled records. The header is
+    empty if a schema generated from the columns is to be registered instead.
+    """
     schema_type, problems = format_named(target.value_format).schema_type, []
     if not schema_type:
         return b""
@@ -89,7 +94,10 @@ def _has_grown(own: Codec, header: bytes) -> bool:
 
 
 def _key_encoding(target: Source, own: Codec, raws: Sequence[bytes], *, strict: bool) -> tuple[bytes, str]:
-    """The header and the template that reproduce the newest keys. With `strict`, it is an error if none do."""
+    """Find the schema id header and JSON key template that reproduce the bytes of a topic's newest keys.
+
+    With `strict`, it is an error if none do.
+    """
     schema_type = format_named(target.key_format).schema_type
     rows = {}
     for raw in raws:
@@ -121,7 +129,7 @@ def _key_encoding(target: Source, own: Codec, raws: Sequence[bytes], *, strict: 
 
 
 def _first_key_encoding(target: Source, own: Codec, schema_type: str) -> tuple[bytes, str]:
-    """The header and template to use for a topic that has no keys yet."""
+    """Choose the schema id header and JSON key template for writing keys to a topic that has no keys yet."""
     declared, problems = key_codec(target), []
     for header in _latest(own, schema_type, []) if schema_type else ():
         try:

@@ -17,7 +17,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Mismatch(Exception):
-    """The columns cannot be written with a schema, whatever their values."""
+    """Raised if the columns cannot be written with a schema, whatever their values."""
 
 
 def mismatch(path: str, type_: SqlType, found: str) -> Mismatch:
@@ -37,7 +37,10 @@ def spelling(name: str, fields: Iterable[str]) -> str | None:
 
 
 def matched(struct: SqlType, fields: Iterable[str], path: str) -> dict[str, tuple[str, SqlType]]:
-    """The name and type of each column, by its field. Raises `Mismatch` for a column without a field."""
+    """Match a struct's columns to a schema's fields, and return each column's name and type by field name.
+
+    Raises `Mismatch` for a column without a field.
+    """
     found, known = {}, list(fields)
     for name, type_ in zip(struct.names, struct.inner, strict=True):
         if (field := spelling(name, known)) is None:
@@ -58,7 +61,10 @@ def not_null(convert: Convert, path: str) -> Convert:
 
 
 def of_branches(branches: Mapping[str, Convert], is_nullable: bool, path: str) -> Convert:
-    """The conversion of a STRUCT that has a field per branch of a union."""
+    """Build the conversion from a STRUCT with one field per union branch to the union's value.
+
+    It raises ValueError if several fields are set, or if none is and the union is not nullable.
+    """
 
     def convert(value: dict[str, Any] | None) -> Any:
         given = [(name, each) for name, each in (value or {}).items() if each is not None]
@@ -70,7 +76,7 @@ def of_branches(branches: Mapping[str, Convert], is_nullable: bool, path: str) -
 
 
 def within(low: int, high: int, path: str, factor: int = 1) -> Convert:
-    """The conversion to an integer field that holds `low` up to `high`, exclusive."""
+    """Build a conversion that multiplies an integer by `factor`, raising ValueError unless `low <= result < high`."""
 
     def checked(value: int) -> int:
         if not low <= value * factor < high:
@@ -102,12 +108,15 @@ def unscaled(value: Decimal, scale: int, path: str) -> int:
 
 
 def twos_complement(number: int) -> bytes:
-    """The shortest big-endian form, as Java's BigInteger writes it."""
+    """Encode an integer in the shortest big-endian two's complement form, as Java's BigInteger does."""
     return number.to_bytes((number if number >= 0 else ~number).bit_length() // 8 + 1, "big", signed=True)
 
 
 def moment(value: int, kind: str) -> datetime:
-    """A TIMESTAMP, a DATE at midnight, or a TIME on the first day of 1970. Raises ValueError outside years 1 to 9999."""
+    """Convert a TIMESTAMP, DATE or TIME number to a datetime. Raises ValueError outside the years 1 to 9999.
+
+    A DATE is at midnight, and a TIME is on 1970-01-01.
+    """
     try:
         return _EPOCH + (timedelta(days=value) if kind == "date" else timedelta(milliseconds=value))
     except OverflowError:

@@ -20,7 +20,10 @@ _STYLES = ((False, False), (True, True), (False, True), (True, False))
 
 
 def templates(key: bytes) -> Iterator[str]:
-    """The templates that may have produced this key. Raises ValueError if it is not JSON."""
+    """Yield the candidate styles (field names, spacing, escaping) in which this JSON key may have been written.
+
+    Raises ValueError if it is not JSON.
+    """
     names = _without_values(json.loads(key))
     for spaced, is_ascii in _STYLES:
         yield json.dumps({"fields": names, "spaced": spaced, "ascii": is_ascii})

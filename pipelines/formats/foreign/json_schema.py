@@ -28,7 +28,10 @@ _UNION_FIELD = "CONNECT_UNION_FIELD_"
 
 
 def writer(schema: Schema, root: SqlType, lone: str) -> Write:
-    """Build a writer for the schema. `lone` names the only column if it is not wrapped. Raises `Mismatch`."""
+    """Build a function that serializes values as JSON and validates them against a registered JSON Schema.
+
+    `lone` names the only column if it is not wrapped. Raises `Mismatch` if the columns do not fit the schema.
+    """
     document = json.loads(schema.text)
     imported = ((name, Resource.from_contents(json.loads(s.text), DRAFT7)) for name, s in schema.imported().items())
     # With a registry of its own, the validator fetches no URL.

@@ -54,7 +54,7 @@ def shape(message: Any, open_: tuple[str, ...] = ()) -> object:
 
 
 def writer(message: Any, root: SqlType) -> Write:
-    """Build a writer for the message descriptor. Raises `Mismatch`."""
+    """Build a function that serializes a row as this Protobuf message. Raises `Mismatch` if the columns do not fit."""
     convert, make = _message(message, root, ""), GetMessageClass(message)
     return lambda value: make(**convert(value)).SerializeToString(deterministic=True)
 
@@ -176,7 +176,7 @@ def message_name(header: bytes) -> str:
 
 
 def messages_of(schema: Schema) -> dict[str, bytes]:
-    """The indexes, as a header has them, of the schema's top-level messages, by their full names."""
+    """Map the full name of each top-level message of a Protobuf schema to its index bytes in a record's header."""
     file, proto = file_of(schema)
     indexes = [b"\x02" + each for each in varints(2 * np.arange(len(proto.message_type))).to_pylist()]
     return {message_at(file, proto, (at,)).full_name: each if at else b"\0" for at, each in enumerate(indexes)}

@@ -31,7 +31,10 @@ _SCHEMAS_MAX = 32
 
 @dataclass(frozen=True)
 class _Envelope:
-    """One known envelope prefix. With `unwraps`, its reader takes the payload; otherwise the whole record."""
+    """One known Kafka Connect JSON envelope: the bytes before its payload, and the reader for its schema.
+
+    With `unwraps`, the reader takes the payload; otherwise the whole record.
+    """
 
     header: bytes
     reader: TypedReader
@@ -59,7 +62,10 @@ class Envelopes:
         return None if payload is None else envelope.reader.row(payload)
 
     def parts(self, raws: pa.BinaryArray, left: Positions) -> list[tuple[Positions, Block | None]]:
-        """The blocks of the envelopes among the records `left`."""
+        """Decode the Kafka Connect envelopes among the records at the positions `left`, grouped by schema.
+
+        Returns each group's positions and decoded columns.
+        """
         parts: list[tuple[Positions, Block | None]] = []
         for _ in range(_SCHEMAS_MAX):
             if not len(left):

@@ -1,4 +1,4 @@
-"""A block of JSON records as Arrow columns, through the compiled scanner."""
+"""Decodes a block of JSON records into Arrow columns with the JIT-compiled scanner."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ _UNKNOWN_MAX, _LEARNED_MAX, _SCANS_MAX = 1024, 256, 3
 
 
 class BlockReader:
-    """Reads blocks of one layout. What it learns about names and list sizes changes its speed, never its results."""
+    """Decodes blocks of JSON records into the columns of one key or value.
+
+    What it learns about field names and list sizes changes its speed, never its results.
+    """
 
     def __init__(self, layout: Layout, root: SqlType) -> None:
         self._tree = Tree(layout, root)
@@ -54,7 +57,7 @@ class BlockReader:
         self._compile()
 
     def _compile(self) -> None:
-        """Make the scanner's tables."""
+        """Build the tables of column types and field names that the JSON scanner reads."""
         tree = self._tree
         kinds = _VERSION1_KINDS if tree.layout.version1 else _KINDS
         names: list[tuple[int, int, int]] = []
@@ -75,12 +78,12 @@ class BlockReader:
         self._names = np.array(names, np.int64).reshape(-1, 3), np.array(letters, np.uint8), np.array(folds, np.uint8)
 
     def read(self, raws: pa.BinaryArray) -> Block:
-        """See `Codec.read_block`."""
+        """Decode a block of JSON records. Returns the columns, and the positions of records to decode one by one."""
         cells, undecided = self.scan(raws)
         return cells.columns(len(raws)), np.flatnonzero(undecided)
 
     def scan(self, raws: pa.BinaryArray) -> tuple[JsonCells, npt.NDArray[np.bool_]]:
-        """The cells of the records, and which records are undecided."""
+        """Scan a block of JSON records. Returns the values found, and a mask of the records to decode one by one."""
         data, ends = bytes_of(raws)
         stack, unknown = np.empty((scanner.DEPTH_MAX + 1, 4), np.int64), np.empty((_UNKNOWN_MAX, 3), np.int64)
         undecided = np.empty(len(raws), np.bool_)
@@ -96,7 +99,10 @@ class BlockReader:
         return JsonCells(self._tree, data, *found), undecided
 
     def _learn(self, data: Bytes, unknown: Ints) -> bool:
-        """Match these names to fields as the row decoder does. Returns whether any was added."""
+        """Match field names that the scanner did not know to declared fields, ignoring case, and remember the result.
+
+        Returns whether any name was added.
+        """
         added = False
         for number, start, stop in unknown.tolist():
             node, known, written = self._tree.nodes[number], self._fields[number], _folded(data[start:stop].tobytes())
@@ -110,12 +116,12 @@ class BlockReader:
 
 
 def _folded(name: bytes) -> bytes:
-    """A name as the scanner compares it: ASCII letters in any case, unless it has escapes."""
+    """Normalize a JSON field name for the scanner: ASCII letters become lower case, unless the name has escapes."""
     return name if b"\\" in name else name.lower()
 
 
 class JsonCells(Cells):
-    """Cells that point to JSON text."""
+    """The values scanned from JSON records. Doubles, bytes and long decimals are converted from their JSON text."""
 
     def special(self, kind: pa.DataType, cells: Ints, valid: pa.Buffer | None) -> pa.Array:
         texts = self.texts(cells, valid, pa.string())

@@ -40,7 +40,7 @@ def dump(value: Any) -> str:
 
 
 def document_of(row: Row, layout: Layout, types: Sequence[SqlType]) -> Any:
-    """A row as `dump` takes it: an object of its columns, or the only column if the layout is not wrapped."""
+    """Convert a row for JSON output: to a dictionary of its columns, or its only column if it is not wrapped."""
     values = [_with_objects(value, type_) for value, type_ in zip(row, types, strict=True)]
     if not layout.wrapped:
         return values[0] if values else None

@@ -66,7 +66,7 @@ def _after_space(data: Bytes, at: int, end: int) -> int:
 
 @compiled_in_place
 def _fixed(data: Bytes, at: int, end: int, count: int, base: int) -> int:
-    """The number of exactly `count` digits, or -1."""
+    """Parse exactly `count` digits at offset `at` as a number in `base`. Returns -1 if they are not all digits."""
     number = 0
     for place in range(at, at + count):
         digit = _HEX[_byte(data, place, end)]
@@ -78,7 +78,10 @@ def _fixed(data: Bytes, at: int, end: int, count: int, base: int) -> int:
 
 @compiled_in_place
 def _escape(data: Bytes, at: int, end: int) -> tuple[int, int]:
-    """The end of the escape at `at`, or -1, and its code point. A surrogate must be part of a pair."""
+    """Parse the JSON escape at offset `at`. Returns the offset after it, or -1 if it is invalid, and its code point.
+
+    A surrogate must be part of a pair.
+    """
     letter = _byte(data, at + 1, end)
     if letter != _U:
         return at + 2 if _UNESCAPED[letter] else -1, _long(_UNESCAPED[letter])
@@ -92,7 +95,7 @@ def _escape(data: Bytes, at: int, end: int) -> tuple[int, int]:
 
 @compiled_in_place
 def after_wide(data: Bytes, at: int, end: int) -> int:
-    """The end of a valid UTF-8 sequence of several bytes, or -1."""
+    """The offset after the multi-byte UTF-8 sequence that starts at `at`, or -1 if it is invalid."""
     first, second = _byte(data, at, end), _byte(data, at + 1, end)
     lowest = 0xA0 if first == 0xE0 else 0x90 if first == 0xF0 else 0x80
     highest = 0x9F if first == 0xED else 0x8F if first == 0xF4 else 0xBF
@@ -107,7 +110,10 @@ def after_wide(data: Bytes, at: int, end: int) -> int:
 
 @compiled_in_place
 def _string(data: Bytes, at: int, end: int) -> tuple[int, int]:
-    """The closing quote of the string whose content starts at `at`, or -1, and the flags _ESCAPED and _WIDE."""
+    """Find the closing quote of the JSON string whose content starts at `at`.
+
+    Returns its offset, or -1 if the string is invalid, and flags for escapes (_ESCAPED) and non-ASCII bytes (_WIDE).
+    """
     flags = 0
     while at >= 0:
         while at < end and _IS_PLAIN[data[_index(at)]]:
@@ -122,7 +128,7 @@ def _string(data: Bytes, at: int, end: int) -> tuple[int, int]:
 
 @compiled_in_place
 def _digits(data: Bytes, at: int, end: int, number: int) -> tuple[int, int]:
-    """The end of a run of digits, and `number` with them appended; it wraps around."""
+    """Append the decimal digits at `at` to `number`, which may overflow. Returns the end offset and the number."""
     while at < end:
         digit = _long(data[_index(at)]) - _ZERO
         if not 0 <= digit <= 9:
@@ -134,7 +140,10 @@ def _digits(data: Bytes, at: int, end: int, number: int) -> tuple[int, int]:
 
 @compiled_in_place
 def _number(data: Bytes, at: int, end: int, kind: int, low: int, high: int, quoted: bool) -> tuple[int, int]:
-    """The end of the number at `at`, or -1, and the value of its cell."""
+    """Parse the JSON number at `at` for a column of this kind.
+
+    Returns the offset after it, or -1 if it is invalid or does not fit, and the 64-bit value to store.
+    """
     negative = _byte(data, at, end) == _MINUS
     first = at + negative
     stop, number = _digits(data, first, end, 0)
@@ -201,7 +210,7 @@ def _timestamp(data: Bytes, at: int, end: int) -> tuple[bool, int]:
 
 @compiled_in_place
 def _minutes(data: Bytes, at: int, end: int) -> int:
-    """The minutes of `HH:mm`, or -1."""
+    """Parse `HH:mm` at offset `at` into a number of minutes; -1 if it is invalid."""
     hour, minute = _fixed(data, at, end, 2, 10), _fixed(data, at + 3, end, 2, 10)
     return hour * 60 + minute if 0 <= hour < 24 and 0 <= minute < 60 and _byte(data, at + 2, end) == _COLON else -1
 
@@ -219,7 +228,10 @@ def _is_base64(data: Bytes, at: int, end: int) -> bool:
 
 @compiled_in_place
 def _scalar(data: Bytes, at: int, end: int, kind: int, low: int, high: int) -> tuple[int, int, int]:
-    """The end of the scalar at `at`, or -1, and the value and state of its cell."""
+    """Parse the JSON scalar at `at` for a column of this kind.
+
+    Returns the offset after it, or -1 if it is invalid or does not fit; the 64-bit value to store; and NULL or PRESENT.
+    """
     byte = _byte(data, at, end)
     if byte == _QUOTE:
         start = at + 1
@@ -249,7 +261,7 @@ def _scalar(data: Bytes, at: int, end: int, kind: int, low: int, high: int) -> t
 
 @compiled_in_place
 def repeats(data: Bytes, values: Ints, first: int, last: int) -> bool:
-    """Whether the map key in cell `last` may equal one in the cells from `first`."""
+    """Whether the scanned map key at index `last` may duplicate an earlier key of its map, which starts at `first`."""
     key = values[last]
     if last - first >= _MAP_KEYS_MAX or key & _ESCAPED:
         return True
@@ -278,10 +290,13 @@ def scan(
     undecided: npt.NDArray[np.bool_],
     unknown: Ints,
 ) -> int:
-    """Fill the cells and `undecided`. Returns 0, or a list or map node that needs more room.
+    """Scan JSON records into `values` and `states`, and mark in `undecided` those to decode one by one.
 
-    A name matches if its bytes, each or-ed with its fold, equal its letters. An unmatched name with escapes or other
-    than ASCII letters may still be a column's: it leaves the record undecided, and goes to `unknown` as node, start, stop.
+    Returns 0, or the number of a list or map node that needs more room.
+
+    A field name matches if its bytes, each or-ed with its mask in `folds`, equal those in `letters`. An unmatched name
+    with escapes or non-ASCII letters may still be a column's: it leaves the record undecided, and goes to `unknown` as
+    node, start, stop.
     """
     unknowns = 0
     for row in range(len(undecided)):
@@ -379,7 +394,10 @@ def scan(
 
 @compiled_in_place
 def copy_texts(data: Bytes, cells: Ints, ends: Ends, text: Bytes) -> None:
-    """Write the texts of the cells one after the other, without their escapes, and where each ends."""
+    """Copy the byte ranges of `data` that `cells` encode into `text`, concatenated and with JSON escapes resolved.
+
+    Each one's end offset is written to `ends`.
+    """
     to = 0
     for row in range(len(cells)):
         at, escaped = cells[row] >> 32, cells[row] & _ESCAPED

@@ -1,4 +1,4 @@
-"""The shapes of a JSON Schema, and of the schema that Connect's JsonConverter puts in a record."""
+"""Converts a JSON Schema, or a schema embedded by Connect's JsonConverter, to a format-independent `Shape`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ _MALFORMED = (TypeError, AttributeError, KeyError, OverflowError, RecursionError
 
 
 def embedded_shape(schema: Any) -> Shape:
-    """The shape of the `schema` in a schema-and-payload envelope. Raises ValueError if it is not a Connect schema."""
+    """Convert the `schema` of a Kafka Connect JSON envelope to a `Shape`, its format-independent description.
+
+    Raises ValueError if it is not a Connect schema.
+    """
     try:
         return _embedded(schema)
     except _MALFORMED as error:
@@ -44,7 +47,7 @@ def _embedded(schema: Any) -> Shape:
 
 
 def registered_shape(schema: Schema) -> Shape:
-    """The shape of a JSON Schema. Raises ValueError if it is not one."""
+    """Convert a JSON Schema to a `Shape`, its format-independent description. Raises ValueError if it is invalid."""
     if schema.type != JSON:
         raise ValueError(f"it is of type {schema.type}, not JSON")
     try:

@@ -1,5 +1,6 @@
-"""Reads JSON whose schema is known. The schema gives the scale of a decimal in base64, the unit of a time, the branches of
-a union, and defaults.
+"""Reads JSON whose schema is known.
+
+The schema gives the scale of a decimal in base64, the unit of a time, the branches of a union, and defaults.
 """
 
 from __future__ import annotations
@@ -50,15 +51,15 @@ class TypedReader:
         self._root = layout.root(types)
 
     def read(self, raw: bytes) -> Row:
-        """See `Codec.read`."""
+        """Decode one JSON record into a row. Raises ValueError or ArithmeticError if the record is bad."""
         return self.row(exact_json(raw))
 
     def row(self, value: Any) -> Row:
-        """The columns of a parsed value."""
+        """Convert a parsed JSON value to a row of column values, using its schema."""
         return row_of(converted(value, self._shape, self._root, self._pinned), self._layout, self._types)
 
     def read_block(self, raws: pa.BinaryArray) -> Block | None:
-        """See `Codec.read_block`."""
+        """Decode many JSON records into columns at once. Returns None to have them all decoded one by one."""
         return self._blocks.read(raws) if is_worth_compiling(len(raws)) and self._blocks is not None else None
 
     @cached_property
@@ -69,7 +70,10 @@ class TypedReader:
 
 
 def converted(value: Any, shape: Shape, type_: SqlType, pinned: Shape) -> Any:
-    """A parsed value as the row decoder takes it for the type. What does not match the schema stays as it is."""
+    """Apply a schema's decimal scales, time units, unions and defaults to a parsed JSON value of SQL type `type_`.
+
+    What does not match the schema stays as it is.
+    """
     if value is None:
         return None
     if shape.kind == UNION:
@@ -95,7 +99,7 @@ def converted(value: Any, shape: Shape, type_: SqlType, pinned: Shape) -> Any:
 
 
 def element_of(shape: Shape, type_: SqlType) -> Shape:
-    """The shape of an array's items or a map's values."""
+    """The part of a schema that describes an array's items or a map's values."""
     if shape.kind == ARRAY:
         shape = shape.parts["item"]
         return shape if type_.kind == "array" else shape.parts.get("value", _UNKNOWN)
@@ -103,17 +107,17 @@ def element_of(shape: Shape, type_: SqlType) -> Shape:
 
 
 def field_of(shape: Shape, name: str) -> Shape:
-    """The shape of an object's field."""
+    """The part of a schema that describes the object's field `name`, or a placeholder if it has no such field."""
     return (shape.part(name) if shape.kind == RECORD else None) or _UNKNOWN
 
 
 def is_decimal(shape: Shape, type_: SqlType) -> bool:
-    """Whether a text is the base64 of Connect's Decimal, and the column takes its number."""
+    """Whether the schema field is a Kafka Connect Decimal, written in base64, and the column's type is numeric."""
     return shape.scale is not None and type_.is_number
 
 
 def decimal_of_text(text: str, shape: Shape) -> Decimal | str:
-    """The decimal of a text in base64. Any other text stays as it is."""
+    """Decode a Kafka Connect Decimal from base64, at the schema's scale. Any other text is returned as it is."""
     try:
         unscaled = b64decode(text, validate=True)
     except ValueError:
@@ -133,7 +137,7 @@ def _object(value: dict[str, Any], shape: Shape, type_: SqlType, pinned: Shape) 
 
 
 def _likeness(value: Any, shape: Shape) -> float:
-    """How well a value matches a branch. JSON does not say which branch it is."""
+    """Score how well a JSON value matches one branch of a union, since JSON does not name the branch."""
     if isinstance(value, dict):
         return len(value.keys() & shape.parts.keys()) if shape.kind == RECORD else 0.5 if shape.kind == MAP else -1
     if isinstance(value, list):

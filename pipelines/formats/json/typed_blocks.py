@@ -1,4 +1,7 @@
-"""The block form of `typed.converted`. The scanner reads decimals as texts and times as integers, which are converted here."""
+"""Decodes blocks of JSON records whose schema is known into Arrow columns; the vectorized `typed.converted`.
+
+The scanner reads decimals as strings and times as integers, and this module converts them.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ class _HasUnion(Exception):
 
 
 def reader_of(shape: Shape, pinned: Shape, layout: Layout, types: Sequence[SqlType]) -> TypedBlockReader | None:
-    """A block reader for this shape and layout, or None if only the row decoder can read them."""
+    """Build a vectorized reader for JSON with this schema; None if the records can only be decoded one by one."""
     root = root_type(layout, types)
     try:
         return None if root is None else TypedBlockReader(shape, pinned, layout, root)
@@ -52,7 +55,10 @@ class TypedBlockReader:
         self._reader = BlockReader(layout, self._scanned(shape, pinned, root, next(self._numbers)))
 
     def _scanned(self, shape: Shape, pinned: Shape, type_: SqlType, number: int) -> SqlType:
-        """The type that the scanner reads."""
+        """The type to scan a field as: STRING for a Connect decimal, BIGINT for a time in another unit, else its own.
+
+        It also notes which fields need converting after the scan, and which have defaults.
+        """
         if shape.kind == UNION and type_.kind != "string":
             raise _HasUnion
         if is_decimal(shape, type_) or time_factors(shape.time, type_.kind) != (1, 1):
@@ -73,7 +79,7 @@ class TypedBlockReader:
         return replace(type_, inner=tuple(inner))
 
     def read(self, raws: pa.BinaryArray) -> Block:
-        """See `Codec.read_block`."""
+        """Decode a block of JSON records. Returns the columns, and the positions of records to decode one by one."""
         found, undecided = self._reader.scan(raws)
         cells = _Cells(found.tree, found.data, found.table, found.values, found.states)
         for number, (shape, type_) in self._conversions.items():
@@ -96,12 +102,12 @@ class _Cells(JsonCells):
         return self.converted[number] if number in self.converted else super()._column(number, kind, count)
 
     def slice_of(self, number: int, size: int) -> tuple[scanner.Ints, scanner.Bytes]:
-        """The values and states of a node."""
+        """The scanned values of one column or nested field, and their states: absent, null or present."""
         base = self.table[number, scanner.BASE]
         return self.values[base : base + size], self.states[base : base + size]
 
     def rows_of(self, number: int, records: int) -> scanner.Ints:
-        """The record of each of a node's cells."""
+        """For each scanned value of a column or nested field, the index of the record that it came from."""
         within = self.tree.nodes[number].within
         if not within:
             return np.arange(records)
@@ -109,14 +115,14 @@ class _Cells(JsonCells):
         return np.repeat(rows, self.slice_of(within, len(rows))[0])
 
     def times(self, number: int, size: int, shape: Shape, type_: SqlType) -> tuple[pa.Array, _Mask]:
-        """Convert a node's cells to a time column. Also returns which cells could not be converted."""
+        """Convert a field's scanned integers to a time column. Also returns a mask of those that are out of range."""
         (values, states), (times, per) = self.slice_of(number, size), time_factors(shape.time, type_.kind)
         found, kind = values * times // per, arrow_type(type_.spark)
         bad = (np.abs(values.astype(np.float64)) * times > 2.0**62) | (found != found.astype(f"i{kind.byte_width}"))
         return pa.array(found, mask=bad | (states != scanner.PRESENT)).cast(kind), bad
 
     def decimals(self, number: int, size: int, shape: Shape, type_: SqlType) -> tuple[pa.Array, _Mask]:
-        """Convert a node's cells to a decimal column. Also returns which cells could not be converted."""
+        """Convert a field's scanned strings to a decimal column. Also returns a mask of those that do not convert."""
         texts, kind = super()._column(number, pa.string(), size), arrow_type(type_.spark)
         is_quoted = self.data.take((self.slice_of(number, size)[0] >> 32) - 1, mode="clip") == ord('"')
         bad, whole = np.zeros(size, np.bool_), type_.precision - type_.scale

@@ -68,9 +68,7 @@ class JsonSchemaCodec(JsonCodec):
         return not self.layout.is_original and bool(self.layout.schema_id or any(map(_depends_on_schema, self.types)))
 
     def _by_id(self, its_id: int) -> TypedReader | None:
-        """The reader for a schema id, or None to read plain JSON, as is done if the schema is unknown or cannot be
-        used.
-        """
+        """The JSON reader for a schema id. None means plain JSON: the schema is not needed, unknown or unusable."""
         if not self._needs_schema or its_id >= 2**31 or (schema := schemas.current().by_id(its_id)) is None:
             return None
         if schema not in self._typed:

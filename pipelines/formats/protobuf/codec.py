@@ -123,7 +123,10 @@ class _Reader:
 
 
 def message_indexes(raw: bytes) -> tuple[tuple[int, ...], int]:
-    """The indexes that follow a schema id, and their size. Raises ValueError."""
+    """Parse the Protobuf message indexes that follow a record's schema id. Returns them and their size in bytes.
+
+    Raises ValueError if they are invalid.
+    """
     count, at = _zigzag(raw, 0)
     found = []
     for _ in range(count):

@@ -1,4 +1,4 @@
-"""Protobuf messages of one type as rows.
+"""Decodes Protobuf messages of one type into rows.
 
 Google's library decides what a record means. A block is parsed by it in one call, as the repeated field of an outer
 message, and serialized again. Only those canonical bytes go to ptars, which makes Arrow columns of them but misreads
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class _NotPlain(Exception):
-    """A field needs a conversion that only the row decoder makes."""
+    """Raised if a Protobuf field needs a conversion that only the row-by-row decoder makes."""
 
 
 class MessageReader:
@@ -82,7 +82,7 @@ class MessageReader:
         return handler
 
     def _parts(self, fields: pa.BinaryArray, first: int) -> Iterator[tuple[Positions, Block]]:
-        """Decode the records, halving a block that holds a bad one."""
+        """Decode Protobuf records, bisecting around bad ones. Yields each good part's positions and columns."""
         columns = self._decoded(fields)
         if columns is not None:
             yield np.arange(first, first + len(fields)), (columns, np.empty(0, np.int64))
@@ -103,7 +103,7 @@ class MessageReader:
         return self._fields(outer.column(0).flatten(), self._message, self._root, kind)
 
     def _fields(self, column: pa.StructArray, message: Any, type_: SqlType, kind: pa.DataType) -> list[pa.Array]:
-        """The declared fields of a message's column."""
+        """Extract the declared fields from a struct column of Protobuf messages, converted to their declared types."""
         if alike([field.name for field in message.fields]):
             raise _NotPlain
         given = {field.name.upper(): each for field, each in zip(column.type, column.flatten(), strict=True)}
@@ -128,7 +128,7 @@ class MessageReader:
         return found
 
     def _oneof(self, members: dict[str, tuple[pa.Array, Any]], type_: SqlType, kind: pa.DataType) -> pa.Array:
-        """The columns and fields of a oneof's members as a STRUCT, which is null if none is set."""
+        """Combine the columns of a Protobuf oneof's members into a STRUCT column, null where no member is set."""
         if type_.kind != "struct":
             raise _NotPlain
         unset = reduce(pc.and_, (column.is_null() for column, _ in members.values()))
@@ -139,7 +139,7 @@ class MessageReader:
         return pa.StructArray.from_arrays(fields, fields=list(kind), mask=unset)
 
     def _converted(self, column: pa.Array, field: Any, type_: SqlType, kind: pa.DataType) -> pa.Array:
-        """A field's column from ptars in the declared type. Raises ValueError if a value does not fit."""
+        """Convert a Protobuf field's column to the declared SQL type. Raises ValueError if a value does not fit."""
         given = column.type
         if pa.types.is_struct(given):
             return self._of_message(column, field.message_type, type_, kind)
@@ -174,9 +174,7 @@ class MessageReader:
         return pa.StructArray.from_arrays(fields, fields=list(kind), mask=column.is_null())
 
     def _maps(self, column: pa.Array, entry: Any, type_: SqlType, kind: pa.DataType) -> pa.Array:
-        """Convert a column of map entries to Arrow maps. A `map` field is sorted by key, because Protobuf leaves it
-        unordered.
-        """
+        """Convert a column of Protobuf map entries to Arrow maps. A `map` field, being unordered, is sorted by key."""
         items, ends = binary.elements(column)
         is_native = pa.types.is_map(column.type)
         if [each.name for each in entry.fields] != ["key", "value"] or any(map(has_default, entry.fields)):
@@ -203,7 +201,10 @@ def _is_recursive(message: Any, open_: tuple[str, ...]) -> bool:
 
 
 def _times(column: pa.StructArray, kind: str, declared: str) -> pa.Int64Array:
-    """A Timestamp or TimeOfDay in milliseconds, a Date in days; or in the unit of the `declared` kind."""
+    """Convert a column of Protobuf Timestamp, TimeOfDay or Date messages to integers in the `declared` type's unit.
+
+    That is milliseconds, or days for a date. Raises ValueError for a time that is out of range.
+    """
     parts, present = [binary.integers(part) for part in column.flatten()], column.is_valid().to_numpy(False)
     if kind == "date":
         year, month, day = parts

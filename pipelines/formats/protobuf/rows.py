@@ -1,4 +1,4 @@
-"""A parsed Protobuf message as the row decoder takes it.
+"""Converts a parsed Protobuf message to plain Python values for the row-by-row decoder.
 
 Each function takes the declared type, and converts only what that names. With None it converts everything.
 """
@@ -19,7 +19,7 @@ _EPOCH = date(1970, 1, 1)
 
 
 def fields_of(message: Any, type_: SqlType | None) -> dict[str, Any]:
-    """The message's fields, and the oneofs that are declared as a STRUCT."""
+    """Convert a Protobuf message to a dictionary of its fields, and of its oneofs that are declared as a STRUCT."""
     fields = message.DESCRIPTOR.fields
     if type_ is None or type_.kind != "struct":
         return {field.name: _field(message, field, None) for field in fields if _is_set(message, field)}
@@ -41,7 +41,7 @@ def has_default(field: Any) -> bool:
 
 
 def default_of(field: Any) -> Any:
-    """The default that the schema states."""
+    """The default value that a proto2 schema states for the field, as a plain Python value."""
     return _value(field, field.default_value, None)
 
 

@@ -1,4 +1,4 @@
-"""Protobuf schemas: as descriptors, and made from SQL types."""
+"""Parses Protobuf schemas into descriptors, and generates them from SQL types."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def _parsed(text: str, imports: dict[str, Any]) -> Any:
 
 
 def compilable(text: str) -> str:
-    """Source text with the same wire format that protoc accepts."""
+    """Rewrite Protobuf source text so that protoc accepts it, without changing the wire format that it describes."""
     text = _MAP_ENTRY.sub("", text)
     return _DEFAULT.sub(r"\1deprecated = false", text) if _PROTO3.search(text) else text
 
@@ -136,7 +136,7 @@ def message_of(schema: Schema, indexes: tuple[int, ...]) -> Any:
 
 
 def list_of(message: Any) -> Any:
-    """The descriptor of a message whose field 1 repeats this one.
+    """Build the descriptor of a Protobuf message whose field 1 is a repeated field of the given message type.
 
     In it, each type of `MESSAGES` is an ordinary message whose first field is named `MARK` and its SQL kind. ptars would
     convert them itself, and turn a date that does not exist into one that does.
@@ -175,7 +175,7 @@ def list_of(message: Any) -> Any:
 
 
 def is_wrapper(message: Any) -> bool:
-    """Whether it is Int32Value or the like."""
+    """Whether the Protobuf message type is one of Google's scalar wrappers, such as Int32Value."""
     return bool(message.file.name == _WRAPPERS_FILE)
 
 
@@ -185,12 +185,15 @@ def is_map(field: Any) -> bool:
 
 
 def meta_of(options: Any) -> Any:
-    """Confluent's options of a field."""
+    """The `confluent.field_meta` extension in a Protobuf field's options."""
     return options.Extensions[descriptor_pool.Default().FindExtensionByName("confluent.field_meta")]
 
 
 def schema_of(root: SqlType, nullable: str, name: str = "") -> Schema:
-    """The schema that results are written with. Fields are numbered from 1. Without `nullable`, no scalar is null."""
+    """Generate the Protobuf schema for writing results of the SQL type `root`.
+
+    Fields are numbered from 1. Without `nullable`, no scalar can be null.
+    """
     name = name or "ConnectDefault1"
     package, _, own_name = name.rpartition(".")
     built_in, file = _built_in(), File(name="default", syntax="proto3", package=package or None)

@@ -1,4 +1,4 @@
-"""The shapes of Protobuf messages."""
+"""Converts Protobuf message types to `Shape`s, the format-independent description of a schema."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _NO_UNIT = (
 
 
 def message_shapes(file: Any, proto: Any) -> dict[str, Shape]:
-    """The shape of each message of a file by its full name, outer messages first."""
+    """Describe each message type of a Protobuf file in format-independent form, by full name, outer messages first."""
     known: dict[str, Shape] = {}
     prefix = f"{proto.package}." if proto.package else ""
     names = sorted(_names(proto.message_type, prefix), key=lambda name: name.count("."))
@@ -45,7 +45,10 @@ def message_shapes(file: Any, proto: Any) -> dict[str, Shape]:
 
 @lru_cache(maxsize=1024)
 def oneofs_of(message: Any) -> dict[str, tuple[str, ...]]:
-    """The members of each oneof, by ksqlDB's name for it. That of a proto3 `optional` field does not count."""
+    """The member fields of each oneof of a Protobuf message, by ksqlDB's name for the oneof.
+
+    The synthetic oneof of a proto3 `optional` field is left out.
+    """
     described = descriptor_pb2.DescriptorProto()
     message.CopyToProto(described)
     optional = {field.oneof_index for field in described.field if field.proto3_optional}

@@ -1,4 +1,4 @@
-"""Columns as the Protobuf messages that `schema.schema_of` describes."""
+"""Serializes Arrow columns as Protobuf messages, with the schema that `schema.schema_of` generates."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ _DEFAULTS = {"boolean": b"\0", "int": b"\0", "bigint": b"\0", "double": bytes(8)
 
 
 def messages(columns: Sequence[pa.Array], types: Sequence[SqlType], *, wrappers: bool = False) -> pa.BinaryArray:
-    """One message per row. A null field is left out. Raises ValueError for a null in an array or map.
+    """Serialize the columns as one Protobuf message per row. A null field is left out.
 
-    With `wrappers`, each scalar but a map's key is in a message such as `google.protobuf.Int32Value`.
+    Raises ValueError for a null in an array or map. With `wrappers`, each scalar but a map's key is in a message such
+    as `google.protobuf.Int32Value`.
     """
     fields = (_field(number, *pair, wrappers) for number, pair in enumerate(zip(columns, types, strict=True), 1))
     return binary.joined(*(field.fill_null(b"") for field in fields))
@@ -73,7 +74,7 @@ def _content(column: pa.Array, type_: SqlType, wrappers: bool) -> pa.BinaryArray
 
 
 def _time_parts(values: binary.Ints, kind: str) -> list[binary.Ints]:
-    """The fields of a Timestamp, a TimeOfDay or a Date."""
+    """Split time values into the integer fields of a Protobuf Timestamp, TimeOfDay or Date message."""
     seconds, nanos = values // 1_000, values % 1_000 * 1_000_000
     if kind == "timestamp":
         return [seconds, nanos]

@@ -93,7 +93,7 @@ def _literal_as_string(value: Value, node: Node) -> Value:
 
 
 def _shown(node: Node) -> str:
-    """A literal number or boolean as text."""
+    """Return the SQL text of a number literal, or of a boolean literal in lower case."""
     text = print_tree(node)
     return text.lower() if isinstance(node, Truth) else text
 

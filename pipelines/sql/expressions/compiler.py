@@ -124,11 +124,11 @@ class Expressions:
         self._operands: list[str] = []
 
     def column(self, node: Column) -> Value:
-        """The value of a column."""
+        """Compile a column reference to a typed expression. Subclasses implement this."""
         raise NotImplementedError
 
     def aggregate(self, node: CallNode) -> Value:
-        """The value of a call of an aggregate function."""
+        """Compile a call of an aggregate function to a typed expression. Subclasses implement this."""
         raise NotImplementedError
 
     def known(self, node: Node) -> Value | None:
@@ -145,7 +145,7 @@ class Expressions:
             raise reject(Code.NONDETERMINISTIC_FUNCTION, call.at, message, "filter the table in a second query")
 
     def table_function(self, node: CallNode) -> Value:
-        """The value of a call of a table function."""
+        """Compile a call of a table function, such as EXPLODE. By default, as with GROUP BY, it is rejected."""
         raise reject(
             Code.MISPLACED_TABLE_FUNCTION,
             node.at,

@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 
 
 def failure(node: Node, over: Expressions) -> str | None:
-    """Spark SQL for the condition under which the tree fails, which is never NULL; None if the tree cannot fail."""
+    """Spark SQL that tests whether evaluating an expression fails, as on division by zero. The test is never NULL.
+
+    Returns None if the expression cannot fail.
+    """
     match node:
         case ArrayOf() | MapOf() | StructOf() | Lambda():
             return None
@@ -49,7 +52,7 @@ def failure(node: Node, over: Expressions) -> str | None:
 
 
 def _parts(node: Node, over: Expressions) -> str | None:
-    """The condition under which any child fails.
+    """Spark SQL that tests whether evaluating any subexpression of the node fails; None if none can fail.
 
     Nested arithmetic needs no check of its own, because NULL propagates.
     """

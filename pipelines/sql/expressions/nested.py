@@ -120,7 +120,7 @@ def _struct(node: StructOf, over: Expressions) -> Value:
 
 
 def build_lambda_call(node: Call, over: Expressions) -> Value:
-    """TRANSFORM, FILTER or REDUCE of an array or a map."""
+    """Compile a call of TRANSFORM, FILTER or REDUCE, which apply lambdas to an array or a map."""
     if len(node.arguments) < 2 or isinstance(node.arguments[0], Lambda):
         raise reject(
             Code.WRONG_ARGUMENT_COUNT,
@@ -173,7 +173,7 @@ def _unless_failed(text: str, operand: Value, lambdas: list[Lambda], over: Expre
 
 
 def _transformed_map(node: Call, operand: Value, lambdas: list[Lambda], over: Expressions) -> Value:
-    """TRANSFORM of a map.
+    """Compile TRANSFORM of a map, which computes new keys with one lambda and new values with another.
 
     Both lambdas get the original entry. The result is NULL if a new key is NULL or a duplicate.
     """

@@ -64,7 +64,7 @@ def _zone(letters: str, offset: str, zone: Value) -> str:
 
 
 def _short_name(offset: str, zone: str) -> str:
-    """Spark SQL that maps an offset to the most recent abbreviation that the zone has had at that offset."""
+    """Spark SQL that maps a UTC offset to the time zone's most recent abbreviation at that offset, such as CET."""
     spend(STEP * len(_YEARS))
     names: dict[int, str] = {}
     for year in _YEARS:

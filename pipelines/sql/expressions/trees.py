@@ -18,7 +18,10 @@ TRUE, FALSE, UNKNOWN = (
 
 
 def applied(op: str, type_: SqlType, *operands: str, value: Any = None) -> str:
-    """An operation of `plan.expressions`. The result is plain text if an operand is."""
+    """Build the expression that applies the plan operation `op` to the operands.
+
+    The result carries its expression tree if all operands do. Otherwise it is plain Spark SQL text.
+    """
     nodes = tuple(each.tree if isinstance(each, Expression) else opaque(each, "", (), ()) for each in operands)
     node = Node(op, type_.spark, nodes, value)
     return Expression(node) if all(isinstance(each, Expression) for each in operands) else node.sql
@@ -38,12 +41,12 @@ def sealed(text: str, type_: SqlType, parts: Iterable[str], function: str) -> Ex
 
 
 def column_of(name: str, type_: SqlType) -> Expression:
-    """A reference to a column."""
+    """Build the expression that reads the column `name`."""
     return Expression(column(name, type_.spark))
 
 
 def constant(value: int | float | str, type_: SqlType | None = None) -> Expression:
-    """A literal, by default of the type that its value has in SQL."""
+    """Build a literal expression. By default its type is the SQL type of the value."""
     if isinstance(value, float):
         return Expression(literal(repr(value), DOUBLE.spark))
     default = STRING if isinstance(value, str) else INT if -(2**31) <= value < 2**31 else BIGINT
@@ -56,15 +59,15 @@ def converted(text: str, type_: SqlType) -> str:
 
 
 def null_of(type_: SqlType) -> str:
-    """NULL with a type."""
+    """Build the expression for a NULL of the given SQL type."""
     return UNKNOWN if type_ == NULL else converted(UNKNOWN, type_)
 
 
 def predicate(op: str, *operands: str) -> str:
-    """An operation whose result is a BOOLEAN."""
+    """Build the expression that applies a boolean operation, such as `not` or `<`, to the operands."""
     return applied(op, BOOLEAN, *operands)
 
 
 def is_not_null(text: str) -> str:
-    """Whether the expression has a value."""
+    """Build the expression that tests whether its operand is not NULL."""
     return predicate("not", predicate("is_null", text))

@@ -1,7 +1,8 @@
-"""Functions over BYTES, those that take strings as well, and the encodings between the two.
+"""SQL functions over BYTES or over both bytes and strings, and conversions between the two.
 
-Spark cuts, measures and pads bytes as it does strings. To join or to split them they are taken as hex digits and as
-Latin-1, in which every byte is a character.
+Spark slices, measures and pads bytes as it does strings. To be joined, bytes are converted to hex digits; to be split,
+to Latin-1, in which every byte is a character. Spark cuts, measures and pads bytes as it does strings. To join or to
+split them they are taken as hex digits and as Latin-1, in which every byte is a character.
 """
 
 from __future__ import annotations

@@ -76,7 +76,10 @@ def _format_time(call: Call) -> Value:
 
 
 def _text_to_parse(call: Call) -> str:
-    """The first argument, without the weekday name if the pattern has one: Spark can format those but not parse them."""
+    """Spark SQL for the text that a time parsing call reads, with the weekday name removed if the pattern has one.
+
+    Spark can format weekday names but not parse them.
+    """
     text, pattern = call.want(0, "string").text, call.want(1, "string").words
     return f"regexp_replace({text}, {_DAY_NAME}, '')" if pattern and names_day(pattern) else text
 
@@ -109,9 +112,7 @@ def _parse_timestamp(type_: SqlType) -> Callable[[Call], Value]:
 
 
 def parsed_timestamp(text: Value, pattern: str, at: int) -> str:
-    """Spark SQL that parses `text` with a Java pattern into epoch milliseconds. `at` is the pattern's offset, for
-    errors.
-    """
+    """Spark SQL that parses `text` with a Java pattern into epoch milliseconds. Errors point at the offset `at`."""
     arguments = (text, Value(constant(pattern), STRING, at, words=pattern))
     return _parse_timestamp(BIGINT)(Call("PARSE_TIMESTAMP", at, arguments)).text
 

@@ -1,4 +1,4 @@
-"""Functions over numbers beyond those in `functions/registry.py`."""
+"""Additional SQL math functions, such as LOG, TRUNC and GEO_DISTANCE. The basic ones are in `functions/registry.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls of the Python functions of `pipelines.udf`."""
+"""Compiles SQL calls of user-defined Python functions (`pipelines.udf`)."""
 
 from __future__ import annotations
 

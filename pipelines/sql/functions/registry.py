@@ -79,7 +79,7 @@ class Value:
 
 
 def column_value(name: str, type_: SqlType, at: int) -> Value:
-    """A reference to a column."""
+    """Build the typed expression that reads the column `name`."""
     return Value(column_of(name, type_), type_, at)
 
 
@@ -124,7 +124,7 @@ class Call:
         return value
 
     def result(self, text: str, type_: SqlType) -> Value:
-        """The call's result, given its Spark SQL and type."""
+        """Wrap the Spark SQL that computes this function call, and its result type, as a typed expression."""
         return Value(sealed(text, type_, (each.text for each in self.arguments), self.name), type_, self.at)
 
 
@@ -304,8 +304,8 @@ def _as_value(call: Call) -> Value:
 def shaped(template: str, type_: SqlType | None, *kinds: str) -> Scalar:
     """Define a function by a Spark SQL template with its arguments at `{0}`, `{1}`, …, and its result type.
 
-    Without `type_`, the result has the first argument's type. The kind `double` accepts any number and casts it to
-    DOUBLE.
+    Without `type_`, the result has the first argument's type. `kinds` are the argument kinds; `double` accepts any
+    number and casts it to DOUBLE.
     """
 
     def build(call: Call) -> Value:

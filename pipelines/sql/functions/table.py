@@ -23,7 +23,7 @@ PREFIX = "__t_"
 
 
 def _explode(call: Call) -> Value:
-    """EXPLODE: one row for each item of the array argument."""
+    """Compile EXPLODE, which yields one row for each item of its array argument."""
     return call.want(0, "array")
 
 

@@ -105,7 +105,7 @@ def read_columns(cursor: Cursor, kind: str) -> tuple[ColumnDef, ...]:
 
 
 def _column(cursor: Cursor, kind: str) -> ColumnDef:
-    """`name TYPE [KEY | PRIMARY KEY | HEADERS | HEADER('name')]`."""
+    """Parse one column definition: `name TYPE [KEY | PRIMARY KEY | HEADERS | HEADER('name')]`."""
     name = cursor.name("a column")
     type_ = read_type(cursor)
     role_at, role, header = cursor.at, "", None

@@ -14,10 +14,10 @@ from sqlglot.tokenizer_core import TokenType
 
 
 class Ksql(Dialect):
-    """A tokenizer with few keywords."""
+    """The sqlglot dialect for ksqlDB's SQL. It defines only a tokenizer, with few keywords."""
 
     class Tokenizer(tokens.Tokenizer):
-        """Only words that expressions need are keywords, so that `date` or `year` can name a column."""
+        """The SQL tokenizer. Only words that expressions need are keywords, so `date` or `year` can name a column."""
 
         IDENTIFIERS: ClassVar[list[str | tuple[str, str]]] = ["`", '"']
         QUOTES: ClassVar[list[tuple[str, str] | str]] = ["'"]

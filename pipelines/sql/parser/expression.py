@@ -213,7 +213,7 @@ class _Reader:
         return self._named(at)
 
     def _named(self, at: int) -> Node:
-        """A column, a qualified column or a call."""
+        """Parse an operand that starts with a name: a column, a qualified column or a function call."""
         cursor, start = self.cursor, self.cursor.token
         word = cursor.word()
         if word == "SELECT":

@@ -15,7 +15,7 @@ from pipelines.sql.names import Name
 
 @dataclass(frozen=True)
 class Node:
-    """Any part of a tree. `at` is the offset of its first character in the text."""
+    """The base class of SQL syntax tree nodes. `at` is the offset of the node's first character in the text."""
 
     at: int = field(default=0, compare=False, kw_only=True)
 
@@ -33,7 +33,7 @@ class Node:
 
 @dataclass(frozen=True)
 class Column(Node):
-    """`name`, or `source.name`."""
+    """A column reference in SQL: `name`, or `source.name`."""
 
     name: Name
     source: Name | None = None
@@ -185,7 +185,7 @@ class Cast(Node):
 
 @dataclass(frozen=True)
 class Index(Node):
-    """`operand[index]` of a map or an array. Array indexes count from 1, or from the end if negative."""
+    """A subscript, `operand[index]`, of a map or an array. Array indexes count from 1, or from the end if negative."""
 
     operand: Node
     index: Node
@@ -193,7 +193,7 @@ class Index(Node):
 
 @dataclass(frozen=True)
 class Field(Node):
-    """`operand->name` of a struct."""
+    """An access to a struct's field: `operand->name`."""
 
     operand: Node
     name: Name
@@ -201,14 +201,14 @@ class Field(Node):
 
 @dataclass(frozen=True)
 class ArrayOf(Node):
-    """ARRAY[items]."""
+    """An array constructor in SQL: `ARRAY[item, …]`."""
 
     items: tuple[Node, ...]
 
 
 @dataclass(frozen=True)
 class MapOf(Node):
-    """MAP(key := value, …)."""
+    """A map constructor in SQL: `MAP(key := value, …)`."""
 
     keys: tuple[Node, ...]
     values: tuple[Node, ...]
@@ -216,7 +216,7 @@ class MapOf(Node):
 
 @dataclass(frozen=True)
 class StructOf(Node):
-    """STRUCT(name := value, …)."""
+    """A struct constructor in SQL: `STRUCT(name := value, …)`."""
 
     names: tuple[Name, ...]
     values: tuple[Node, ...]
@@ -224,7 +224,7 @@ class StructOf(Node):
 
 @dataclass(frozen=True)
 class Lambda(Node):
-    """`(x, y) => body`, an argument of a function."""
+    """A lambda that is passed to a SQL function: `(x, y) => body`."""
 
     names: tuple[Name, ...]
     body: Node

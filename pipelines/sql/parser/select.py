@@ -232,9 +232,7 @@ def _clause(cursor: Cursor, word: str) -> Clause | None:
 
 
 def _is_list(cursor: Cursor) -> bool:
-    """Whether the cursor is at a parenthesised list such as `(a, b)`, as opposed to an expression such as `(a + b) *
-    c`.
-    """
+    """Whether the cursor is at a parenthesised list such as `(a, b)`, and not at an expression like `(a + b) * c`."""
     depth = 0
     for ahead in range(len(cursor.tokens) - cursor.index):
         depth += cursor.next_is(TokenType.L_PAREN, ahead=ahead) - cursor.next_is(TokenType.R_PAREN, ahead=ahead)

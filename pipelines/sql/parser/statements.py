@@ -40,10 +40,10 @@ class Parsed:
 
 
 def parse_script(text: str, variables: MutableMapping[str, str] | None = None) -> Iterator[Parsed]:
-    """Yield the statements one at a time, so that those before an error can run. DEFINE updates `variables` as it is
-    read.
+    """Parse a script and yield its statements one at a time, so that those before an error can run.
 
-    Raises only `SqlError`, with the position in `text`, on reaching an invalid statement.
+    DEFINE updates `variables` as it is read. Raises only `SqlError`, with the position in `text`, on reaching an
+    invalid statement.
     """
     known = {} if variables is None else variables
     text = text.removeprefix(BOM)

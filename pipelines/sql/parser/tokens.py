@@ -44,7 +44,7 @@ def too_long(at: int) -> Refusal:
 
 
 def check_characters(text: str) -> None:
-    """Reject a text that is too long, or at the first character that does not start a token of this dialect."""
+    """Reject SQL text that is too long, or that has a character which starts no token of this dialect."""
     if len(text) > SCRIPT_LENGTH_MAX:
         raise too_long(SCRIPT_LENGTH_MAX)
     at = tokens = 0
@@ -154,7 +154,7 @@ class Cursor:
         return read_name(token.text, quoted=token.token_type == TokenType.IDENTIFIER, at=token.start)
 
     def relation(self, what: str) -> Name:
-        """Like `name`, for a stream or table, which may be qualified as `pipeline.name`."""
+        """Consume and return the name of a stream or table, which may be qualified as `pipeline.name`."""
         first = self.name(what)
         if self.accept_type(TokenType.DOT) is None:
             return first

@@ -57,7 +57,7 @@ class Item(Node):
 
 @dataclass(frozen=True)
 class AllColumns(Node):
-    """`*`, `source.*`, or with `of` all fields of a struct, `struct->*`."""
+    """A wildcard in a SELECT list: `*`, `source.*`, or `struct->*`, for which `of` is the struct expression."""
 
     source: Name | None
     of: Node | None = None
@@ -65,7 +65,7 @@ class AllColumns(Node):
 
 @dataclass(frozen=True)
 class From(Node):
-    """A source of a query with its alias. A subquery has its `query`, and a name that only errors show."""
+    """One source in FROM or JOIN, with its alias. A subquery has `query` set, and a name that only errors show."""
 
     name: Name
     alias: Name | None
@@ -122,7 +122,7 @@ class Join(Node):
 
 @dataclass(frozen=True)
 class Clause(Node):
-    """GROUP BY or PARTITION BY: its expressions, `at` the offset of the clause."""
+    """A GROUP BY or PARTITION BY clause with its expressions. `at` is the offset of the clause."""
 
     expressions: tuple[Node, ...]
 
@@ -150,19 +150,22 @@ class Select(Node):
 
     @property
     def sources(self) -> list[Name]:
-        """The streams and tables that it reads, in subqueries too."""
+        """The names of the streams and tables that the query reads, including those in subqueries."""
         parts = (self.source, *(join.source for join in self.joins))
         return [name for part in parts for name in ([part.name] if part.query is None else part.query.sources)]
 
 
 @dataclass(frozen=True)
 class Statement(Node):
-    """Any statement."""
+    """The base class of the syntax trees of SQL statements."""
 
 
 @dataclass(frozen=True)
 class CreateSource(Statement):
-    """CREATE STREAM or TABLE over a topic. `columns` is None if none are given; `read_only` is SOURCE."""
+    """A CREATE STREAM or CREATE TABLE statement over an existing topic.
+
+    `columns` is None if none are given. `read_only` is true for CREATE SOURCE.
+    """
 
     kind: str
     name: Name
@@ -293,7 +296,7 @@ class Print(Statement):
 
 @dataclass(frozen=True)
 class SetProperty(Statement):
-    """SET 'name' = 'value'; UNSET has no value."""
+    """A SET 'name' = 'value' statement, or an UNSET statement if `value` is None."""
 
     name: str
     value: str | None

@@ -1,4 +1,7 @@
-"""The planner's implementation of `operators.aggregate.call.AggregateCall`."""
+"""Lets an aggregate function check and compile the arguments of its call while a SQL query is planned.
+
+It implements the protocol `operators.aggregate.call.AggregateCall`.
+"""
 
 from __future__ import annotations
 

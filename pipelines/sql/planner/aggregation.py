@@ -1,4 +1,4 @@
-"""Expressions over the result of a GROUP BY: group keys, aggregates and what is computed from them."""
+"""Compiles expressions over the result of a GROUP BY: group keys, aggregates and what is computed from them."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _calls(select: Select) -> list[Call]:
 
 
 class ResultExpressions(Expressions):
-    """Expressions over group keys and aggregates. Equal aggregate calls share one of `aggregates`.
+    """Compiles expressions over group keys and aggregates. Equal aggregate calls share one entry of `aggregates`.
 
     `keys` maps the text of a group expression to its key.
     Aggregates have the types that Spark computes: counts and sums of integers are bigint, averages double (a
@@ -62,7 +62,7 @@ class ResultExpressions(Expressions):
 
     @property
     def aggregates(self) -> tuple[Aggregate, ...]:
-        """The aggregates so far, in the order of their first use."""
+        """The aggregates that the expressions compiled so far use, in the order of their first use."""
         return tuple(self.entries.values())
 
     def key(self, node: Node) -> GroupKey | None:

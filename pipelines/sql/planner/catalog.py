@@ -35,28 +35,28 @@ class Catalogue(Protocol):
     """A snapshot of the stream and table definitions. Names are normalized: upper case unless they were back-quoted."""
 
     def find(self, name: str) -> Relation | None:
-        """The relation of this name, if there is one."""
+        """Return the stream or table of this name, or None."""
 
     def names(self) -> Iterable[str]:
-        """All names."""
+        """Return the names of all streams and tables."""
 
 
 class Relations:
-    """A catalogue in memory."""
+    """An in-memory catalogue of stream and table definitions."""
 
     def __init__(self, relations: Iterable[Relation] = ()) -> None:
         self._relations = {relation.name: relation for relation in relations}
 
     def add(self, relation: Relation) -> None:
-        """Add a relation, replacing any of the same name."""
+        """Add a stream or table definition, replacing any of the same name."""
         self._relations[relation.name] = relation
 
     def find(self, name: str) -> Relation | None:
-        """The relation of this name, if there is one."""
+        """Return the stream or table of this name, or None."""
         return self._relations.get(name)
 
     def names(self) -> Iterable[str]:
-        """All names, in insertion order."""
+        """Return the names of all streams and tables, in insertion order."""
         return tuple(self._relations)
 
 

@@ -16,7 +16,10 @@ from pipelines.sql.planner.catalog import Relation
 
 
 def check_clauses(select: Select, kind: str, relation: Relation) -> None:
-    """Reject clauses that the query cannot have. `kind` is that of its result, and `relation` is what it reads."""
+    """Reject clauses that the query cannot have.
+
+    `kind` says whether it creates a stream or a table, and `relation` is the stream or table that it reads.
+    """
     is_table = select.group_by is not None or relation.kind == TABLE
     if relation.windowed and not relation.source.window_type:
         raise reject(

@@ -36,7 +36,7 @@ _ALL_HEADERS = array_of(SqlType("struct", inner=(STRING, BYTES), names=("KEY", "
 
 
 def define(statement: CreateSource) -> Relation:
-    """The relation that the statement defines."""
+    """Check a CREATE STREAM or CREATE TABLE statement over a topic, and return the stream or table that it defines."""
     what = "a stream" if statement.kind == STREAM else "a table"
     if statement.columns is None:
         raise reject(
@@ -198,5 +198,5 @@ def _column(definition: ColumnDef, kind: str) -> Column:
 
 
 def header_name(column: Column) -> str | None:
-    """The header that one of `Source.headers` reads; None if it reads all."""
+    """The name of the Kafka record header that a header column reads; None if the column reads all headers."""
     return column.field if column.type == BYTES.spark else None

@@ -28,7 +28,7 @@ _Tree = TypeVar("_Tree")
 
 
 def with_defaults(parsed: Parsed, settings: Mapping[str, str]) -> str:
-    """The statement's text with the defaults applied; see `defaulted`."""
+    """The statement's SQL text, with session settings added as defaults for the properties that it does not set."""
     changed = defaulted(parsed.statement, settings)
     return parsed.text if changed == parsed.statement else print_tree(changed)
 
@@ -79,7 +79,7 @@ def _limits(settings: Mapping[str, str]) -> dict[str, str]:
 
 
 def _limited(part: _Tree, limits: Mapping[str, str]) -> _Tree:
-    """The tree with the limit added as a second argument to each one-argument call of these aggregates."""
+    """Copy a syntax tree, adding a size limit as second argument to one-argument calls of the functions in `limits`."""
     if isinstance(part, tuple):
         return tuple(_limited(each, limits) for each in part)  # type: ignore[return-value]
     if not is_dataclass(part) or isinstance(part, type):

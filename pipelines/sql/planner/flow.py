@@ -1,4 +1,7 @@
-"""Plans a query that needs a flow (`plan/flow.py`): its sources, then each SELECT from the inside out."""
+"""Plans a query with joins, subqueries, ranking or other steps that need a tree of operators (`plan/flow.py`).
+
+The sources are planned first, then each SELECT from the innermost to the outermost.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,9 @@ _MECHANISMS = tuple(each.value for each in TransactionalMechanism)
 
 @dataclass(frozen=True)
 class FlowOptions:
-    """The WITH properties that only flows have, and the query's edition.
+    """The options for planning a query as a flow, a tree of operators.
+
+    They are the WITH properties that only flows have, and `edition`, the version of the planning rules.
 
     transient: it is a push query, which need not select its key.
     """
@@ -52,7 +57,7 @@ def read_flow_options(properties: Properties, edition: int) -> FlowOptions:
 
 
 def require_applied(properties: Properties, rows: Node | None) -> None:
-    """Reject a property of `FlowOptions` that no node uses."""
+    """Reject STATE_TTL, HISTORY_RETENTION or STORE_MECHANISM in WITH if no operator of the query uses the property."""
     found = [] if rows is None else list(nodes_of(rows))
     applies = {
         "STATE_TTL": (
@@ -72,7 +77,7 @@ def require_applied(properties: Properties, rows: Node | None) -> None:
 
 
 def can_be_late(rows: Node) -> bool:
-    """Whether the flow has windows that close."""
+    """Whether records can be late for this plan: it has a windowed aggregation or a stream-stream join."""
     found = list(nodes_of(rows))
     return any(isinstance(each, Group) and each.window is not None for each in found) or any(
         isinstance(each, Join) and each.kind == STREAM_STREAM for each in found
@@ -80,7 +85,7 @@ def can_be_late(rows: Node) -> bool:
 
 
 def needs_flow(select: Select, catalogue: Catalogue, options: FlowOptions) -> bool:
-    """Whether the query needs a flow, because a single `Query` cannot express it."""
+    """Whether the query must be planned as a flow, a tree of operators, because a single `Query` cannot express it."""
     if select.joins or select.source.query is not None or row_numbers(select):
         return True
     if select.group_by is None:
@@ -99,13 +104,16 @@ def result_kind(select: Select, catalogue: Catalogue) -> str:
 
 
 class FlowPlanner:
-    """Plans the nodes of one flow. `target` names the result in errors."""
+    """Plans one query as a flow, a tree of operators such as joins. `target` names the result in errors."""
 
     def __init__(self, catalogue: Catalogue, options: FlowOptions, target: str) -> None:
         self.catalogue, self.options, self.target = catalogue, options, target
 
     def plan(self, select: Select, kind: str) -> tuple[Computation, Rows]:
-        """The stateless computation of a result of this kind, and the rows that it reads."""
+        """Plan a SELECT that yields a stream or a table (`kind`).
+
+        Returns its final stateless step, and the rows that this step reads.
+        """
         select, alias, rows = self._from(select, None)
         rows = rows.read_as(STREAM if select.group_by is not None else kind)
         check_clauses(select, kind, _relation(rows))
@@ -119,7 +127,7 @@ class FlowPlanner:
         return computed, rows
 
     def rows_read(self, select: Select) -> Rows:
-        """The rows of the query's FROM clause."""
+        """Plan the query's FROM clause and return the rows that it yields."""
         return self._from(select, None)[2]
 
     def _from(self, select: Select, outer: Select | None) -> tuple[Select, str, Rows]:
@@ -205,7 +213,7 @@ def _keys_and_outputs(computed: Computation) -> list[GroupKey | Output]:
 
 
 def _computed(rows: Rows, computed: Computation, source: Source) -> Rows:
-    """The rows after a filter and new columns, which `source` describes."""
+    """Add a plan node that filters `rows` and computes new columns, and return its output, which `source` describes."""
     types = {column.name: column.type for column in source.columns}
     columns = tuple(Output(each.name, each.expression, types[each.name]) for each in _keys_and_outputs(computed))
     identity = identity_of(source) if rows.changes else ()

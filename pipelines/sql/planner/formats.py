@@ -44,7 +44,7 @@ class Formats:
 
 
 def formats_of(source: Source) -> Formats:
-    """What a query's result inherits from a source."""
+    """The key and value format options that a query's result inherits from its source."""
     formats = Formats(source.key_format, source.value_format, source.key_delimiter, source.value_delimiter)
     return replace(formats, key_nullable=source.key_nullable, value_nullable=source.value_nullable)
 

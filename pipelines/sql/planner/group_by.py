@@ -44,7 +44,7 @@ class Computation:
 
 
 def plan_table(select: Select, rows: RowExpressions, *, target: str = "") -> Computation:
-    """The plan of an aggregation, in the order WHERE, GROUP BY, SELECT, HAVING. `target` names it in errors."""
+    """Plan an aggregation's clauses, in the order WHERE, GROUP BY, SELECT, HAVING. `target` names it in errors."""
     items = _items(select, rows)
     for call in (call for item in items for call in table_calls(item.expression)):
         raise reject(

@@ -1,4 +1,4 @@
-"""Columns from a Schema Registry, written into the text of CREATE STREAM and CREATE TABLE.
+"""Infers columns from a Schema Registry, and writes them into the text of CREATE STREAM and CREATE TABLE.
 
 The stored statement then lists them, and names the schema whose defaults apply. So its meaning does not change when the
 subject gets a new version.
@@ -38,9 +38,11 @@ _Columns = dict[str, SqlType]
 
 @dataclass(frozen=True)
 class Surroundings:
-    """What inference knows besides the registry.
+    """The inputs of column inference other than the Schema Registry.
 
-    deployed: the pipeline's sources, if it is deployed. They keep their columns; with `replaces`, only their form.
+    `sample` returns recent records of a topic. `deployed` are the pipeline's sources, if it is deployed. They keep
+    their columns; with `replaces`, value columns are inferred again and keep only how their unions and maps are
+    represented.
     """
 
     sample: Sample = no_sample
@@ -55,10 +57,10 @@ def names_schema_format(text: str) -> bool:
 
 
 def with_inferred_columns(text: str, around: Surroundings | None = None, warnings: list[str] | None = None) -> str:
-    """The script with the key or value columns that its sources leave out. Line numbers stay the same.
+    """Return the script with the key or value columns that its sources omit filled in from the Schema Registry.
 
-    Fields that inference leaves out are added to `warnings`. Raises `SqlError`, and `InvalidConfig` if a format needs a
-    registry and none is configured.
+    Line numbers stay the same. Fields that inference leaves out are added to `warnings`. Raises `SqlError`, and
+    `InvalidConfig` if a format needs a registry and none is configured.
     """
     if not names_schema_format(text):
         return text
@@ -104,7 +106,7 @@ def _source(statement: object, around: Surroundings) -> _Source | None:
 
 @dataclass
 class _Source:
-    """Completes one statement. `old` is its deployed form."""
+    """Infers the omitted columns of one CREATE STREAM or TABLE statement. `old` is the deployed source, if any."""
 
     statement: CreateSource
     properties: Properties
@@ -150,7 +152,7 @@ class _Source:
         return self._side(key=key).record_types(name, read_schema_id(self.properties, "KEY" if key else "VALUE"))
 
     def _chosen(self, *, key: bool) -> list[RecordType]:
-        """Call `_record_types`, and report its error as an error in the statement."""
+        """Look up the record types of the topic's keys or values. An unusable schema is an error in the statement."""
         try:
             return self._record_types(key=key)
         except ValueError as error:
@@ -158,7 +160,11 @@ class _Source:
             raise reject(Code.FORMAT_MISMATCH, self.statement.columns_at, message, "correct the WITH clause") from None
 
     def _pinned(self) -> int:
-        """The id of the latest value schema, if it changes how records of other versions are read."""
+        """The value schema id to write into the statement as VALUE_SCHEMA_ID, or 0 for none.
+
+        It is the latest schema's if that has defaults or renamed fields, which change how other versions are read. A
+        deployed source that is not being replaced keeps its id.
+        """
         if self.old is not None and not self.around.replaces:
             return self.old.value_schema_id
         if self.formats.value == "protobuf":
@@ -172,7 +178,7 @@ class _Source:
         return found[0].schema_id if has_defaults else 0
 
     def _columns(self, taken: set[str], *, key: bool) -> _Columns:
-        """The columns of one side, without those of the names `taken`."""
+        """Infer the names and types of the topic's key or value columns, leaving out the names in `taken`."""
         old = _inferred([each for each in self.old.columns if each.key == key]) if self.old is not None else None
         if old is not None and (old or key) and (key or not self.around.replaces) and not old.keys() & taken:
             return old
@@ -236,7 +242,7 @@ def _inferred(columns: Sequence[Column]) -> _Columns | None:
 
 
 def _held(type_: SqlType, form: Format, *, key: bool) -> SqlType:
-    """The type with a STRING for each part that the format, or a key, cannot hold."""
+    """Return the SQL type with STRING in place of each part that the format, or a key, cannot hold."""
     if (key and type_.kind == "map") or (form.plain_names and not all(map(NAME.fullmatch, type_.names))):
         return STRING
     type_ = replace(type_, inner=tuple(_held(each, form, key=key) for each in type_.inner))

@@ -21,7 +21,7 @@ Path = tuple[str, ...]
 
 @dataclass(frozen=True)
 class Pair:
-    """Both sides of an equality in ON."""
+    """The left and right expressions of one equality in a join's ON clause."""
 
     left: nodes.Node
     right: nodes.Node
@@ -29,7 +29,7 @@ class Pair:
 
 @dataclass(frozen=True)
 class On:
-    """The ON clause of one join.
+    """The ON clause of one join, split into `pairs`, the equalities that make the join key, and other conditions.
 
     filters: other conditions that mean the same in the query's WHERE.
     matching: other conditions that decide which rows match, in or before an outer join.
@@ -47,13 +47,16 @@ def column_name(node: nodes.Node) -> str:
 
 
 def path_of(node: nodes.Node) -> Path:
-    """The path of a column or of its field. For any other expression it starts with an empty name."""
+    """The path of a column or struct field reference, such as `(A, B)` for `A->B`.
+
+    For any other expression the path starts with an empty name.
+    """
     bare = nodes.unwrapped(node)
     return (*path_of(bare.operand), bare.name.text) if isinstance(bare, nodes.Field) else (column_name(bare),)
 
 
 def conjuncts(node: nodes.Node | None) -> list[nodes.Node]:
-    """The conditions that AND joins."""
+    """Split a condition into the operands of its top-level ANDs. Empty if there is no condition."""
     bare = None if node is None else nodes.unwrapped(node)
     if isinstance(bare, nodes.Connective) and bare.word == "AND":
         return [part for operand in bare.operands for part in conjuncts(operand)]
@@ -61,7 +64,7 @@ def conjuncts(node: nodes.Node | None) -> list[nodes.Node]:
 
 
 def conjunction(conditions: Sequence[nodes.Node], at: int) -> nodes.Node:
-    """One or more conditions joined by AND."""
+    """Combine one or more conditions into one with AND."""
     return conditions[0] if len(conditions) == 1 else nodes.Connective("AND", tuple(conditions), at=at)
 
 
@@ -81,9 +84,10 @@ def cannot_fail(condition: nodes.Node, scope: Scope) -> bool:
 
 
 def covering(key: Mapping[str, str], paths: Sequence[Path]) -> list[int] | None:
-    """The positions of the first paths that make up a key, in its order; None if a part of it is missing.
+    """Find the column or field paths that make up a key, and return their positions in `paths`, in the key's order.
 
-    `key` has the type of each column. A struct is covered by itself, or by all of its fields.
+    Returns None if a part of the key is missing. Of equal paths, the first counts. `key` has the type of each column. A
+    struct is covered by itself, or by all of its fields.
     """
 
     def found(path: Path, type_: SqlType) -> Iterator[int]:
@@ -100,7 +104,7 @@ def covering(key: Mapping[str, str], paths: Sequence[Path]) -> list[int] | None:
 
 
 def read_on(scope: Scope, select: Select, number: int) -> On:
-    """The ON clause of the join at this position."""
+    """Split the ON clause of the query's join number `number` into key equalities and other conditions."""
     join, aliases = select.joins[number], list(scope.sides)
     earlier, new = set(aliases[: number + 1]), aliases[number + 1]
     keys = set(key_names(scope.names, _KEY_PARTS_MAX)) if number else set()
@@ -157,7 +161,10 @@ def _window_pairs(scope: Scope, new: str, pairs: list[Pair], at: int) -> list[Pa
 
 
 def _beyond_primary_key(scope: Scope, new: str, pairs: list[Pair], keys: set[str]) -> list[Pair]:
-    """The equalities that are not needed to look up a row of the table `new`. One with a left key column is preferred."""
+    """The equalities of an ON clause that are not needed to look up a row of the table `new` by its primary key.
+
+    Where several could serve the lookup, it uses one with a key column on its left.
+    """
 
     def is_key(node: nodes.Node) -> bool:
         name = column_name(node)

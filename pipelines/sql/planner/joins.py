@@ -1,4 +1,4 @@
-"""FROM with joins: the nodes that join the sources from left to right, and the rest of the query over their rows."""
+"""Plans a FROM clause with joins: joins the sources from left to right, and rewrites the query to read the result."""
 
 from __future__ import annotations
 
@@ -45,7 +45,9 @@ _MATCHES = "__m"
 
 @dataclass(frozen=True)
 class _Part:
-    """A column of the key. The columns `equal` always have its value, and `matched` have it unless they are null.
+    """One key column of a join's input or result.
+
+    The columns named in `equal` always have its value, and those in `matched` have it unless they are null.
 
     written: the expressions that a chain of equalities connects with it, in the order of the ON clauses.
     """
@@ -59,7 +61,7 @@ class _Part:
 
 @dataclass(frozen=True)
 class _Side:
-    """One source, or the join of several. `columns` are all that its node has."""
+    """One side of a join: a single source, or the result of earlier joins. `columns` are all of its columns."""
 
     node: flow.Node
     kind: str
@@ -68,7 +70,7 @@ class _Side:
 
     @property
     def keys(self) -> list[_Part]:
-        """Its key without the window bounds."""
+        """The key columns of this side of the join, without the window bounds."""
         return [part for part in self.parts if not part.bound]
 
     def part(self, expression: nodes.Node) -> _Part | None:
@@ -85,7 +87,7 @@ class _Side:
         return expression if part is None else column_node(part.column.name, expression.at)
 
     def key_order(self, expressions: list[nodes.Node], *, by_fields: bool) -> list[int] | None:
-        """The positions of the expressions in the order of the key; None unless they are the key, each part once."""
+        """If the expressions are exactly the key's parts, each once, return their positions in key order; else None."""
         paths = [path_of(self.from_key(each)) for each in expressions]
         found = covering({part.column.name: part.column.type for part in self.parts}, paths)
         is_key = found is not None and len(found) == len(paths) and (by_fields or all(len(p) == 1 for p in paths))
@@ -110,7 +112,10 @@ def plan_joins(
     edition: int,
     needs_key: bool,
 ) -> tuple[Select, Rows]:
-    """The query over the joined rows, and those rows. `target` names the result; a subquery has none."""
+    """Plan the joins of a SELECT. Returns the query rewritten to read the joined rows, and those rows.
+
+    `target` names the result in errors; it is None for a subquery.
+    """
     timed = [select.joins[0].within, *(join.within for join in select.joins)]
     scope = Scope([(name, rows.read_as(STREAM) if t else rows) for (name, rows), t in zip(sides, timed, strict=True)])
     aliases, rest = list(scope.sides), scope.resolved_select(select)
@@ -146,7 +151,10 @@ def _selected(select: Select) -> set[str]:
 
 
 def _keyed_as_written(side: _Side, select: Select, scope: Scope) -> _Side:
-    """As in ksqlDB, each key column is the first selected one of the columns that the ON clauses equate with it."""
+    """Choose which source column stands for each column of a join's key.
+
+    As in ksqlDB, it is the first selected one of the columns that the ON clauses equate with the key column.
+    """
     selected, parts, filled = _selected(select), [], []
     for part in side.parts:
         name = next((name for name in map(column_name, part.written) if name in selected & scope.origins.keys()), "")
@@ -191,7 +199,7 @@ def _source(scope: Scope, alias: str, used: set[str], at: int) -> _Side:
 
 
 class _Joiner:
-    """One join. `needed` are the columns that are read after it."""
+    """Plans one join of two sides. `needed` names the columns that are read after the join."""
 
     def __init__(self, scope: Scope, join: Join, left: _Side, right: _Side, needed: set[str]) -> None:
         self.scope, self.join, self.left, self.right = scope, join, left, right
@@ -236,7 +244,7 @@ class _Joiner:
         return _Side(node, left.kind, (*self.kept[0], *self.kept[1], *node.key), tuple(parts))
 
     def matching(self, joined: _Side, conditions: list[nodes.Node]) -> _Side:
-        """The join in which rows with equal keys match only if they satisfy these conditions."""
+        """Add non-key ON conditions to a planned join: rows with equal keys then match only if they satisfy them."""
         if not conditions:
             return joined
         node, condition = joined.node, conjunction(conditions, conditions[0].at)
@@ -308,7 +316,10 @@ class _Joiner:
         return flow.STREAM_TABLE if join.as_of is None else flow.AS_OF
 
     def _keys(self, pairs: list[Pair], *, by_key: bool) -> tuple[tuple[Output, ...], tuple[Output, ...]]:
-        """Each side's key, in common types. A tombstone has only its key columns, so a table's key reads those."""
+        """Compile the join key expressions of the left and right side, cast to common types.
+
+        A tombstone has only its key columns, so a table's join key reads those.
+        """
         compilers = [self.scope.expressions(side.columns, "ON") for side in (self.left, self.right)]
         found: tuple[list[Output], list[Output]] = ([], [])
         for number, pair in enumerate(pairs):

@@ -88,7 +88,10 @@ def parse_pipeline(text: str, *, pipeline: str, default_tasks: int = 4, editions
 
 
 def parse_in_any_edition(text: str, *, pipeline: str, default_tasks: int = 4) -> Pipeline:
-    """`parse_pipeline` for checks that cannot see what is deployed: a text may be valid only in an earlier edition."""
+    """Plan a SQL pipeline under the current planning rules or, if they reject it, under the original ones.
+
+    This is for checks that cannot see which version (edition) of the rules the deployed queries use.
+    """
     try:
         return parse_pipeline(text, pipeline=pipeline, default_tasks=default_tasks)
     except SqlError:
@@ -98,7 +101,7 @@ def parse_in_any_edition(text: str, *, pipeline: str, default_tasks: int = 4) ->
 
 
 def notices_of(text: str) -> list[str]:
-    """What to tell the user about the SET statements of a valid pipeline that have no effect."""
+    """Return a notice for the user about each SET statement in a valid pipeline that has no effect."""
     text = without_variables(text.removeprefix(BOM))
     statements = (read_statement(each) for each in read_statements(text) if each.word() == "SET")
     found = (apply_setting(each, {}) for each in statements if isinstance(each, SetProperty))
@@ -251,8 +254,9 @@ class _Reader:
         self.places.append(at)
 
     def _check_topic(self, query: Query, at: int) -> None:
-        """Reject a result topic that is reserved or in use: two writers would mix their records, and an input would
-        form a loop.
+        """Reject a result topic that is reserved or in use.
+
+        Two writers would mix their records, and writing to an input would form a loop.
         """
         topic = query.output_topic
         if topic.startswith("_"):

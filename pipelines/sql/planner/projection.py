@@ -26,7 +26,7 @@ UNSELECTED = "__u_"
 def plan_projection(
     select: Select, rows: RowExpressions, *, target: str = "", is_subquery: bool = False, transient: bool = False
 ) -> Computation:
-    """The plan of a stateless query, in the order WHERE, PARTITION BY, SELECT. `target` is what errors call its result.
+    """Plan a stateless query, in the order WHERE, PARTITION BY, SELECT. `target` is what errors call its result.
 
     A `transient` result keeps the order of its items, and gets `UNSELECTED` columns for what its records would lack.
     """

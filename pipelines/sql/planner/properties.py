@@ -118,13 +118,13 @@ def text_property(properties: Properties, name: str) -> tuple[str, int] | None:
 
 
 def read_topic(properties: Properties) -> tuple[str, int] | None:
-    """KAFKA_TOPIC as a legal topic name, with its offset."""
+    """Return the WITH property KAFKA_TOPIC, checked to be a valid topic name, and its offset; None if it is not set."""
     found = text_property(properties, "KAFKA_TOPIC")
     return (topic_name(*found), found[1]) if found else None
 
 
 def read_format(properties: Properties, name: str, supported: tuple[str, ...]) -> str | None:
-    """A format in lower case, None if it is not given."""
+    """Return the format that the WITH property `name` sets, in lower case, or None. Rejects an unsupported format."""
     found = text_property(properties, name)
     if found is None:
         return None
@@ -138,22 +138,22 @@ def read_format(properties: Properties, name: str, supported: tuple[str, ...]) -
 
 
 def read_partitions(properties: Properties) -> int | None:
-    """PARTITIONS, None if it is not given."""
+    """Return the partition count that the WITH property PARTITIONS sets, or None."""
     return _integer(properties, "PARTITIONS", 1, PARTITIONS_MAX)
 
 
 def read_replicas(properties: Properties) -> int | None:
-    """REPLICAS, None if it is not given."""
+    """Return the replication factor that the WITH property REPLICAS sets, or None."""
     return _integer(properties, "REPLICAS", 1, REPLICAS_MAX)
 
 
 def read_retention(properties: Properties) -> int | None:
-    """RETENTION_MS, -1 for no limit; None if it is not given."""
+    """Return the topic retention that the WITH property RETENTION_MS sets, or None. -1 means no limit."""
     return _integer(properties, "RETENTION_MS", -1, 2**63 - 1)
 
 
 def read_schema_id(properties: Properties, side: str) -> int:
-    """KEY_SCHEMA_ID or VALUE_SCHEMA_ID, 0 if it is not given."""
+    """Return the schema id that the WITH property KEY_SCHEMA_ID or VALUE_SCHEMA_ID sets, or 0."""
     return _integer(properties, f"{side}_SCHEMA_ID", 1, 2**31 - 1) or 0
 
 
@@ -213,7 +213,7 @@ def read_window(properties: Properties) -> tuple[str, int]:
 
 
 def duration_ms(name: str, text: str, at: int) -> int:
-    """The value of the property `name`, such as '5 MINUTES'."""
+    """Parse the value of the duration property `name`, such as '5 MINUTES', into milliseconds."""
     words = text.split()
     unit = words[-1].upper().removesuffix("S") if words else ""
     if len(words) != 2 or not (words[0].isascii() and words[0].isdigit()) or unit not in UNITS_MS:
@@ -224,7 +224,7 @@ def duration_ms(name: str, text: str, at: int) -> int:
 
 
 def read_lateness(properties: Properties, *, windowed: bool) -> tuple[str, int | None]:
-    """ON_LATE, and MAX_FUTURE_TIME in ms or None. Only a query with a window has them."""
+    """Read the WITH properties ON_LATE and MAX_FUTURE_TIME (in ms, or None). Rejects both without a window."""
     for name in ("ON_LATE", "MAX_FUTURE_TIME"):
         if name in properties and not windowed:
             message = f"{name} applies only to a query with a WINDOW or WITHIN"

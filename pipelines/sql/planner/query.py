@@ -56,9 +56,10 @@ from statestore.spaces.base import OWN_SPACES
 
 @dataclass(frozen=True)
 class Planned:
-    """A planned query and the relation that it writes. For INSERT INTO, that is the existing target.
+    """A planned query and the stream or table that it writes. For INSERT INTO, that is the existing target.
 
-    If the query needs a `flow`, `query` is only its last step. `is_sized`: the statement has PARTITIONS.
+    If the query needs a `flow`, a tree of operators, `query` is only its last step. `is_sized` is true if the statement
+    sets PARTITIONS.
     """
 
     query: Query
@@ -83,7 +84,7 @@ def plan_create(
 ) -> Planned:
     """The plan of CREATE … AS. `topic` is the default result topic, and `tasks` the task count of a stateful query.
 
-    `transient` is as in `FlowOptions`.
+    `transient` marks a push query, which need not select its key.
     """
     name = plan_name(statement.name)
     properties = check_properties(statement.properties, QUERY_PROPERTIES)
@@ -159,13 +160,16 @@ def plan_create(
 
 
 def _keys_as_written(computed: Computation) -> tuple[Column, ...]:
-    """The result's columns, with the key's in the order of its bytes, which may differ from that of SELECT."""
+    """The result's columns, with the key columns first and in serialization order, which may differ from SELECT's."""
     order = {key.name: at for at, key in enumerate(computed.keys)}
     return tuple(sorted(computed.columns, key=lambda column: order.get(column.name, len(order))))
 
 
 def _computes_key(select: Select, computed: Computation, options: FlowOptions) -> bool:
-    """See `Query.computes_key`."""
+    """Whether the result's key has several columns and is computed by PARTITION BY or ROW_NUMBER(), not copied.
+
+    It is always false under the original planning rules (edition 0). See `Query.computes_key`.
+    """
     while select.partition_by is None and not row_numbers(select):
         if select.joins or select.group_by is not None or select.source.query is None:
             return False
@@ -182,7 +186,7 @@ def _retention(properties: Properties, kind: str, computed: Computation, kept_wi
 
 
 def _kept_window(select: Select, source: Source, rows: Node | None) -> tuple[str, int]:
-    """The type and size of the source's window if results stay in it. A new key replaces the key and its window."""
+    """The window type and size that results inherit from a windowed source; `("", 0)` if the query sets a new key."""
     # A flow has done its GROUP BY by then.
     rekeyed = (select.group_by is not None and rows is None) or select.partition_by is not None
     return ("", 0) if rekeyed else (source.window_type, source.window_ms)
@@ -275,7 +279,7 @@ def plan_insert(
 
 
 def _in_order_of(target: Source, computed: Computation) -> Computation:
-    """The keys and outputs in the order of the target's columns, because some formats are positional."""
+    """Reorder an INSERT's keys and outputs to match the target's columns, because some formats are positional."""
     names = [column.name for column in target.columns]
     keys = tuple(sorted(computed.keys, key=lambda each: names.index(each.name)))
     return replace(
@@ -328,7 +332,10 @@ def _given_name(name: str, at: int) -> str:
 def _compute(
     select: Select, kind: str, catalogue: Catalogue, target: str, options: FlowOptions
 ) -> tuple[Computation, Relation, Node | None]:
-    """What the query computes, from which relation, and for a flow the node that stands in for that relation."""
+    """Plan a SELECT. Returns what it computes, the stream or table that it reads, and the plan node of its input.
+
+    The node is None unless the query needs a flow, a tree of operators.
+    """
     try:
         if needs_flow(select, catalogue, options):
             computed, read = FlowPlanner(catalogue, options, target).plan(select, kind)
@@ -350,7 +357,7 @@ def _compute(
 
 
 def _require_same(columns: Sequence[Column], target: Relation, statement: InsertSelect) -> None:
-    """Require the target's columns: the same names and key columns, with the same or narrower types."""
+    """Reject an INSERT unless it selects the target's column names and key columns, with the same or narrower types."""
     found = {column.name: column for column in columns}
     wanted = {column.name: column for column in target.source.columns}
     at = statement.query.at

@@ -1,4 +1,4 @@
-"""A subquery that selects ROW_NUMBER(), with the limit that the query around it puts on the number."""
+"""Plans top-N queries: a subquery that selects ROW_NUMBER(), inside a query that limits that number."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _TURNED = {">=": "<=", ">": "<", "=": "="}
 
 
 def row_numbers(select: Select) -> list[Item]:
-    """The items that are ROW_NUMBER()."""
+    """The items of the SELECT list that are ROW_NUMBER() calls."""
     return [item for item in select.items if isinstance(item, Item) and isinstance(item.expression, RowNumber)]
 
 

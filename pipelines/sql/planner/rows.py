@@ -1,4 +1,4 @@
-"""The rows of a flow's node as the planner sees them, and the names by which a query with several sources reads them."""
+"""Describes the output rows of plan nodes, and resolves column names in queries with several sources."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PLACES = ("ROWPARTITION", "ROWOFFSET")
 
 @dataclass(frozen=True)
 class Rows:
-    """The output of a flow's node, as the planner sees it.
+    """The planner's description of the rows that one operator of a plan outputs.
 
     source: the columns, with the key columns in the key's order, and the window.
     appends: each key has one row, which never changes. So the rows can be read as a stream or as a table.
@@ -53,7 +53,7 @@ class Rows:
         return replace(self, kind=kind) if self.appends else self
 
     def with_places(self, at: int) -> Rows:
-        """The rows with ROWPARTITION and ROWOFFSET added, which only a topic has."""
+        """Add the columns ROWPARTITION and ROWOFFSET to the rows. Rejects rows that do not come from a topic."""
         if not isinstance(self.node, Read):
             message = "ROWPARTITION and ROWOFFSET are columns of a topic, not of a join or a subquery"
             raise reject(Code.UNKNOWN_COLUMN, at, message, "qualify them with a source, or select them in the subquery")
@@ -61,7 +61,7 @@ class Rows:
 
 
 def rows_of(relation: Relation) -> Rows:
-    """The rows of a stream or table."""
+    """Build the plan node that reads a stream or table, and return the description of its rows."""
     source = relation.source
     return Rows(Read(source, () if relation.kind == STREAM else identity_of(source)), source, relation.kind)
 
@@ -72,13 +72,16 @@ def bounds_in_key(source: Source) -> tuple[str, ...]:
 
 
 def identity_of(source: Source) -> tuple[Column, ...]:
-    """See `Rows.identity`."""
+    """The columns that identify a row of the source: its key columns, and the window bounds in its key."""
     keys = (column for column in source.columns if column.key)
     return (*keys, *(named(name, "bigint", key=True) for name in bounds_in_key(source)))
 
 
 def regrouped(keyed: Keyed, identity: tuple[Column, ...]) -> Keyed:
-    """The input of a group or rank, such that a table's change also reaches the task that holds the row's old version."""
+    """Route the input of an aggregation or ranking so that a table's change reaches the task of the row's old version.
+
+    If a row's grouping key can change, this adds a stage that tracks each row's task. A stream's input is unchanged.
+    """
     if not keyed.is_table:
         return keyed
     fixed = {copied("", column).expression for column in identity}
@@ -93,17 +96,17 @@ def named(name: str, type_: str, *, key: bool = False) -> Column:
 
 
 def copied(name: str, of: Column) -> Output:
-    """A column under another name."""
+    """Build an output column that copies the column `of` under the name `name`."""
     return Output(name, column_of(of.name, parse_type(of.type)), of.type)
 
 
 def column_node(name: str, at: int) -> nodes.Column:
-    """A reference to the column."""
+    """Build the syntax tree node of an unqualified reference to the column `name`."""
     return nodes.Column(Name(name, name, at), at=at)
 
 
 def computed_source(like: Source, columns: Iterable[Column], window_type: str = "", window_ms: int = 0) -> Source:
-    """A source without a topic, with the formats of `like`, which a result inherits."""
+    """Describe computed rows as a `Source` without a topic. It has the formats of `like`, for a result to inherit."""
     found = replace(like, topic="", columns=tuple(columns), timestamp=None, timestamp_format=None, places=False)
     return replace(found, window_type=window_type, window_ms=window_ms, headers=())
 
@@ -144,15 +147,18 @@ class Scope:
 
     @property
     def names(self) -> set[str]:
-        """The names of all columns, as the sources have them and combined."""
+        """The names of all columns of the query's sources, both plain and prefixed with their source's alias."""
         return {*self.origins, *(column.name for _, column in self.origins.values())}
 
     def having(self, name: str) -> list[str]:
-        """The aliases that have a column of this name."""
+        """The aliases of the query's sources that have a column of this name."""
         return [alias for alias, columns in self.columns.items() if name in columns]
 
     def resolved(self, part: Any, hidden: frozenset[str] = frozenset()) -> Any:
-        """A tree with its columns under their combined names. `hidden` are the parameters of lambdas."""
+        """Rewrite each column reference in a syntax tree to `ALIAS_COLUMN`, its name in the joined rows.
+
+        The names in `hidden` are lambda parameters, and stay unchanged.
+        """
         if isinstance(part, tuple):
             return tuple(self.resolved(each, hidden) for each in part)
         if not isinstance(part, nodes.Node):
@@ -187,7 +193,7 @@ class Scope:
         return alias.text
 
     def resolved_select(self, select: Select) -> Select:
-        """The query over the combined rows, with `*` spelled out."""
+        """Rewrite the query to read the joined rows, whose columns are named `ALIAS_COLUMN`, and expand `*`."""
         items: list[Item | AllColumns] = []
         for item in select.items:
             if isinstance(item, AllColumns) and item.of is None:
@@ -217,17 +223,20 @@ class Scope:
         return found
 
     def used(self, *trees: nodes.Node | None) -> set[str]:
-        """The names of the combined columns that these resolved expressions read."""
+        """The `ALIAS_COLUMN` names of the source columns that these resolved expressions read."""
         parts = (part for tree in trees if tree is not None for part in nodes.walk(tree))
         return {part.name.text for part in parts if isinstance(part, nodes.Column)} & self.origins.keys()
 
     def combined(self, names: Iterable[str]) -> tuple[Column, ...]:
-        """These columns of the combined rows, in the order of the sources."""
+        """The definitions of the named columns of the joined rows, in the order of the sources."""
         wanted = set(names)
         return tuple(named(name, column.type) for name, (_, column) in self.origins.items() if name in wanted)
 
     def renamed(self, alias: str, used: set[str], at: int) -> tuple[Compute, tuple[Column, ...]]:
-        """The node that gives a source's `used` columns their combined names, and its identity under those names."""
+        """Build the plan node that renames a source's `used` columns to `ALIAS_COLUMN`.
+
+        Also returns the source's key columns and identifying window bounds under such names.
+        """
         rows = self.sides[alias]
         identity = tuple(named(f"{alias}_{each.name}", each.type, key=True) for each in rows.identity)
         wanted = used | {each.name for each in identity}

@@ -25,7 +25,7 @@ _TABLE_LENGTH_MAX = 200
 
 
 def plan_sink(statement: CreateAs, query: str, relation: Relation) -> Stage | None:
-    """The stage that delivers the relation, which the query of that name fills. None if it names no sink."""
+    """Plan the stage that delivers the results of `query` to an external sink; None if WITH names no SINK."""
     properties = check_properties(statement.properties, QUERY_PROPERTIES)
     sink, table, interval = (text_property(properties, name) for name in SINK_PROPERTIES)
     if sink is None:
