@@ -113,14 +113,14 @@ def clone(
 def _wanted(
     stages: Sequence[DeployedQuery], settings: Settings, batch: int | None, at_ms: int | None
 ) -> tuple[int | None, int | None]:
-    """The batch and the time to ask each stage for."""
+    """The batch or time at which to copy each stage of a query. Several stages are all copied at one common batch."""
     return (batch, at_ms) if len(stages) == 1 else (common_batch(stages, settings, batch=batch, at_ms=at_ms), None)
 
 
 def _look(
     stages: Sequence[DeployedQuery], settings: Settings, batch: int | None, at_ms: int | None, tell: Progress
 ) -> None:
-    """Step 0: raise any error that would prevent the query's copy, without building or changing anything."""
+    """Before a clone is created, raise any error that would prevent the query's copy, without changing anything."""
     batch, at_ms = _wanted(stages, settings, batch, at_ms)
     for original in stages:
         with past_version(original, settings, batch=batch, at_ms=at_ms, store=False, tell=tell) as version:
@@ -132,7 +132,7 @@ def _look(
 def _starting_point(
     version: PastVersion, settings: Settings, copy: DeployedQuery
 ) -> tuple[tuple[Range, ...], StageState]:
-    """The offsets at which the copy continues, and its state outside the stores.
+    """The input offsets at which a cloned stage continues, and its stream time and other state outside the stores.
 
     Raises if they cannot be determined.
     """
@@ -146,7 +146,7 @@ def _starting_point(
 
 @dataclass(frozen=True)
 class _Copying:
-    """Copies one stage of the `original` to the clone's stage `copy`."""
+    """Copies one stage's state from the original pipeline to its clone."""
 
     original: DeployedQuery
     copy: DeployedQuery

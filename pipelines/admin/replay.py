@@ -65,7 +65,7 @@ class Replayed:
     skipped: dict[str, list[int]] = field(default_factory=dict)
 
     def skip(self, letter: Letter, why: str) -> None:
-        """Note a letter that is not replayed."""
+        """Record that a dead letter is not replayed, and why."""
         self.skipped.setdefault(why, []).append(letter["offset"])
 
 
@@ -80,7 +80,7 @@ class _Chosen:
 
 
 def parse_corrections(text: str) -> dict[int, Letter]:
-    """The lines of an export, by the letter's offset. Raises `InvalidInput`."""
+    """Parse a file of exported and corrected dead letters, keyed by their offsets. Raises `InvalidInput`."""
     found: dict[int, Letter] = {}
     # Not `splitlines`, which also ends a line at characters that JSON strings may hold.
     for number, line in enumerate(text.split("\n"), 1):
@@ -126,7 +126,10 @@ def replay(
     settings: Settings,
     wanted: Callable[[Letter], bool] = lambda _letter: True,
 ) -> Replayed:
-    """Replay those of the corrected letters that are `wanted`. Raises `InvalidInput` for one of another pipeline."""
+    """Send the corrected dead letters that `wanted` selects back to their queries.
+
+    Raises `InvalidInput` for one of another pipeline.
+    """
     kafka, result = settings.kafka_config(), Replayed()
     admin, letters_topic, topic = Admin(kafka), names.dead_letter_topic(row.name), names.replay_topic(row.name)
     producer = TransactionalProducer(kafka, names.replay_id(row.name))
@@ -218,7 +221,7 @@ def _ends(first: DeployedQuery, settings: Settings) -> dict[int, int]:
 
 
 def obstacle(letter: Letter, first: Stage) -> str:
-    """Why the query that begins with this stage cannot take the letter's record again; empty if it can."""
+    """Why a dead letter cannot be replayed to the query that begins with this stage; empty if it can."""
     reason, topic, plan = letter["reason"], letter["source_topic"], sql_plan_of(first)
     if reason.startswith(LATE):
         return _LATE

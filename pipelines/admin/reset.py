@@ -36,7 +36,8 @@ EARLIEST, LATEST, HISTORY = "earliest", "latest", "history"
 
 @dataclass(frozen=True)
 class Target:
-    """Where the input restarts: at an `edge`, at the time `at_ms`, or at `offsets`, which are keyed by slot.
+    """Where a reset query starts to read: at the `edge` (start or end) of its topics, at the time `at_ms`, or at given
+    `offsets`.
 
     `edge` is `earliest` or `latest` in Kafka, or `history` for the first archived record. Partitions that `offsets`
     does not list start at their earliest offset.
@@ -49,8 +50,8 @@ class Target:
 
 @dataclass(frozen=True)
 class WasReset:
-    """The result of a query's reset. `offsets` are its new start offsets by `slot_label`, and `as_batch` is None for a
-    dry run.
+    """The result of a query's reset: its new start `offsets`, and the number of the batch that recorded it (None for a
+    dry run).
 
     `again` counts the offsets that it will read a second time, and `skipped` those that it will never read.
     """
@@ -120,7 +121,7 @@ def reset(
 def _target_ranges(
     first: DeployedQuery, target: Target, admin: Admin, archive: ObjectsConfig | None
 ) -> tuple[Range, ...]:
-    """Empty offset ranges at the target offsets, for all inputs."""
+    """The offsets to which a reset moves each source partition, as empty ranges for the batch log."""
     inputs, ranges = first.stage.inputs, []
     for slot in target.offsets or ():
         if not 0 <= split_slot(slot)[0] < len(inputs):
@@ -137,7 +138,7 @@ def _target_ranges(
 def _require_possible(
     deployed: DeployedQuery, before: Planned | None, ranges: tuple[Range, ...], *, only_new: bool
 ) -> None:
-    """The checks shared by a reset and its dry run. A query that was bootstrapped but has not run yet counts as new."""
+    """Raise an error if the query cannot be reset. A query that was bootstrapped but has not run yet counts as new."""
     present = {r.topic_id for r in ranges}
     for r in () if before is None else before.ranges:
         if not any(is_same_id(r.topic_id, each) for each in present):
@@ -162,7 +163,7 @@ def _source(name: str, admin: Admin) -> Topic:
 
 
 def target_offsets(topic: Topic, target: Target, admin: Admin, archive: ObjectsConfig | None) -> dict[int, int]:
-    """The target offset of each partition.
+    """The offset to which a reset moves each partition of a source topic.
 
     Raises `InvalidInput` for one that is in neither the topic nor the archive.
     """

@@ -231,7 +231,7 @@ def require_no_reader(deployed: DeployedQuery, registry: Registry, *, hint: str)
 
 
 def ranges_of(version: PastVersion, now: Planned, admin: Admin) -> tuple[Range, ...]:
-    """Empty offset ranges at which the input resumes after the past batch.
+    """The offsets at which a rewound query resumes its input, as empty ranges for the batch log.
 
     Raises `InvalidInput` or `Unrecoverable` if later source records were deleted, or the topic was truncated or
     recreated.

@@ -1,4 +1,4 @@
-"""Rewrites all stages of a query as one new batch.
+"""Replaces the state of all stages of a query in one new batch, as a reset, rewind or clone does.
 
 Each stage is one Kafka transaction, and the last stage goes first. If the command is killed in between, a later stage is
 ahead of the one before it. The driver rejects that, so the query cannot run until the command has been run again.
@@ -32,7 +32,7 @@ def stages_of(deployed: DeployedQuery, registry: Registry) -> list[DeployedQuery
 
 
 def rewrite_of(deployed: DeployedQuery, settings: Settings) -> Rewrite:
-    """A `Rewrite` of the stage, which commits other state in place of the current one."""
+    """A `Rewrite` of the stage, which replaces its current state in a Kafka transaction."""
     snapshots = settings.snapshot_config()
     return Rewrite(
         settings.kafka_config(),
@@ -44,7 +44,7 @@ def rewrite_of(deployed: DeployedQuery, settings: Settings) -> Rewrite:
 
 
 def internal_end(deployed: DeployedQuery, admin: Admin) -> tuple[Range, ...]:
-    """Empty ranges at the end of the internal topic that a later stage reads."""
+    """The end offsets of the internal topic that this stage reads from the previous one, as empty ranges."""
     (name,) = (source.topic for source in deployed.stage.inputs)
     topic = admin.describe([name]).get(name)
     if topic is None:
@@ -55,9 +55,7 @@ def internal_end(deployed: DeployedQuery, admin: Admin) -> tuple[Range, ...]:
 
 @dataclass(frozen=True)
 class StageState:
-    """A stage's state outside its stores after a past batch: each task's stream time and notes, and the clock's
-    progress.
-    """
+    """What a stage keeps outside its stores, as of a past batch: each task's stream time and counters, and watermarks."""
 
     orders: dict[int, StreamProgress] | None = None
     notes: dict[int, dict[str, int]] = field(default_factory=dict)
@@ -65,7 +63,10 @@ class StageState:
 
     @classmethod
     def of(cls, version: PastVersion, settings: Settings) -> StageState:
-        """The state at a past version. Raises `OutOfReach` if it is no longer known."""
+        """Read a stage's stream times and watermarks as of a past batch.
+
+        Raises `OutOfReach` if they are no longer known.
+        """
         deployed, cut = version.deployed, version.cut
         if deployed.stage.stateless:
             # Check explicitly, because no store is built that would detect an unknown batch.
@@ -104,7 +105,7 @@ def content_of(version: PastVersion, tasks: int) -> dict[int, Iterator[Entry]]:
 
 
 class QueryRewrite:
-    """Coordinates the rewrites of all stages of a query.
+    """Coordinates replacing the state of all stages of a query, for a reset or rewind.
 
     After `take`, `before` holds each stage's newest planned batch.
     """
@@ -133,7 +134,7 @@ class QueryRewrite:
 
     @property
     def batch(self) -> int:
-        """The number of the new batch."""
+        """The number of the batch that commits the replaced state: one more than any stage has planned."""
         return 1 + max(-1 if planned is None else planned.batch for planned in self.before)
 
     def last_first(self, first: Planned) -> Iterator[tuple[int, Rewrite, Planned]]:
@@ -149,6 +150,6 @@ class QueryRewrite:
         yield 0, self._rewrites[0], replace(first, replay=None if before is None else before.next_replay)
 
     def close(self) -> None:
-        """Release the ids and the tasks' folders."""
+        """Release the transactional ids and the locks on the tasks' folders."""
         for rewrite in self._rewrites:
             rewrite.close()

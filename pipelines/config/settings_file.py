@@ -48,7 +48,9 @@ def read_config() -> dict[str, Any]:
 
 
 def explain(error: ValueError | RecursionError, names: Collection[str]) -> InvalidConfig:
-    """The error to show for one that pydantic raised while it loaded the settings called `names`."""
+    """Convert pydantic's error about the settings into an `InvalidConfig` for users, which repeats none of their
+    values.
+    """
     if isinstance(error, ValidationError):
         problems = [_problem(details, names) for details in error.errors()]
         if len(problems) > _PROBLEMS_SHOWN:

@@ -20,7 +20,7 @@ def read_text(path: Path) -> str:
 
 
 def decode_text(data: bytes, name: Path | str) -> str:
-    """As `read_text`, for bytes that are already read. `name` stands for the file in an error."""
+    """Decode a user's file as UTF-8. Raises `InvalidInput`, which calls the file `name`."""
     data = data.removeprefix(codecs.BOM_UTF8)
     try:
         return data.decode("utf-8")

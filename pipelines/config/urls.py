@@ -53,14 +53,14 @@ def _brokers(servers: str) -> set[tuple[str, str]]:
 
 
 def check_http(url: str) -> str:
-    """An HTTP URL, which may have a login and a query."""
+    """Raise ValueError unless the text is an HTTP URL. A login and a query are allowed."""
     if url and (_HTTP.fullmatch(url) is None or not _splits(url)):
         raise ValueError(f"expected http(s)://[user:password@]host[:port][/path]; {ENCODE_HINT}")
     return url
 
 
 def check_s3_endpoint(url: str) -> str:
-    """An HTTP URL without a login or a query."""
+    """Raise ValueError unless the text is an HTTP URL without a login or a query."""
     found = _HTTP.fullmatch(url)
     if url and (found is None or found["login"] or found["query"] or not _splits(url)):
         raise ValueError(
@@ -70,14 +70,14 @@ def check_s3_endpoint(url: str) -> str:
 
 
 def check_object_storage(url: str) -> str:
-    """A folder, a bucket with an optional prefix, or `off`."""
+    """Raise ValueError unless the text is a folder's URL, an S3 bucket with an optional prefix, or `off`."""
     if url not in ("", "off") and _OBJECTS.fullmatch(url) is None:
         raise ValueError('expected s3://bucket/prefix, file:///absolute/folder or "off", without credentials')
     return url
 
 
 def check_sink(url: str) -> str:
-    """A PostgreSQL URL, or a folder or bucket after `delta+` or `parquet+`."""
+    """Raise ValueError unless the text is a PostgreSQL URL, or a folder or bucket after `delta+` or `parquet+`."""
     kind, _, folder = url.partition("+")
     is_folder = kind in ("delta", "parquet") and _OBJECTS.fullmatch(folder) is not None
     if not is_folder and not (url.startswith(("postgresql://", "postgres://")) and url.count("@") < 2 and _splits(url)):
@@ -89,14 +89,14 @@ def check_sink(url: str) -> str:
 
 
 def check_brokers(servers: str) -> str:
-    """A list of Kafka brokers, as librdkafka takes it."""
+    """Raise ValueError unless the text is a list of Kafka brokers as librdkafka takes it."""
     if not all(map(_BROKER.fullmatch, re.split(r"[,\s]+", servers))):
         raise ValueError("expected host:port[,host:port]; credentials belong in the kafka table")
     return servers
 
 
 def check_store_server(address: str) -> str:
-    """The address of a store server: TLS, or the path of a Unix socket."""
+    """Raise ValueError unless the text is a store server's address: a TLS URL, or the path of a Unix socket."""
     if _STORE_SERVER.fullmatch(address) is None:
         raise ValueError("expected tls://host:port")
     return address

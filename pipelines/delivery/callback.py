@@ -45,7 +45,7 @@ _this_thread = threading.local()
 
 
 class GuardedCallback:
-    """Wraps the function of one query. Spark can call it in the function's place.
+    """Wraps a query's `foreachBatch` function, so that its appends are not repeated when a batch is replayed.
 
     owner: "pipeline/query".
     exactly_once: False leaves all writes to Spark. They are still reported.
@@ -76,11 +76,11 @@ class GuardedCallback:
 
     @property
     def seen(self) -> list[SeenWrite]:
-        """The writes so far, one for each kind and target."""
+        """The writes that the `foreachBatch` function has made so far, one for each kind and target."""
         return list(self._seen.values())
 
     def __call__(self, frame: DataFrame, batch_id: int) -> None:
-        """Run the function for a query that Spark runs.
+        """Run the `foreachBatch` function when Spark's own streaming engine calls it.
 
         The writer identity comes from Spark's query id, which is in the checkpoint and so changes whenever batch ids
         restart.
@@ -93,7 +93,7 @@ class GuardedCallback:
             frame._jdf.write().format("noop").mode("append").save()
 
     def run(self, frame: DataFrame, batch_id: int, identity: str, stamps: Stamps | None = None) -> RunningBatch:
-        """Call the function with one batch."""
+        """Call the user's `foreachBatch` function with one batch."""
         may_be_replay, self._finished = self._finished != (identity, batch_id - 1), None
         cluster = (self.kafka, self.kafka_aliases)
         call = Call(identity, self.owner, batch_id, _token(), may_be_replay, stamps or {}, *cluster, self.kept)
@@ -165,7 +165,7 @@ class RunningBatch:
         self._open = ExitStack()
 
     def once(self, kind: str, name: str, shown: str, target: Target) -> bool:
-        """Append to the destination `name`, unless an earlier attempt did.
+        """Append to the destination `name`, unless an earlier attempt at this batch already did.
 
         Returns whether it was skipped. Closes `target`.
         """
@@ -185,7 +185,7 @@ class RunningBatch:
         return skipped
 
     def close(self) -> None:
-        """End the call."""
+        """Clean up after the `foreachBatch` function has returned."""
         with self._open:
             self.appends.close()
 
@@ -197,7 +197,7 @@ class RunningBatch:
             self._weaker.add(target)
 
     def write(self, write: Write) -> None:
-        """Make a write that the function has asked Spark for."""
+        """Carry out a `DataFrame.write` that the `foreachBatch` function has called."""
         self.callback.secrets.update(secret_values(write.options))
         if write.format in ("console", "noop"):
             write.plain()
@@ -240,7 +240,7 @@ class RunningBatch:
 
 
 def running_batch() -> RunningBatch | None:
-    """The batch whose function runs in this thread."""
+    """The batch whose `foreachBatch` function runs in this thread."""
     return getattr(_this_thread, "batch", None)
 
 

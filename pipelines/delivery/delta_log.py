@@ -32,7 +32,7 @@ def committed_version(table: Any, application: str) -> int:
 
 @dataclass(frozen=True)
 class Commit:
-    """A commit's data files, and its `txnAppId`s.
+    """One commit of a Delta log: the data files that it added and removed, and its `txnAppId`s.
 
     changes_rows: False if it only rearranges them, as OPTIMIZE does.
     rows: how many it wrote, if the log says.
@@ -60,7 +60,10 @@ class Commit:
 
 
 def commits_since(session: SparkSession, table: Any, application: str) -> list[Commit]:
-    """The application's last commit and all later ones, oldest first. If it is too far back, only the newest ones."""
+    """The Delta commits from the last one with this `txnAppId` onwards, oldest first.
+
+    If that is too far back, only the newest.
+    """
     log = table.deltaLog()
     folder, newest = Folder(session, log.logPath().toString()), int(log.startTransaction().readVersion())
     commits = []

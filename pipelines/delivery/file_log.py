@@ -39,7 +39,7 @@ class FileLog:
         )
 
     def last(self) -> int:
-        """The last id in the log; -1 if there is none."""
+        """The last batch id in the file sink's `_spark_metadata` log; -1 if there is none."""
         if not self._folder.exists(_LOG):
             return -1
         found = self._log.getLatestBatchId()
@@ -61,7 +61,10 @@ class FileLog:
         return last + 1
 
     def _claims(self) -> dict[int, dict[str, Any] | None]:
-        """The stored claims by log id. A claim that a crash has truncated is None; nothing was written under it."""
+        """The records of which query and batch took each id of the file sink's log.
+
+        One that a crash has truncated is None.
+        """
         found: dict[int, dict[str, Any] | None] = {}
         for name in self._folder.names(_CLAIMS):
             if name.removesuffix(".json").isdecimal():

@@ -36,7 +36,7 @@ class Statements(Protocol):
 
 @dataclass(frozen=True)
 class WriteKey:
-    """One write of one batch. `owner` is "pipeline/query"."""
+    """Identifies one write of one batch in the ledger table. `owner` is "pipeline/query"."""
 
     identity: str
     owner: str
@@ -57,7 +57,7 @@ class Entry:
 
     @property
     def details(self) -> dict[str, Any] | None:
-        """The details passed to `witness_text`.
+        """The evidence about the written rows that this ledger entry holds, parsed from JSON.
 
         None for a version 1 witness, which is a sample of the rows or empty.
         """
@@ -66,7 +66,7 @@ class Entry:
 
 
 def witness_text(**details: object) -> str:
-    """Encode the details as a version 2 witness."""
+    """Encode the evidence about a write's rows as JSON for the ledger table, in format version 2."""
     return json.dumps({_VERSION: 2, **details})
 
 
@@ -82,7 +82,9 @@ def later_batch_error(batch_id: int, later: int) -> SinkFailed:
 
 
 class Ledger:
-    """The ledger in the schema `prefix`, which is empty or ends with a dot."""
+    """The table that records the last batch of each write, in the database schema `prefix` (empty, or ending with a
+    dot).
+    """
 
     def __init__(self, statements: Statements, prefix: str = "") -> None:
         self._statements = statements
@@ -102,7 +104,7 @@ class Ledger:
             self._statements.update(f"ALTER TABLE {self.table} SET UNLOGGED")
 
     def entry(self, key: WriteKey) -> Entry | None:
-        """The write's entry. Raises `SinkFailed` if it is of a later batch."""
+        """The ledger table's entry for this write. Raises `SinkFailed` if it records a later batch."""
         rows = self._statements.query(
             f"SELECT batch_id, written_ms, witness FROM {self.table} WHERE identity_id = ? AND write_id = ?",
             key.identity,

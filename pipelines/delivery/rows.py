@@ -24,7 +24,10 @@ Counts = dict[int, int]
 
 
 class _ByPartition(AccumulatorParam[Counts]):
-    """Rows by partition. A callback may evaluate its frame several times, so counts replace each other."""
+    """A Spark accumulator of row counts by partition.
+
+    A frame may be evaluated several times, so a new count replaces the old.
+    """
 
     def zero(self, value: Counts) -> Counts:
         return {}
@@ -34,7 +37,9 @@ class _ByPartition(AccumulatorParam[Counts]):
 
 
 class DeliveredRows:
-    """Reads port 0 of an internal topic as rows of `schema`."""
+    """Reads a query's result rows from the internal Kafka topic in which they wait for the sink, as a DataFrame of
+    `schema`.
+    """
 
     def __init__(self, session: SparkSession, schema: StructType) -> None:
         self._names = schema.names
@@ -55,7 +60,7 @@ class DeliveredRows:
         return count
 
     def frame(self, session: SparkSession, delivery: Delivery) -> DataFrame:
-        """A batch frame of the rows."""
+        """The rows of one batch for a sink, as a non-streaming DataFrame."""
         if sum(each.size for each in delivery.parts) <= _LOCAL_RECORDS:
             batches = list(_rows(delivery.parts, self._arrow, self._counts))
             table = pa.Table.from_batches(batches) if batches else self._arrow.empty_table()
@@ -67,7 +72,9 @@ class DeliveredRows:
         return self._named(numbers.mapInArrow(lambda batches: read(batches), self._schema))
 
     def of_tickets(self, tickets: DataFrame) -> DataFrame:
-        """Read the rows that a frame of tickets describes. Its only column holds values from `tickets_of`."""
+        """Read the rows from Kafka for a DataFrame whose only column holds pickled offset ranges, as `tickets_of` makes
+        them.
+        """
         read = partial(_read_tickets, self._arrow, self._counts)
         return self._named(tickets.mapInArrow(lambda batches: read(batches), self._schema))
 

@@ -33,7 +33,7 @@ _IDENTITIES = uuid.UUID("5f0c1d6e-8a3b-4c57-9e21-7b64d0a9c3f8")
 
 
 def delivery_stage(upstream: Stage, first_batch: int = 0) -> Stage:
-    """The stage that delivers the rows on port 0 of `upstream`'s internal topic.
+    """The last stage of a query with an external sink. It reads the result rows from `upstream`'s internal topic.
 
     The sink sees batch ids from `first_batch` on, so that a job that was moved from Spark continues its numbering.
     """
@@ -56,7 +56,7 @@ def identity_of(*parts: str) -> str:
 
 
 def stage_identity(attempts: ServerAttempts) -> str:
-    """The identity under which the running stage writes."""
+    """The UUID under which a sink records this query's batches, as Spark's sinks do with the query id."""
     name = names.batches_topic(attempts.state_access.pipeline, attempts.state_access.query)
     topic = Admin(attempts.kafka).describe([name]).get(name)
     if topic is None:

@@ -73,7 +73,7 @@ class ScheduleIn(BaseModel):
 
 
 class StatementIn(BaseModel):
-    """A statement."""
+    """The body of an HTTP request that submits a statement to the metastore."""
 
     statement: str = Field(
         description="The SQL of a pipeline, or one of `RESUME name;`, `PAUSE name;` and `DROP PIPELINE name;`."
@@ -263,13 +263,19 @@ def _routes(service: Service) -> APIRouter:
     def execute(
         body: StatementIn, idempotency_key: Annotated[str | None, Header(max_length=255)] = None
     ) -> dict[str, Any]:
-        """Returns when the command is in the log. If no response arrives, resend it with the same key."""
+        """Submit a statement.
+
+        Returns when its command is in the log. If no response arrives, resend it with the same key.
+        """
         with _restored(service):
             return metastore.execute(body.parsed(), idempotency_key).to_json()
 
     @routes.get("/statements/{key:path}", tags=["statements"], summary="Look up a statement by its idempotency key")
     def outcome(key: str) -> dict[str, Any]:
-        """A 404 is final: the statement is not in the log, and no earlier request can still write it."""
+        """Look up a statement's outcome by its idempotency key.
+
+        A 404 is final: it is not in the log, and no earlier request can still write it.
+        """
         with _restored(service):
             found = metastore.outcome(key)
         if found is None:
@@ -294,7 +300,7 @@ def _routes(service: Service) -> APIRouter:
 
     @routes.put(schedule_path, tags=["definitions"], summary="Set a backfill schedule", response_model=OutcomeOut)
     def set_schedule(name: str, body: ScheduleIn) -> dict[str, Any]:
-        """Replaces the current schedule. The pipeline keeps running."""
+        """Replace the pipeline's backfill schedule. The pipeline keeps running."""
         return schedule(name, body.parsed())
 
     @routes.delete(schedule_path, tags=["definitions"], summary="Remove a backfill schedule", response_model=OutcomeOut)

@@ -57,7 +57,7 @@ class Backup:
 
     @property
     def fault(self) -> Fault | None:
-        """Why the saved log is damaged, or None if it is intact."""
+        """Why the command log in this backup is damaged, or None if it is intact."""
         return self.replayed().fault
 
 
@@ -132,7 +132,10 @@ def load(path: Path) -> Backup:
 
 
 def restore_file(log: CommandLog, follower: Follower, backup: Backup, service: str) -> None:
-    """Replace the command log with the backup's records. Raises the errors of `require_restorable`."""
+    """Replace the command log with the records of a backup file.
+
+    Raises an error if the backup is damaged or another service's.
+    """
     require_restorable(log, backup, service)
     _replace(log, follower, [(record.key, record.value) for record in backup.records])
 

@@ -52,12 +52,12 @@ class Change:
 
 
 def put(kind: str, name: str, body: Any) -> Change:
-    """Add or replace a definition."""
+    """The change that adds or replaces a definition in the metastore."""
     return Change("put", kind, name, body)
 
 
 def drop(kind: str, name: str) -> Change:
-    """Remove a definition that exists."""
+    """The change that removes an existing definition from the metastore."""
     return Change("drop", kind, name)
 
 

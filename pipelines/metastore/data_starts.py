@@ -26,20 +26,20 @@ class DataStartRow(Base):
 
 
 class DataStarts:
-    """An in-memory copy of all rows, read when it is created."""
+    """An in-memory copy of the rows that record where each pipeline's data begins, read when it is created."""
 
     def __init__(self, engine: Engine) -> None:
         with Session(engine) as session:
             self._rows = {row.pipeline: row for row in session.scalars(select(DataStartRow))}
 
     def get(self, pipeline: str, deployed_at: float) -> DataStartRow | None:
-        """The row of this deployment; None if it has not been checked."""
+        """Where the data of this deployment of a pipeline begins; None if that has not been checked."""
         row = self._rows.get(pipeline)
         return row if row is not None and row.deployed_at == deployed_at else None
 
 
 def record_start(engine: Engine, pipeline: str, *, deployed_at: float, first_ms: int | None, now: float) -> None:
-    """Store the result of a check.
+    """Store the earliest record time that was found in a pipeline's data.
 
     The start only moves earlier, so Kafka's retention never removes Dagster partitions.
     """

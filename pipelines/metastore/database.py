@@ -115,7 +115,7 @@ def _engine(url: URL) -> Engine:
 
 
 def prepare(engine: Engine) -> None:
-    """Create or migrate the tables if needed. Raises the errors of `open_database`."""
+    """Create or migrate the database's tables if needed. Raises an error if the database is unreachable or too new."""
     url = engine.url
     if url.get_backend_name() == "sqlite" and url.database:
         Path(url.database).parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -127,7 +127,9 @@ def _connect_args(url: URL) -> dict[str, Any]:
 
 
 def _watch_file(engine: Engine, path: Path) -> None:
-    """Discard connections to a SQLite file that was deleted or replaced, since no other process would see their writes."""
+    """Make the engine discard connections to a SQLite file that was deleted or replaced, since no other process would
+    see their writes.
+    """
 
     def connected(_connection: Any, record: Any) -> None:
         record.info["file"] = _identity(path)

@@ -55,7 +55,9 @@ class DeployedQuery:
 
     @cached_property
     def stage(self) -> Stage:
-        """The plan as a stage."""
+        """This deployed query stage's plan as a `Stage`, whether it was stored as a stage or as a single-stage SQL
+        query.
+        """
         return stage_of(self.plan)
 
     @property
@@ -65,7 +67,7 @@ class DeployedQuery:
 
     @property
     def query(self) -> Query:
-        """Like `sql`, for features that need a single-stage SQL query. Raises `InvalidInput` for any other stage."""
+        """The plan of a single-stage SQL query, for features that need one. Raises `InvalidInput` for any other stage."""
         if self.sql is None:
             raise InvalidInput(
                 "this works only for a SQL query with one source and one stage",
@@ -128,7 +130,7 @@ def sql_queries(row: PipelineDefinition) -> list[DeployedQuery]:
 
 
 def source_positions(stage: Stage, offsets: Mapping[str, Sequence[int]]) -> list[tuple[str, dict[int, int]]]:
-    """Split a `BatchRow.offsets` by input: each input's topic, with its end offset by partition."""
+    """Split a finished batch's offsets by source: each source's topic, with its end offset by partition."""
     found: list[tuple[str, dict[int, int]]] = [(each.topic, {}) for each in stage.inputs]
     for label, (_, end) in offsets.items():
         number, partition = split_slot(slot_of_label(label))

@@ -39,7 +39,7 @@ _CHECKED = ("cleanup.policy", "message.timestamp.after.max.ms")
 
 @dataclass(frozen=True)
 class Finding:
-    """One difference.
+    """One difference between the metastore's definitions and the cluster, with its repair if there is one.
 
     `repair` describes what `--repair` would do. If it is empty, `hint` says how to fix it by hand.
     """

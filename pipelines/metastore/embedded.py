@@ -41,7 +41,7 @@ def metastore(settings: Settings) -> Iterator[Metastore]:
 
 
 def execute(statement: Statement, settings: Settings, key: str | None = None) -> Outcome:
-    """Run one statement."""
+    """Open the metastore in this process, run one statement, and close it."""
     # Reject an invalid statement even without Kafka, unless its columns may have to be inferred first.
     if statement.kind != DEPLOY or not names_schema_format(statement.text):
         check(statement, settings.tasks)
@@ -59,7 +59,7 @@ def deploy(
     backfill: BackfillSchedule | None = None,
     replaces: bool = False,
 ) -> tuple[PipelineDefinition, bool]:
-    """Deploy a SQL script.
+    """Deploy a SQL file as a pipeline, through a metastore in this process.
 
     Returns its definition and whether anything changed. Raises the errors of `Metastore.execute`.
     """

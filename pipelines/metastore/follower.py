@@ -109,7 +109,10 @@ class Follower:
         return self._projection.apply(written, topic_id=position.topic_id, start=position.start, end=end)
 
     def _begin(self, topic: Topic, start: int, end: int) -> Fault | None:
-        """Apply the log to a projection that has never read it. If the log is damaged, its intact prefix is applied."""
+        """Apply the command log to a database that has never read it.
+
+        If the log is damaged, its intact prefix is applied.
+        """
         records = self._log.read(start, end)
         if start > 0 and not records:
             return Fault(Reason.TRUNCATED, f"it begins and ends at offset {start}")

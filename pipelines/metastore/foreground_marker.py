@@ -20,7 +20,7 @@ _LOCKS, _MARK = "locks", ".lent-"
 
 @contextmanager
 def foreground_marker(home: Path, pipeline: str) -> Iterator[Callable[[], bool]]:
-    """Mark the pipeline as running only for this process.
+    """Write a marker file which says that the pipeline should stop running when this process exits.
 
     Yields a function that returns whether the marker still exists.
     """

@@ -34,7 +34,10 @@ from statestore.errors import InvalidInput
 
 
 def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources: ExternalResources) -> Accepted:
-    """Accept a statement about a script, or raise `InvalidInput` or `InvalidConfig`."""
+    """Validate a statement that deploys or changes a PySpark script, and return its changes.
+
+    Raises `InvalidInput` or `InvalidConfig`.
+    """
     pipeline = statement.pipeline
     body = snapshot.get(PIPELINE, pipeline)
     changes: list[Change] = []

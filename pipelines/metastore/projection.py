@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Position:
-    """How far the log has been applied; see `PositionRow`. `topic_id` is empty until a log has been read."""
+    """How far the command log has been applied to the database. `topic_id` is empty until a log has been read."""
 
     topic_id: str = ""
     next_offset: int = 0
@@ -233,7 +233,9 @@ class Projection:
 
 
 def _lost_commands(replay: Replay, known: Position) -> Fault | None:
-    """The fault if the replayed log lacks, or differs from, the commands applied up to `known`."""
+    """The error to report if a replayed command log lacks, or differs from, the commands that were applied up to
+    `known`.
+    """
     if replay.head.sequence < known.head.sequence:
         lost = known.head.sequence - replay.head.sequence
         return Fault(Reason.SHORTER, f"{lost} applied commands are missing")

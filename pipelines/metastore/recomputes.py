@@ -25,7 +25,9 @@ _TAKEN = "taken"
 
 
 class RecomputeRow(Base):
-    """One request, for the range from `from_ms` (inclusive) to `to_ms` (exclusive). The `_at` times are Unix seconds.
+    """One backfill request, for the time range from `from_ms` (inclusive) to `to_ms` (exclusive).
+
+    The `_at` times are Unix seconds.
 
     `report` sums the comparison counts of the finished slices, which end at `done_until_ms`. While the request is open,
     it also counts the attempts at the current slice. Dagster's partitions are filled up to `published_until_ms`.
@@ -49,19 +51,19 @@ class RecomputeRow(Base):
 
     @property
     def next_ms(self) -> int:
-        """Where the next slice begins; everything before it is done."""
+        """Where the backfill's next time slice begins; everything before it is done."""
         if self.state == DONE:
             return self.to_ms
         return self.from_ms if self.done_until_ms is None else self.done_until_ms
 
     @property
     def counts(self) -> dict[str, int]:
-        """The comparison counts of the finished slices."""
+        """What the backfill's finished time slices found when they compared recomputed and current results, as counts."""
         return {name: count for name, count in self.report.items() if name != _TAKEN}
 
     @property
     def taken(self) -> int:
-        """How many drivers have started the current slice and not stopped cleanly."""
+        """How many drivers have started the backfill's current time slice and not stopped cleanly."""
         return int(self.report.get(_TAKEN, 0))
 
 
@@ -85,7 +87,7 @@ class Recomputes:
         deployed_at: float = 0.0,
         published: bool = False,
     ) -> str:
-        """Add a request, and return its id.
+        """Add a backfill request, and return its id.
 
         `deployed_at` is the pipeline's deployment time in Unix seconds. A pipeline rejects requests older than its
         deployment, so the request is never stamped earlier, even if the deploying machine's clock was ahead.
@@ -106,37 +108,40 @@ class Recomputes:
             return row.id
 
     def get(self, request: str) -> RecomputeRow | None:
-        """The request with this id, or None."""
+        """The backfill request with this id, or None."""
         with self._begin() as session:
             return session.get(RecomputeRow, request)
 
     def next(self, pipeline: str, query: str) -> RecomputeRow | None:
-        """The query's oldest open request, including one that an earlier driver started."""
+        """The query's oldest open backfill request, including one that an earlier driver started."""
         open_ = select(RecomputeRow).where(*_open(pipeline), RecomputeRow.query == query)
         with self._begin() as session:
             return session.scalars(open_.order_by(RecomputeRow.asked_at).limit(1)).first()
 
     def waiting(self, pipeline: str) -> frozenset[str]:
-        """The pipeline's queries that have an open request."""
+        """The pipeline's queries that have an open backfill request."""
         with self._begin() as session:
             return frozenset(session.scalars(select(RecomputeRow.query).where(*_open(pipeline)).distinct()))
 
     def take(self, row: RecomputeRow) -> bool:
-        """Mark the request as running, and count the attempt. Returns False if it was withdrawn meanwhile."""
+        """Mark the backfill request as running, and count the attempt. Returns False if it was withdrawn meanwhile."""
         return self._move(row.id, (ASKED, RUNNING), state=RUNNING, report={**row.counts, _TAKEN: row.taken + 1})
 
     def release(self, row: RecomputeRow) -> None:
-        """Undo the attempt counted by `take`, because the driver is stopping cleanly."""
+        """Undo the count of this attempt at a backfill, because the driver is stopping cleanly."""
         self._move(row.id, (RUNNING,), report={**row.counts, _TAKEN: row.taken})
 
     def withdraw(self, request: str) -> bool:
-        """Cancel the request. Returns False if it is too late: once started, only a dry run can be cancelled."""
+        """Cancel a backfill request. Returns False if it is too late: once started, only a dry run can be cancelled."""
         row = self.get(request)
         before = (ASKED, RUNNING) if row is not None and row.dry_run else (ASKED,)
         return self._move(request, before, state=WITHDRAWN, finished_at=time.time())
 
     def slice_done(self, request: str, *, from_ms: int, to_ms: int, batch: int | None, counts: dict[str, int]) -> None:
-        """Record a finished slice; the last one completes the request. A slice that is reported twice counts once."""
+        """Record a backfill's finished time slice; the last one completes the request.
+
+        A slice that is reported twice counts once.
+        """
         row = self.get(request)
         if row is None or row.next_ms != from_ms:
             return
@@ -162,7 +167,7 @@ class Recomputes:
         self._move(request, (RUNNING, DONE, FAILED), published_until_ms=until_ms)
 
     def failed(self, request: str, error: str) -> None:
-        """Mark the request as failed. Its finished slices stay committed."""
+        """Mark the backfill request as failed. Its finished time slices stay committed."""
         self._move(request, (ASKED, RUNNING), state=FAILED, error=error, finished_at=time.time())
 
     def _move(self, request: str, before: tuple[str, ...], *conditions: ColumnElement[bool], **changed: Any) -> bool:
@@ -176,5 +181,5 @@ class Recomputes:
 
 
 def _open(pipeline: str) -> tuple[ColumnElement[bool], ...]:
-    """The filter for a pipeline's open requests."""
+    """The SQL condition that selects a pipeline's open backfill requests."""
     return RecomputeRow.pipeline == pipeline, RecomputeRow.state.in_((ASKED, RUNNING))

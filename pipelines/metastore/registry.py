@@ -269,7 +269,10 @@ class Registry:
         self._update_driver({"spark_url": url}, pipeline=pipeline, pid=pid, process_started=process_started, host=host)
 
     def _update_driver(self, values: dict[str, Any], **where: object) -> bool:
-        """Update the matching row, if any, in one statement. See `writing` for why it is not read first."""
+        """Update the driver's row, if there is one, in a single statement.
+
+        A read before the write could fail on SQLite's lock.
+        """
         with self.engine.begin() as connection:
             return bool(connection.execute(update(DriverRow).filter_by(**where).values(values)).rowcount)
 
@@ -316,7 +319,7 @@ class Registry:
         return self._sum(BatchRow.records, pipeline, query, since)
 
     def dead_letters(self, pipeline: str, query: str, *, since: float) -> int:
-        """Dead letters of the kept batches of a query that finished at or after `since`."""
+        """The number of dead letters in a query's recorded batches that finished at or after `since`."""
         return self._sum(BatchRow.dead_letters, pipeline, query, since)
 
     def _sum(self, column: Mapped[int], pipeline: str, query: str, since: float) -> int:
@@ -351,7 +354,10 @@ class Registry:
             return list(session.scalars(select(BatchRow).where(BatchRow.id.in_(newest)).order_by(BatchRow.query)))
 
     def all_records(self) -> dict[str, int]:
-        """`records` of every pipeline that has finished a batch. Reads no definition, like `newest_batches` for all."""
+        """The number of input records that each pipeline has processed since its deploy.
+
+        It reads no pipeline definition.
+        """
         with self._session() as session:
             return {row.pipeline: row.records for row in session.scalars(select(TotalsRow))}
 

@@ -32,7 +32,7 @@ class SnapshotCatalogue:
         return None if body is None else self._relation(body)
 
     def names(self) -> list[str]:
-        """All names, sorted."""
+        """The names of all streams and tables, sorted."""
         return self.snapshot.names(RELATION)
 
     def all(self) -> list[Relation]:
@@ -55,7 +55,8 @@ class SnapshotCatalogue:
         return {name: body["type"] for name, body in self.snapshot.all(TYPE).items()}
 
     def queries(self) -> Iterator[tuple[str, str, Query]]:
-        """Yield the id, pipeline and `result_query` of every deployed SQL query, including those from files.
+        """Yield the id, the pipeline and the plan of the final step of every deployed SQL query, including those from
+        files.
 
         The id is in upper case: the pipeline's name, or `PIPELINE.QUERY` if the pipeline has several queries.
         """

@@ -26,17 +26,19 @@ Create = Callable[[Stage], dict[str, str]]
 
 
 def all_entries(body: Body) -> list[dict[str, str]]:
-    """The entries of all stages that have topics, retired ones included."""
+    """The stored plans and topic ids of a pipeline's stages, including those of queries that a replacement removed."""
     return [*body["queries"], *body.get("retired", ())]
 
 
 def stored_editions(body: Body | None) -> Editions:
-    """The editions of a pipeline's queries, retired ones included; none if it is not deployed."""
+    """The version of the planner's rules under which each query of a pipeline was deployed; empty if it is not
+    deployed.
+    """
     return editions_of(() if body is None else _stages(all_entries(body)))
 
 
 def retired_stages(body: Body) -> dict[str, list[Stage]]:
-    """The stages of each retired query."""
+    """The stages of each query that a replacement removed from the pipeline."""
     return by_query(_stages(body.get("retired", ())))
 
 
@@ -87,7 +89,10 @@ def require_compatible(pipeline: str, changes: Sequence[QueryChange]) -> None:
 
 
 def with_changes(pipeline: str, body: Body, changes: Sequence[QueryChange], create: Create) -> Body:
-    """The pipeline's body with these queries changed, added or retired. Raises the errors of `require_compatible`."""
+    """The pipeline's stored definition with these queries changed, added or removed.
+
+    Raises `InvalidInput` if one needs a rebuild.
+    """
     require_compatible(pipeline, changes)
     entries = all_entries(body)
     known = {stage.name: (stage, entry) for stage, entry in zip(_stages(entries), entries, strict=True)}

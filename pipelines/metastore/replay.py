@@ -133,7 +133,7 @@ class Replay:
         )
 
     def _part(self, command: Command, record: Record) -> Reason | None:
-        """Collect a part of a checkpoint; the last one replaces all rows."""
+        """Collect one record of a command log checkpoint. After the last one, the checkpoint replaces all rows."""
         if command.other.get("part") != len(self._parts):
             return Reason.BROKEN
         if not self._parts:

@@ -33,7 +33,9 @@ class ResultTopics(Protocol):
 def plans_to_deploy(
     parsed: Pipeline, deployed: Sequence[Stage] = (), topics: ResultTopics | None = None
 ) -> list[Query | Stage]:
-    """All stages, those of sinks included. Without `topics`, nothing is looked up."""
+    """The plans of all stages to deploy, sinks included, completed with their result topics' properties if `topics` is
+    given.
+    """
     earlier = {query.name: query for query in map(result_query, deployed) if query is not None}
     plans: list[Query | Stage] = []
     for name, (*_, last) in by_query(map(stage_of, parsed.plans)).items():

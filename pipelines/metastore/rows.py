@@ -52,14 +52,14 @@ class Rows:
     set_aside: list[SkippedRecord] = field(default_factory=list)
 
     def tagged(self) -> Iterator[list[Any]]:
-        """Each row as `[tag, values…]`."""
+        """Each row of the metastore's tables as a list: a tag that names its table, then its values."""
         yield from (["definition", *row] for row in self.definitions)
         yield from (["command", *row] for row in self.commands)
         yield from (["set_aside", *row] for row in self.set_aside)
 
 
 def untagged(values: list[Any]) -> Rows:
-    """Inverse of `Rows.tagged`. Raises `DataCorrupted`."""
+    """Rebuild the metastore's rows from lists that each begin with a table's tag. Raises `DataCorrupted`."""
     rows = Rows()
     lists: dict[str, list[Any]] = {
         "definition": rows.definitions,

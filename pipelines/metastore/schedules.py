@@ -87,7 +87,7 @@ def parse_schedule(cron: str, lookback: str, timezone: str = "UTC", queries: Ite
 
 
 def schedule_of(desired: Mapping[str, Any] | None) -> BackfillSchedule | None:
-    """The schedule in a `desired` definition, if any. Raises `InvalidInput` if the stored one is invalid."""
+    """The backfill schedule stored with a pipeline's desired state, if any. Raises `InvalidInput` if it is invalid."""
     stored = (desired or {}).get(FIELD)
     if stored is None:
         return None
@@ -99,7 +99,7 @@ def schedule_of(desired: Mapping[str, Any] | None) -> BackfillSchedule | None:
 
 
 def with_schedule(desired: Mapping[str, Any], schedule: BackfillSchedule | None) -> dict[str, Any]:
-    """The `desired` definition with this schedule, or with none."""
+    """A pipeline's stored desired state with this backfill schedule, or with none."""
     rest = {name: value for name, value in desired.items() if name != FIELD}
     return rest if schedule is None else {**rest, FIELD: schedule.stored()}
 

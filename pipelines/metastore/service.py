@@ -257,7 +257,10 @@ class Metastore:
                 raise fault.error(self.log.topic_name)
 
     def _apply_written(self, outcome: Outcome, written: _Written | None) -> Outcome:
-        """Apply committed records to the local projection. A database error only sets `applied` to False."""
+        """Apply records just committed to the command log to the local database.
+
+        A database error only sets `applied` to False.
+        """
         fault = None
         try:
             if written is not None:
@@ -311,7 +314,7 @@ class Metastore:
             raise _with_outcome(error, key, unknown) from error
 
     def _attempt(self, statement: Statement, key: str) -> _Done:
-        """Run the write protocol once. The step numbers are those of the module docstring."""
+        """Try once to validate the statement and commit its command to the log. The module docstring lists the steps."""
         self._make_log()
         with self._write_lock():
             reach("statement.before-init")
@@ -384,7 +387,7 @@ class Metastore:
         return backup.save(self.log, self.service, path)
 
     def preview_restore(self, path: Path) -> RestoreEffect:
-        """A dry run of `restore_backup`: which locally known pipelines it would stop and start.
+        """Show, without changing anything, which locally known pipelines a restore of the backup would stop and start.
 
         Raises the same errors.
         """
@@ -416,7 +419,7 @@ class Metastore:
         return self._follower.rebuild(topic, *self.log.settled(), accept_loss=accept_loss)
 
     def checkpoint(self, key: str | None = None) -> Outcome:
-        """Write a checkpoint, and delete the commands before it. Raises the errors of `execute`."""
+        """Write a checkpoint of all definitions to the command log, and delete the commands before it."""
         key = require_key(key or uuid.uuid4().hex)
         outcome = self._apply_written(*self._retried(lambda: self._checkpoint(key), key))
         self.trim()

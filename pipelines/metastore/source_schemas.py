@@ -35,7 +35,10 @@ def completed(text: str, settings: Settings, deployed: dict[str, Any] | None = N
 
 
 def pipeline_warnings(text: str, stored: str, settings: Settings) -> list[str]:
-    """`schema_warnings` for a SQL file. `stored` is its text with the inferred columns filled in."""
+    """Warnings about a SQL file's sources whose columns do not match their registered schemas.
+
+    `stored` has the inferred columns.
+    """
     return schema_warnings(text, _sources(stored), settings) if names_schema_format(text) else []
 
 

@@ -18,7 +18,7 @@ _DIFFERS = "so its results can differ between a backlog and live input"
 
 
 def deploy_warnings(row: PipelineDefinition, registry: Registry) -> list[str]:
-    """`timing_warnings` for a deployed pipeline."""
+    """Warnings about a deployed pipeline's queries whose results can differ between a backlog and live input."""
     own, others = _plans(row), list[SqlPlan]()
     if any(isinstance(node, Group | Join | Rank) for plan in own for node in nodes_of(rows_of(plan))):
         for name in sorted(set(registry.pipeline_names()) - {row.name}):
@@ -33,7 +33,10 @@ def _plans(row: PipelineDefinition) -> list[SqlPlan]:
 
 
 def timing_warnings(own: Sequence[SqlPlan], others: Sequence[SqlPlan]) -> list[str]:
-    """Warnings about one pipeline's queries. `others` are those of all other pipelines."""
+    """Warnings about a pipeline's queries that read results which an upstream holds back.
+
+    `others` are all other pipelines' queries.
+    """
     topics, local = topic_delays([*own, *others]), topic_delays(own)
     for topic, delay in topics.items():
         if delay != local.get(topic) and delay.behind_rows_ms is not None:

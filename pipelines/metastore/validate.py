@@ -294,12 +294,12 @@ def _require_free_sinks(parsed: Pipeline, snapshot: Definitions) -> None:
 
 
 def planned_stages(body: dict[str, Any]) -> list[Stage]:
-    """The stages of a deployed pipeline's body."""
+    """The stages in a deployed pipeline's stored definition."""
     return [stage_from_json(stored["plan"]) for stored in body["queries"]]
 
 
 def result_queries(body: dict[str, Any]) -> list[Query]:
-    """The `result_query` of each SQL query of a deployed pipeline."""
+    """The plan of the final step of each SQL query of a deployed pipeline, which describes its result topic."""
     return [query for query in map(result_query, planned_stages(body)) if query is not None]
 
 
@@ -337,7 +337,7 @@ def require_writable(topic: str, snapshot: Definitions) -> None:
 
 
 def deleted_topic(topic: str) -> str:
-    """The name of the `dropped` definition that DROP … DELETE TOPIC writes for a topic."""
+    """The name under which the metastore records that DROP … DELETE TOPIC has a topic waiting for deletion."""
     return f"topic {topic}"
 
 

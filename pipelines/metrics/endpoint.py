@@ -32,7 +32,7 @@ def targets_folder(home: Path) -> Path:
 
 
 class Endpoint:
-    """The endpoint of one pipeline's driver."""
+    """The Prometheus HTTP endpoint of one pipeline's driver."""
 
     def __init__(self, pipeline: str, settings: Settings, registry: CollectorRegistry) -> None:
         self._pipeline = pipeline

@@ -25,7 +25,10 @@ class _Batch:
 
 
 class SnapshotLoss:
-    """One query's batches and snapshots. Times are wall time in ms."""
+    """Tracks one query's batches and snapshots, to measure the throughput lost during snapshots.
+
+    Times are wall time in ms.
+    """
 
     def __init__(self) -> None:
         self._batches: deque[_Batch] = deque(maxlen=_BATCHES_MAX)

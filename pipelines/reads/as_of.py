@@ -161,7 +161,7 @@ def _own_folder(settings: Settings) -> Iterator[Path]:
 
 
 class PastReader(StoreReader):
-    """A `StoreReader` over a past version."""
+    """Reads a store by key or range as it was at an earlier batch."""
 
     def __init__(self, version: PastVersion, settings: Settings) -> None:
         super().__init__(version.deployed, settings, None)

@@ -22,7 +22,7 @@ Spark = Callable[[], "SparkSession"]
 
 
 class Computed:
-    """A function from rows to rows; the arguments are those of `expression_segment`.
+    """Evaluates SQL expressions over Arrow rows for a pull or push query, in the reader's own process.
 
     `spark` is called only if there are rows and Arrow does not cover the expressions.
     """

@@ -53,7 +53,7 @@ class ResultTable:
 
     @property
     def schema(self) -> pa.Schema:
-        """Its columns, followed by the window's bounds in ms if it is windowed."""
+        """A SQL table's columns, followed by the window's bounds in ms if it is windowed."""
         columns = [(column.name, arrow_type(column.type)) for column in self.source.columns]
         return pa.schema([*columns, *((name, pa.int64()) for name in bounds_of(self.source))])
 

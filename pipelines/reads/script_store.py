@@ -36,7 +36,7 @@ _FIRST_FIELD = {"count", "sum", "min", "max", "first", "last", "any_value", "max
 
 
 class AggregateReader:
-    """Reads the aggregation that `aggregate_of` describes.
+    """Reads the groups and current values of a PySpark script's aggregation from its state store.
 
     `session` is called only for functions that Spark must evaluate.
     """
@@ -79,7 +79,7 @@ class AggregateReader:
                 yield from self._rows(chunk, wanted)
 
     def _typed(self, text: str) -> dict[int, pa.Array]:
-        """The key's wire values, by the position of their column."""
+        """Convert a key that a user typed into the stored values of the grouping columns, by column position."""
         places = [at for at in range(len(self._names)) if not _is_window(self._types[at])]
         names = [self._names[at] for at in places]
         if not places:

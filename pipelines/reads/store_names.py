@@ -12,7 +12,7 @@ from statestore.errors import InvalidInput
 
 
 def aggregate_of(deployed: DeployedQuery) -> Mapping[str, Any] | None:
-    """What the stage's definition says about its aggregate; None unless it is a script's stage with one."""
+    """The description of a PySpark aggregation in a stage's definition; None if the stage has none."""
     definition = deployed.stage.definition
     return definition.get("aggregate") if isinstance(definition, dict) else None
 
@@ -33,7 +33,7 @@ def script_stores(registry: Registry) -> dict[tuple[str, str], DeployedQuery]:
 
 
 def find_any_store(registry: Registry, store: str) -> DeployedQuery:
-    """As `find_store`, but among the aggregates of scripts too."""
+    """Find the store named `store` or `pipeline.store`, among both SQL tables and the aggregations of PySpark scripts."""
     pipeline, _, name = store.rpartition(".")
     scripts = script_stores(registry)
     found = [(place[0], each) for place, each in scripts.items() if place[1] == name and pipeline in ("", place[0])]

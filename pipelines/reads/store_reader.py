@@ -87,7 +87,7 @@ class StoredEntries:
     def entries(
         self, spec: TaskSpec, isolation: Isolation, at_least: int = -1, /, **bounds: str | None
     ) -> Iterator[pa.RecordBatch]:
-        """Keys and stored values; `bounds` are as for `entries_of`.
+        """A task's keys and stored values: those of one key, of a key range, or all.
 
         Raises `Unavailable` if the task's server has not committed batch `at_least`.
         """

@@ -67,7 +67,7 @@ def with_computed(query: Query, entries: Iterator[Row], spark: Spark) -> Iterato
 
 
 def completing(query: Query, spark: Spark) -> Callable[[Iterator[Row]], Iterator[Row]]:
-    """`with_computed`, prepared for many calls."""
+    """Prepare a reusable function that adds the computed columns of the query's table to its store entries."""
     stored = {column_of(aggregate, query) for aggregate in query.aggregates}
     missing = [each.name for each in query.outputs if each.name not in stored]
     if not missing and query.having is None:

@@ -43,7 +43,7 @@ class TopicTail:
         return found.partitions
 
     def to_end(self) -> Iterator[Records]:
-        """Advance to the current end. Records are in order within each partition."""
+        """Yield the topic's records up to its current end. They are in order within each partition."""
         count = self._partitions()
         ends = self._admin.stable_ends(self._topic, partitions=count)
         self._next = self._admin.begins(self._topic, partitions=count) | self._next
@@ -54,7 +54,7 @@ class TopicTail:
                 yield from self._reader.read(self._topic, number, start=start, end=end, headers=self._headers)
 
     def partitions_to_end(self) -> list[Iterator[Records]]:
-        """Advance to the current end.
+        """Yield the topic's records up to its current end, partition by partition.
 
         Returns one iterator per partition with new records, so that they can be merged.
         """

@@ -24,7 +24,7 @@ _APPENDED = "spark.driver.extraJavaOptions"
 
 
 class ScriptContext:
-    """The Spark of one script.
+    """Launches the JVM and configures the Spark context for one script.
 
     jars: gives the Kafka connector and the jars of the packages.
     archives: gives the script's modules for the workers.
@@ -59,7 +59,7 @@ class ScriptContext:
         self._submitted |= submit_options(os.environ.pop("PYSPARK_SUBMIT_ARGS", ""))
 
     def conf(self, asked: Mapping[str, str]) -> SparkConf:
-        """The configuration for a context that the script creates with these options. Raises `InvalidInput`."""
+        """The Spark configuration for a context that the script creates with these options. Raises `InvalidInput`."""
         self._read_submit_args()
         asked = {**self._submitted, **asked}
         self._secrets.learn(asked)
@@ -83,7 +83,7 @@ class ScriptContext:
         return conf.setIfMissing("spark.app.name", f"rollforward-{self._pipeline}")
 
     def created(self, context: SparkContext) -> None:
-        """Finish a context that was made with `conf`."""
+        """Ship the script's code to the workers of a newly created Spark context."""
         for archive in self._archives():
             context.addFile(str(archive))
             # Not addPyFile: in the driver, imports must not find a second copy of the code.

@@ -23,7 +23,7 @@ class ScriptFailed(InvalidInput):
 
 @dataclass(frozen=True)
 class Packages:
-    """Maven packages, as `ops.machine.environment.script_jars` takes them."""
+    """The Maven packages that a script asks for."""
 
     coordinates: tuple[str, ...] = ()
     repositories: tuple[str, ...] = ()
@@ -133,7 +133,7 @@ class Request:
 
 @dataclass(frozen=True)
 class Inspection:
-    """What to store. `script` has the queries that were started, and `stages` their stages."""
+    """What a deploy learned from running a script, and stores: its queries, their stages, its files and its variables."""
 
     script: Script
     stages: tuple[Stage, ...]

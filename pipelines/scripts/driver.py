@@ -137,7 +137,7 @@ class ScriptDriver(PipelineDriver):
         program.run_main(bundle, program.enter(bundle, folder, archives[1:]))
 
     def _jars(self, packages: Packages) -> Sequence[Path]:
-        """The jars for the packages.
+        """The jar files of the Maven packages that the script asks for.
 
         The launcher of this process has already resolved the deployed ones into `spark_jars`.
         """
@@ -202,7 +202,10 @@ class ScriptDriver(PipelineDriver):
             self._heartbeat.beat_now()
 
     def _error(self, *, patient: bool = False) -> BaseException | None:
-        """What the driver fails with. If `patient`, the script still has time to restart a query that has just failed."""
+        """The error with which the driver should exit, if any.
+
+        If `patient`, the script still has time to restart a query that has just failed.
+        """
         if self._is_replaced:
             return Fenced("a newer driver has taken over the pipeline", pipeline=self.name)
         script_failed = self._host.error is not None

@@ -43,11 +43,14 @@ class EarlierVersions:
         self._row, self._body, self._settings, self._is_stopping = row, body, settings, is_stopping
 
     def note_jars(self) -> None:
-        """Remember this version's jars. Its successor may be launched with other packages."""
+        """Remember the jars of this version of the script.
+
+        The version that replaces it may be launched with other packages.
+        """
         self._jars_file(self._body["script"]["code"]).write_text(json.dumps(list(map(str, self._settings.spark_jars))))
 
     def have_work(self) -> bool:
-        """Whether there is a batch to finish."""
+        """Whether an earlier version of the script has left a batch unfinished."""
         return bool(self._find(set()))
 
     def finish(self) -> None:

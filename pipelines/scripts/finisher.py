@@ -113,7 +113,10 @@ class Finisher(ScriptDriver):
 
 
 def main() -> None:
-    """Exits when the work is over, or at once when stdin closes."""
+    """Entry point of the process that finishes an earlier version's batches.
+
+    It exits when they are done, or at once when stdin closes.
+    """
     logs.json_to_stderr()
     result = Path(sys.argv[1])
     row, settings, stages, runs_others = pickle.load(sys.stdin.buffer)

@@ -33,7 +33,7 @@ class Host:
         self._ended = threading.Event()
 
     def start(self) -> None:
-        """Begin, and return at once."""
+        """Start the script in its thread, and return at once."""
         self._thread.start()
 
     def _run(self) -> None:
@@ -59,7 +59,7 @@ class Host:
             self._ended.wait(timeout_s)
 
     def is_waiting(self, quiet_s: float) -> bool:
-        """Whether the script has nothing more to start, as far as one can tell.
+        """Whether the script seems to have started all its queries and to be waiting.
 
         A script may wait in any way: in a loop, on an event, in a web server. So it also counts as waiting when it has
         started no query for `quiet_s` after its first, and is not in a call to Spark.

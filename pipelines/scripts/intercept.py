@@ -33,7 +33,10 @@ _ISOLATION = "kafka.isolation.level"
 
 
 class ScriptWriter(DataStreamWriter):
-    """Records every call. It also passes them to Spark's writer, which validates them and may run the query."""
+    """Stands in for `writeStream` and records every call.
+
+    It also passes them to Spark's writer, which validates them and may run the query.
+    """
 
     def __init__(self, frame: DataFrame, start: Start) -> None:
         super().__init__(frame)
@@ -119,7 +122,10 @@ def _columns(cols: tuple[Any, ...]) -> tuple[str, ...]:
 
 
 class ScriptReader(DataStreamReader):
-    """Reads Kafka as `read_committed` unless the script says otherwise. `learn` sees every option."""
+    """Stands in for `readStream`.
+
+    It reads Kafka as `read_committed` unless the script says otherwise, and passes every option to `learn`.
+    """
 
     def __init__(self, session: SparkSession, learn: Callable[[dict[str, object]], None]) -> None:
         super().__init__(session)
@@ -152,7 +158,7 @@ class ScriptReader(DataStreamReader):
 
 
 class ScriptStreams(StreamingQueryManager):
-    """`spark.streams`, over the queries of both engines."""
+    """Stands in for `spark.streams`. It covers both the queries on our engine and those that Spark runs."""
 
     def __init__(self, session: SparkSession, queries: Queries) -> None:
         super().__init__(session._jsparkSession.streams())

@@ -57,13 +57,16 @@ class SourceColumns:
 
 @dataclass(frozen=True)
 class SinkColumns:
-    """Turns rows of the sink's columns `names` into a stage's output. Without a key column, every key is null."""
+    """Converts rows with the columns of Spark's Kafka sink, `names`, to Kafka records.
+
+    Without a key column, every key is null.
+    """
 
     names: tuple[str, ...]
 
     @property
     def schema(self) -> pa.Schema:
-        """The schema of the output."""
+        """The Arrow schema of the Kafka records that the sink produces."""
         return pa.schema([field for name, field in SINK.items() if name == "key" or name in self.names])
 
     def __call__(self, batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:

@@ -79,7 +79,10 @@ class LatestOffsets:
         return [topic.strip() for topic in named if topic.strip()]
 
     def _starts(self, frame: DataFrame, options: Options, ends: Ends) -> dict[str, dict[str, int]] | None:
-        """An offset for each partition that the source has now, as Spark requires. None leaves the choice to Spark."""
+        """The starting offset of each partition that the source has now, since Spark requires all of them.
+
+        None leaves the choice to Spark.
+        """
         given, assigned = _json_option(options, "startingoffsets"), _json_option(options, "assign")
         starts = {}
         for topic in self._topics(frame, options):
@@ -101,7 +104,10 @@ class LatestOffsets:
 
 
 def engine_starts(stages: Iterable[Stage]) -> Ends:
-    """The latest start of these stages in each topic. Earlier releases stored `latest` nowhere else."""
+    """The highest starting offset that these stages have in each topic.
+
+    Earlier releases stored the meaning of `latest` nowhere else.
+    """
     found: Ends = {}
     for source in (each for stage in stages for each in stage.inputs if each.start):
         offsets = tuple(source.start.get(str(number), 0) for number in range(max(map(int, source.start)) + 1))

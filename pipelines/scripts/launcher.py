@@ -85,13 +85,13 @@ class Launcher:
         self._deployment = f"{row.deployed_at * 1000:.0f}"
 
     def plan(self, frame: DataFrame, writer: Writer) -> PlannedQuery:
-        """How the query runs. Nothing is registered."""
+        """Decide whether the query runs on our engine or on Spark, and plan it. Nothing is registered."""
         with self._planner.lock:
             self._planner.latest.ends = self._shared_latest()
             return self._planner.plan(frame, writer, self._queries)
 
     def start(self, frame: DataFrame, writer: Writer, native: DataStreamWriter) -> LiveQuery:
-        """What `writeStream.start()` does."""
+        """Plan, register and start a query, when the script calls `writeStream.start()`."""
         with self._planner.lock:
             return self.run(frame, self.plan(frame, writer), native)
 
@@ -110,7 +110,10 @@ class Launcher:
         return self._on_engine(frame.sparkSession, planned)
 
     def finish_batch(self, session: SparkSession, planned: PlannedQuery, stages: int) -> None:
-        """Take the query's open batch through its first `stages`. If those include its sink, finish the trigger too."""
+        """Run the query's unfinished batch through its first `stages` stages.
+
+        If those include its sink, finish the trigger too.
+        """
         with closing(self._chain(session, planned, self._on_batch, stages)) as chain:
             if chain.stages[-1].batch_runner.is_sink:
                 chain.launch(once=True)
@@ -164,7 +167,7 @@ class Launcher:
         on_done: Callable[[BatchDone], None],
         count: int | None = None,
     ) -> Chain:
-        """The chain of the query's stages, or of the first `count`."""
+        """Build the object that runs the query's stages in order, or only its first `count` stages."""
         name, writer, compiled = planned.record.name, planned.writer, planned.compiled
         assert compiled is not None
         deployed = self._deployed[name][:count]

@@ -146,19 +146,19 @@ class LiveQuery(StreamingQuery):
     # What the host calls.
 
     def begin(self) -> None:
-        """Start to run."""
+        """Mark the query as started."""
         self._queries.add(self)
         event = QueryStartedEvent(self._id, self._run_id, self._name, timestamp(time.time()), set())
         self._queries.notify("onQueryStarted", event)
 
     def request_stop(self) -> None:
-        """Ask it to stop after the open batch, without waiting."""
+        """Ask the query to stop after its current batch, without waiting."""
 
     def catch_up(self) -> None:
         """Wait until the query has processed the input that exists now, or has terminated."""
 
     def raise_failure(self) -> None:
-        """Raise what it failed with, if it failed."""
+        """Raise the query's error, if it failed."""
         if (error := self.exception()) is not None:
             raise error from self.failure
 

@@ -1,4 +1,7 @@
-"""Decides how each query of a script runs. Deploy and every later driver do this alike, and must agree."""
+"""Decides whether each query of a script runs on our engine or on Spark.
+
+Deploy and every later driver must reach the same decision.
+"""
 
 from __future__ import annotations
 
@@ -348,7 +351,9 @@ def _interval_s(session: SparkSession, writer: Writer) -> float | None:
 
 
 def _limited(stage: Stage, options: Sequence[Mapping[str, str]], session: SparkSession) -> Stage:
-    """The first stage with its sources' limits per trigger. Each topic of a source repeats that source's options."""
+    """The query's first stage with its sources' `maxOffsetsPerTrigger`, `minOffsetsPerTrigger` and `maxTriggerDelay`
+    applied.
+    """
     java: Any = session._jvm
     limits = []
     for source in {tuple(sorted(each.items())): each for each in options}.values():

@@ -118,7 +118,7 @@ def _write(path: Path, data: bytes) -> None:
 
 
 def enter(bundle: Bundle, folder: Path, archives: Sequence[Path]) -> Path:
-    """Give this process the script's working directory, arguments and imports. Returns the script's `__file__`."""
+    """Give this process the script's working directory, arguments and import path. Returns the script's `__file__`."""
     script = Path(bundle.script)
     if not script.parent.is_dir():
         script = folder / script.name

@@ -1,4 +1,4 @@
-"""A script's streaming query as the host and the compiler hand it to each other."""
+"""The request to compile a script's streaming query, and its two outcomes: compiled for our engine, or left to Spark."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class QueryRequest:
 
     @property
     def deployed_aggregates(self) -> dict[str, Mapping[str, Any]]:
-        """The aggregates of those stages as their definitions describe them, by store."""
+        """The descriptions of the aggregations in the query's deployed stages, by store name."""
         found = (stage.definition.get("aggregate") for stage in self.deployed if isinstance(stage.definition, dict))
         return {each["store"]: each for each in found if each is not None}
 

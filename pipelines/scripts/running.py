@@ -51,7 +51,10 @@ class EngineQuery(LiveQuery):
         self._so_far: BatchDone | None = None
 
     def run(self, chain: Chain, close: Callable[[], None], secrets: Secrets, **mode: bool) -> None:
-        """Launch the chain, whose `on_done` must be `batch_done`. `close` is called when it has ended."""
+        """Start the query's stages in the background.
+
+        They must report batches to `batch_done`, and `close` is called when they have ended.
+        """
         self.chain = chain
         self.begin()
         chain.launch(**mode)
@@ -112,7 +115,7 @@ class EngineQuery(LiveQuery):
         return {"description": f"Kafka[{', '.join(self.record.topics)}]", **offsets}
 
     def _state_progress(self, done: BatchDone, commit_ms: int) -> Iterator[dict[str, Any]]:
-        """One entry for all stores of the query."""
+        """The `stateOperators` entry of a Spark progress report, summed over all stores of the query."""
         if tasks := [driver.stage.tasks for driver in self.chain.stages if driver.stage.state_schema]:
             yield {
                 "operatorName": "rollforward",
@@ -267,7 +270,7 @@ class SparkQuery(LiveQuery):
 
 
 def _summed(earlier: BatchDone, later: BatchDone) -> BatchDone:
-    """Two consecutive batches as one."""
+    """Combine the reports of two consecutive batches into one."""
     names = ("records", "dead_letters", "late_records", "changed_keys", "seconds", "commit_seconds")
     offsets = {slot: [earlier.offsets.get(slot, both)[0], both[1]] for slot, both in later.offsets.items()}
     return replace(later, offsets=offsets, **{name: getattr(earlier, name) + getattr(later, name) for name in names})

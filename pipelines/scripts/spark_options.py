@@ -50,7 +50,9 @@ _FLAGS = {
 
 @dataclass
 class SparkOptions:
-    """`options` go to Spark as they are. `jars` are paths or URLs. `notices` tell the user what was overridden."""
+    """A script's Spark configuration, sorted: `options` go to Spark as they are, `jars` are paths or URLs, and
+    `notices` say what was overridden.
+    """
 
     options: dict[str, str] = field(default_factory=dict, repr=False)
     packages: Packages = field(default_factory=Packages)

@@ -29,7 +29,9 @@ Body = dict[str, Any]
 
 @dataclass(frozen=True)
 class Unfinished:
-    """The script with the fingerprint `code` has to take the query's `batch` through its first `stages`."""
+    """A batch that an earlier version of a script, with the fingerprint `code`, still has to run through the query's
+    first `stages`.
+    """
 
     query: str
     batch: int
@@ -44,7 +46,10 @@ def codes_in_use(row: PipelineDefinition, body: Body, settings: Settings) -> set
 
 
 def find_unfinished(row: PipelineDefinition, body: Body, settings: Settings, *, only: str = "") -> list[Unfinished]:
-    """What the stored earlier versions have to finish, of all queries or `only` of one. May fence an older driver."""
+    """The unfinished batches of a replaced script's earlier versions, for all queries or `only` one.
+
+    This may fence an older driver.
+    """
     earlier = {each["script"]["code"]: each["script"] for each in body.get("earlier", ())}
     chains = deployed_chains(replace(row, queries=all_entries(body))) if earlier else {}
     found = []
@@ -67,7 +72,8 @@ def find_unfinished(row: PipelineDefinition, body: Body, settings: Settings, *, 
 def unfinished_of(
     stages: Sequence[Stage], logs: Sequence[DriverLog], begun: Sequence[bool], current: str, moved: set[str]
 ) -> Unfinished | None:
-    """The first part of a query's newest batch that needs another script than the `current` one.
+    """The stages of a query's newest batch that an earlier version of the script has to finish, rather than the
+    `current` one.
 
     begun: whether a task of each stage may have committed its planned batch.
     moved: the scripts whose result columns the current one would take for others.

@@ -44,7 +44,7 @@ def script_folder(home: Path, pipeline: str) -> Path:
 
 
 def save(home: Path, pipeline: str, code: str, variables: Mapping[str, str]) -> None:
-    """Keep the values for this machine's drivers."""
+    """Save the script's environment variables in a private file, for this machine's drivers."""
     path = _file(home, pipeline, code)
     path.parent.mkdir(exist_ok=True)
     temporary = path.with_suffix(f".{os.getpid()}")
@@ -54,7 +54,10 @@ def save(home: Path, pipeline: str, code: str, variables: Mapping[str, str]) -> 
 
 
 def load(home: Path, pipeline: str, code: str, names: Iterable[str]) -> dict[str, str]:
-    """The saved values, or else this process's. Raises `InvalidConfig` if one of `names` has neither."""
+    """The script's saved environment variables, or else this process's.
+
+    Raises `InvalidConfig` if one of `names` is in neither.
+    """
     path = _file(home, pipeline, code)
     saved: dict[str, str] = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
     if missing := [name for name in names if name not in saved and name not in os.environ]:

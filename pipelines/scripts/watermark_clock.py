@@ -21,12 +21,12 @@ _OUTPUT = "out."
 
 
 def maximum_name(number: int) -> str:
-    """The column, note and progress entry with the largest event time of the query's `withWatermark` of this number."""
+    """The name under which the largest event time of the query's n-th `withWatermark` is passed on and stored."""
     return f"max_event_time_{number}"
 
 
 def output_name(position: int) -> str:
-    """The progress entry with the watermark that the operator at `position` passes on."""
+    """The name under which the batch log stores the output watermark of the stateful operator at `position`."""
     return f"{_OUTPUT}{position}"
 
 

@@ -30,7 +30,10 @@ class WriteReports:
         self._reports = ReportQueue(pipeline)
 
     def report(self, query: str, seen: Mapping[str, Any]) -> None:
-        """Queue a report of one write. `seen` has the fields of a `SeenWrite`."""
+        """Queue a report to the metastore about one write of a `foreachBatch` function.
+
+        `seen` has the fields of a `SeenWrite`.
+        """
         write = (seen["kind"], seen["target"], seen["guarantee"], seen["reason"])
         writes = self._writes.setdefault(query, {})
         if seen.get("is_repeat"):
@@ -47,5 +50,5 @@ class WriteReports:
         self._reports.put(partial(execute, add_query(self._pipeline, Job(script, ())), self._settings))
 
     def close(self, timeout_s: float) -> None:
-        """Wait for the reports so far."""
+        """Wait until the queued reports have been written to the metastore."""
         self._reports.close(timeout_s)

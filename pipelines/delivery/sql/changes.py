@@ -32,7 +32,9 @@ _RANGES = {
 def read_changes(
     plan: SinkPlan, columns: Sequence[SinkColumn], parts: Iterable[SourcePart], count: Count
 ) -> tuple[pa.Table | None, list[Rejected]]:
-    """`Changes.rows`, None if there are none, and the records that no sink could take."""
+    """Decode a batch of a result topic into rows for a sink (None if there are none), and the records that no sink
+    could take.
+    """
     decode = decoder(replace(as_result(plan.source), places=True), (), count)
     ordered = sorted(parts, key=lambda each: each.partition)
     batches = list(decode(chain.from_iterable(each.part.records() for each in ordered)))

@@ -66,11 +66,11 @@ class PostgresTarget(Target):
         self._is_pruned = False
 
     def update(self, sql: str, *parameters: object) -> int:
-        """See `ledger.Statements`."""
+        """Run a SQL statement for the ledger, and return the number of rows that it affected."""
         return int(self._execute(sql, parameters).rowcount)
 
     def query(self, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
-        """See `ledger.Statements`."""
+        """Run a SQL query for the ledger, and return its rows."""
         return list(self._execute(sql, parameters).fetchall())
 
     def _execute(self, sql: str, parameters: tuple[object, ...]) -> Any:

@@ -44,7 +44,7 @@ def column_type(kind: SqlType) -> str:
 
 
 def fit(database: Statements, parts: Sequence[str], columns: Sequence[SinkColumn]) -> tuple[dict[str, str], list[str]]:
-    """How the table spells each column, and what keeps it from taking the rows. `parts` are its schema and name."""
+    """Compare our columns with an existing PostgreSQL table. Returns the table's spelling of each, and the mismatches."""
     table = ".".join('"' + part.replace('"', '""') + '"' for part in parts)
     found = {name: rest for name, *rest in database.query(_COLUMNS, table)}
     names = {name.lower(): name for name in found} | {name: name for name in found}
@@ -75,7 +75,10 @@ def fit(database: Statements, parts: Sequence[str], columns: Sequence[SinkColumn
 
 
 def _rounds(kind: SqlType, full_type: str) -> bool:
-    """Whether a numeric column has fewer decimal places than ours. PostgreSQL would round without an error."""
+    """Whether a table's numeric column has fewer decimal places than the result's.
+
+    PostgreSQL would round without an error.
+    """
     if kind.kind != "decimal" or not full_type.startswith("numeric("):
         return False
     return int(full_type.rstrip(")").rpartition(",")[2]) < kind.scale

@@ -30,7 +30,7 @@ _WRITE_ID = "sink"
 
 
 def target_of(plan: SinkPlan, settings: Settings) -> Target:
-    """The plan's target; nothing is contacted yet. Raises `InvalidConfig`."""
+    """The PostgreSQL, Delta or Parquet writer for a sink's plan; nothing is contacted yet. Raises `InvalidConfig`."""
     if plan.sink not in settings.sinks:
         raise InvalidConfig(
             "sink is not configured",

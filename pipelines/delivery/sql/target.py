@@ -29,7 +29,7 @@ def stored_type(kind: SqlType, *, has_time: bool = True) -> pa.DataType:
 
 
 def stored_values(values: pa.ChunkedArray, wanted: pa.DataType) -> pa.ChunkedArray:
-    """Decoded values, in which times are numbers, as a `stored_type`."""
+    """Cast a decoded column, in which times are numbers, to the Arrow type that it has in a sink's files."""
     if pa.types.is_timestamp(wanted):
         values = values.cast(pa.timestamp("ms", "UTC"))
     elif pa.types.is_temporal(wanted):
@@ -39,7 +39,9 @@ def stored_values(values: pa.ChunkedArray, wanted: pa.DataType) -> pa.ChunkedArr
 
 @dataclass(frozen=True)
 class Changes:
-    """One batch. `rows` has the sink's columns as they were decoded, `PARTITION`, `OFFSET` and `DELETED`.
+    """One batch of changes for a sink.
+
+    `rows` has the sink's columns, and each record's partition, offset and deletion flag.
 
     A table's batch has one row for each key.
     """
@@ -48,7 +50,7 @@ class Changes:
     rows: pa.Table
 
     def stored(self, schema: pa.Schema) -> pa.Table:
-        """The rows in this schema."""
+        """The changed rows, cast to the Arrow schema of the sink's files."""
         return pa.table([stored_values(self.rows[each.name], each.type) for each in schema], schema=schema)
 
     @property
@@ -59,7 +61,7 @@ class Changes:
 
 @dataclass
 class Target:
-    """A table or folder. `name` is how messages show it."""
+    """The table or folder that a SQL sink writes. `name` is how messages show it."""
 
     name: str
     columns: list[SinkColumn]
@@ -86,7 +88,7 @@ class Target:
         """Release connections. The target can be prepared again."""
 
     def require_fit(self, problems: Sequence[str]) -> None:
-        """Raise `InvalidConfig` if there are problems."""
+        """Raise `InvalidConfig` that lists how the existing table differs from the result's columns, if it does."""
         if problems:
             raise InvalidConfig(
                 "the sink's table does not fit the query",

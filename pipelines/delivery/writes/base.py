@@ -50,7 +50,7 @@ class Write:
 
     @property
     def looks_for_rows(self) -> bool:
-        """Whether a replay appends again if the rows that were committed are gone or changed."""
+        """Whether a replay writes an append again if the rows that it had committed were deleted or changed since."""
         return self.option("rollforward.restoredeleted").lower() != "false"
 
     def writer(self, frame: DataFrame, *, without: tuple[str, ...] = ()) -> Any:
@@ -116,7 +116,8 @@ class Call:
         return WriteKey(self.identity, self.owner, self.batch_id, write_id)
 
     def is_due(self, chore: object) -> bool:
-        """Whether a daily cleanup is due.
+        """Whether a periodic cleanup of the write's target, such as deleting old staging data, should run in this
+        batch.
 
         It always is in a batch that may be a replay, since a crash leaves staging data behind.
         """
@@ -124,13 +125,14 @@ class Call:
         return self.may_be_replay or last is None or time.monotonic() - last > _HOUSEKEEPING_S
 
     def done(self, chore: object) -> None:
-        """Record that the cleanup has run."""
+        """Record that a periodic cleanup of the write's target has just run."""
         self.kept["chore", chore] = time.monotonic()
 
 
 @dataclass(frozen=True)
 class Committed:
-    """An append of the current batch that a target has recorded in the slot `write_id`.
+    """An append of the current batch that an earlier attempt committed, as its destination recorded it under
+    `write_id`.
 
     fingerprint: None in a record of version 1.
     token: as given to `Target.append`; empty if the target does not store it.
@@ -148,7 +150,10 @@ class Refused(Exception):
 
 
 class Target(ABC):
-    """One append to one destination. `location`, `committed` and `append` may raise `Refused`."""
+    """The interface for one exactly-once append to a table, folder or topic.
+
+    `location`, `committed` and `append` may raise `Refused`.
+    """
 
     guarantee: Guarantee
     looks_for_rows = True
@@ -186,17 +191,21 @@ class Target(ABC):
 
     @abstractmethod
     def write_plainly(self) -> None:
-        """After `Refused`, make the write as the function would without the service."""
+        """Make the append with Spark's plain writer, at least once, because the exactly-once path was refused."""
 
     def finish(self, committed: Committed) -> None:  # noqa: B027
-        """Do what an earlier attempt left undone after its commit."""
+        """Complete an append that an earlier attempt committed but did not finish, for example by moving its files into
+        place.
+        """
 
     def tells_attempts_apart(self) -> bool:
-        """Whether the function could delete or update an earlier attempt's rows and spare those of this one."""
+        """Whether the user's code could tell an earlier attempt's rows from this attempt's, and so delete or update
+        only those.
+        """
         return False
 
     def random_generators(self) -> set[str]:
-        """See `stamps.random_generators`."""
+        """The `uuid` and `rand` calls, with their seeds, that produce values in the appended rows."""
         return set()
 
     def error_text(self, error: BaseException) -> str:
@@ -208,7 +217,7 @@ class Target(ABC):
 
 
 class FrameTarget(Target):
-    """The append of a DataFrame. Its rows are computed when they are first needed."""
+    """An exactly-once append of a DataFrame, whose rows are computed when they are first needed."""
 
     def __init__(self, write: Write, call: Call) -> None:
         self.write, self.call = write, call
@@ -217,7 +226,7 @@ class FrameTarget(Target):
 
     @property
     def rows(self) -> Rows:
-        """The frame's rows."""
+        """The DataFrame's rows, evaluated once and cached on the executors."""
         if self._rows is None:
             self._rows = Rows(self.write.frame, self.call.stamps)
         return self._rows

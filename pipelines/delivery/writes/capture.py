@@ -33,7 +33,9 @@ _installing = threading.Lock()
 
 @contextmanager
 def capturing(session: SparkSession, handler: Handler) -> Iterator[None]:
-    """Give `handler` the writes of this thread, and those of the session's frames in other threads."""
+    """Within the block, pass `DataFrame.write` calls to `handler`: this thread's, and those on the session's frames in
+    other threads.
+    """
     with _installing:
         _install()
     _this_thread.handler = _by_session[id(session)] = handler
@@ -124,7 +126,7 @@ class _StandIn:
             write.layout.append((method, arguments))
 
     def _final(self, method: str, arguments: tuple[Any, ...]) -> Write | None:
-        """The whole write, if this call starts it."""
+        """The recorded write, if this method of Spark's writer is one that executes it, such as `save`; otherwise None."""
         write = self._write
         if write.table is not None:
             return replace(write, mode=_V2_MODES[method]) if method in _V2_MODES else None

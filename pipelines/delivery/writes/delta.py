@@ -22,7 +22,7 @@ _PER_BATCH = 2**32
 
 
 class DeltaTarget(FrameTarget):
-    """An append to a table, by path or by name."""
+    """An exactly-once append to a Delta table, by path or by name."""
 
     guarantee = Guarantee(EXACTLY_ONCE, "Delta commits the query, the write and the batch id with the rows")
 

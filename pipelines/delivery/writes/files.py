@@ -32,7 +32,7 @@ _RENAMING = ("file:", "hdfs:")
 
 
 class FilesTarget(FrameTarget):
-    """An append to a folder."""
+    """An exactly-once append of files to a folder."""
 
     guarantee = Guarantee(
         EXACTLY_ONCE, "files are written to a hidden folder, and moved into place after a commit marker"

@@ -42,7 +42,7 @@ _creating = threading.Lock()
 
 
 class JdbcTarget(FrameTarget):
-    """An append to a table."""
+    """An exactly-once JDBC append, through a staging table and a ledger table."""
 
     guarantee = Guarantee(EXACTLY_ONCE, "the rows and a ledger entry are committed in one transaction")
 
@@ -145,7 +145,7 @@ class JdbcTarget(FrameTarget):
 
     @cached_property
     def _staging(self) -> str:
-        """The name of a new table that holds the rows until `close`."""
+        """The name of a new staging table, which holds the rows to append until `close` drops it."""
         staging = f"{self._schema}{self._prefix}{self.call.token}{uuid.uuid4().hex[:8]}"
         columns = ", ".join(f"t.{self._db.quoted(name)}" for name in self._columns)
         # PostgreSQL leaves unlogged tables out of publications. MySQL may require a primary key.

@@ -38,11 +38,14 @@ class Witness(ABC):
 
     @abstractmethod
     def is_unchanged(self, evidence: dict[str, Any], staging: Callable[[], str]) -> bool:
-        """Whether the rows of an append with this fingerprint are unchanged. `staging` stages the replay's rows."""
+        """Whether the rows of a committed JDBC append are still in the table, unchanged.
+
+        `staging` stages the replay's rows to compare.
+        """
 
     @abstractmethod
     def has_rows(self, staging: str, ledger: str, key: WriteKey) -> bool:
-        """For a ledger entry of version 1: whether its append has left the staged rows in the table."""
+        """For a ledger entry in format version 1: whether the table still holds the rows that the replay has staged."""
 
     @abstractmethod
     def _primary_key(self) -> list[str]: ...
@@ -82,7 +85,8 @@ class PostgresWitness(Witness):
 
 
 class MySqlWitness(Witness):
-    """The evidence has `ranges`, the lowest and highest value of some columns, and with stamps a `checksum` of the rows.
+    """Finds a MySQL append's rows again by the lowest and highest value of some columns, and if they hold times or
+    random values, by a checksum.
 
     The ranges leave out equal rows of other batches by their generated keys and times, and let the check use an index.
     """
@@ -131,7 +135,9 @@ class MySqlWitness(Witness):
         )
 
     def _candidates(self, ranges: dict[str, list[str]]) -> tuple[str, list[str]]:
-        """A condition for rows within the ranges whose other columns still have their defaults."""
+        """A SQL condition for the rows that an append may have inserted: within its recorded value ranges, with
+        defaults in other columns.
+        """
         quoted = self._db.quoted
         varying = {*self._columns, *self._filled("auto_increment", "current_timestamp", " generated")}
         conditions = [f"({quoted(name)} BETWEEN ? AND ? OR {quoted(name)} IS NULL)" for name in ranges]

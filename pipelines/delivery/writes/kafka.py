@@ -170,7 +170,7 @@ class KafkaTarget(FrameTarget):
 
 
 def close_producers(kept: dict[object, Any]) -> None:
-    """Close the producers that the targets have kept."""
+    """Close the transactional Kafka producers that were kept open between batches."""
     for producer in kept.pop(_PRODUCERS, {}).values():
         if not isinstance(producer, str):
             producer.close()
@@ -195,7 +195,9 @@ def _producer(config: KafkaConfig, name: str) -> TransactionalProducer | str:
 
 
 def _records(write: Write, frame: DataFrame) -> DataFrame | None:
-    """The columns of `_TYPES` in that order; None if Spark would reject the frame."""
+    """The DataFrame cast to the columns of Spark's Kafka writer, in a fixed order; None if Spark would reject the
+    frame.
+    """
     types = {name.lower(): kind for name, kind in frame.dtypes}
     topic = write.option("topic").strip()
     if topic:

@@ -24,7 +24,7 @@ _SHARED_VALUES = "its random values are also written to another target, which mu
 
 @dataclass(eq=False)
 class _Destination:
-    """One table, folder or topic during a call.
+    """One table, folder or topic that a call of the `foreachBatch` function appends to.
 
     `earlier` are the appends of this batch that were found in its slots. `unmatched` counts new appends that matched
     none of them.
@@ -51,7 +51,7 @@ class _Append:
 
 
 class Appends:
-    """Makes or skips the appends of one call.
+    """Makes the appends of one call of a `foreachBatch` function, or skips those that an earlier attempt committed.
 
     `on_repeat(kind, target, reason)` is called for each append that may have duplicated rows.
     """
@@ -102,8 +102,8 @@ class Appends:
                 self._repeated(each.destination, _SHARED_VALUES)
 
     def undone(self) -> list[str]:
-        """The targets in which a skipped append's rows have changed since, although rows written anew might have
-        survived.
+        """The destinations in which the rows of a skipped append were deleted or updated later in this call, where new
+        rows might have survived.
 
         This happens if a function appends, and then deletes whatever was there before it began.
         """

@@ -53,14 +53,19 @@ class Rows:
 
     @property
     def fingerprint(self) -> str:
-        """Hex digits that depend on the schema and the rows, but not on the rows' order or the values of stamps."""
+        """A hash of the schema and the rows.
+
+        It ignores the rows' order, and columns that hold the current time or random values.
+        """
         stamps = [(position, stamp.text) for position, stamp in sorted(self._stamps.items())]
         described = json.dumps([self.frame.dtypes, stamps, self._totals])
         return hashlib.sha256(described.encode()).hexdigest()[:32]
 
     @property
     def comparable(self) -> list[int]:
-        """The positions of the columns that hold data, by which the rows can be looked for in a target."""
+        """The positions of the columns whose values are the same at every evaluation, by which the rows can be found in
+        a target.
+        """
         return [n for n in range(len(self._names)) if n not in self._stamps or self._stamps[n].inputs]
 
     def are_in(self, stored: DataFrame) -> bool:

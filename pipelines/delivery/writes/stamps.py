@@ -50,7 +50,10 @@ Stamps = Mapping[int, Stamp]
 
 
 def stamps_of_batch(frame: DataFrame, query_id: str) -> Stamps:
-    """The random stamps that a query on Spark has given its batch. Spark repeats the time in a replay, but not those."""
+    """The columns of a Spark streaming query's batch that hold random values.
+
+    A replay repeats the batch's time, but not those.
+    """
     try:
         java: Any = frame.sparkSession._jvm
         queries = frame.sparkSession._jsparkSession.sharedState().activeStreamingQueries()
@@ -71,7 +74,9 @@ def stamps_of_batch(frame: DataFrame, query_id: str) -> Stamps:
 
 
 def with_stamp_inputs(frame: DataFrame, given: Stamps) -> tuple[DataFrame, dict[int, Stamp]]:
-    """The frame with its stamps' inputs as additional columns, and the stamps by position. `given` are the batch's."""
+    """Find the DataFrame's columns that hold the time or random values, by position, and add the columns that they are
+    computed from.
+    """
     try:
         lineage, plan = _Lineage(frame, given), frame._jdf.queryExecution().analyzed()
         widened, found = lineage.visit(plan, may_widen=True)
@@ -122,7 +127,10 @@ class _Lineage:
         return self._sql.catalyst.plans.logical.Project(self._java.PythonUtils.toSeq(columns), child)
 
     def visit(self, plan: Any, *, may_widen: bool) -> tuple[Any, dict[int, Stamp]]:
-        """The plan's stamps by column id. With `may_widen`, the plan that is returned keeps their inputs."""
+        """Find the plan's columns that hold the time or random values, by id.
+
+        With `may_widen`, the returned plan also keeps their inputs.
+        """
         if not self._given and not self._varies(plan):
             return plan, {}
         if plan.children().isEmpty():

@@ -23,7 +23,9 @@ _SMALL_ROWS, _SMALL_BYTES = 10_000, 8 * 2**20
 
 
 class TransactionWitness(ABC):
-    """Watches one transaction, or checks its evidence later."""
+    """Collects evidence of the rows that a SQLAlchemy transaction inserts, and checks at a replay that they are still
+    there.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -32,7 +34,9 @@ class TransactionWitness(ABC):
 
     @staticmethod
     def of(connection: Connection) -> TransactionWitness:
-        """The witness for the connection's database."""
+        """The implementation for this connection's database: by transaction id on PostgreSQL, and otherwise by
+        checksum.
+        """
         return _ByTransactionId(connection) if connection.dialect.name == "postgresql" else _ByChecksum(connection)
 
     def watch(self, work: Callable[[Connection], object]) -> dict[str, Any] | None:
@@ -48,12 +52,12 @@ class TransactionWitness(ABC):
 
     @property
     def only_deletes(self) -> bool:
-        """Whether the work did nothing but read and delete rows."""
+        """Whether the watched transaction did nothing but read and delete rows."""
         return bool(self._verbs - {"SELECT"}) and self._verbs <= {"SELECT", "DELETE", "TRUNCATE"}
 
     @abstractmethod
     def is_unchanged(self, evidence: dict[str, Any]) -> bool:
-        """Whether the rows are unchanged."""
+        """Whether the rows that the earlier transaction inserted are still in their tables, unchanged."""
 
     @abstractmethod
     def _begin(self) -> None: ...
@@ -78,7 +82,7 @@ class TransactionWitness(ABC):
 
 
 class _ByTransactionId(TransactionWitness):
-    """PostgreSQL counts a transaction's changes per table, and marks its rows with its id."""
+    """Finds a transaction's rows on PostgreSQL, which counts its changes per table and marks its rows with its id."""
 
     def _begin(self) -> None:
         self._upserts = False
@@ -117,7 +121,9 @@ class _ByTransactionId(TransactionWitness):
 
 
 class _ByChecksum(TransactionWitness):
-    """A checksum of the new rows, if they follow all others in an integer key. Otherwise one of a small table."""
+    """Verifies a transaction's inserts by a checksum: of the new rows if they have the highest integer keys, or else of
+    a small table.
+    """
 
     def _begin(self) -> None:
         self._starts: dict[str, tuple[str, int] | None] = {}

@@ -22,7 +22,9 @@ from pipelines.scripts.catalyst.stored_aggregate import described
 
 @cuts_at("Aggregate")
 def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
-    """Aggregates partially before the shuffle, merges with the stored buffers after it, and then evaluates."""
+    """Build the plan node of a streaming aggregate: it aggregates partially, shuffles, merges with the stored buffers,
+    and evaluates.
+    """
     parts = jvm.sql_object("catalyst.planning.PhysicalAggregation").unapply(plan).get()
     named, calls, results = jvm.items(parts._1()), jvm.items(parts._2()), jvm.items(parts._3())
     named.sort(key=_is_session)

@@ -33,7 +33,9 @@ def _value(argument: Expression) -> Expression:
 
 
 def over_columns(call: Expression, columns: list[Attribute]) -> Expression:
-    """The call with its `arguments_of` replaced by the first of `columns`, which are removed."""
+    """The aggregate call with its filter and non-constant arguments replaced by the first of `columns`, which are
+    removed from the list.
+    """
     condition = columns.pop(0) if call.filter().isDefined() else None
     function, children = call.aggregateFunction(), []
     for child in jvm.items(function.children()):
@@ -52,7 +54,8 @@ def _call(function: Expression, mode: str, condition: Expression | None, result_
 
 @dataclass(frozen=True)
 class Aggregation:
-    """The physical aggregates of one node, none of which asks for a shuffle.
+    """Spark's partial, merging and final physical aggregates for one `groupBy().agg()`, planned so that none needs a
+    shuffle.
 
     keys: the grouping columns. A global aggregate gets the `constant` one, so that tasks without rows yield none.
     partial_node: Spark's partial aggregate, which also finds each group's largest event times.
@@ -89,17 +92,19 @@ class Aggregation:
 
     @property
     def columns(self) -> list[Attribute]:
-        """The grouping columns and the buffers."""
+        """The grouping columns, followed by the columns of the aggregation buffers."""
         output = jvm.items(self.final_node.child().output())
         return [*self.keys, *output] if self.constant is not None else output
 
     def partial(self, rows: Plan) -> Plan:
-        """The partial aggregate, from a feed's rows to `columns` and the largest event times."""
+        """Spark's partial aggregate: from input rows to grouping columns, aggregation buffers and the largest event
+        times.
+        """
         plan = self.partial_node.withNewChildren(jvm.seq([rows]))
         return plan if self.constant is None else wire.projected([self.constant, *jvm.items(plan.output())], plan)
 
     def merged(self, buffers: Plan) -> Plan:
-        """The merging aggregate, from rows of `columns` to one such row per group."""
+        """Spark's merging aggregate: from rows of grouping columns and aggregation buffers to one such row per group."""
         calls = [
             _call(call.aggregateFunction(), "PartialMerge", None, call.resultId())
             for call in jvm.items(self.final_node.aggregateExpressions())
@@ -107,7 +112,7 @@ class Aggregation:
         return self._node(jvm.seq(calls), self.final_node.child().aggregateAttributes(), self.columns, buffers)
 
     def evaluated(self, buffers: Plan, groups: Sequence[Attribute]) -> Plan:
-        """The final aggregate, from `columns` to the grouping columns as `groups` and each call's result."""
+        """Spark's final aggregate: from grouping columns and aggregation buffers to each group's results."""
         final = self.final_node
         named = [jvm.alias(key, group.name(), group) for key, group in zip(self.keys, groups, strict=False)]
         results = [*named, *jvm.items(final.aggregateAttributes())]

@@ -1,4 +1,4 @@
-"""Cuts a prepared streaming plan into strands and nodes."""
+"""Splits a Catalyst streaming plan into its stateful operators (nodes) and the stateless chains between them (strands)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _Walked = tuple[list[Strand], dict[str, Attribute]]
 
 
 class Cutter:
-    """Walks a plan and collects its stateful nodes; `nodes.py` defines strands and nodes.
+    """Walks a Catalyst streaming plan, and collects its stateful operators with the stateless chains that lead to them.
 
     `nodes` are in the order in which they can run. `delays_ms` are the watermark delays, by `maximum_name`.
     `deployed_aggregates` is as in `QueryRequest`.
@@ -54,7 +54,10 @@ class Cutter:
         self._stateful_above = 0
 
     def feed(self, child: Plan, columns: Sequence[Expression], *, stateful: bool = True) -> Feed:
-        """The rows of a streaming child, as `columns`. They may be any expressions over its output."""
+        """Build the input of a stateful operator from its streaming child plan.
+
+        `columns` are any expressions over the child's output.
+        """
         self._stateful_above += stateful
         strands, maxima = self._walk(child, carry=True)
         self._stateful_above -= stateful
@@ -65,12 +68,12 @@ class Cutter:
         return Feed(ended, [column.toAttribute() for column in named], maxima)
 
     def next_operator(self) -> Watermarks:
-        """The position, and so the watermarks, of a stateful node. Call it once per node, after `feed`."""
+        """Number the next stateful operator, which determines its watermarks. Call it once per operator, after `feed`."""
         self._positions += 1
         return Watermarks(self._positions)
 
     def after(self, node: Node, output: Sequence[Attribute], head: Physical | None = None) -> Strand:
-        """Add the node, and begin the strand of its `output`.
+        """Add a stateful operator, and begin the chain of stateless steps that reads its `output`.
 
         `head` converts the node's wire rows to `output`, if they differ.
         """
@@ -85,7 +88,8 @@ class Cutter:
         return Strand(node, leaf, leaf, head or (lambda plan: wire.received(plan, output)), watermarks)
 
     def _walk(self, plan: Plan, *, carry: bool) -> _Walked:
-        """Cut a plan into strands, recursively.
+        """Split a plan recursively into chains of stateless steps, each of which begins at a source or a stateful
+        operator.
 
         `carry` means that every row with an event time reaches the next node, so the largest time can be measured
         there.
@@ -168,7 +172,9 @@ def _only_needs_a_time(condition: Expression) -> bool:
 
 
 def _carrying(plan: Plan, child: Plan, extra: list[Attribute]) -> Plan:
-    """A stateless node over another child, with the child's `extra` columns after its own."""
+    """A copy of a stateless Catalyst node over another child, which passes the child's `extra` columns on after its
+    own.
+    """
     if extra and jvm.kind(plan) == "Project":
         return jvm.project([*jvm.items(plan.projectList()), *extra], child)
     if extra and jvm.kind(plan) == "Expand":

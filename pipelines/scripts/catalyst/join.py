@@ -91,7 +91,7 @@ def cut_join(plan: Plan, cutter: Cutter) -> Strand:
 
 
 def _shown(kind: str, output: list[Attribute], attributes: Sequence[Sequence[Attribute]]) -> list[Attribute]:
-    """The payload columns that the join yields, with the nullability of its output."""
+    """The input columns that a stream-stream join yields, with the nullability that they have in its output."""
     by_id = {jvm.identity(each): each for each in output}
     payload = attributes[0] if kind == "LEFT SEMI" else [*attributes[0], *attributes[1]]
     return [by_id.get(jvm.identity(each), each.withNullability(True)) for each in payload]
@@ -102,7 +102,7 @@ def _is_timed(key: Expression) -> bool:
 
 
 def _own_conditions(condition: Expression, child: Plan) -> list[Expression]:
-    """The deterministic parts of the condition that read only this child."""
+    """The deterministic conjuncts of a join condition that read only one side of the join."""
     pending, found = [condition.get()] if condition.isDefined() else [], []
     while pending:
         each = pending.pop()
@@ -137,7 +137,7 @@ def _delayed(offset_ms: int, watermark_ms: int) -> int:
 
 
 def _matching(cutter: Cutter, join: StreamJoin, condition: Expression, payload: list[Attribute]) -> SparkSegment:
-    """The segment that sets `__match` on the candidate pairs."""
+    """The Spark step that evaluates a join's condition on candidate pairs of rows, and sets their column `__match`."""
     schema = FindPairs(join).schema
     own = {
         field.name: jvm.alias(jvm.literal(None, _spark_type(field.type)), field.name).toAttribute()

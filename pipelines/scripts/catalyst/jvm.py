@@ -44,17 +44,17 @@ def sql_object(name: str) -> Any:
 
 
 def logical(name: str, *arguments: Any) -> Plan:
-    """A new logical node."""
+    """Construct a Catalyst logical plan node of the named class in the JVM."""
     return sql_class(f"catalyst.plans.logical.{name}")(*arguments)
 
 
 def expression(name: str, *arguments: Any) -> Expression:
-    """A new expression."""
+    """Construct a Catalyst expression of the named class in the JVM."""
     return sql_class(f"catalyst.expressions.{name}")(*arguments)
 
 
 def seq(values: Iterable[Any] = ()) -> Any:
-    """A Scala sequence."""
+    """Convert Python items to a Scala `Seq`."""
     listed = list(values)
     if not listed:
         return _object(SparkContext._gateway, "scala.collection.immutable.Nil")
@@ -73,7 +73,7 @@ def items(sequence: Any) -> list[Any]:
 
 
 def option(value: Any = None) -> Any:
-    """A Scala option."""
+    """Convert a value or None to a Scala `Option`."""
     if value is None:
         return _object(SparkContext._gateway, "scala.None")
     return _class(SparkContext._gateway, "scala.Some")(value)
@@ -85,7 +85,7 @@ def kind(node: Any) -> str:
 
 
 def is_instance(node: Any, name: str) -> bool:
-    """Whether it is of a class below `org.apache.spark.sql`."""
+    """Whether a JVM object is an instance of the named class below `org.apache.spark.sql`."""
     return bool(sql_class(name)._java_lang_class.isInstance(node))
 
 
@@ -106,12 +106,12 @@ def _new_id() -> Any:
 
 
 def literal(value: Any, data_type: Any) -> Expression:
-    """A constant."""
+    """A Catalyst literal with this value and type."""
     return expression("Literal", value, data_type)
 
 
 def project(columns: Iterable[Expression], child: Plan) -> Plan:
-    """A logical projection."""
+    """A Catalyst logical `Project` node of these columns over a child."""
     return logical("Project", seq(columns), child)
 
 
@@ -126,7 +126,7 @@ def contains(tree: Any, *patterns: str) -> bool:
 
 
 def expressions_of(plan: Plan, name: str) -> Iterator[Expression]:
-    """The expressions anywhere in a plan that have the pattern `name` themselves."""
+    """The expressions anywhere in a plan that are themselves of the Catalyst `TreePattern` called `name`."""
     wanted = pattern(name)
     pending = [(plan, True)]
     while pending:

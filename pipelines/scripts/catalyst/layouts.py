@@ -1,4 +1,4 @@
-"""Gives the calls of a script's aggregate the slots that they have in the deployed version (`plan/layouts.py`)."""
+"""Matches the aggregate calls of a replaced script with the stored buffers of its deployed version (`plan/layouts.py`)."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ _MATCHES = (("source", "name"), ("source",), ("name",))
 
 
 def after(deployed: Described | None, aggregate: Described, calls: Sequence[Expression]) -> Described:
-    """Add to a new aggregate's description the state slots and earlier layouts that it inherits from the `deployed`
-    one.
+    """Add to a new aggregate's description the stored buffers and earlier buffer layouts that it inherits from the
+    `deployed` one.
 
     Whether it may drop a slot is checked later.
     """
@@ -47,7 +47,9 @@ def after(deployed: Described | None, aggregate: Described, calls: Sequence[Expr
 
 
 def layout_of(aggregate: Described) -> list[dict[str, Any]]:
-    """The slot, function and field types of each call."""
+    """For each call of an aggregate: the name under which its buffer is stored, its function, and the buffer's field
+    types.
+    """
     types = iter(aggregate["columns"][max(1, len(aggregate["keys"])) :])
     return [
         {"slot": slot, "function": call["function"], "columns": list(islice(types, call["fields"]))}
@@ -56,7 +58,9 @@ def layout_of(aggregate: Described) -> list[dict[str, Any]]:
 
 
 def buffer_layouts(aggregate: Described) -> BufferLayouts | None:
-    """The converter between the store's layouts; None while it has only one."""
+    """The converter for aggregation buffers that earlier versions of the script stored; None if their layout never
+    changed.
+    """
     if "layouts" not in aggregate:
         return None
     layouts = [
@@ -68,7 +72,7 @@ def buffer_layouts(aggregate: Described) -> BufferLayouts | None:
 
 
 def _matched(deployed: Described, aggregate: Described) -> list[str]:
-    """The deployed slot of each call; empty where it has none."""
+    """For each aggregate call, the stored buffer of the deployed version that it continues; empty for a new call."""
     free, wanted = (
         [{**call, **stored} for call, stored in zip(each["calls"], layout_of(each), strict=True)]
         for each in (deployed, aggregate)
@@ -84,7 +88,10 @@ def _matched(deployed: Described, aggregate: Described) -> list[str]:
 
 
 def _initial(function: Expression) -> bytes:
-    """The function's buffer before its first row. It runs no Spark job: the deployed version may hold every core."""
+    """An aggregate function's initial buffer.
+
+    It is computed without a Spark job, since the deployed version may hold every core.
+    """
     fields = jvm.items(function.aggBufferAttributes())
     if jvm.is_instance(function, "catalyst.expressions.aggregate.DeclarativeAggregate"):
         values = [each.eval(None) for each in jvm.items(function.initialValues())]

@@ -36,7 +36,9 @@ class Source:
 
 @dataclass(frozen=True)
 class Strand:
-    """A chain of stateless nodes: `plan`, over the placeholder `leaf`. A union has one strand per child.
+    """A chain of stateless Catalyst nodes: `plan`, over a placeholder `leaf` for its input.
+
+    A union has one such chain per child.
 
     head: from the wire columns that a node yields to the columns of the leaf. None after a source.
     watermarks: where its watermark comes from, as in `TimedOperator.sources`; empty if it has none.
@@ -52,7 +54,8 @@ class Strand:
 
 @dataclass(frozen=True)
 class Feed:
-    """The rows of one side of a node. The node's first operator gets `columns` as `schema`, under the side's number.
+    """One input of a stateful operator, such as one side of a join: the stateless steps that produce it, and its
+    columns and keys.
 
     maxima: event-time columns that follow `columns`, by `maximum_name`. They are measured and removed before the operator.
     keys: the positions of the columns that choose a row's task. Their encoding is appended as a last column.
@@ -67,18 +70,19 @@ class Feed:
 
     @property
     def schema(self) -> pa.Schema:
-        """The Arrow schema of `columns` as wire columns (`wire.py`)."""
+        """The Arrow schema in which this input's columns pass from Spark to the stateful operator."""
         return wire.schema_of(self.columns)
 
     @property
     def watermarks(self) -> frozenset[str]:
-        """Where its watermark comes from; empty if it has none."""
+        """The names of the watermarks that apply to this input; empty if it has none."""
         return frozenset().union(*(strand.watermarks for strand in self.strands))
 
 
 @dataclass(frozen=True, eq=False)
 class Node:
-    """What runs between strands. The last of its `steps` yields wire rows; the first, unless it is the sink, is an operator.
+    """A stateful operator, or the sink, of a script's query: its inputs, the steps that it runs, its stores and its
+    watermarks.
 
     label: its display name. It must hold no literal of the script, which may be a secret.
     shuffles: whether rows go to the task of their key. Otherwise they stay where they are.
@@ -112,7 +116,10 @@ CUTS: dict[str, list[Cut]] = {}
 
 
 def cuts_at(*kinds: str) -> Callable[[Cut], Cut]:
-    """Register a function for the Catalyst nodes of these names. Later registrations are asked first."""
+    """Decorator: register the function that builds a stateful operator from Catalyst nodes of these names.
+
+    Later ones are tried first.
+    """
 
     def register(cut: Cut) -> Cut:
         for kind in kinds:

@@ -1,4 +1,6 @@
-"""What happens to a streaming plan before it is cut, and to each part of it before a batch."""
+"""Checks and optimizes a Catalyst streaming plan before it is split into stages, and fixes its time and seeds for each
+batch.
+"""
 
 from __future__ import annotations
 

@@ -56,12 +56,14 @@ def _as_dataset(session: SparkSession, physical: Plan) -> Plan:
 
 
 def physical_segment(session: SparkSession, build: Physical, label: str, code: UserCode | None = None) -> SparkSegment:
-    """A segment that puts physical nodes on top of its input."""
+    """A step of a stage that Spark computes, by putting physical plan nodes on top of its input."""
     return SparkSegment(lambda frame, _: _applied(session, frame, build), label=label, user_code=code)
 
 
 def row_view(session: SparkSession, head: Physical, columns: Sequence[Attribute]) -> RowView | None:
-    """Shows wire rows as the `columns` that `head` makes of them, without the engine's own columns."""
+    """A converter that shows a stage's internal rows with the user's column names and types; None if a type is
+    unsupported.
+    """
     names = [_EXPRESSION_ID.sub("", each.name()) for each in columns]
     try:
         typed = wire.Typed.of(names, columns)
@@ -84,7 +86,7 @@ def _applied(session: SparkSession, frame: DataFrame, build: Physical) -> DataFr
 
 @dataclass(frozen=True)
 class Replay:
-    """Runs `plan`, a logical plan over the placeholder `leaf`, on each batch's rows.
+    """Applies a stateless part of a streaming plan, `plan` over the placeholder `leaf`, to each batch's rows.
 
     head: from the input's wire columns to the leaf's columns.
     tail: from the plan's columns to those of the output, which are sent under `names`.
@@ -98,7 +100,7 @@ class Replay:
     names: Sequence[str]
 
     def segment(self, label: str, *, row_wise: bool = True) -> SparkSegment:
-        """Build the segment.
+        """Build the step in which Spark runs this stateless plan on a batch.
 
         Raises `Unsupported` if Spark would move the stream's rows between partitions. See `UserCode.row_wise`.
         """

@@ -37,7 +37,10 @@ _OPAQUE = ("PYTHON_UDF", "SCALA_UDF", "JOIN", "PLAN_EXPRESSION")
 
 @dataclass
 class _Draft:
-    """A stage. `tasks` is None if it has one per source partition, or as many as the stage before it."""
+    """A stage while it is being built.
+
+    `tasks` is None if it has one per source partition, or as many as the stage before it.
+    """
 
     routing: Routing
     tasks: int | None = None
@@ -48,14 +51,17 @@ class _Draft:
     maxima: list[str] = field(default_factory=list)
 
     def forward(self, branch: Branch) -> int:
-        """Pass a branch's rows on to the next stage, at the port that is returned."""
+        """Pass an input's rows through this stage to the next one.
+
+        Returns the number under which they appear in the internal topic.
+        """
         port = 1 + sum(each.forward is not None for each in self.branches)
         self.branches.append(replace(branch, forward=port))
         return port
 
 
 class Layout:
-    """The stages of the cutter's nodes, of which the last is the sink. `inputs` are the first stage's topics."""
+    """Assigns a query's stateful operators and its sink to a chain of stages. `inputs` are the first stage's topics."""
 
     def __init__(self, request: QueryRequest, cutter: Cutter) -> None:
         self._request, self._cutter = request, cutter
@@ -103,7 +109,7 @@ class Layout:
         draft.labels.append(node.label)
 
     def _branch(self, feed: Feed, strand: Strand) -> Branch:
-        """The branch by which a strand's rows enter the last stage so far."""
+        """Build the input path by which a chain of stateless steps delivers its rows to the last stage so far."""
         drafts, schema = self._drafts, _sent_schema(feed)
         if isinstance(strand.origin, Source):
             start, branch = 0, self._source_branch(feed, strand, strand.origin)
@@ -206,7 +212,9 @@ def _with_key(
 
 
 def _columns_read(strand: Strand) -> list[int]:
-    """The positions of the leaf's columns that the strand uses. Pruning has put a projection just above the leaf."""
+    """The positions of the source columns that a stateless chain uses, taken from the projection that column pruning
+    put above it.
+    """
     attributes = jvm.items(strand.leaf.output())
     path = [strand.plan]
     while not path[-1].fastEquals(strand.leaf):

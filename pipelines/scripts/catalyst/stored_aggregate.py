@@ -68,7 +68,7 @@ def described(
 def evaluate_buffers(
     session: SparkSession, calls: Sequence[str], arguments: Mapping[str, Any], buffers: Sequence[pa.Array]
 ) -> list[pa.Array]:
-    """The results of aggregate calls, given as SQL over columns of these types, from the wire columns of their buffers."""
+    """Evaluate aggregate calls, given as SQL with their argument types, from the Arrow columns of their stored buffers."""
     fields = [{"name": name, "type": kind, "nullable": True, "metadata": {}} for name, kind in arguments.items()]
     empty = session.createDataFrame([], StructType.fromJson({"fields": fields}))
     plan = empty.selectExpr(*calls)._jdf.queryExecution().analyzed()

@@ -29,7 +29,7 @@ _STORED_AS = (
 
 
 def column_name(position: int) -> str:
-    """The name of a column or field on the wire."""
+    """The positional name (`c0`, `c1`, …) that a column or struct field has between Spark and our operators."""
     return f"c{position}"
 
 
@@ -56,7 +56,9 @@ def _struct(fields: Iterable[tuple[str, Any]]) -> Any:
 
 
 def wire_json(kind: Any) -> Any:
-    """The wire type of a `type_json`."""
+    """Convert a Spark type in JSON form to the one used between Spark and our operators, where struct fields have
+    positional names.
+    """
     if isinstance(kind, dict) and kind["type"] == "struct":
         return _struct((column_name(at), wire_json(field["type"])) for at, field in enumerate(kind["fields"]))
     if isinstance(kind, dict):
@@ -70,12 +72,12 @@ def wire_json(kind: Any) -> Any:
 
 
 def arrow_type(kind: Any) -> pa.DataType:
-    """The Arrow type of a `type_json` or a `wire_json`. Timestamps are in UTC."""
+    """The Arrow type of a Spark type in JSON form. Timestamps are in UTC."""
     return to_arrow_type(_parse_datatype_json_value(kind), timezone="UTC")
 
 
 def schema_of(columns: Sequence[Expression], names: Sequence[str] | None = None) -> pa.Schema:
-    """The Arrow schema of the columns on the wire."""
+    """The Arrow schema in which these Catalyst columns pass between Spark and our operators."""
     names = names or [column_name(at) for at in range(len(columns))]
     return pa.schema(
         [(name, arrow_type(wire_json(type_json(each)))) for name, each in zip(names, columns, strict=True)]
@@ -83,7 +85,7 @@ def schema_of(columns: Sequence[Expression], names: Sequence[str] | None = None)
 
 
 def sent(plan: Plan, names: Sequence[str]) -> Plan:
-    """A physical plan's output as wire columns."""
+    """Project a physical plan's output to the positional names and nullable types in which our operators receive it."""
     columns = []
     for name, attribute in zip(names, jvm.items(plan.output()), strict=True):
         kind = jvm.sql_object("types.DataType").fromJson(json.dumps(wire_json(type_json(attribute))))
@@ -92,7 +94,9 @@ def sent(plan: Plan, names: Sequence[str]) -> Plan:
 
 
 def received(plan: Plan, attributes: Sequence[Attribute], present: Sequence[int] | None = None) -> Plan:
-    """A physical plan's wire columns as `attributes`: as those at the positions `present`, with nulls for the others."""
+    """Project rows from our operators back to Catalyst `attributes`: those at the positions `present`, with nulls for
+    the others.
+    """
     given = dict(zip(range(len(attributes)) if present is None else present, jvm.items(plan.output()), strict=True))
     columns = []
     for at, wanted in enumerate(attributes):
@@ -103,13 +107,16 @@ def received(plan: Plan, attributes: Sequence[Attribute], present: Sequence[int]
 
 
 def projected(columns: Iterable[Expression], plan: Plan) -> Plan:
-    """A physical projection. No optimizer rule sees it, so it may read a column as another type of the same layout."""
+    """A physical `ProjectExec` over the plan.
+
+    No optimizer rule sees it, so it may read a column as another type of the same layout.
+    """
     return jvm.sql_class("execution.ProjectExec")(jvm.seq(columns), plan)
 
 
 @dataclass(frozen=True)
 class Typed:
-    """Turns wire rows into rows of `schema`, which has the columns' own names and Arrow types."""
+    """Converts rows with positional column names to rows of `schema`, which has the columns' own names and Arrow types."""
 
     schema: pa.Schema
 
