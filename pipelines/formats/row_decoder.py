@@ -78,7 +78,7 @@ def _columns(value: Any, layout: Layout, types: Sequence[SqlType]) -> Row:
 def exact_json(raw: bytes) -> Any:
     """Parse JSON without losing digits. Raises ValueError if it is invalid or has more than `DEPTH_MAX` levels.
 
-    An object with duplicate field names is returned as a `_WithDuplicates`.
+    An object with duplicate field names is returned as a `_Doubled`.
     """
     if raw.count(b"[") + raw.count(b"{") > DEPTH_MAX and _depth(raw) > DEPTH_MAX:
         raise ValueError(f"more than {DEPTH_MAX} levels of nesting")

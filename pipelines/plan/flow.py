@@ -203,7 +203,7 @@ def nodes_of(node: Node) -> Iterator[Node]:
 
 
 def hold_ms(node: Node) -> int | None:
-    """How long the node holds rows back; None if it does not."""
+    """How long an outer join or an EMIT FINAL window delays its results, in event time; None for any other node."""
     if isinstance(node, Join) and node.kind == STREAM_STREAM and (node.keeps_left or node.keeps_right):
         return None if node.eager else max(node.before_ms, node.after_ms) + node.grace_ms
     if isinstance(node, Group) and node.final and node.window is not None:
