@@ -190,7 +190,7 @@ class Dagster:
         return f"http://{ports.HOST}:{self.port}" if self.port else None
 
     def _move_legacy_marker(self) -> None:
-        """Repair a home of release 0.1.0, whose marker file has the name of Dagster's directory for run outputs."""
+        """Rename release 0.1.0's storage version file, `storage`, because Dagster uses that name for run outputs."""
         legacy = self.home / "storage"
         if legacy.is_file():
             legacy.replace(self.home / STORAGE_MARKER)

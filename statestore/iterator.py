@@ -139,7 +139,7 @@ class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
         self._piece.clear()
 
     def _next_piece(self) -> Iterator[tuple[K, V]] | None:
-        """An iterator over the rest of the current list of entries, or else over the next list. None at the end."""
+        """An iterator over the unread store entries of the current chunk, or else the next chunk. None at the end."""
         while not length_hint(self._left):
             if self._closed_reason:
                 raise InvalidStateStore(self._closed_reason)

@@ -80,7 +80,7 @@ class StoreSupplier(Generic[S]):
         self.get()
 
     def transactional(self, defaults: StoreDefaults | None = None) -> bool:
-        """Whether the store will be transactional, given these defaults."""
+        """Whether the store will be transactional: as this supplier says, or else as the `defaults` say."""
         if self.transactionality is not None:
             return self.transactionality
         return self.mechanism is not None or (defaults or StoreDefaults()).transactional

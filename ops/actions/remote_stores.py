@@ -19,7 +19,7 @@ from statestore.server.client import StoreClient, require_answer
 
 @dataclass(frozen=True)
 class RemoteStore:
-    """A task's store directory on one remote server: its checkpoint, or the `problem` that makes it unusable."""
+    """A task's store directory on a remote server, with its checkpoint or the reason (`problem`) it is unusable."""
 
     address: str
     checkpoint: Checkpoint | None
@@ -99,7 +99,7 @@ class RemoteStores:
 
 
 def verified_of(fields: dict[str, Any]) -> VerificationResult:
-    """Rebuild a `VerificationResult` from the result of `asdict`."""
+    """Rebuild the result of a store verification from the dictionary that `dataclasses.asdict` made of it."""
     return VerificationResult(**{**fields, "mismatches": tuple(Mismatch(**each) for each in fields["mismatches"])})
 
 

@@ -50,7 +50,7 @@ class Failures:
         self._errors.append(error)
 
     def raise_first(self) -> None:
-        """Raise the first error, if there was one."""
+        """Raise the first error that was collected while processing the pipelines, if there was one."""
         if self._errors:
             raise self._errors[0]
 

@@ -25,7 +25,7 @@ _OTHER = re.compile(r"[^A-Za-z0-9_]")
 
 
 def key_part(text: str) -> str:
-    """`text` with every character that a key cannot hold replaced by `_`."""
+    """Make `text` a valid part of a Dagster asset key, by replacing characters outside `[A-Za-z0-9_]` with `_`."""
     return _OTHER.sub("_", text) or "_"
 
 

@@ -61,7 +61,10 @@ class StartupLogger:
         self._polled = 0.0
 
     def __call__(self, step: str, detail: str) -> None:
-        """The progress callback of a launch. It is called many times a second."""
+        """Log a driver's startup step if it has changed, and poll for finished task recoveries if that is due.
+
+        The launcher calls this many times a second.
+        """
         if (step, detail) != self._step:
             self._step = (step, detail)
             self._log(f"{step}: {detail}")
@@ -141,7 +144,7 @@ def recover(
 
 
 def _is_desired(settings: Settings, registry: Registry, pipeline: str) -> bool:
-    """Whether the pipeline is still marked as running. It may have been stopped during the estimate."""
+    """Whether the pipeline is still marked as running. A user may have stopped it while its recovery was planned."""
     refresh(settings)
     row = registry.find(pipeline)
     return row is not None and row.desired == RUNNING

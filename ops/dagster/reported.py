@@ -32,11 +32,11 @@ class Reported:
     values: dict[str, Any] = field(default_factory=dict)
 
     def of(self, pipeline: Deployed) -> Reported:
-        """This materialization, or an empty one if it belongs to an earlier pipeline of the same name."""
+        """Return this materialization, or an empty one if it is from an earlier deployment of the pipeline's name."""
         return self if self.values.get(DEPLOYED_AT) == pipeline.deployed_at else Reported()
 
     def rows(self, label: str) -> list[dict[str, Any]]:
-        """The rows of a metadata table."""
+        """The rows of the table in this materialization's metadata entry `label`; empty if there is no such entry."""
         return [dict(record.data) for record in self.values[label].records] if label in self.values else []
 
 
@@ -51,14 +51,14 @@ def latest(instance: dg.DagsterInstance, keys: Sequence[dg.AssetKey]) -> dict[dg
 
 
 def version_tags(version: object) -> dict[str, str]:
-    """The tags that give an event its data version."""
+    """The Dagster tags that set `version` as an asset event's user-provided data version."""
     return {"dagster/data_version": str(version), "dagster/data_version_is_user_provided": "true"}
 
 
 def materialization(
     pipeline: Deployed, key: dg.AssetKey, version: object, metadata: dict[str, Any]
 ) -> dg.AssetMaterialization:
-    """A materialization with a data version, marked with the pipeline's deployment."""
+    """Build an asset materialization with a data version, and with the pipeline's deploy time in its metadata."""
     deployed_at = dg.MetadataValue.timestamp(pipeline.deployed_at)
     return dg.AssetMaterialization(key, metadata={**metadata, DEPLOYED_AT: deployed_at}, tags=version_tags(version))
 

@@ -67,9 +67,10 @@ def reset_op(context: dg.OpExecutionContext, config: ResetConfig) -> list[dict[s
 
 
 def _target(config: ResetConfig) -> "Target":
-    """The reset target.
+    """Convert the reset job's config to the position where the input starts again, such as a time or given offsets.
 
-    Raises `InvalidInput` if the field that `to` needs is missing, since its default would reprocess everything.
+    Raises `InvalidInput` if `to` is "time" or "offsets" and that value is missing, since its default would reprocess
+    everything.
     """
     from pipelines.admin.reset import Target
     from statestore.log.batch_log import slot_of_label

@@ -181,9 +181,9 @@ def _spawn(settings: Settings, registry: Registry, name: str, on_progress: Progr
 
 
 def _orphan(settings: Settings, registry: Registry, name: str) -> AdoptedProcess | None:
-    """A driver whose launcher was killed and that has not written its row yet.
+    """Find a driver process of the pipeline whose launcher was killed, and that has no registry row yet.
 
-    One older than `_LAUNCH_S` is ignored.
+    A process older than the launch timeout (`_LAUNCH_S`) is ignored.
     """
     driver = registry.driver(name)
     for pipeline, process in detached_drivers(settings.home):

@@ -26,7 +26,7 @@ _KEEPALIVE_S = 5.0
 
 
 class QueryIn(BaseModel):
-    """A statement that only reads."""
+    """A request to run one read-only SQL statement."""
 
     statement: str = Field(description="One SELECT, PRINT, SHOW or DESCRIBE statement.")
     properties: dict[str, str] = Field({}, description="What SET would set, such as `auto.offset.reset`.")

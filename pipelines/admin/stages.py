@@ -25,14 +25,14 @@ from statestore.timetravel.task_version import OutOfReach
 
 
 def stages_of(deployed: DeployedQuery, registry: Registry) -> list[DeployedQuery]:
-    """All stages of the query that this one belongs to."""
+    """The deployed stages of the query that the stage `deployed` belongs to, itself included."""
     if not deployed.stage.upstream and not deployed.stage.output.internal:
         return [deployed]
     return deployed_chains(registry.pipeline(deployed.pipeline))[deployed.stage.query]
 
 
 def rewrite_of(deployed: DeployedQuery, settings: Settings) -> Rewrite:
-    """A `Rewrite` of the stage, which replaces its current state in a Kafka transaction."""
+    """Create the object that replaces a stage's stored state in one Kafka transaction, under its driver's id."""
     snapshots = settings.snapshot_config()
     return Rewrite(
         settings.kafka_config(),
@@ -44,7 +44,7 @@ def rewrite_of(deployed: DeployedQuery, settings: Settings) -> Rewrite:
 
 
 def internal_end(deployed: DeployedQuery, admin: Admin) -> tuple[Range, ...]:
-    """The end offsets of the internal topic that this stage reads from the previous one, as empty ranges."""
+    """For each partition of the topic that feeds this stage from the previous one, an empty offset range at its end."""
     (name,) = (source.topic for source in deployed.stage.inputs)
     topic = admin.describe([name]).get(name)
     if topic is None:
@@ -91,14 +91,14 @@ class StageState:
         planned: Planned,
         records: Mapping[bytes, bytes],
     ) -> list[Rewritten]:
-        """Commit this state and the stores' `content` as the batch `planned`."""
+        """Commit new store entries (`content`) with these stream times, counters and watermarks, as batch `planned`."""
         records = {**records, DONE: encode(Done(planned.batch, self.progress))}
         group = names.group(deployed.pipeline, deployed.stage.name)
         return rewrite.commit(content, planned, records, group, orders=self.orders, notes=self.notes)
 
 
 def content_of(version: PastVersion, tasks: int) -> dict[int, Iterator[Entry]]:
-    """Each task's store entries, by task number. A stateless stage gets `tasks` empty iterators."""
+    """Each task's store entries as of a past batch, by task number. A stateless stage gets `tasks` empty iterators."""
     if version.deployed.stage.stateless:
         return {number: iter(()) for number in range(tasks)}
     return {past.spec.number: version.entries(past.spec) for past in version.cut.tasks}
@@ -107,7 +107,7 @@ def content_of(version: PastVersion, tasks: int) -> dict[int, Iterator[Entry]]:
 class QueryRewrite:
     """Coordinates replacing the state of all stages of a query, for a reset or rewind.
 
-    After `take`, `before` holds each stage's newest planned batch.
+    Once `take` has taken over the drivers' transactional ids, `before` holds each stage's newest planned batch.
     """
 
     def __init__(self, stages: Sequence[DeployedQuery], settings: Settings) -> None:
@@ -123,7 +123,10 @@ class QueryRewrite:
             self.before.append(log_of(deployed, self._settings).driver_log().planned)
 
     def own(self, command: str) -> None:
-        """Fence all drivers and tasks. Raises `Unavailable` if a batch was planned since `take`."""
+        """Fence the drivers and tasks of all the query's stages.
+
+        Raises `Unavailable` if a batch was planned since `take` took over the drivers' transactional ids.
+        """
         for deployed, rewrite, before in zip(self._stages, self._rewrites, self.before, strict=True):
             if rewrite.own({}).planned != before:
                 raise Unavailable(
@@ -138,7 +141,7 @@ class QueryRewrite:
         return 1 + max(-1 if planned is None else planned.batch for planned in self.before)
 
     def last_first(self, first: Planned) -> Iterator[tuple[int, Rewrite, Planned]]:
-        """Yield each stage's index, rewrite and new batch, in commit order: the last stage first."""
+        """Yield, last stage first, each stage's index, the object that replaces its state, and the batch to commit."""
         admin = Admin(self._settings.kafka_config())
         for number in range(len(self._stages) - 1, 0, -1):
             deployed = self._stages[number]

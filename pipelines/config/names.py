@@ -56,7 +56,7 @@ def replay_id(pipeline: str) -> str:
 
 
 def own_topics(pipeline: str, queries: Iterable[str]) -> set[str]:
-    """The state and dead-letter topics that only this pipeline may write.
+    """The topics that only this pipeline may write: its dead letters, their corrections, changelogs and batch logs.
 
     A query's changelog is named after the query.
     """

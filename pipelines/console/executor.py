@@ -126,7 +126,7 @@ class MetastoreExecutor:
     def execute_read_only(
         self, statement: t.Statement, properties: dict[str, str], catalogue: SnapshotCatalogue
     ) -> Result:
-        """Execute a read-only statement."""
+        """Execute a SHOW, DESCRIBE, EXPLAIN, SELECT or PRINT statement. Any other statement is rejected."""
         match statement:
             case t.Show():
                 desired = {row.name: row.desired for row in self._registry.pipelines()}

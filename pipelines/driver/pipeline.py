@@ -358,7 +358,7 @@ class PipelineDriver:
         return bool(self._startups) and self._stop.is_set()
 
     def _final_state(self) -> str:
-        """The state to record after a clean shutdown."""
+        """The driver's status to record in the registry after a clean shutdown."""
         return "stopped"
 
     def _error(self) -> BaseException | None:

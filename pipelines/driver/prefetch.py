@@ -42,7 +42,10 @@ class Prefetcher:
 
     @property
     def planned(self) -> Planned | None:
-        """The batch being prefetched, or None. Its plan must be written to the batch log before it commits."""
+        """The plan of the next batch if its Spark job was started early, else None.
+
+        The plan must be written to the batch log before that batch commits.
+        """
         return None if self._job is None else self._job.planned
 
     def begin(self, planned: Planned, stage: Callable[[], StagedBatch]) -> None:
@@ -71,5 +74,5 @@ class Prefetcher:
         log.info("cancelled the prefetch of the next batch", query=self._query, batch=job.planned.batch)
 
     def close(self) -> None:
-        """Shut down the prefetch thread without waiting."""
+        """Shut down the thread that starts the next batch's Spark job early, without waiting for it."""
         self._thread.shutdown(wait=False)

@@ -51,7 +51,11 @@ class _Goal:
 
 @dataclass(frozen=True)
 class Blocker:
-    """The query that is waited for, since when by the monotonic clock, and why its progress is unknown, if it is."""
+    """An upstream query that has not caught up yet.
+
+    `since` is the monotonic time since which it has been waited for. `error` says why its progress is unknown, if it
+    is.
+    """
 
     query: QueryNode
     since: float
@@ -74,7 +78,7 @@ class UpstreamWait:
         self._since = 0.0
 
     def begin(self, queries: Sequence[QueryNode], topics: Collection[str]) -> None:
-        """Start waiting for these queries to finish their current input, and for their results to be readable.
+        """Start waiting for upstream queries to process their current input, and for their output to be readable.
 
         It does not block. `queries` lists writers before their readers. Only results in `topics` are awaited.
         """

@@ -98,7 +98,10 @@ def run_backfill(
 
 
 def backfill_program(stage: Stage, period: Period, report: Callable[[int, ComparisonCounts], None]) -> Program:
-    """The program of a backfill. Every task runs, since one without rows may hold keys that must be deleted."""
+    """Build the execution steps that recompute an aggregation for a time range and correct its stored groups.
+
+    Every task runs, since one without rows may hold keys that must be deleted.
+    """
     query = single_query(stage)
     assert query is not None
     rows = require_time_group(query).rows(query, period.from_ms, period.to_ms)

@@ -27,7 +27,8 @@ _JOINED_BYTES = 4 * 1024 * 1024
 class Batch:
     """The input of one batch: the stage's input topics, the records to read, its time, and the poison records to skip.
 
-    `text_routing` is set if release 0.1.0 planned the batch; see `Reading`.
+    `text_routing` is set if release 0.1.0 planned the batch. Each dead letter then goes to the task that its text
+    hashes to.
     """
 
     topics: tuple[str, ...]
@@ -61,7 +62,10 @@ def _decode_internal(
 
 
 def _conformed(rows: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
-    """Cast rows to the schema. Rows that an earlier version left in the internal topic get a null headers column."""
+    """Cast rows read from the topic between two stages to `schema`.
+
+    Rows that an earlier release wrote without a headers column get a null one.
+    """
     if HEADERS in schema.names and HEADERS not in rows.schema.names:
         field = schema.field(HEADERS)
         rows = rows.add_column(schema.get_field_index(HEADERS), field, pa.nulls(len(rows), field.type))
@@ -70,9 +74,9 @@ def _conformed(rows: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
 
 @dataclass(frozen=True)
 class BranchReader:
-    """Reads and decodes one input branch of a program, and runs its steps up to the first that needs Spark.
+    """Reads and decodes the topics of one input path of a stage, and runs its steps up to the first that needs Spark.
 
-    `counted` are the inputs whose records it counts.
+    `counted` are the indexes of the input topics whose records this reader adds to the batch's record counts.
     """
 
     branch: Branch
@@ -80,7 +84,7 @@ class BranchReader:
 
     @classmethod
     def of(cls, program: Program, number: int) -> tuple[BranchReader, tuple[Segment, ...]]:
-        """Split a program's input branch into its reader and the segments from the first Spark segment on."""
+        """Split input path `number` into a reader that needs no Spark, and the steps from the first Spark step on."""
         branch = program.branches[number]
         arrow = tuple(takewhile(lambda segment: isinstance(segment, ArrowSegment), branch.segments))
         # Ports share a topic but not its rows. Any other input is counted by the first branch that reads it.
@@ -96,7 +100,7 @@ class BranchReader:
         return last.schema
 
     def rows(self, batch: Batch, parts: Sequence[SourcePart], count: Count) -> Iterator[pa.RecordBatch]:
-        """Read and decode the `parts` that belong to this branch's inputs."""
+        """Decode the offset ranges (`parts`) of this reader's input topics, and run its Arrow steps on them."""
         rows: Iterator[pa.RecordBatch] = chain.from_iterable(
             self._decoded(batch, number, [each.part for each in parts if each.input == number], count)
             for number in self.branch.inputs
@@ -120,7 +124,7 @@ class BranchReader:
 
 
 def without_records(blocks: Iterable[Records], places: set[tuple[int, int]], count: Count) -> Iterator[Records]:
-    """The records except those at these partitions and offsets, which are counted as bad."""
+    """Yield the blocks of Kafka records without those at the (partition, offset) `places`, which count as bad."""
     for records in blocks:
         offsets = pa.array([offset for partition, offset in places if partition == records.partition], pa.int64())
         kept = pc.invert(pc.is_in(records.offsets, value_set=offsets))

@@ -36,7 +36,7 @@ _JOB_ROWS, _JOB_BYTES = 50_000, 16 * 1024 * 1024
 
 
 class NotIsolated(Unavailable):
-    """Python code raised while the driver isolated rows. The cause is that exception."""
+    """Python code raised while the driver reran a failed batch to find its poison rows. The cause is that exception."""
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class Isolation:
 
 
 class IsolatingExecutor(LocalExecutor):
-    """Runs one batch segment by segment, and leaves out the rows on which a script's code fails.
+    """Reruns a failed batch in the driver step by step, and leaves out the rows on which a script's code fails.
 
     `failed` has those rows, by task.
     """
@@ -66,7 +66,8 @@ class IsolatingExecutor(LocalExecutor):
     def failing_records(self, batch: Batch, max_records: int) -> list[PoisonRecord]:
         """Find up to `max_records` source records on which the script's code fails before the shuffle.
 
-        Each of them fails alone. They are ordered by input, and then as the batch lists its offset ranges.
+        Each one fails even when processed alone. They are ordered by input topic, and then as the batch lists its
+        offset ranges.
         """
         found: list[PoisonRecord] = []
         for number in range(len(batch.topics)):
@@ -166,11 +167,11 @@ class IsolatingExecutor(LocalExecutor):
             kept = np.delete(kept, passing)
 
     def _require_cause_in_rows(self, segment: SparkSegment, rows: pa.Table, time: BatchTime) -> None:
-        """Raises if the segment fails without input, as it does for an error in the static side of a join."""
+        """Run a Spark step on zero rows, so that it raises if no row is to blame, e.g. a join's static side fails."""
         self._evaluate(segment, rows.slice(0, 0), time)
 
     def _shown(self, segment: SparkSegment, row: pa.Table, time: BatchTime) -> pa.RecordBatch:
-        """Return a failed row for its dead letter: with the script's own columns if possible, otherwise unchanged."""
+        """The failed row as its dead letter shows it: in the user's DataFrame columns if possible, else unchanged."""
         assert segment.user_code is not None
         view, found = segment.user_code.view(), row.combine_chunks().to_batches()
         if view is None:
@@ -197,7 +198,7 @@ def _grouped(blocks: Iterable[Records]) -> Iterator[list[Records]]:
 
 
 def _tables(batches: Iterable[pa.RecordBatch], *, split: bool) -> Iterator[pa.Table]:
-    """All rows as one table, or with `split` as several tables within the input limit of a job."""
+    """Collect the record batches into one table, or with `split` into tables small enough for one trial Spark job."""
     held: list[pa.RecordBatch] = []
     rows = size = 0
     for batch in batches:

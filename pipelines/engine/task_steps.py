@@ -1,4 +1,4 @@
-"""What a task runs after routing, cut at Spark segments into groups of steps that each run in one Python call."""
+"""Runs a task's steps after the shuffle. Consecutive steps that need no Spark form a group, run in one Python call."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from pipelines.operators.failed_rows import FailedRows
 
 @dataclass(frozen=True)
 class StepGroup:
-    """Steps that run in one Python call: group `number` of `groups`.
+    """Consecutive steps of a task that run in one Python call, between its Spark steps: group `number` of `groups`.
 
-    The last group stages its output rows; the others yield theirs.
-
-    forward: the port and `Branch.observe` by branch number, for the first group.
-    unhandled: the inputs whose poison records no decoder handles, for the last group.
+    The last group stages its output rows for the batch's commit; the others yield theirs.
+    forward: for the first group, the input paths whose rows go straight on to the next stage. Each has its logical
+        stream (port) in the topic between the stages, and an optional callback that sees the rows.
+    unhandled: for the last group, the inputs whose poison records no decoder turns into dead letters.
     """
 
     steps: tuple[ArrowSegment | Operator, ...]
@@ -52,7 +52,10 @@ class StepGroup:
         on_staged: Callable[[TaskResult], None],
         failed: FailedRows | None = None,
     ) -> Iterator[pa.RecordBatch]:
-        """Run the steps over one task's rows. The last group stages the dead letters of the `failed` rows."""
+        """Run this group's steps over one task's rows.
+
+        The task's last group also stages dead letters for the rows on which the script's code `failed`.
+        """
         rest = (each for each in inputs if each[1].num_rows)
         first = next(rest, None)
         refused = [r for r in batch.refused if r.input in self.unhandled and r.partition % self.tasks == task]
@@ -104,7 +107,7 @@ class StepGroup:
 
 
 def step_groups(program: Program, tasks: int, topic: str) -> list[StepGroup | SparkSegment]:
-    """Group a program's steps into runs that each execute in one Python call, separated by its Spark segments.
+    """Split a stage's steps after the shuffle into Spark steps and, between them, groups that run in one Python call.
 
     The first and the last item is always a group, which may have no steps.
     """

@@ -47,7 +47,7 @@ class Change:
     body: Any = None
 
     def to_json(self) -> list[Any]:
-        """The change in the log's JSON form."""
+        """This change of a definition as the command log stores it: `[op, kind, name, body]`; a drop has no body."""
         return [self.op, self.kind, self.name] if self.op == "drop" else [self.op, self.kind, self.name, self.body]
 
 
@@ -62,7 +62,7 @@ def drop(kind: str, name: str) -> Change:
 
 
 def is_code_of(pipeline: str, name: str) -> bool:
-    """Whether the `code` definition with this name holds a version of the pipeline's script."""
+    """Whether `name`, the name of a script version stored in the metastore, belongs to this pipeline."""
     return name.partition("/")[0] == pipeline
 
 
@@ -93,11 +93,11 @@ class Command:
 
     @property
     def head(self) -> Head:
-        """The chain head that this command must directly follow."""
+        """The place in the log's hash chain that this command claims: its sequence number and the previous hash."""
         return Head(self.sequence, self.previous)
 
     def after(self, head: Head) -> Command:
-        """A copy of the command that directly follows `head`."""
+        """Copy the command with the sequence number and previous hash that append it to the log at `head`."""
         return replace(self, sequence=head.sequence, previous=head.hash)
 
 

@@ -82,7 +82,7 @@ class CommandLog:
     def produce(
         self, producer: TransactionalProducer, value: bytes, key: str, on_offset: Callable[[int], None]
     ) -> None:
-        """Queue one command; `on_offset` is called from `flush`."""
+        """Produce one command record to the command topic. The producer's `flush` calls `on_offset` with its offset."""
         producer.produce(self.topic_name, partition=0, key=key.encode(), value=value, on_offset=on_offset)
 
     def trim(self, *, before: int) -> None:

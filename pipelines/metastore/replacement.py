@@ -47,7 +47,10 @@ def _stages(entries: Iterable[dict[str, str]]) -> list[Stage]:
 
 
 def stage_changes(body: Body, wanted: Sequence[Stage], *, stored: Sequence[Stage] | None = None) -> list[QueryChange]:
-    """How each query changes if `wanted` replaces the deployed stages. `stored` overrides the stages in `body`."""
+    """Compare a pipeline's deployed stages with the new ones (`wanted`), and return how each query changes.
+
+    The deployed stages come from the pipeline's stored definition `body`, unless `stored` gives them.
+    """
     running = {stage.query for stage in _stages(body["queries"])}
     changes = compare(by_query(_stages(all_entries(body)) if stored is None else stored), by_query(wanted))
     return [change for change in changes if change.change != REMOVED or change.query in running]
@@ -56,7 +59,10 @@ def stage_changes(body: Body, wanted: Sequence[Stage], *, stored: Sequence[Stage
 def sql_changes(
     pipeline: str, body: Body, sql: str, default_tasks: int, topics: ResultTopics | None = None
 ) -> tuple[Pipeline, list[QueryChange]]:
-    """Parse the new SQL, and return it with the change to each query. Raises `SqlError`."""
+    """Parse the SQL that is to replace a deployed pipeline's. Returns the parsed pipeline and how each query changes.
+
+    Raises `SqlError`.
+    """
     stored = {stage.name: stage for stage in _stages(all_entries(body))}
     # State cannot move between tasks, so the current `tasks` setting does not apply.
     tasks = next((stage.tasks for stage in stored.values() if not stage.stateless), default_tasks)
@@ -76,7 +82,7 @@ def sql_changes(
 
 
 def require_compatible(pipeline: str, changes: Sequence[QueryChange]) -> None:
-    """Raises `InvalidInput` if a query would need a rebuild."""
+    """Raise `InvalidInput` if the new version of any query cannot continue with its deployed state."""
     rejected = [change for change in changes if change.change == INCOMPATIBLE]
     if rejected:
         raise InvalidInput(
@@ -113,5 +119,5 @@ def with_changes(pipeline: str, body: Body, changes: Sequence[QueryChange], crea
 
 
 def next_revision(body: Body) -> Body:
-    """The body with its revision incremented."""
+    """A copy of a pipeline's stored definition with its revision number incremented."""
     return {**body, "revision": body.get("revision", 1) + 1}

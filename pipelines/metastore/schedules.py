@@ -43,16 +43,16 @@ class BackfillSchedule:
         return f"{self.lookback_hours}h" if hours else f"{days}d"
 
     def describe(self) -> str:
-        """A one-line description for users."""
+        """Describe the backfill schedule in one line for users: its cron, time zone, look-back and tables."""
         tables = ", ".join(self.queries) or "every table grouped by time"
         return f"at '{self.cron}' ({self.timezone}), recompute the last {self.lookback} of {tables}"
 
     def to_json(self) -> dict[str, Any]:
-        """The fields as users give them, for HTTP and `--json`."""
+        """The backfill schedule in the form that users give it, for HTTP and `--json`. The look-back is a string."""
         return {"cron": self.cron, "timezone": self.timezone, "lookback": self.lookback, "queries": list(self.queries)}
 
     def stored(self) -> dict[str, Any]:
-        """The fields as the command log holds them."""
+        """The backfill schedule as the command log stores it, with the look-back in hours."""
         return {**asdict(self), "queries": list(self.queries)}
 
     def select(self, queries: Sequence[Query]) -> list[Query]:
@@ -69,7 +69,7 @@ class BackfillSchedule:
         return from_ms // unit_ms * unit_ms, -(-at_ms // unit_ms) * unit_ms
 
     def warnings(self, queries: Sequence[Query]) -> list[str]:
-        """Reasons why the schedule corrects less than its look-back suggests."""
+        """A warning for each scheduled query that keeps its windows for less time than the backfill looks back."""
         return [
             f"{query.name} keeps its windows for {query.window.retention_ms / HOUR_MS:g} h, which is less than the "
             f"look-back of {self.lookback}. Older windows cannot be corrected; RETENTION in the WINDOW clause sets this."

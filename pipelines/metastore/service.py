@@ -91,9 +91,9 @@ class Outcome:
 
 
 class _Written(NamedTuple):
-    """The committed records, and the projection's position when they were validated.
+    """Records committed to the command log, and the local database's position in that log when they were validated.
 
-    `dropped` names the `dropped` definitions they add, which list the topics and groups to delete.
+    `dropped` names the cleanup entries that they add. Each lists a dropped pipeline's topics and groups to delete.
     """
 
     records: list[Record]
@@ -203,7 +203,10 @@ class Metastore:
         return outcome
 
     def _earlier(self, statement: Statement) -> dict[str, Any] | None:
-        """The definition whose inferred columns a deployment keeps: the pipeline of the same name, or a clone's origin."""
+        """The stored pipeline whose columns, inferred from the Schema Registry, a deploy statement keeps; or None.
+
+        That is the pipeline of the same name, or else the one that is being cloned.
+        """
         if statement.kind != DEPLOY or not names_schema_format(statement.text):
             return None
         self.refresh()
@@ -212,10 +215,10 @@ class Metastore:
             return found or snapshot.get(PIPELINE, statement.origin)
 
     def _pending_cleanup(self, statement: Statement, outcome: Outcome) -> list[str]:
-        """The `dropped` definitions to clean up for a resent statement, whose first attempt may have crashed before its
-        cleanup.
+        """For a resent statement, the names of the entries that list dropped pipelines' topics and groups to delete.
 
-        It is no longer known which of them the statement added. Cleanup is idempotent, so all are returned.
+        The first attempt may have crashed before deleting them, and it is no longer known which entries it added.
+        Cleanup is idempotent, so all are returned.
         """
         if not outcome.repeated or statement.kind not in (DROP, SQL):
             return []
@@ -259,7 +262,7 @@ class Metastore:
     def _apply_written(self, outcome: Outcome, written: _Written | None) -> Outcome:
         """Apply records just committed to the command log to the local database.
 
-        A database error only sets `applied` to False.
+        A database error is not raised: it is logged, and the returned outcome has `applied` set to False.
         """
         fault = None
         try:
@@ -314,7 +317,10 @@ class Metastore:
             raise _with_outcome(error, key, unknown) from error
 
     def _attempt(self, statement: Statement, key: str) -> _Done:
-        """Try once to validate the statement and commit its command to the log. The module docstring lists the steps."""
+        """Try once to commit a statement: fence other writers, then validate it and write its command in a transaction.
+
+        The module docstring lists the steps.
+        """
         self._make_log()
         with self._write_lock():
             reach("statement.before-init")
@@ -365,7 +371,7 @@ class Metastore:
     def _commit(
         self, producer: TransactionalProducer, values: list[bytes], key: str, *, kind: str = "statement"
     ) -> list[Record]:
-        """Produce the values and commit. Returns the records with their offsets."""
+        """Produce serialized commands to the command topic and commit. Returns the records with their offsets."""
         offsets: list[int] = []
         for value in values:
             self.log.produce(producer, value, key, offsets.append)  # 7
@@ -389,7 +395,7 @@ class Metastore:
     def preview_restore(self, path: Path) -> RestoreEffect:
         """Show, without changing anything, which locally known pipelines a restore of the backup would stop and start.
 
-        Raises the same errors.
+        Like the restore itself, it raises if the backup file is unreadable or cannot be restored to this service.
         """
         found = backup.load(path)
         backup.require_restorable(self.log, found, self.service)
@@ -404,14 +410,14 @@ class Metastore:
             backup.restore_file(self.log, self._follower, found, self.service)
 
     def restore_from_here(self) -> None:
-        """Replace the log by a checkpoint of this machine's projection."""
+        """Replace the command log with a checkpoint of the definitions in this machine's database."""
         with self._write_lock():
             backup.restore_projection(self.log, self._follower, self.projection)
 
     def rebuild(self, *, accept_loss: bool = False) -> Fault | None:
-        """Rebuild the projection from the log.
+        """Rebuild the local database of definitions by replaying the command log.
 
-        If the log lacks applied commands, return a fault unless `accept_loss` is set.
+        If the log lacks commands that the database has already applied, return a fault unless `accept_loss` is set.
         """
         topic = self.log.topic()
         if topic is None:
@@ -460,7 +466,7 @@ class Metastore:
 
 
 def newest_checkpoint(log: CommandLog, start: int, end: int) -> int | None:
-    """Offset of the first part of the newest checkpoint."""
+    """The offset of the first record of the command log's newest checkpoint (a copy of all definitions), or None."""
     found = None
     for record in log.read(start, end):
         # Parsing every command's JSON would dominate the run time.
@@ -525,7 +531,7 @@ def _repeated(known: Applied, statement: Statement) -> Outcome:
 
 
 def _with_outcome(error: Unavailable, key: str, unknown: bool) -> Unavailable:
-    """Add to the error whether the statement may have been written.
+    """A copy of the error that says whether the statement may have reached the command log, and how to resend it.
 
     `unknown` means that a commit was not acknowledged.
     """

@@ -64,12 +64,12 @@ class Buffers:
         return pa.record_batch([*groups, *fields], schema=self.schema)
 
     def values(self, rows: pa.Table) -> pa.BinaryArray:
-        """Encode the rows' buffers as store values."""
+        """Encode each row's Spark aggregation buffer, the columns after the grouping keys, as a store value."""
         encode = encode_rows if self.layouts is None else self.layouts.encode
         return encode(rows.columns[self.keys :], len(rows))
 
     def expired(self, rows: pa.Table | pa.RecordBatch, context: TaskContext) -> pa.BooleanArray:
-        """Whether this batch's watermark has passed each row."""
+        """A mask of the rows whose event time is at or before this batch's eviction watermark."""
         assert self.time is not None
         return pc.less_equal(event_times(rows.column(self.time)), self.watermarks.evict_us(context))
 
@@ -111,10 +111,10 @@ class RestoreBuffers:
 
 @dataclass(frozen=True)
 class SaveBuffers:
-    """Stores merged buffers, one row per group, and yields those that the output mode asks for.
+    """Stores Spark's merged aggregation buffers, one row per group, and yields those that the output mode asks for.
 
-    `updates_max` must be at least `RestoreBuffers.evicted_max`. Both go by key order, so a group's update is then
-    emitted before it is evicted.
+    `updates_max`, the limit on deferred updates emitted per batch, must be at least the limit on evictions per batch
+    (`RestoreBuffers.evicted_max`). Both go by key order, so a group's update is then emitted before it is evicted.
     """
 
     buffers: Buffers
@@ -150,7 +150,10 @@ class SaveBuffers:
             yield self._other_groups(store, keys, rows, context)
 
     def _earlier_updates(self, changed: Store, yielded: pa.BinaryArray, context: TaskContext) -> pa.BinaryArray:
-        """Remove and return the next keys that changed in this trigger, without those that this batch has `yielded`."""
+        """Dequeue up to `updates_max` group keys that changed earlier in this trigger and have yet to be emitted.
+
+        Keys that this batch has already emitted (`yielded`) are left out.
+        """
         listed = _first_entries(changed, self.updates_max + 1).column("key").combine_chunks()
         keys, has_more = listed[: self.updates_max], len(listed) > self.updates_max
         context.notes[_UPDATES] = int(has_more)
@@ -178,7 +181,10 @@ class SaveBuffers:
         return stored
 
     def not_replaced(self, stored: pa.RecordBatch, merged: pa.Table) -> pa.RecordBatch:
-        """The `stored` rows that this batch has not superseded. Their keys are not among the `merged` rows."""
+        """The `stored` groups that this batch's `merged` groups do not supersede.
+
+        Here that is all of them, because the caller has left out equal keys. Session windows override this.
+        """
         return stored
 
 

@@ -24,7 +24,7 @@ def sortable(numbers: Ints) -> pa.BinaryArray:
 
 
 def number_at(keys: pa.BinaryArray, from_end: int) -> Ints:
-    """Decode the `sortable` number that begins `from_end` bytes before the end of each key."""
+    """Decode the order-preserving 8-byte integer that begins `from_end` bytes before the end of each store key."""
     if not len(keys):
         return np.zeros(0, np.int64)
     _, ends, data = keys.buffers()
@@ -50,7 +50,7 @@ def split_delimited(values: pa.BinaryArray) -> tuple[pa.BinaryArray, pa.BinaryAr
 
 
 def joined(*parts: pa.BinaryArray | bytes) -> pa.BinaryArray:
-    """Concatenate the parts of each row. The result is null if any part is."""
+    """Concatenate binary columns and constant bytes row by row. A row's result is null if any of its parts is."""
     return pc.binary_join_element_wise(*parts, b"")
 
 

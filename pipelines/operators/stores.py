@@ -14,7 +14,7 @@ _NOTHING = pa.scalar(b"", pa.binary())
 
 
 class RawState(Protocol):
-    """A task's entries as they are stored: every value begins with an 8-byte timestamp."""
+    """Batched access to a task's state in its stored form, where every value begins with an 8-byte timestamp."""
 
     def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
         """The committed values of the keys, null where there is none."""
@@ -36,7 +36,10 @@ class RawState(Protocol):
 
 
 class Store:
-    """One named store, with plain keys and values. `time_ms` is the timestamp of what is written."""
+    """An operator's view of one named state store, which hides the stored key prefix and value timestamp.
+
+    `time_ms` is the timestamp given to the values that it writes.
+    """
 
     def __init__(self, name: str, state: RawState, time_ms: int) -> None:
         self._prefix = store_prefix(name)

@@ -56,7 +56,7 @@ class AggregateReader:
         self._prefix = store_prefix(aggregate["store"])
 
     def scan(self) -> Iterator[Row]:
-        """Every group, task by task."""
+        """Yield a row for every group in the aggregation's state, task by task."""
         return self._scanned({})
 
     def find(self, text: str) -> Iterator[Row]:

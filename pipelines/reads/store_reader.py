@@ -58,7 +58,10 @@ class Row:
 
 
 def find_store(registry: Registry, store: str, also: Sequence[str] = ()) -> tuple[PipelineDefinition, DeployedQuery]:
-    """The pipeline and query of a store named `store` or `pipeline.store`. Raises `InvalidInput`, which lists `also`."""
+    """Find the pipeline and query that own the store named `store` or `pipeline.store`.
+
+    Raises `InvalidInput` if it is unknown or ambiguous. The error lists the known stores and the names in `also`.
+    """
     pipeline, _, name = store.rpartition(".")
     found = [
         (row, deployed)

@@ -42,7 +42,7 @@ class QueryRecord:
     stages: the names of its stages, in order. None for a query on Spark.
     is_bounded: its trigger is `once` or `availableNow`.
     writes: kind, target, guarantee and reason of each write that its `foreachBatch` function was seen to make.
-    repeated_writes: kind, target and count of the writes that replays made again in doubt.
+    repeated_writes: kind, target and count of the writes that a retried batch repeated, and so may have duplicated.
     latest_offsets: the topics that it reads from `latest`, each with its end offsets when the query was registered.
         None if an earlier release registered it.
     """
@@ -72,7 +72,7 @@ class QueryRecord:
 
     @property
     def guarantees(self) -> str:
-        """The guarantee with its reason, for display."""
+        """The query's delivery guarantee, such as exactly once, followed by its reason, for display."""
         return ": ".join(filter(None, (self.guarantee, self.guarantee_reason)))
 
 
@@ -103,7 +103,7 @@ class Script:
 
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> Script:
-        """Inverse of `to_json`."""
+        """Rebuild a deployed script's definition from its JSON form in the metastore."""
         parts = {
             "packages": Packages(**_tupled(fields["packages"])),
             "queries": tuple(QueryRecord(**_tupled(query)) for query in fields["queries"]),

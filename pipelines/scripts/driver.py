@@ -202,9 +202,9 @@ class ScriptDriver(PipelineDriver):
             self._heartbeat.beat_now()
 
     def _error(self, *, patient: bool = False) -> BaseException | None:
-        """The error with which the driver should exit, if any.
+        """The error with which the driver should exit, if any: it was fenced, or a query or the script failed.
 
-        If `patient`, the script still has time to restart a query that has just failed.
+        With `patient`, a query that has just failed is ignored for a few seconds, so that the script can restart it.
         """
         if self._is_replaced:
             return Fenced("a newer driver has taken over the pipeline", pipeline=self.name)
@@ -234,7 +234,10 @@ class ScriptDriver(PipelineDriver):
         log.info("the script has finished", pipeline=self.name)
 
     def _run_to_end(self) -> None:
-        """Whenever the script waits, process all input and stop its queries. It may then go on and start others."""
+        """Drive a run to the end of the input: whenever the script blocks, let its queries catch up, then stop them.
+
+        The script may then go on and start other queries.
+        """
         queries, idle_s, last_start = self._queries, 0.0, None
         while not self._drained.wait(_POLL_S):
             if queries.last_start != last_start:

@@ -84,9 +84,10 @@ def read_checkpoint(session: SparkSession, location: str, written: Callable[[], 
 def continuation(
     inputs: Sequence[StageInput], checkpoint: SparkCheckpoint | None, start_from: str
 ) -> tuple[int, dict[str, int]]:
-    """The sink's first batch id, and the end offsets of that batch by slot if they are fixed.
+    """The first batch id that the sink gets when a query continues from a Spark checkpoint, and where that batch ends.
 
-    A sink may skip a batch id that it has seen. So the id of Spark's uncommitted batch is used only for the same records.
+    The end offsets, by input partition, are empty unless the batch repeats one that Spark planned but did not commit. A
+    sink may skip a batch id that it has seen, so that batch's id is reused only for the same records.
     """
     if checkpoint is None or not checkpoint.planned:
         return 0 if checkpoint is None else checkpoint.next_batch, {}
@@ -116,7 +117,10 @@ def with_starts(
     admin: Admin,
     latest: Callable[[str], Sequence[int]],
 ) -> tuple[StageInput, ...]:
-    """The inputs with their first offsets. Raises `InvalidInput` for a checkpoint with state, unless `start_from` is given."""
+    """Set each input topic's starting offsets, from the query's Spark checkpoint or else its source options.
+
+    Raises `InvalidInput` if the checkpoint has Spark state, which cannot be imported, and `start_from` is not given.
+    """
     if checkpoint is not None and checkpoint.has_state and not start_from:
         raise InvalidInput(
             "the query's checkpointLocation holds Spark's state, which Rollforward cannot import",

@@ -103,7 +103,7 @@ class Archive:
         return {partition: (pieces[0].start, pieces[-1].end) for partition, pieces in found.items() if pieces}
 
     def last(self, pieces: list[ArchiveFile], begin: int) -> Record | None:
-        """The last record of these files, without its headers; None if none has an offset from `begin` on."""
+        """The last record in these archive files, without headers; None if none is at or after offset `begin`."""
         for piece in reversed(pieces):
             if piece.end <= begin:
                 break

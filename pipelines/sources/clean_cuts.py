@@ -1,4 +1,4 @@
-"""Cuts inputs at one event time when some of them are result topics, whose partitions are out of time order.
+"""Ends a batch at one event time in all inputs, even if some are other queries' output and so out of time order.
 
     offset  0  1  2  3  4  5  6  7
     time    1  4  2  3  5  8  6  7        two upstream batches, each written by two tasks
@@ -22,12 +22,12 @@ Offsets = Mapping[int, int]
 
 
 class CleanCuts:
-    """Finds "clean" event times: those at which every out-of-order partition splits into earlier and later records.
+    """Finds "clean" event times: those at which one offset in each partition separates earlier from later records.
 
-    It looks at the unread records from the offsets `at` up to `ends`, and also finds the offsets of such a split.
-
-    derived: the numbers of the inputs that other queries write.
-    limit: the most offsets of those inputs that are read ahead, and that one cut may take.
+    A batch can end at such a time even if its input is out of time order. This looks at the unread records from the
+    offsets `at` up to `ends`, and also finds the separating offsets.
+    derived: the indexes of the input topics that other queries write.
+    limit: the most offsets of those inputs that are read ahead, and that one batch may take.
     """
 
     def __init__(self, sources: StageSources, derived: frozenset[int], at: Offsets, ends: Offsets, limit: int) -> None:
@@ -49,17 +49,17 @@ class CleanCuts:
         self._lows, self._highs = _merged(np.concatenate(lows), np.concatenate(highs))
 
     def newest(self) -> int:
-        """The largest event time at the end of the unread records; -1 if there is none."""
+        """The largest event time among the records read ahead and the last unread ones of ordered partitions, or -1."""
         tails = (self._sources.newest_time(slot, self._ends[slot], since=self._at[slot]) for slot in self._ordered)
         return max([self._newest, *tails])
 
     def clean_before(self, time_ms: int) -> int:
-        """Return the latest event time up to `time_ms` that splits each partition into earlier and later records."""
+        """The latest event time up to `time_ms` where one offset per partition splits earlier from later records."""
         span = self._span(time_ms)
         return time_ms if span is None else int(self._lows[span])
 
     def clean_after(self, time_ms: int) -> int:
-        """Return the first event time from `time_ms` on that splits each partition into earlier and later records."""
+        """The first event time from `time_ms` on where one offset per partition splits earlier from later records."""
         span = self._span(time_ms)
         return time_ms if span is None else int(self._highs[span]) + 1
 
@@ -70,7 +70,7 @@ class CleanCuts:
     def cut(self, time_ms: int, max_offsets: int | None = None) -> dict[int, int]:
         """Return, by input and partition, the end offset of a batch that takes every record before this event time.
 
-        It is exact up to `max_offsets` offsets.
+        `max_offsets` limits how far ahead the time-ordered partitions are searched; the result is exact within it.
         """
         found = dict(self._ends)
         if self._ordered:
@@ -83,7 +83,7 @@ class CleanCuts:
 
 
 def _merged(lows: np.ndarray, highs: np.ndarray) -> Timed:
-    """The union of the spans from `lows`, exclusive, to `highs`, inclusive, in order."""
+    """Merge the overlapping intervals among `(lows[i], highs[i]]`, and return the sorted lows and highs."""
     if not len(lows):
         return lows, highs
     order = np.argsort(lows, kind="stable")

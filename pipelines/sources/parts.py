@@ -17,7 +17,7 @@ class Part(Protocol):
 
     @property
     def size(self) -> int:
-        """The number of records, or of offsets as an estimate of it."""
+        """The number of records in this share of a partition, or the length of its offset range as an estimate."""
         ...
 
     def records(self) -> Iterator[Records]:

@@ -48,7 +48,7 @@ class Cached(Kind):
 
     @property
     def cached(self) -> Namespace:
-        """The store's part of the cache. Raises `InvalidStateStore` if the store is not open."""
+        """This store's entries in the shared record cache. Raises `InvalidStateStore` if the store is not open."""
         if self._namespace is None:
             raise InvalidStateStore("store is not open", store=self._name)
         return self._namespace

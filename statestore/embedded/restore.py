@@ -210,7 +210,10 @@ class _Age:
 
     @classmethod
     def of(cls, kind: Kind, plan: RestorePlan, changelog: Changelog, read_at: Moment) -> _Age:
-        """Measure age from the local store's last write if the restore starts from it, and otherwise from `read_at`."""
+        """Start tracking the age of the state that a restore begins with, for the tombstone retention check.
+
+        It counts from the local store's last write if that store is rolled forward, and otherwise from `read_at`.
+        """
         local_ms = kind.committed_version.written_at_ms
         return cls(changelog, local_ms if plan.way is Strategy.ROLL_FORWARD else read_at.at_ms, read_at)
 

@@ -69,7 +69,7 @@ class VerificationResult:
 
     @property
     def differs(self) -> bool:
-        """Whether the verification failed."""
+        """Whether the verification found a wrong store checksum or any mismatched key."""
         return self.digest_differs or self.mismatch_count > 0
 
     def to_json(self) -> dict[str, Any]:
@@ -202,7 +202,10 @@ def _by_digest(spec: TaskSpec, database: TaskDatabase, past: TaskVersions, batch
 def _replay(
     spec: TaskSpec, reader: Reader, expected: TaskDatabase, offset: int, percent: float, on_progress: Progress
 ) -> set[bytes]:
-    """Replay the changelog up to `offset` into `expected`. Returns the sampled keys that have later records."""
+    """Replay the changelog's sampled keys, up to `offset`, into the scratch database `expected`.
+
+    Returns the sampled keys that also have records at or after that offset.
+    """
     topic, changed, placement = spec.store.changelog_topic, set[bytes](), Placement(spec.store)
     first, end = reader.begin_and_end(topic, spec.number)
     for chunk in reader.read(topic, spec.number, start=first, end=end):

@@ -40,7 +40,7 @@ class Version:
 
 @dataclass(frozen=True)
 class Tail:
-    """The changelog that a version has to catch up with: its topic id, log start offset and tombstone retention."""
+    """The changelog from which a local store or snapshot must catch up: topic id, log start and tombstone retention."""
 
     topic_id: str
     first: int
@@ -51,10 +51,10 @@ class Tail:
 def why_not_from(
     what: str, at: ChangelogPosition, written_at_ms: int, tail: Tail, *, ahead: str, is_current: bool
 ) -> str:
-    """Why a version cannot be brought up to date from the changelog, or "" if it can.
+    """Why a local store or snapshot cannot be brought up to date from the changelog, or "" if it can.
 
-    ahead: a message if the version is ahead of the last commit, else empty.
-    is_current: the version is at the last commit, and so needs no replay.
+    ahead: a message if it is ahead of the task's last commit, else empty.
+    is_current: it is at the last commit, and so needs no replay.
     """
     if at.topic_id != tail.topic_id:
         return f"{what} belongs to another changelog topic"
@@ -102,7 +102,7 @@ def has_state_ahead(spec: TaskSpec, facts: RecoveryFacts) -> bool:
 
 
 def _ahead_of(spec: TaskSpec, facts: RecoveryFacts) -> list[int]:
-    """The batch numbers of this changelog's snapshots and local store that are ahead of the last commit."""
+    """The batch numbers of the task's snapshots and local store that are ahead of its last commit in Kafka."""
     local = _local_ahead(spec, facts)
     return [*facts.ahead] if local is None else [*facts.ahead, local]
 
@@ -145,7 +145,10 @@ def require_no_lost_commits(spec: TaskSpec, facts: RecoveryFacts, progress: Task
 
 
 def _evidence_of_loss(spec: TaskSpec, facts: RecoveryFacts, lost: list[int]) -> dict[str, Any]:
-    """The error fields that show that batches were lost. Fields with no evidence are left out."""
+    """Build the fields of the error that Kafka has lost commits: the store, snapshots or record that prove it.
+
+    Fields with no evidence are left out.
+    """
     evidence = {
         "ahead": max(lost, default=None),
         "local": spec.folder if _local_ahead(spec, facts) in lost else None,
@@ -156,7 +159,7 @@ def _evidence_of_loss(spec: TaskSpec, facts: RecoveryFacts, lost: list[int]) -> 
 
 
 def why_not_version(version: Version, facts: RecoveryFacts, committed: ChangelogPosition) -> str:
-    """Why recovery cannot start from this version, or "" if it can."""
+    """Why recovery cannot start from this local store or snapshot (`version`), or "" if it can."""
     assert facts.position is not None
     position = facts.position
     ahead = ""
@@ -172,7 +175,7 @@ def why_not_version(version: Version, facts: RecoveryFacts, committed: Changelog
 def why_not_local(spec: TaskSpec, facts: RecoveryFacts, committed: ChangelogPosition) -> str:
     """Why recovery cannot start from the local store, or "" if it can.
 
-    The plan hash is not compared, because a changelog's records keep their meaning when the query's code changes.
+    The hash of the query's plan is not compared, because changelog records keep their meaning when its code changes.
     """
     checkpoint = facts.checkpoint
     if checkpoint is None or spec.store.name not in checkpoint.stores:
@@ -206,7 +209,7 @@ def why_not_snapshot(spec: TaskSpec, manifest: Manifest, facts: RecoveryFacts, c
 
 
 def why_snapshot_diverged(spec: TaskSpec, manifest: Manifest, facts: RecoveryFacts) -> str:
-    """How the snapshot diverges from the committed history; "" if it does not, or if no commit record shows it."""
+    """Why the snapshot contradicts the task's commit records in Kafka, or "" if none of them shows that it does."""
     if spec.store.name not in manifest.stores:
         return ""
     return _why_diverged(_version_of(spec, manifest), spec, facts.positions)
@@ -218,7 +221,7 @@ def _version_of(spec: TaskSpec, manifest: Manifest) -> Version:
 
 
 def _why_diverged(version: Version, spec: TaskSpec, known: Iterable[CommitRecord]) -> str:
-    """How the version contradicts the `known` commit records, or "" if it does not.
+    """How a local store or snapshot (`version`) contradicts the task's `known` commit records, or "" if it does not.
 
     After Kafka was restored to an earlier state, or lost the end of a log, batch numbers are reused for different
     batches. Within one history a batch has one checksum and offset, and a later batch never ends at a lower offset.

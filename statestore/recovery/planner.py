@@ -130,7 +130,7 @@ def all_strategies(spec: TaskSpec, facts: RecoveryFacts) -> tuple[StrategyOption
 
 
 def all_rejected(error: Unrecoverable) -> tuple[StrategyOption, ...]:
-    """Every strategy, each rejected with the message of an error that rules out all of them."""
+    """List every recovery strategy as rejected, with the message of an error that rules out all of them."""
     return tuple(StrategyOption(way, error.message) for way in Strategy)
 
 
@@ -188,7 +188,7 @@ def _plan(
 
 
 def _as_reported(option: StrategyOption, best: StrategyOption) -> StrategyOption:
-    """The option as it is reported: marked as chosen, or with the reason that it was not."""
+    """A recovery option as the plan reports it: marked as chosen if it is `best`, else with the reason it lost."""
     if option is best:
         return StrategyOption(**{**vars(option), "chosen": True})
     if option.refused:
@@ -232,7 +232,7 @@ def _local(spec: TaskSpec, facts: RecoveryFacts, committed: ChangelogPosition) -
 
 
 def _snapshots(spec: TaskSpec, facts: RecoveryFacts, committed: ChangelogPosition) -> list[StrategyOption]:
-    """Options for the snapshots, newest first, up to the first usable one.
+    """Evaluate each snapshot as a starting point for recovery, newest first, up to the first usable one.
 
     Older ones would only need a longer replay.
     """

@@ -30,7 +30,7 @@ class Snapshots:
             return self._objects
 
     def connect(self) -> None:
-        """Connect ahead of the first use.
+        """Connect to the snapshots' object storage ahead of its first use.
 
         Errors are ignored here, and are raised again by the call that needs the storage.
         """
@@ -42,7 +42,7 @@ class Snapshots:
         return Repository(self.objects, layout_of(spec, batches_topic_id))
 
     def close(self) -> None:
-        """Release connections."""
+        """Close the connection to the snapshots' object storage, if it is open."""
         with self._lock:
             if self._objects is not None:
                 self._objects.close()

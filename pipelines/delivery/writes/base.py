@@ -26,13 +26,13 @@ _HOUSEKEEPING_S = 24 * 3600.0
 
 @dataclass
 class Write:
-    """A call of Spark's batch writer.
+    """One batch write that a `foreachBatch` function asked Spark for, with the settings of its `DataFrameWriter`.
 
     format, mode: in lower case. The mode of a write that must create its target is "error".
-    options: with their names as given, because JDBC drivers mind the case.
+    options: with their names as given, because they are case-sensitive for JDBC drivers.
     layout: calls of `partitionBy` and the like, with their JVM arguments.
     table: the name of a catalog table. `is_insert`: the call is `insertInto`.
-    plain: makes the write as the function asked for it. It takes another frame, and additional options.
+    plain: runs the write through Spark unchanged. It optionally takes another DataFrame and additional options.
     """
 
     frame: DataFrame
@@ -50,11 +50,11 @@ class Write:
 
     @property
     def looks_for_rows(self) -> bool:
-        """Whether a replay writes an append again if the rows that it had committed were deleted or changed since."""
+        """Whether a retried batch repeats an already committed append if its rows were deleted or changed since."""
         return self.option("rollforward.restoredeleted").lower() != "false"
 
     def writer(self, frame: DataFrame, *, without: tuple[str, ...] = ()) -> Any:
-        """A JVM writer that appends `frame` with this write's format, layout and options, except some."""
+        """A JVM writer that appends `frame` with this write's format, partitioning and options, except `without`."""
         options = {name: value for name, value in self.options.items() if name.lower() not in without}
         writer = frame._jdf.write().format(self.format).mode("append")
         for name, value in options.items():
@@ -64,9 +64,7 @@ class Write:
         return writer
 
     def destination(self, kept: dict[object, Any]) -> tuple[str, str, str]:
-        """The kind of target, the name that identifies the destination within that kind, and the destination's display
-        name.
-        """
+        """Identify where the write goes: (kind such as "jdbc" or "delta", its table, topic or path, display name)."""
         if self.table is not None:
             return "delta" if self._provider(self.table, kept) == "delta" else "table", self.table, self.table
         if self.format == "jdbc":
@@ -112,7 +110,7 @@ class Call:
     kept: dict[object, Any]
 
     def key(self, write_id: str) -> WriteKey:
-        """The ledger key of the write `write_id` in this batch."""
+        """The key under which a destination records that it has committed the write `write_id` of this batch."""
         return WriteKey(self.identity, self.owner, self.batch_id, write_id)
 
     def is_due(self, chore: object) -> bool:
@@ -131,12 +129,11 @@ class Call:
 
 @dataclass(frozen=True)
 class Committed:
-    """An append of the current batch that an earlier attempt committed, as its destination recorded it under
-    `write_id`.
+    """A destination's record that an earlier attempt at the current batch committed the append `write_id`.
 
-    fingerprint: None in a record of version 1.
-    token: as given to `Target.append`; empty if the target does not store it.
-    evidence: what the target needs to find the rows again.
+    fingerprint: a hash of the appended rows; None in a record of format version 1.
+    token: identifies the `foreachBatch` call that made the append; empty if the destination does not store it.
+    evidence: what is needed to find the rows in the destination again.
     """
 
     write_id: str
@@ -160,7 +157,7 @@ class Target(ABC):
 
     @property
     def location(self) -> object:
-        """Distinguishes destinations that have the same name but record their appends in different places."""
+        """A value, such as a database URL, that tells apart destinations of one name with separate commit records."""
         return None
 
     @property
@@ -170,16 +167,16 @@ class Target(ABC):
 
     @abstractmethod
     def committed(self, write_id: str) -> Committed | None:
-        """The append that is recorded under `write_id`, if it belongs to this batch.
+        """The destination's commit record for the append `write_id`, if that record is of the current batch.
 
-        Raises `SinkFailed` if it is of a later one.
+        Raises `SinkFailed` if it is of a later batch.
         """
 
     @abstractmethod
     def is_unchanged(self, committed: Committed) -> bool:
-        """Whether all rows of the committed append are still in the target, unchanged.
+        """Whether all rows that an earlier attempt appended are still in the destination, unchanged.
 
-        If its record has no fingerprint, the rows must also equal those of this append.
+        If that attempt's commit record has no hash of its rows, they must also equal the rows of this attempt.
         """
 
     @abstractmethod
@@ -191,7 +188,7 @@ class Target(ABC):
 
     @abstractmethod
     def write_plainly(self) -> None:
-        """Make the append with Spark's plain writer, at least once, because the exactly-once path was refused."""
+        """Append the rows with Spark's own writer, at least once, because the destination cannot do it exactly once."""
 
     def finish(self, committed: Committed) -> None:  # noqa: B027
         """Complete an append that an earlier attempt committed but did not finish, for example by moving its files into
@@ -199,8 +196,9 @@ class Target(ABC):
         """
 
     def tells_attempts_apart(self) -> bool:
-        """Whether the user's code could tell an earlier attempt's rows from this attempt's, and so delete or update
-        only those.
+        """Whether rows appended by an earlier attempt at the batch may differ from this attempt's in the destination.
+
+        The user's code could then delete or update only the earlier ones.
         """
         return False
 
@@ -209,11 +207,11 @@ class Target(ABC):
         return set()
 
     def error_text(self, error: BaseException) -> str:
-        """An error of the target, without secrets."""
+        """The message of an error raised while writing to the destination, without secrets."""
         return error_text(error)
 
     def close(self) -> None:  # noqa: B027
-        """Release what the append holds."""
+        """Release any resources, such as connections, that were opened for this append."""
 
 
 class FrameTarget(Target):

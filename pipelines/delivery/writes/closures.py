@@ -31,11 +31,11 @@ _HANDLES = {"sqlalchemy", "pyspark", "py4j", "logging", "structlog", "threading"
 
 
 class Unidentifiable(Exception):
-    """The function captures a value that cannot be compared."""
+    """A function cannot be fingerprinted, because it captures a value that cannot be compared between runs."""
 
 
 def fingerprint_of(function: object) -> str:
-    """Hex digits that depend on the function's code, arguments, closure and globals. A list of rows has no order."""
+    """A hex hash of a Python function's code, arguments, closure and globals. The order of listed rows is ignored."""
     try:
         return _digest(_Describer().describe(function))
     except Unidentifiable:

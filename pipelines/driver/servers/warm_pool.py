@@ -30,7 +30,7 @@ class WarmPool:
         self._waiting = deque([*living, *(self._launch() for _ in range(count - len(living)))])
 
     def take(self, config: bytes) -> subprocess.Popen[bytes]:
-        """Send `config` to the oldest idle process, or to a new one if the pool is empty, and return that process."""
+        """Send `config` to the oldest idle store server process, or to a new one if none is idle; return it."""
         while self._waiting:
             process = self._waiting.popleft()
             if process.poll() is None and _send_config(process, config):
@@ -64,7 +64,7 @@ class WarmPool:
 
 
 def _send_config(process: subprocess.Popen[bytes], config: bytes) -> bool:
-    """Write the configuration to the process. Returns False if the process has died."""
+    """Write the configuration line to a store server's standard input. Returns False if the process has died."""
     assert process.stdin is not None
     try:
         process.stdin.write(config + b"\n")

@@ -1,8 +1,9 @@
-"""The program of one stage of a flow.
+"""Builds the execution steps of one stage of a SQL query that is planned as a tree of operators (a "flow").
 
     each input: topic or port ─► filters and columns ─► key ─► shuffle ─► operator ─► port 0, or the result's query
 
-Rows that a later stage needs pass through on the port of the node that made them.
+A port is a numbered logical stream in the topic between two stages. Rows that a later stage needs pass through on the
+port of the plan node that made them.
 """
 
 from __future__ import annotations
@@ -73,7 +74,10 @@ def _base(node: Node) -> Read | Stateful:
 
 
 class _Builder:
-    """Builds the program of a stage. Nodes are identified by `id`, because a self-join has equal nodes."""
+    """Builds a stage's execution steps from a query's operator tree.
+
+    Nodes are identified by `id`, because a self-join has equal nodes.
+    """
 
     def __init__(self, flow: Flow, on_error: str, tasks: int) -> None:
         self.flow, self.on_error, self.tasks = flow, on_error, tasks
@@ -176,7 +180,7 @@ class _Builder:
         return (replace(node.inputs[0], computed=tuple(each for each in arguments if each is not None)),)
 
     def _branch(self, base: Read | Stateful, position: int) -> Branch:
-        """Build the input branch through which the stage at `position` reads a source's or a stateful node's rows."""
+        """Build the input path by which the stage at `position` reads the rows of a source or an earlier operator."""
         if not isinstance(base, Read):
             made_at = self.positions[id(base)]
             return internal_branch(
@@ -259,7 +263,7 @@ class _Builder:
         return replace(branch, segments=(*segments, ArrowSegment(unless_empty, route.schema))), route.schema
 
     def _result(self, schema: pa.Schema) -> list[Step]:
-        """The steps that turn the rows of the last stateful node into result records."""
+        """Build the steps that turn the output of the query's last stateful operator into result topic records."""
         query = self.flow.query
         segments, _ = self._computed(self.flow.rows, schema)
         program = stateless_program(query, self.on_error).program

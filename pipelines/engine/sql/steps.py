@@ -30,7 +30,7 @@ STOP = "stop"
 
 @dataclass(frozen=True)
 class Described:
-    """A program, with the name of each step and how it is computed."""
+    """A stage's executable steps, with a (name, how it is computed) pair that describes each step to users."""
 
     program: Program
     steps: tuple[tuple[str, str], ...]
@@ -48,15 +48,15 @@ def columns_read(expressions: Iterable[str | None]) -> frozenset[str]:
 
 @dataclass(frozen=True)
 class SourceRows:
-    """Decodes a source to the columns that are `used`, those that are `carried`, and `ERROR`.
+    """Decodes a source's Kafka records to rows: the `used` columns, and hidden ones such as time, offset and error.
 
     copies: further columns, each a copy of a source column.
     null_is_bad: where one of these columns is null the row may become a dead letter, so its text is prepared.
     tombstones_are_bad: a record without a value is a dead letter.
-    row_keys: makes `ROW` from the records' keys.
-    record_times: adds `RECORD_TIME`.
-    routing: adds `DEAD_TASK`.
-    passes_headers: adds `HEADERS`.
+    row_keys: computes the key of a source table's row (`ROW`) from the record's key.
+    record_times: adds the Kafka record's timestamp (`RECORD_TIME`).
+    routing: adds the task to which release 0.1.0 would send the row's dead letter (`DEAD_TASK`).
+    passes_headers: adds the record's headers (`HEADERS`).
     checked: further columns in which a bad value makes the record bad.
     """
 
@@ -86,7 +86,7 @@ class SourceRows:
 
     @property
     def carried(self) -> tuple[str, ...]:
-        """The hidden columns that every segment before the operator passes on."""
+        """The hidden columns, such as event time and source offset, that every step before the operator must keep."""
         return (ROWTIME, SOURCE_PARTITION, OFFSET, DEAD, *([HEADERS] if self.passes_headers else []))
 
     def branch(self, *segments: Segment) -> Branch:
@@ -136,7 +136,7 @@ class SourceRows:
 
 @dataclass(frozen=True)
 class StoredKeys:
-    """Encodes each row's store key from the columns `names`, or takes it from `KEY` if Spark has encoded it."""
+    """Encodes each row's store key from the grouping columns `names`, unless Spark already put it in column `KEY`."""
 
     encoder: KeyEncoder
     names: Sequence[str]
@@ -146,7 +146,7 @@ class StoredKeys:
 
 
 def key_columns(query: Query) -> tuple[list[Output], StoredKeys]:
-    """The columns that a segment must compute for the key, and the encoder that makes the store key from them."""
+    """The columns to compute for a query's GROUP BY key, and the encoder that makes the store key from them."""
     encoder = key_encoder(query)
     columns = [Output(key.name, key.expression, key.type) for key in query.group_by]
     if columns and not encoder.exact:

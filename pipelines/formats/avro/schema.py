@@ -84,8 +84,8 @@ def parsed(schema: Schema) -> Parsed:
 def is_raw(root: dict[str, Any], *, original: bool = False) -> bool:
     """Whether a record body with this Avro schema is bare bytes, without a length prefix.
 
-    With `original`, for queries under the first decoding rules, only a schema marked `RAW` counts. Of decimals, only
-    Connect's have no length: the clients in other languages write one.
+    With `original`, for queries deployed under Rollforward's first decoding rules, only a schema with our own `RAW`
+    attribute counts. Of decimals, only Kafka Connect's have no length: the clients in other languages write one.
     """
     is_confluents = "logicalType" not in root or "connect.name" in root
     return root["type"] == "bytes" and (RAW in root or (is_confluents and not original))

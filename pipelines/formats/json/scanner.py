@@ -394,9 +394,9 @@ def scan(
 
 @compiled_in_place
 def copy_texts(data: Bytes, cells: Ints, ends: Ends, text: Bytes) -> None:
-    """Copy the byte ranges of `data` that `cells` encode into `text`, concatenated and with JSON escapes resolved.
+    """Copy JSON string contents from `data` into `text`, concatenated and with their escapes resolved.
 
-    Each one's end offset is written to `ends`.
+    Each of `cells` packs one string's start, length and has-escapes flag. Its end offset in `text` goes to `ends`.
     """
     to = 0
     for row in range(len(cells)):

@@ -55,34 +55,34 @@ def json_objects(fields: Sequence[tuple[str, pa.Array]]) -> pa.BinaryArray:
 
 @dataclass(frozen=True)
 class _Integers:
-    """An integer column to write. `before` is the text that precedes each value."""
+    """An integer column to serialize as JSON. `before` is the JSON text that precedes each value, such as its name."""
 
     before: Bytes
     numbers: Places
     nulls: Bools
 
     def measure(self, sizes: Places) -> None:
-        """Add each row's output length to `sizes`."""
+        """Add to `sizes` the number of bytes that this column takes in each row's JSON."""
         _measure_integers(self.before, self.numbers, self.nulls, sizes)
 
     def write(self, places: Places, text: Bytes) -> None:
-        """Write each row's output at its offset in `places`, and advance that offset."""
+        """Write this column's JSON per row into `text` at the row's offset in `places`, and advance that offset."""
         _write_integers(self.before, self.numbers, self.nulls, places, text)
 
 
 @dataclass(frozen=True)
 class _Texts:
-    """A column of JSON texts to write, without nulls. `before` is the text that precedes each value."""
+    """A column of already serialized JSON values, without nulls. `before` is the JSON text that precedes each value."""
 
     before: Bytes
     texts: pa.BinaryArray
 
     def measure(self, sizes: Places) -> None:
-        """Add each row's output length to `sizes`."""
+        """Add to `sizes` the number of bytes that this column takes in each row's JSON."""
         _measure_texts(self.before, as_field(self.texts), sizes)
 
     def write(self, places: Places, text: Bytes) -> None:
-        """Write each row's output at its offset in `places`, and advance that offset."""
+        """Write this column's JSON per row into `text` at the row's offset in `places`, and advance that offset."""
         _write_texts(self.before, as_field(self.texts), places, text)
 
 
@@ -221,7 +221,7 @@ def _measure_escaped(data: Bytes, ends: Ends, sizes: Places) -> None:
 
 @compiled
 def _write_escaped(data: Bytes, ends: Ends, text: Bytes) -> None:
-    """Write all strings, escaped and concatenated, to `text`."""
+    """Copy the strings of an Arrow column (`data`, with offsets `ends`) to `text`, JSON-escaped and concatenated."""
     to = 0
     for at in range(ends[0], ends[-1]):
         byte = data[at]
@@ -237,7 +237,10 @@ def _write_escaped(data: Bytes, ends: Ends, text: Bytes) -> None:
 
 
 def _size(places: Places) -> int:
-    """The total size, which is the last offset. Raises `InvariantBroken` if it is too large for an Arrow column."""
+    """The total bytes of a string column, which is the last of its offsets `places`.
+
+    Raises `InvariantBroken` if that exceeds the 2 GiB limit of an Arrow column.
+    """
     size = int(places[-1])
     if size > np.iinfo(np.int32).max:
         raise InvariantBroken("results exceed the 2 GiB limit of an Arrow column", bytes=size)

@@ -32,10 +32,10 @@ PAIRS_MAX = 2_000_000
 
 
 class Updater:
-    """Applies rows to their groups' states.
+    """Aggregates input rows into the stored state of their GROUP BY groups, and returns the updated results.
 
-    `carried` are the key columns to include in updates. With `merging`, the rows are partial states of that
-    aggregation.
+    `carried` are the grouping columns to include in those results. If `merging` is given, the input rows are partial
+    aggregates, which it merges.
     """
 
     def __init__(

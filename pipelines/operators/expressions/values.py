@@ -15,7 +15,7 @@ Values: TypeAlias = pa.Array | pa.Scalar
 
 
 class Unsupported(Exception):
-    """Arrow cannot give Spark's result. The message names the operation."""
+    """An expression cannot be evaluated in Arrow with the same result as in Spark. The message names the operation."""
 
 
 def require(condition: bool) -> None:
@@ -31,7 +31,7 @@ def constant(values: Values) -> Any:
 
 
 def null_unless(wanted: Values, values: Values) -> Values:
-    """The values, with nulls where `wanted` is not true."""
+    """A copy of `values` with null in each row where the boolean mask `wanted` is false or null."""
     return pc.if_else(wanted, values, pa.scalar(None, values.type))
 
 

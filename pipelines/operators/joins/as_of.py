@@ -24,8 +24,8 @@ class AsOfJoin:
     """The as-of join operator: joins each stream row with the table row's version that was valid at its event time.
 
     The store has one entry per version, under the length-prefixed key and the version's time. A stream row sees only
-    the versions that came before it, and none if it is more than `retention_ms` older than the newest of them. So its
-    result does not depend on where batches are cut. Versions that no row can see are deleted.
+    the versions that arrived before it, and none if it is more than `retention_ms` older than the newest of them. So
+    its result does not depend on batch boundaries. Versions that no row can see are deleted.
     """
 
     left: pa.Schema

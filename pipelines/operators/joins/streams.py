@@ -1,7 +1,7 @@
 """The join of two streams, as two operators: `FindPairs` only reads, and `SettlePairs` writes and emits.
 
-A segment between them may evaluate a further join condition: it sets `__match` on the rows whose `__kind` is `PAIR`,
-and keeps every row. Each side has three stores:
+A step between them may evaluate an extra ON condition. It keeps every row, and writes its result to the column
+`__match` of the candidate pairs (rows whose `__kind` is `PAIR`). Each side has three stores:
 
     <name>           its buffered rows, under the delimited key, the event time and a serial number; see also `packs.py`
     <name>-matched   which of them have matched; only for a side whose unmatched rows are results
@@ -48,13 +48,13 @@ _ORIGIN = [HEAD.field(name) for name in ("__slot", "__offset")]
 
 @dataclass(frozen=True)
 class StreamSide:
-    """One side of a join.
+    """The settings of one side of a stream-stream join.
 
-    keep_ms: a row expires once the time is more than this past its own; None keeps it forever.
-    mark: the batch's mark that is this time; None for the task's stream time, by which a row that has expired on
-        arrival is late.
-    keeps_unmatched: a row that expires without a match is a result.
-    eager: a row that has no match on arrival is a result at once.
+    keep_ms: a buffered row expires once the side's clock is more than this past its event time; None keeps it forever.
+    mark: the name of the batch's watermark that is this clock. If None, the clock is the task's stream time, and a row
+        that has already expired on arrival is late.
+    keeps_unmatched: a row that expires without a match is emitted, with nulls for the other side.
+    eager: a row that has no match on arrival is emitted at once.
     """
 
     payload: pa.Schema
@@ -81,11 +81,12 @@ class StreamJoin:
     """The parameters of a stream-stream join.
 
     A left row at time t matches right rows from t - `before_ms` to t + `after_ms`, both included; None is unbounded.
-
-    semi: a left row is a result once, at its first match, with nulls on the right.
-    topics: the first stage's inputs, if late rows are to become dead letters. `__slot` is input * 2**20 + partition.
-    buffers_null_keys: otherwise a row with a null key is never late, and if it is a result, it is one at once.
-    conditional: a segment evaluates a further condition, so only `SettlePairs` can tell that an eager row has no match.
+    semi: a left row is emitted once, at its first match, with nulls on the right.
+    topics: the query's source topics, if late rows are to become dead letters. A row's `__slot` column names its source
+        as topic index * 2**20 + partition.
+    buffers_null_keys: if false, a row with a null key is never late, and an outer join emits it at once.
+    conditional: a later step evaluates an extra ON condition, so only the join's second operator (`SettlePairs`) can
+        tell that an arriving row has no match.
     """
 
     sides: tuple[StreamSide, StreamSide]
@@ -99,8 +100,8 @@ class StreamJoin:
     def span_ms(self, side: int) -> int:
         """The span of event time whose buffered rows may share one store entry on this join side; 0 if none may.
 
-        Such an entry (`packs.py`) expires with its last row, so earlier rows stay longer. That is invisible only if
-        stream time hides expired rows, and their expiry emits no result.
+        Such an entry (`packs.py`) expires with its last row, so earlier rows stay longer. That leaves the results
+        unchanged only if matching skips expired rows by stream time, and their expiry emits no result.
         """
         if self.before_ms is None or self.after_ms is None or self.semi or self.sides[side].keeps_unmatched:
             return 0
@@ -109,7 +110,7 @@ class StreamJoin:
         return max(1, (self.before_ms + self.after_ms) // 4)
 
     def reach(self, side: Ints) -> tuple[Ints, Ints]:
-        """How far back and ahead in event time rows of these sides can match."""
+        """For each row, given its join side, how many ms back and ahead in event time it can match the other side."""
         before, after = (_FAR_MS if bound is None else bound for bound in (self.before_ms, self.after_ms))
         return np.where(side == LEFT, before, after), np.where(side == LEFT, after, before)
 
@@ -118,8 +119,8 @@ class StreamJoin:
 class FindPairs:
     """The first half of a stream-stream join: yields every pair of rows within the time bounds, then the new rows.
 
-    Pairs are in the order of their later row. A row that is unmatched at once takes its place among the pairs, with
-    nulls for the other side.
+    Pairs are ordered by the arrival of their later row. An unmatched row that an outer join emits on arrival takes its
+    place among the pairs, with nulls for the other side.
     """
 
     join: StreamJoin
@@ -215,7 +216,7 @@ class FindPairs:
 
 
 class _Buffer:
-    """One side's candidate rows: the `stored` ones within the batch's time bounds, followed by all of the batch's."""
+    """The rows of one join side that may match: stored ones within the batch's time bounds, then the batch's own."""
 
     def __init__(
         self, join: StreamJoin, rows: Merged, probes: Ints, ids: pa.Array, side: int, context: TaskContext
@@ -242,7 +243,10 @@ class _Buffer:
     def _in_reach(
         join: StreamJoin, rows: Merged, askers: Ints, side: int, context: TaskContext
     ) -> tuple[Ints, pa.Table]:
-        """The stored rows that the other side's rows may match, with their key codes. One range scan per key."""
+        """Read this side's stored rows that the other side's new rows (`askers`) may match. One range scan per key.
+
+        Returns each row's index among the batch's distinct keys, and the rows.
+        """
         back, ahead = join.reach(rows.side[askers])
         lowest, highest = np.full(len(rows.keys), 2 * _FAR_MS), np.full(len(rows.keys), -2 * _FAR_MS)
         np.minimum.at(lowest, rows.code[askers], rows.time[askers] - back)
@@ -256,27 +260,33 @@ class _Buffer:
         return asked[found.column("range").to_numpy()], found
 
     def between(self, codes: Ints, lowest: Ints, highest: Ints) -> tuple[Ints, Ints]:
-        """For each key and inclusive time range, the first position of its rows in `order`, and their number."""
+        """For each key and inclusive time range, find the matching run of this side's rows, sorted by key and time.
+
+        Returns each run's start in that sort order (`order`), and its length.
+        """
         base = codes * (len(self._distinct) + 1)
         first = np.searchsorted(self._places, base + np.searchsorted(self._distinct, lowest))
         end = np.searchsorted(self._places, base + np.searchsorted(self._distinct, highest, side="right"))
         return first, np.maximum(end - first, 0)
 
     def is_there(self, at: Ints, position: Ints, now: Ints) -> Bools:
-        """Whether each row arrived before the probing row and had not expired by then. A late row counts as expired."""
+        """Whether each candidate row arrived before the row that looks it up, and had not expired by then.
+
+        A late row counts as expired.
+        """
         there: Bools = (self._position[at] < position) & (self.times[at] + self._keep_ms >= now)
         return there
 
 
 def has_both(rows: pa.RecordBatch) -> pa.BooleanArray:
-    """Return a mask of the join candidates that have both a left and a right row, so a further condition applies."""
+    """A mask of the join's output rows that have both a left and a right row. An extra ON condition tests these."""
     return pc.and_(*(rows.column(name).is_valid() for name in _IDS))
 
 
 def _unless_matched(pairs: pa.RecordBatch, latest: pa.RecordBatch) -> pa.RecordBatch:
-    """Drop an arriving row's unmatched result if it directly follows a match of that same row.
+    """Drop an outer join's null-padded result for a row if the preceding result is a match of that same row.
 
-    `latest` is the row that preceded `pairs`.
+    `latest` is the last result before `pairs`.
     """
     before = pa.concat_batches([(latest if len(latest) else pairs[:1]).select(_IDS), pairs.select(_IDS)])[:-1]
     same = pc.or_(*(pc.equal(pairs.column(name), before.column(name)).fill_null(False) for name in _IDS))
@@ -285,8 +295,9 @@ def _unless_matched(pairs: pa.RecordBatch, latest: pa.RecordBatch) -> pa.RecordB
 
 @dataclass(frozen=True)
 class SettlePairs:
-    """Emits the pairs that match, buffers the new rows, and expires old ones, with their results if they have any.
+    """The second half of a stream-stream join: emits the matching pairs, stores new rows and expires old ones.
 
+    An outer join also emits the expired rows that never matched.
     carried: further columns that a pair keeps. They are null in the result of an expired row.
     """
 
@@ -344,9 +355,9 @@ class SettlePairs:
     def _buffer(
         self, side: int, new: pa.Table, matched: set[bytes], context: TaskContext
     ) -> tuple[list[pa.RecordBatch], bool]:
-        """Store the side's new rows and expire old ones.
+        """Store one join side's new rows, and delete its expired ones.
 
-        Returns the expired rows that never matched, and whether more are due.
+        Returns the expired rows that never matched, and whether more rows are still waiting to be expired.
         """
         own = self.join.sides[side]
         store, flags, index = (

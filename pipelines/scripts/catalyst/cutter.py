@@ -35,8 +35,8 @@ _Walked = tuple[list[Strand], dict[str, Attribute]]
 class Cutter:
     """Walks a Catalyst streaming plan, and collects its stateful operators with the stateless chains that lead to them.
 
-    `nodes` are in the order in which they can run. `delays_ms` are the watermark delays, by `maximum_name`.
-    `deployed_aggregates` is as in `QueryRequest`.
+    `nodes` are those operators, in an order in which they can run. `delays_ms` has the delay of each `withWatermark`,
+    by the name of its largest event time. `deployed_aggregates` describes the aggregates of the deployed version.
     """
 
     def __init__(
@@ -68,14 +68,17 @@ class Cutter:
         return Feed(ended, [column.toAttribute() for column in named], maxima)
 
     def next_operator(self) -> Watermarks:
-        """Number the next stateful operator, which determines its watermarks. Call it once per operator, after `feed`."""
+        """Give the next stateful operator its number, and return the reader of the watermarks kept under that number.
+
+        Call it once per operator, after building the operator's inputs with `feed`.
+        """
         self._positions += 1
         return Watermarks(self._positions)
 
     def after(self, node: Node, output: Sequence[Attribute], head: Physical | None = None) -> Strand:
         """Add a stateful operator, and begin the chain of stateless steps that reads its `output`.
 
-        `head` converts the node's wire rows to `output`, if they differ.
+        `head` converts the rows that the operator hands to Spark into the columns `output`, if they differ.
         """
         self.nodes.append(node)
         watermarks = frozenset().union(*(feed.watermarks for feed in node.feeds))
@@ -88,11 +91,10 @@ class Cutter:
         return Strand(node, leaf, leaf, head or (lambda plan: wire.received(plan, output)), watermarks)
 
     def _walk(self, plan: Plan, *, carry: bool) -> _Walked:
-        """Split a plan recursively into chains of stateless steps, each of which begins at a source or a stateful
-        operator.
+        """Split a plan recursively into chains of stateless steps, each beginning at a source or a stateful operator.
 
-        `carry` means that every row with an event time reaches the next node, so the largest time can be measured
-        there.
+        `carry` means that no row with an event time is filtered out before the next stateful operator, so the largest
+        event time, which advances the watermark, can be measured there.
         """
         kind, children = jvm.kind(plan), jvm.items(plan.children())
         streaming = [at for at, child in enumerate(children) if child.isStreaming()]
@@ -172,9 +174,7 @@ def _only_needs_a_time(condition: Expression) -> bool:
 
 
 def _carrying(plan: Plan, child: Plan, extra: list[Attribute]) -> Plan:
-    """A copy of a stateless Catalyst node over another child, which passes the child's `extra` columns on after its
-    own.
-    """
+    """Copy a stateless Catalyst node onto a new child, and append that child's `extra` columns to the node's output."""
     if extra and jvm.kind(plan) == "Project":
         return jvm.project([*jvm.items(plan.projectList()), *extra], child)
     if extra and jvm.kind(plan) == "Expand":

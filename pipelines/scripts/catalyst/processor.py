@@ -46,9 +46,9 @@ _TIME_MODES = {
 
 @dataclass(frozen=True)
 class _Call:
-    """A stateful processor call in the plan.
+    """The arguments of a `transformWithState` or `applyInPandasWithState` call in a Catalyst plan.
 
-    `processors` are two copies: one declares its state at the start, and one runs.
+    `processors` are two copies of the user's processor: one declares its state at the start, and one handles rows.
     """
 
     label: str
@@ -181,7 +181,7 @@ def _struct(columns: Sequence[Attribute]) -> StructType:
 
 
 def _function(session: SparkSession, udf: Expression) -> Any:
-    """A copy of the Python function in the plan. This process has pickled it."""
+    """Unpickle a new copy of the user's function from a Catalyst Python UDF. This same process has pickled it."""
     for each in udf.func().broadcastVars():
         # A broadcast variable is pickled as its id. This one also reaches the workers when it is pickled again.
         variable: Broadcast[Any] = Broadcast(path=each.value().path())
@@ -192,7 +192,10 @@ def _function(session: SparkSession, udf: Expression) -> Any:
 
 
 def _first_batch_only(session: SparkSession, plan: Plan, columns: Sequence[Attribute], keys: int) -> Branch:
-    """A branch without inputs, which yields a static plan's rows in the query's first batch. They begin with their key."""
+    """Build the input path that delivers a stateful processor's initial state, in the query's first batch only.
+
+    It reads no topic. Its rows are those of the static `plan`, and their first `keys` columns are the grouping key.
+    """
     schema = wire.schema_of(columns)
     sent = [*map(grouping_key, columns[:keys]), *columns[keys:]]
     rows = jvm.project([jvm.alias(each, name) for each, name in zip(sent, schema.names, strict=True)], plan)
@@ -210,6 +213,9 @@ def _first_batch_only(session: SparkSession, plan: Plan, columns: Sequence[Attri
 
 
 def _one_row_at_first(schema: pa.Schema, _rows: Iterable[pa.RecordBatch], time: BatchTime) -> Iterator[pa.RecordBatch]:
-    """Yield one dummy row in the first batch, because the in-memory runner calls a Spark segment only if it has input."""
+    """Yield one dummy row in a query's first batch, so that the Spark step that loads the initial state runs.
+
+    The in-memory runner calls a Spark step only if it has input.
+    """
     if time.marks.get(FIRST):
         yield pa.record_batch([pa.nulls(1, kind) for kind in schema.types], schema=schema)

@@ -1,8 +1,9 @@
-"""Lays a query's nodes out as a chain of stages.
+"""Assigns the stateful operators of a PySpark query to a chain of stages, which are connected by internal topics.
 
-A node that shuffles begins a stage; any other joins the stage of its input where it can. A strand runs in the stage
-where its rows begin, and they pass through the stages before their node's on ports. A retry must send each row to the
-same task, so a strand that may give other rows the second time never precedes a shuffle in its stage.
+An operator that shuffles begins a stage; any other joins the stage of its input where it can. A chain of stateless
+steps (a "strand") runs in the stage where its rows begin. They cross any stages before their operator's as a numbered
+logical stream (a "port") of the internal topics. A retry must send each row to the same task, so a non-deterministic
+strand never precedes a shuffle in its stage.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ _OPAQUE = ("PYTHON_UDF", "SCALA_UDF", "JOIN", "PLAN_EXPRESSION")
 
 @dataclass
 class _Draft:
-    """A stage while it is being built.
+    """A stage of a PySpark query while its inputs and steps are still being collected.
 
-    `tasks` is None if it has one per source partition, or as many as the stage before it.
+    `tasks` is None if the stage has one task per source partition, or as many as the stage before it.
     """
 
     routing: Routing
@@ -53,7 +54,7 @@ class _Draft:
     def forward(self, branch: Branch) -> int:
         """Pass an input's rows through this stage to the next one.
 
-        Returns the number under which they appear in the internal topic.
+        Returns their port: the number of their logical stream in the topic between the two stages.
         """
         port = 1 + sum(each.forward is not None for each in self.branches)
         self.branches.append(replace(branch, forward=port))
@@ -109,7 +110,10 @@ class Layout:
         draft.labels.append(node.label)
 
     def _branch(self, feed: Feed, strand: Strand) -> Branch:
-        """Build the input path by which a chain of stateless steps delivers its rows to the last stage so far."""
+        """Build the input path that brings the output of a chain of stateless steps to the newest stage.
+
+        The chain runs in the stage where its rows begin, and any stages in between forward them.
+        """
         drafts, schema = self._drafts, _sent_schema(feed)
         if isinstance(strand.origin, Source):
             start, branch = 0, self._source_branch(feed, strand, strand.origin)
@@ -147,7 +151,10 @@ class Layout:
         return replay.segment(label, row_wise="Sort" not in strand.steps)
 
     def stages(self, output: StageOutput | None) -> tuple[tuple[Stage, Program], ...]:
-        """The stages with their programs. `output` is the last stage's; None for its internal topic."""
+        """Build each stage's definition with its executable steps.
+
+        The last stage writes to `output`, or to an internal topic like the other stages if that is None.
+        """
         request, found = self._request, list[tuple[Stage, Program]]()
         inputs = tuple(StageInput(topic, headers=source.headers) for topic, source in self.inputs)
         tasks, upstream = max(request.partitions(each.topic) for each in inputs), ""

@@ -29,10 +29,11 @@ def described(
     arguments: Sequence[Attribute],
     sources: Sequence[str],
 ) -> dict[str, Any]:
-    """Describe the aggregate as JSON. `results` are the node's output expressions, which give the names; `arguments`
-    are what the calls read.
+    """Describe a PySpark aggregation as JSON, so that its stored buffers can be read without the script.
 
-    sources: a fingerprint of each call as the script wrote it.
+    results: the aggregation's output expressions, which give the column names.
+    arguments: the columns that the aggregate functions read.
+    sources: a fingerprint of each aggregate call as the script wrote it.
     """
     shown: dict[int, str] = {}
     for result in results:

@@ -85,7 +85,7 @@ def schema_of(columns: Sequence[Expression], names: Sequence[str] | None = None)
 
 
 def sent(plan: Plan, names: Sequence[str]) -> Plan:
-    """Project a physical plan's output to the positional names and nullable types in which our operators receive it."""
+    """Project a physical plan's output to the form that Rollforward's operators read: `names`, plain nullable types."""
     columns = []
     for name, attribute in zip(names, jvm.items(plan.output()), strict=True):
         kind = jvm.sql_object("types.DataType").fromJson(json.dumps(wire_json(type_json(attribute))))
@@ -94,8 +94,9 @@ def sent(plan: Plan, names: Sequence[str]) -> Plan:
 
 
 def received(plan: Plan, attributes: Sequence[Attribute], present: Sequence[int] | None = None) -> Plan:
-    """Project rows from our operators back to Catalyst `attributes`: those at the positions `present`, with nulls for
-    the others.
+    """Project the output of Rollforward's operators back to the names and types of the Catalyst `attributes`.
+
+    `present` are the positions of the attributes that the plan supplies, by default all. The others are null.
     """
     given = dict(zip(range(len(attributes)) if present is None else present, jvm.items(plan.output()), strict=True))
     columns = []
@@ -122,7 +123,10 @@ class Typed:
 
     @classmethod
     def of(cls, names: Sequence[str], columns: Sequence[Expression]) -> Typed:
-        """The converter for these columns. Raises `Unsupported` for a type that Arrow lacks."""
+        """Create the converter that gives positionally named rows these `names` and the Arrow types of `columns`.
+
+        Raises `Unsupported` for a type that Arrow lacks.
+        """
         try:
             return cls(
                 pa.schema([(name, arrow_type(type_json(each))) for name, each in zip(names, columns, strict=True)])

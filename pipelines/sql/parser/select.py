@@ -54,7 +54,7 @@ SOURCES_MAX = 32
 
 
 def unexpected(cursor: Cursor, expected: str) -> Refusal:
-    """The error for an unexpected token at the cursor, with a specific message for an unsupported or misplaced clause."""
+    """Build the SQL syntax error for the parser's current token, naming any unsupported or misplaced clause."""
     if message := UNSUPPORTED.get(cursor.word()):
         return reject(Code.UNSUPPORTED_FEATURE, cursor.at, message)
     return cursor.unexpected(expected, MISPLACED.get(cursor.word()))

@@ -75,7 +75,7 @@ class Collection(Updating):
         raise NotImplementedError(f"{self.call.function} cannot retract")
 
     def join(self, kept: Any, stored: Any) -> None:
-        """Merge a later parsed state into the collection."""
+        """Add the values of `stored`, a parsed partial aggregate of later rows, to a group's in-memory collection."""
         for text in stored:
             self.put(kept, text)
 
@@ -88,7 +88,7 @@ class Collection(Updating):
         return [text or NULL for text in bare_texts(rows.values).to_pylist()]
 
     def parsed(self, texts: Iterable[str], type_: SqlType | None = None) -> list[Any]:
-        """Parse JSON texts into Python values of `type_`, by default the call's type."""
+        """Parse JSON texts into Python values of `type_`, by default the SQL type of the aggregate call."""
         if type_ is None and self.type in _PLAIN:
             return list(json.loads(f"[{','.join(texts)}]"))
         type_ = type_ or parse_type(self.call.type)
@@ -129,5 +129,5 @@ class Collection(Updating):
 
 
 def bare_texts(values: pa.StringArray) -> pa.StringArray:
-    """Strip the `{"v":...}` wrapper from prepared values. Null becomes an empty string."""
+    """Unwrap values that were serialized as `{"v":<value>}` to the value's own JSON. Null becomes an empty string."""
     return pc.binary_slice(values.cast(pa.binary()), len(_BEFORE), -len(_AFTER)).cast(pa.string())
