@@ -85,12 +85,12 @@ class S3Server:
         return process.start_and_await(spec, lambda: answers(chosen), timeout_s=START_TIMEOUT_S, grace_s=STOP_GRACE_S)
 
     def stop(self) -> bool:
-        """Stop the server. Returns whether it was running."""
+        """Stop the local S3 server. Returns whether it was running."""
         return process.stop(self.record, grace_s=STOP_GRACE_S)
 
     @property
     def port(self) -> int | None:
-        """The most recent port, or None if the server was never started."""
+        """The port on which the local S3 server was last started, or None if it never was."""
         return ports.kept(self.home, "s3")
 
     @property

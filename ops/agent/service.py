@@ -82,9 +82,9 @@ class Agent:
             list(threads.map(lambda driver: end_process(driver[1].pid, timeout_s=_STOP_S), drivers))
 
     def _acquire_name(self, stop: threading.Event) -> bool:
-        """Wait until any previous agent of this name has stopped or its heartbeat is stale.
+        """Wait until any previous agent (the process that starts drivers) of this name stops or its heartbeat is stale.
 
-        False if `stop` is set first.
+        Returns False if `stop` is set first.
         """
         deadline, other = time.monotonic() + 2 * SILENT_S, self._mailbox.heartbeat()
         if other is not None:

@@ -71,7 +71,7 @@ def opened(settings: Settings) -> Iterator[Registry]:
 
 @contextmanager
 def current(settings: Settings) -> Iterator[Registry]:
-    """Open the registry, caught up with the command log if Kafka is reachable."""
+    """Open the registry of deployed pipelines, after applying new metastore commands if Kafka is reachable."""
     refresh(settings)
     with opened(settings) as registry:
         yield registry

@@ -39,7 +39,7 @@ _FAILED_BATCH = re.compile(r"batch failed query=`([^`]*)` batch=`(\d+)`")
 
 
 class Action(Enum):
-    """The response to an incident. The value is the job's name."""
+    """The Dagster job that brings a pipeline to its desired state: launch, recover or stop. The value is its name."""
 
     LAUNCH = "launch_pipeline"
     RECOVER = "recover_pipeline"
@@ -48,7 +48,10 @@ class Action(Enum):
 
 @dataclass(frozen=True)
 class Incident:
-    """A mismatch that needs a run. `key` stays the same for the same action on the same driver process."""
+    """A mismatch between a pipeline's desired and observed states, which needs a Dagster run to fix it.
+
+    `key` stays the same for the same action on the same driver process.
+    """
 
     action: Action
     key: str
@@ -57,12 +60,13 @@ class Incident:
 
 @dataclass(frozen=True)
 class SensorState:
-    """The sensor's state for one pipeline, kept in its cursor between ticks.
+    """What the Dagster sensor that starts, recovers and stops drivers keeps in its cursor for one pipeline.
 
-    `runs` counts the runs since a driver was last steady, and `tries` those for `incident`. `run_seen_at` is when the
-    last run was requested or seen in progress. `stopping_since` is when a driver was first seen that should be stopped.
-    `failed_batch` is the batch on which the latest driver failed, and `batch_failures` the number of consecutive
-    drivers that did. `deployed_at` identifies the deployment that all this applies to, and is 0.0 if unknown.
+    `runs` counts the Dagster runs since a driver last stayed up for `STEADY_S`. `tries` counts those for `incident`,
+    the key of the latest mismatch between desired and observed state. `run_seen_at` is when the last run was requested
+    or seen in progress. `stopping_since` is when a driver was first seen that should be stopped. `failed_batch` is the
+    batch on which the latest driver failed, and `batch_failures` the number of consecutive drivers that did.
+    `deployed_at` identifies the deployment that all this applies to, and is 0.0 if unknown.
     """
 
     incident: str = ""
@@ -77,9 +81,10 @@ class SensorState:
 
 @dataclass(frozen=True)
 class Decision:
-    """The incident to request a run for, or None.
+    """The outcome of one Dagster sensor tick for one pipeline.
 
-    `text` explains the decision, and `memory` is the state for the next tick.
+    `incident` is the mismatch between desired and observed state to request a run for, or None for no run. `text`
+    explains the decision, and `memory` is the sensor's state for the next tick.
     """
 
     incident: Incident | None
@@ -119,9 +124,9 @@ def decide(
     now: float,
     busy: str = "",
 ) -> Decision:
-    """Decide whether to request a run now.
+    """Decide whether to request a Dagster run now that launches, recovers or stops the pipeline.
 
-    `busy` describes any other work in progress on the pipeline, which rules one out.
+    `busy` describes any other work in progress on the pipeline. If it is set, no run is requested.
     """
     memory = _observed(status, driver, _of_deployment(memory, deployed_at), now)
     stopping_s = 0.0 if memory.stopping_since is None else now - memory.stopping_since
@@ -159,7 +164,10 @@ def backoff_s(runs: int) -> float:
 
 
 def _failed(memory: SensorState, driver: DriverRow | None, *, again: bool) -> SensorState:
-    """Record the batch on which this driver failed. Each driver counts once, however often its recovery is retried."""
+    """Return the sensor's state with the batch on which this driver failed, and how many drivers in a row failed on it.
+
+    Each driver counts once, however often its recovery is retried.
+    """
     found = None if driver is None else _FAILED_BATCH.search(driver.error)
     if again:
         return memory

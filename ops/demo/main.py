@@ -52,7 +52,7 @@ _GIB = 1024**3
 
 @dataclass(frozen=True)
 class _Data:
-    """The data set, and its Kafka records."""
+    """The demo's input: flights, airlines and weather, as pandas frames and as the Kafka records to produce."""
 
     flights: pd.DataFrame
     airlines: pd.DataFrame
@@ -99,7 +99,7 @@ def run_demo(home: Path, *, keep: bool, replay_s: float, verbose: bool) -> bool:
 def demo_settings(home: Path) -> tuple[Settings, dict[str, object]]:
     """This machine's settings, but with the demo's own data directory, broker, database and object storage.
 
-    Also returns those of `FASTER_SETTINGS` that were applied.
+    Also returns the speed-up settings (`FASTER_SETTINGS`) that were applied because the user had not set them.
     """
     configured = load_settings(home=home)
     faster = {name: value for name, value in FASTER_SETTINGS.items() if name not in configured.model_fields_set}
@@ -133,7 +133,10 @@ def _clear(settings: Settings, step: Step) -> None:
 
 @contextmanager
 def _stopped_on_exit(settings: Settings, printer: StepPrinter, *, keep: bool) -> Iterator[None]:
-    """Stop all processes on exit, even after an error, unless `keep` is set. The data stays until the next demo."""
+    """Stop the demo's processes when the block ends, even after an error, unless `keep` is set.
+
+    The data stays until the next demo.
+    """
     try:
         yield
     finally:
@@ -150,7 +153,10 @@ def _load() -> _Data:
 
 
 def _deploy_sql(printer: StepPrinter, settings: Settings, registry: Registry, data: _Data) -> Watch:
-    """Load the tables and deploy the SQL pipeline. Dagster starts its driver while the script is being deployed."""
+    """Produce the demo's airline and weather records to Kafka, and deploy its SQL pipeline.
+
+    Dagster starts that pipeline's driver while the demo's PySpark job is being deployed.
+    """
     with printer.step(f"Deploy {' and '.join(file.name for file in SQL)}") as step:
         topics = {flights.TOPIC: flights.PARTITIONS, **flights.TABLE_TOPICS}
         admin = Admin(settings.kafka_config())
@@ -182,7 +188,10 @@ def _deploy_script(printer: StepPrinter, settings: Settings, registry: Registry,
 
 
 def _run(printer: StepPrinter, scenario: Scenario, data: _Data) -> list[str]:
-    """Inject the faults and check the results. Returns the problems found."""
+    """Run the demo's failures (a killed store server, lost local state), then compare the outputs with pandas.
+
+    Returns the problems found.
+    """
     sql, script = scenario.sql, scenario.script
     scenario.start()
     scenario.kill_server()
@@ -206,7 +215,10 @@ def _run(printer: StepPrinter, scenario: Scenario, data: _Data) -> list[str]:
 
 
 def _report_comparison(step: Step, compared: dict[str, tuple[int, list[str]]]) -> list[str]:
-    """`compared` has the number of keys and the differences of each output. Returns all differences."""
+    """Show on a demo step how the outputs compare with pandas, and return all differences.
+
+    `compared` maps each output's name to its number of keys and its differences.
+    """
     differences = [line for _, lines in compared.values() for line in lines]
     step.result = f"{sum(keys for keys, _ in compared.values()):,} keys, "
     step.result += f"{len(differences):,} differences" if differences else "all equal"
@@ -215,7 +227,7 @@ def _report_comparison(step: Step, compared: dict[str, tuple[int, list[str]]]) -
 
 
 def memory_problems(peaks: dict[str, Memory]) -> list[str]:
-    """One line for each pipeline whose peak memory is not below the bound."""
+    """A message for each demo pipeline whose peak memory, without workers, reached `MEMORY_BOUND_BYTES`."""
     return [
         f"{pipeline} used {peak.without_workers / _GIB:.2f} GiB; the limit is {MEMORY_BOUND_BYTES / _GIB:.0f} GiB"
         for pipeline, peak in peaks.items()

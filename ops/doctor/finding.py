@@ -1,4 +1,4 @@
-"""The result of one check."""
+"""The result of one `rollforward doctor` health check: OK, warning or error, with a message and a fix."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Level(Enum):
 
 @dataclass(frozen=True)
 class Finding:
-    """What was checked, the result, and a fix if one is needed."""
+    """The result of a `rollforward doctor` health check: what was checked, the outcome, and a fix if one is needed."""
 
     what: str
     level: Level
@@ -33,12 +33,12 @@ Check = Callable[[Settings], Iterator[Finding]]
 
 
 def ok(what: str, text: str) -> Finding:
-    """A finding that needs no action."""
+    """Build the result of a health check that passed."""
     return Finding(what, Level.OK, text)
 
 
 def warning(what: str, text: str, fix: str) -> Finding:
-    """A finding that is likely to cause trouble later."""
+    """Build the result of a health check whose subject works now, but is likely to cause trouble later."""
     return Finding(what, Level.WARNING, text, fix)
 
 

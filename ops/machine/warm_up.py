@@ -29,12 +29,18 @@ def cached_archive(settings: Settings) -> Path:
 
 
 def lacks_archive(settings: Settings) -> bool:
-    """Whether a class archive should be made for the Java of these settings."""
+    """Whether the JVM's class data sharing archive, which speeds up its start, is supported but not yet made.
+
+    False if the settings name an archive of their own.
+    """
     return settings.class_archive is None and is_supported(settings) and not archive_exists(cached_archive(settings))
 
 
 def warm_up(settings: Settings) -> None:
-    """Do the missing work in this process; waits for another process that is doing it."""
+    """Compile the Numba loops and make the JVM's class data sharing archive, unless they are cached.
+
+    Waits for any other process that is doing the same.
+    """
     from pipelines.engine import jit_warmup
     from statestore.checksums import column_hashes
     from statestore.columnar import search
@@ -51,13 +57,16 @@ def warm_up(settings: Settings) -> None:
 
 
 def in_background(settings: Settings) -> None:
-    """Warm up for later starts in a detached process of the lowest priority."""
+    """Build the Numba and JVM class caches that speed up driver starts, in a detached process of lowest priority."""
     os.setpriority(os.PRIO_PROCESS, _spawn(settings, detached=True).pid, _LOWEST_PRIORITY)
 
 
 @contextmanager
 def concurrently(settings: Settings) -> Iterator[subprocess.Popen[bytes]]:
-    """Warm up in another process while the block runs, and wait for it at the end. An exception cancels it."""
+    """Build the Numba and JVM class caches in another process while the block runs, and wait for it at the end.
+
+    An exception in the block kills that process.
+    """
     with _spawn(settings, detached=False) as process:
         try:
             yield process

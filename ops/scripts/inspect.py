@@ -18,7 +18,10 @@ from statestore.errors import InvalidInput, RollforwardError
 
 
 def main() -> None:
-    """Inspect the script, then exit without running any more of it."""
+    """Run a PySpark script far enough to learn its queries, write them or the error to the result file, and exit.
+
+    The rest of the script is not run.
+    """
     log_to_stderr()
     result, settings = Path(sys.argv[1]), load_settings()
     request, deployed, stored = pickle.load(sys.stdin.buffer)

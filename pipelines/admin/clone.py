@@ -132,7 +132,7 @@ def _look(
 def _starting_point(
     version: PastVersion, settings: Settings, copy: DeployedQuery
 ) -> tuple[tuple[Range, ...], StageState]:
-    """The input offsets at which a cloned stage continues, and its stream time and other state outside the stores.
+    """The input offsets at which a stage of a cloned pipeline continues, and its non-store state, such as stream time.
 
     Raises if they cannot be determined.
     """
@@ -156,7 +156,7 @@ class _Copying:
     tell: Progress
 
     def run(self) -> Cloned:
-        """Copy the stage, unless an earlier run already has."""
+        """Copy one stage's state and source offsets to the cloned pipeline, unless an earlier `clone` command has."""
         log = log_of(self.copy, self.settings)
         # The clone's own batch log also lacks the mark if someone has tried to start it.
         is_ours = self.copy.origin == self.original.pipeline
@@ -225,7 +225,7 @@ def _require_independent(stages: Sequence[DeployedQuery]) -> None:
 
 
 def _require_alike(original: DeployedQuery, copy: DeployedQuery) -> None:
-    """Reject a clone whose plan differs from the original's.
+    """Raise `InvalidInput` if a cloned pipeline's query plan differs from that of the pipeline it was copied from.
 
     The SQL is the same, but it may resolve differently now.
     """

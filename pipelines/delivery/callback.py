@@ -50,7 +50,8 @@ class GuardedCallback:
     owner: "pipeline/query".
     exactly_once: False leaves all writes to Spark. They are still reported.
     kafka: the service's cluster, whose settings are used for writes to it. `kafka_aliases`: its other addresses.
-    on_write: called when a write is first seen, when its guarantee changes, and when it is repeated in doubt.
+    on_write: called when a write is first seen, when its guarantee changes, and when a replay makes it again
+        because an earlier attempt's outcome is uncertain.
     """
 
     def __init__(
@@ -151,9 +152,9 @@ class GuardedCallback:
 
 
 class RunningBatch:
-    """One call of the `foreachBatch` function.
+    """One call of a user's `foreachBatch` function, whose writes are intercepted so that a replay can skip them.
 
-    `skipped` is true if it skipped a write that an earlier call had made.
+    `skipped` is true if it skipped a write that an earlier attempt at the same batch had made.
     """
 
     def __init__(self, callback: GuardedCallback, call: Call) -> None:

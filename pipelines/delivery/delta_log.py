@@ -23,9 +23,9 @@ def delta_table(session: SparkSession, *, path: str = "", name: str | None = Non
 
 
 def committed_version(table: Any, application: str) -> int:
-    """The last `txnVersion` of this `txnAppId`; -1 if there is none.
+    """The last `txnVersion` that the writer `application` (a `txnAppId`) committed to a Delta table; -1 if none.
 
-    A streaming query uses its batch id and query id as these.
+    A streaming query uses its batch id as `txnVersion` and its query id as `txnAppId`.
     """
     return -1 if table is None else int(table.deltaLog().startTransaction().txnVersion(application))
 
@@ -77,7 +77,7 @@ def commits_since(session: SparkSession, table: Any, application: str) -> list[C
 
 
 def are_rows_unchanged(commits: list[Commit], application: str) -> bool:
-    """Whether the log shows that no row of the application's last commit was deleted or updated since.
+    """Whether a Delta log shows that no row of the last commit by `application` (a `txnAppId`) was changed or deleted.
 
     The rows are followed through compactions. A change that uses deletion vectors also removes the file in the log.
     """

@@ -45,7 +45,7 @@ class SeenWrite:
 
 
 def is_file_format(name: str) -> bool:
-    """Whether it is one of Spark's file formats."""
+    """Whether a sink format name is one of Spark's file formats, such as parquet."""
     return name.lower() in _FILE_FORMATS
 
 
@@ -74,10 +74,10 @@ def guarantee_of(
     table_format: str | None = None,
     reads_socket: bool = False,
 ) -> Guarantee:
-    """The guarantee of a query's output.
+    """The delivery guarantee of a query's sink, such as exactly-once or at-least-once, with the reason.
 
-    delivered: it has a delivery stage, as a Kafka sink on another cluster has.
-    table_format: what `hadoop.table_format` says of the target of `toTable`.
+    delivered: a separate last stage writes the rows to the sink, as for a Kafka sink on another cluster.
+    table_format: the storage format of the table that `toTable` writes to.
     """
     name = (writer.format if table_format is None else table_format).lower()
     if reads_socket:

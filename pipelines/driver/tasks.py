@@ -33,7 +33,7 @@ class StageTasks:
         self._commits = ThreadPoolExecutor(max_workers=count, thread_name_prefix=f"commit-{name}")
 
     def commit_load(self, planned: Planned, staged: StagedBatch) -> float:
-        """The longest expected transaction of the staged tasks, as a multiple of what the transaction timeout allows."""
+        """The longest expected commit time of the batch's tasks, divided by what the transaction timeout allows."""
         loads = (
             self._servers.commit_load(f"{self._name}-{each.task}", batch=planned.batch, attempt=each.attempt)
             for each in staged.results
@@ -41,7 +41,7 @@ class StageTasks:
         return max(loads, default=0.0)
 
     def commit(self, planned: Planned, staged: StagedBatch) -> None:
-        """Commit every task that staged something, in parallel.
+        """Commit the batch, in parallel, on every task that has uncommitted writes for it.
 
         A task that has already committed the batch skips it.
         """

@@ -1,4 +1,4 @@
-"""What a batch has staged, for the driver to commit."""
+"""Summaries of what a batch has read, and of the writes that wait in each task for the driver to commit them."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class TaskResult:
-    """One task's staged attempt, which the driver may commit.
+    """Counts of the writes that one attempt at a batch has buffered in one task, which the driver may commit.
 
-    `rows` counts the staged rows other than dead letters, and `dead` the dead letters. `dropped` counts each late
+    `rows` counts the buffered rows other than dead letters, and `dead` the dead letters. `dropped` counts each late
     record once for every window that it missed.
     """
 
@@ -22,7 +22,7 @@ class TaskResult:
 
 @dataclass(frozen=True)
 class StagedBatch:
-    """What a successful job has read and staged.
+    """A summary of a batch that is processed but not yet committed: what it read, and each task's buffered writes.
 
     `undecodable` counts the records that could not be decoded. `values` counts the records with a non-null value, and
     `read_bytes` is the total size of those values. `by_spark` is false if the batch needed no Spark job.
@@ -38,7 +38,8 @@ class StagedBatch:
     def letters(self, *, is_retry: bool) -> int:
         """How many dead letters the batch has.
 
-        On a retry, tasks that have committed stage nothing, so the records that did not decode are the better estimate.
+        On a retry, tasks that have already committed report none, so the number of records that failed to decode is
+        used if it is higher.
         """
         staged = sum(result.dead for result in self.results)
         return max(staged, self.undecodable) if is_retry else staged

@@ -66,7 +66,7 @@ class ResultLimit:
     def oversized(
         self, keys: pa.Array, values: pa.Array, emits: pa.Array | None = None
     ) -> Iterator[tuple[int, ResultTooLarge]]:
-        """The rows of the results that are too large, each with its error."""
+        """Yield the row index and error of each result that exceeds the topic's or the producer's size limit."""
         most = min(self.compressed, self.plain) - _OVERHEAD_BYTES
         if keys.nbytes + values.nbytes <= most:
             return

@@ -24,7 +24,10 @@ ROOT = 1
 
 @dataclass
 class Node:
-    """A column or nested field in a record scanner's type tree. `within` numbers the enclosing list or map, or is 0."""
+    """A column or nested field in the type tree that the JSON and Avro decoders fill.
+
+    `within` is the node number of the enclosing list or map, or 0 if there is none.
+    """
 
     type: SqlType
     within: int
@@ -32,7 +35,7 @@ class Node:
 
 
 def root_type(layout: Layout, types: Sequence[SqlType]) -> SqlType | None:
-    """The type of a whole key or value; None if a scanner cannot read it."""
+    """The SQL type of a whole record key or value; None if the JIT-compiled JSON and Avro decoders cannot read it."""
     root = layout.root(types) if layout.wrapped or types else None
     return root if root is not None and _is_readable(root) else None
 
@@ -93,9 +96,9 @@ class Tree:
 
 @dataclass(frozen=True)
 class Cells:
-    """The values that a scanner decoded from a block of records, before they become Arrow columns.
+    """The flat arrays that the JIT-compiled JSON or Avro decoder fills, before they become Arrow columns.
 
-    The entries of a record that is left to the row-by-row decoder are valid, but meaningless.
+    The entries of a record that it leaves to the row-by-row decoder are safe to read, but meaningless.
     """
 
     tree: Tree

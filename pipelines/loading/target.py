@@ -51,12 +51,15 @@ def conventions_in(target: Source, keys: Codec, values: Codec, kafka: KafkaConfi
 
 
 def declared_conventions(target: Source, kafka: KafkaConfig, *, is_table: bool) -> Conventions:
-    """Infer how a topic's producers serialize and partition, for writing records of the source's declared columns."""
+    """Sample a declared stream's or table's topic to infer how its producers serialize and partition records."""
     return conventions_in(target, key_codec(target), value_codec(target), kafka, is_table=is_table)
 
 
 def require_no_schema(topic: str, kafka: KafkaConfig, *, has_registry: bool, keys: bool, values: bool) -> None:
-    """Reject a topic whose `keys` or `values` have a schema, though they would be written without one."""
+    """Raise `InvalidInput` if schemaless records would be written to a topic that uses a Schema Registry schema.
+
+    `keys` and `values` say which parts of the records would be written.
+    """
     sides = [is_key for is_key, is_written in ((True, keys), (False, values)) if is_written]
     subjects = (schemas.subject_of(topic, key=is_key) for is_key in sides if has_registry)
     is_registered = any(schemas.current().latest_id(subject) is not None for subject in subjects)

@@ -14,7 +14,7 @@ from statestore.errors import Unrecoverable
 
 
 class Reason(StrEnum):
-    """What is wrong with the log."""
+    """Why the metastore's command log, a Kafka topic, cannot be trusted: for example, it is missing or truncated."""
 
     MISSING = "missing"
     REPLACED = "replaced"
@@ -57,19 +57,19 @@ class Fault:
 
     @property
     def text(self) -> str:
-        """The message for users."""
+        """The message that tells users what is wrong with the metastore's command log."""
         return f"{_TEXTS[self.reason][0]}: {self.detail}" if self.detail else _TEXTS[self.reason][0]
 
     @property
     def hint(self) -> str:
-        """How to repair the log."""
+        """The hint that tells an operator how to repair the metastore's command log."""
         return _TEXTS[self.reason][1]
 
     def to_json(self) -> dict[str, str]:
         return {"reason": self.reason.value, "text": self.text, "hint": self.hint}
 
     def error(self, topic: str) -> MetastoreDegraded:
-        """The exception that a writer raises for this fault."""
+        """The `MetastoreDegraded` error that rejects a statement while the command log has this problem."""
         return MetastoreDegraded(f"metastore is degraded: {self.text}", topic=topic, hint=self.hint)
 
 

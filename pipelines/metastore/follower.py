@@ -23,7 +23,10 @@ _LAST_OFFSETS = 2
 
 
 class Follower:
-    """Applies one command log to one projection. Several threads and processes may do so concurrently."""
+    """Applies the metastore's command log, a Kafka topic, to the SQL database that holds the current definitions.
+
+    Several threads and processes may do so concurrently.
+    """
 
     def __init__(self, log: CommandLog, projection: Projection) -> None:
         self._log = log
@@ -33,7 +36,7 @@ class Follower:
 
     @property
     def knows(self) -> bool:
-        """Whether this follower or its database has ever seen the command topic."""
+        """Whether this object or its database has ever seen the Kafka topic that holds the metastore's command log."""
         return self._has_seen_topic or bool(self._projection.position().topic_id)
 
     def catch_up(self, *, writer: bool = False) -> Fault | None:
@@ -89,7 +92,10 @@ class Follower:
         return self._projection.apply(records, topic_id=topic.topic_id, start=start, end=end)
 
     def _read(self, position: Position, start: int, end: int, *, again: bool) -> list[Record]:
-        """Read the records that are not applied yet. With `again`, start at or before the last applied command."""
+        """Read the command log's records that are not yet applied to the metastore's database.
+
+        With `again`, start at or before the last applied command, so that it can be verified.
+        """
         at, back = position.next_offset, _LAST_OFFSETS
         records: list[Record] = []
         if not again or not position.head.hash or at <= start:
@@ -101,9 +107,9 @@ class Follower:
         return records
 
     def applied(self, written: Sequence[Record], position: Position) -> Fault | None:
-        """Apply records that this process has just committed after `position`.
+        """Apply to the metastore's database the records that this process has just committed to the command log.
 
-        Fencing rules out other records in between.
+        They directly follow `position`, because producer fencing rules out other records in between.
         """
         end = written[-1].offset + 1
         return self._projection.apply(written, topic_id=position.topic_id, start=position.start, end=end)
@@ -121,7 +127,7 @@ class Follower:
     def rebuild(
         self, topic: Topic, start: int, end: int, *, accept_loss: bool = False, known: Position | None = None
     ) -> Fault | None:
-        """Replay the whole log, and replace the projection with the result unless there is a fault.
+        """Rebuild the metastore's database from the whole command log. If the log is damaged, return the problem.
 
         The log must contain all commands applied up to `known`, which defaults to the database's position.
         """
@@ -137,7 +143,10 @@ class Follower:
         return fault
 
     def _head_fault(self, start: int, end: int) -> Fault | None:
-        """Check a log that was trimmed up to `start`. That is a fault unless a checkpoint begins there."""
+        """Report a command log whose start offset has advanced as truncated, unless it now begins with a checkpoint.
+
+        A checkpoint restates all definitions, so nothing is lost then, and the result is None.
+        """
         record = self._log.first(start, end)
         if record is not None:
             try:
@@ -150,7 +159,10 @@ class Follower:
 
 
 def _newest_fault(position: Position, start: int, records: Sequence[Record]) -> Fault | None:
-    """Check that the records contain the last applied command unchanged, unless a checkpoint has replaced it."""
+    """Report the command log as replaced if the last applied command is missing from `records` or has another hash.
+
+    Returns None if it matches, or if the log was trimmed past it for a checkpoint.
+    """
     end = position.next_offset
     before = [record for record in records if record.offset < end]
     if not position.head.hash or start >= end or (before and hash_of(before[-1].value) == position.head.hash):

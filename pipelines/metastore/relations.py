@@ -108,7 +108,7 @@ class SnapshotCatalogue:
 
 
 def put_relation(relation: Relation) -> Change:
-    """The change that adds or replaces the relation."""
+    """Build the metastore change that adds or replaces the definition of a stream or table."""
     body = asdict(relation) | {"source": source_to_fields(relation.source)}
     # Use lists, not tuples, because a command must be equal after a JSON round trip.
     body["source"] |= {part: list(body["source"][part]) for part in ("columns", "headers")}

@@ -19,9 +19,9 @@ class DefinitionRow(Base):
 
 
 class CommandRow(Base):
-    """One applied command, so that a client can look up its statement by key.
+    """A database row for one applied metastore command, so that a client can look up its SQL statement by key.
 
-    A checkpoint keeps only the newest ones.
+    A checkpoint of the command log keeps only the newest commands.
     """
 
     __tablename__ = "commands"
@@ -35,9 +35,9 @@ class CommandRow(Base):
 
 
 class SetAsideRow(Base):
-    """A record that could not be applied.
+    """A database row for a record of the metastore's command log that could not be applied.
 
-    `newer` means that it needs a newer release. `value` is its text, or base64.
+    `newer` means that it needs a newer Rollforward release. `value` is the record's value as text, or in base64.
     """
 
     __tablename__ = "set_aside"

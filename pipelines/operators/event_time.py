@@ -25,13 +25,16 @@ _NEVER = 2**63 - 1
 
 @dataclass(frozen=True)
 class Watermarks:
-    """Reads the late-row and eviction watermarks of the operator at `position` from a batch's metadata."""
+    """Reads one stateful operator's two watermarks from a batch's metadata: one drops late rows, one evicts state.
+
+    `position` is the number that identifies the operator within its query.
+    """
 
     position: int
 
     @property
     def late(self) -> str:
-        """The name under which a batch holds the watermark for late rows: the previous trigger's eviction watermark."""
+        """The batch metadata key of the watermark that drops late rows: the previous trigger's eviction watermark."""
         return f"late.{self.position}"
 
     @property
@@ -102,17 +105,17 @@ def evict(store: Store, watermarks: Watermarks, context: TaskContext, most: int)
 
 
 def note_maxima(names: Iterable[str], rows: pa.RecordBatch, notes: dict[str, int]) -> None:
-    """Update `notes` with the largest event time so far of each named column, in milliseconds. There must be rows."""
+    """Raise `notes[name]` to the largest event time, in ms, of each named column. `rows` must not be empty."""
     for name in names:
         notes[name] = max(notes.get(name, 0), pc.max(event_times(rows.column(name), null=0)).as_py() // 1000)
 
 
 @dataclass(frozen=True)
 class Measured:
-    """Wraps an operator: labels its rows by join side instead of by branch, and records the largest event times.
+    """Wraps a stateful operator to record its inputs' largest event times, and to renumber those inputs.
 
-    sides: the side of each branch.
-    maxima: columns that hold event times. Each is removed, and its maximum is noted in milliseconds under its name.
+    sides: maps each input branch of the stage to the operator's input number, such as a join's left or right side.
+    maxima: event-time columns. Each is removed, and its maximum in ms is saved under its name in `context.notes`.
     """
 
     operator: Operator

@@ -45,9 +45,9 @@ class ExpiryIndex:
         self._notes[self._floor] = min(int(firsts[0]), self._notes.get(self._floor, int(firsts[0])))
 
     def pop(self, before: int, most: int) -> tuple[Ints, pa.BinaryArray, bool]:
-        """Remove about `most` committed keys with deadlines below `before`.
+        """Remove from the expiry index about `most` keys, added by earlier batches, that expire before `before`.
 
-        Returns deadlines, keys and whether more are due.
+        Returns their expiry times, the keys, and whether more have expired.
         """
         floor = self._notes.get(self._floor)
         if floor is None or before <= floor:

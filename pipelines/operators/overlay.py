@@ -37,7 +37,7 @@ class Overlay:
         self._open.append(pa.record_batch([keys, values, times_ms], schema=_WRITES))
 
     def seal(self) -> pa.RecordBatch:
-        """Let reads see all writes so far. Returns the last `key`, `value` and `time_ms` of each key."""
+        """Make all buffered writes visible to reads. Returns each key's last write: `key`, `value`, `time_ms`."""
         if self._open:
             writes = pa.concat_batches([self._sealed, *self._open])
             self._sealed, self._open = writes.take(Groups.of(writes["key"]).lasts), []

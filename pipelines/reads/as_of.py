@@ -49,7 +49,10 @@ class PastVersion:
         self._open: dict[str, TaskDatabase] = {}
 
     def task(self, spec: TaskSpec) -> TaskDatabase:
-        """The task's rebuilt store. Raises `OutOfReach`, which names the nearest batches that are available."""
+        """The task's store, rebuilt as of the selected past batch on first use.
+
+        Raises `OutOfReach` if that is impossible, naming the nearest batches that are available.
+        """
         if spec.name not in self._open:
             past = self.cut.tasks[spec.number]
 
@@ -73,12 +76,12 @@ class PastVersion:
         return Placement(spec.store).scan(self.task(spec).database)
 
     def stream_time_ms(self, spec: TaskSpec) -> int:
-        """The task's stream time at that batch, or -1 if it does not affect what can be read."""
+        """The task's stream time as of the selected past batch, or -1 if it does not affect what can be read."""
         order = self.cut.order(spec.number)
         return -1 if order is None else order.stream_time_ms
 
     def check(self) -> None:
-        """Raise `OutOfReach` unless every task's store can be rebuilt. Builds nothing."""
+        """Raise `OutOfReach` unless every task's store can be rebuilt as of the selected past batch. Builds nothing."""
         for past in self.cut.tasks:
             try:
                 past.check(self.cut.batch)

@@ -1,5 +1,6 @@
-"""Has the earlier versions of a replaced script finish their batches, before the driver starts the current one.
+"""After a PySpark script is replaced, runs its earlier versions to finish the batches that they left unfinished.
 
+This happens before the driver starts the current version.
 A script takes over its process, so each version runs in a child process: `pipelines.scripts.finisher`.
 """
 
@@ -54,7 +55,7 @@ class EarlierVersions:
         return bool(self._find(set()))
 
     def finish(self) -> None:
-        """Run the earlier versions until their batches are done.
+        """Run the replaced versions of the PySpark script until the batches that they left unfinished are done.
 
         Raises `Unrecoverable` if a current query cannot continue.
         """
@@ -86,7 +87,10 @@ class EarlierVersions:
         log.warning("the last batch of a removed query stays unfinished", queries=sorted(queries), error=error)
 
     def _run(self, work: set[Unfinished], *, runs_others: bool) -> str:
-        """Finish the batches of one earlier version in a child process. Returns its error; empty if it had none."""
+        """Run one replaced version of the script in a child process, to finish its unfinished batches.
+
+        Returns the child's error message; empty if it had none.
+        """
         (code,), stages = {each.code for each in work}, {each.query: each.stages for each in work}
         version = next(each for each in self._body["earlier"] if each["script"]["code"] == code)
         row, settings = replace(self._row, **version), self._settings

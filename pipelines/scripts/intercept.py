@@ -188,7 +188,10 @@ class ScriptStreams(StreamingQueryManager):
 
 
 def intercept_queries(queries: Queries, start: Start, learn: Callable[[dict[str, object]], None]) -> ExitStack:
-    """Route the streaming API to `start` and `queries`, until the returned stack is closed."""
+    """Patch PySpark's `writeStream`, `readStream` and `streams` until the returned stack is closed.
+
+    Starting a query then calls `start`, `spark.streams` uses `queries`, and `learn` gets the readers' options.
+    """
     return _patched(
         (ClassicDataFrame, "writeStream", property(lambda frame: ScriptWriter(frame, start))),
         (SparkSession, "readStream", property(lambda session: ScriptReader(session, learn))),
@@ -197,7 +200,10 @@ def intercept_queries(queries: Queries, start: Start, learn: Callable[[dict[str,
 
 
 def intercept_process(context: ScriptContext, queries: Queries) -> ExitStack:
-    """Make the service's Spark the script's, and keep the script from ending the driver's process."""
+    """Patch PySpark so that a user's script creates its SparkContext with the service's configuration.
+
+    Also keeps the script from ending the driver's process. Closing the returned stack undoes the patches.
+    """
     create, stop, set_property = SparkContext.__init__, SparkContext.stop, SparkContext.setSystemProperty
     set_handler, read_line = signal.signal, builtins.input
 

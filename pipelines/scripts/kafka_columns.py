@@ -41,7 +41,10 @@ def _headers(records: Records) -> pa.Array:
 
 @dataclass(frozen=True)
 class SourceColumns:
-    """A decoder that yields the source's columns `names` as `schema`. The timestamp is a count of microseconds."""
+    """Converts Kafka records to Arrow batches of `schema`, with the columns `names` of Spark's Kafka source.
+
+    The timestamp is a count of microseconds.
+    """
 
     names: tuple[str, ...]
     schema: pa.Schema

@@ -45,16 +45,16 @@ log = structlog.get_logger()
 
 
 class _ScriptSpark(SparkStart):
-    """Gives every stage a copy of the script's session as it was at `start()`."""
+    """Gives every stage of a query a copy of the script's SparkSession as it was at `writeStream.start()`."""
 
     def stage_session(self) -> SparkSession:
         return job_session(self.session())
 
 
 class Launcher:
-    """Starts a script's queries in the driver.
+    """Starts a PySpark script's streaming queries in the driver process.
 
-    `chains` holds the running chains. With `hurries`, queries ignore their triggers' intervals.
+    `chains` holds the running queries, each a chain of stages. With `hurries`, queries ignore their trigger intervals.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class Launcher:
         self._deployment = f"{row.deployed_at * 1000:.0f}"
 
     def plan(self, frame: DataFrame, writer: Writer) -> PlannedQuery:
-        """Decide whether the query runs on our engine or on Spark, and plan it. Nothing is registered."""
+        """Plan a script's streaming query, for Rollforward's engine or else for Spark's. Nothing is registered."""
         with self._planner.lock:
             self._planner.latest.ends = self._shared_latest()
             return self._planner.plan(frame, writer, self._queries)
@@ -110,9 +110,9 @@ class Launcher:
         return self._on_engine(frame.sparkSession, planned)
 
     def finish_batch(self, session: SparkSession, planned: PlannedQuery, stages: int) -> None:
-        """Run the query's unfinished batch through its first `stages` stages.
+        """Finish the batch that a query left unfinished, by running only the query's first `stages` stages.
 
-        If those include its sink, finish the trigger too.
+        If those include the sink's stage, also finish the Structured Streaming trigger that the batch belongs to.
         """
         with closing(self._chain(session, planned, self._on_batch, stages)) as chain:
             if chain.stages[-1].batch_runner.is_sink:
@@ -127,9 +127,10 @@ class Launcher:
                 chain.resume()
 
     def _shared_latest(self) -> Ends:
-        """The `latest` offsets to share with a query that the deploy did not see: those of the running queries.
+        """The offsets that `startingOffsets=latest` meant for the running queries, for a new query to start at too.
 
-        They are shared only before the first batch and before the script's first wait.
+        They are for a query that was not discovered at deploy. The result is empty once a batch has run, or the script
+        has waited for a query.
         """
         if self._has_batches or self._has_waited:
             return {}
@@ -152,7 +153,7 @@ class Launcher:
     def _require_no_earlier_batch(self, query: str) -> None:
         """Raise `Unavailable` if an earlier version of the script has an unfinished batch of this query.
 
-        That happens to a query that a replacement had retired. Such a batch can be finished only while a driver starts.
+        That happens if a later version had removed the query. Such a batch can be finished only while a driver starts.
         """
         with self._registry.engine.connect() as connection:
             body = Snapshot(connection).get(PIPELINE, self._row.name)
@@ -231,7 +232,10 @@ class Launcher:
         return query
 
     def _first_offsets(self, record: QueryRecord) -> Ends:
-        """What `latest` means for a query on Spark. After its first batch, it is Spark's choice as without Rollforward."""
+        """The offsets that `startingOffsets=latest` stands for in a query that Spark's own streaming engine runs.
+
+        Empty once the query has run a batch: Spark then chooses, as it does without Rollforward.
+        """
         if self._registry.last_batches(self._row.name, record.name, limit=1):
             return {}
         if record.latest_offsets is not None:

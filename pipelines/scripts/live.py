@@ -74,7 +74,10 @@ class Queries:
         return held
 
     def await_any(self, timeout_s: float | None) -> bool:
-        """Wait until a query has terminated since the last reset. Raises what it failed with."""
+        """Implement `awaitAnyTermination`: wait until a query has terminated since the last `resetTerminated`.
+
+        Raises that query's error if it failed. Returns False on timeout.
+        """
         if not self.wait(lambda: self.last_terminated is not None, timeout_s):
             return False
         if (query := self.last_terminated) is not None:
@@ -128,9 +131,10 @@ class Queries:
 
 
 class LiveQuery(StreamingQuery):
-    """A query that reads nothing, as at deploy. Subclasses run it.
+    """The base of the `StreamingQuery` objects that a script gets. Subclasses run the query.
 
-    failure: what it terminated with. `records` counts its input.
+    This class processes nothing, and is used as it is when a deploy inspects the script. `failure` is the exception
+    that ended the query, and `records` counts its input records.
     """
 
     def __init__(self, queries: Queries, record: QueryRecord, name: str | None, identity: str) -> None:

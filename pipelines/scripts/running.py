@@ -1,4 +1,4 @@
-"""A script's running queries: on our engine as a chain of stages, or on Spark as written."""
+"""The `StreamingQuery` objects of a script's running queries, on Rollforward's engine or on Spark's own."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _UNMEASURED = ("numRowsRemoved", "allUpdatesTimeMs", "allRemovalsTimeMs")
 
 
 class EngineQuery(LiveQuery):
-    """A query on our engine. `on_batch` gets each finished batch."""
+    """The `StreamingQuery` of a query that Rollforward's engine runs. `on_batch` is called with each finished batch."""
 
     def __init__(
         self,

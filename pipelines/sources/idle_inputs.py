@@ -1,4 +1,4 @@
-"""Holds live input back for a partition or an input whose event time is behind, until that one is idle."""
+"""Delays reading the partitions or inputs that are ahead in event time, until a lagging one catches up or is idle."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ class Lateness:
 
 @dataclass
 class _Partition:
-    """A partition's idleness state: its newest event time before the offset `end`.
+    """Tracks whether a source partition is idle. `time_ms` is its newest event time before the offset `end`.
 
-    `holding_since` is when it began to hold other partitions back at that time.
+    `holding_since` is when other partitions began to wait for it to advance past `time_ms`.
     """
 
     end: int
@@ -45,11 +45,11 @@ class _Partition:
 
 
 class LaggingPartitions:
-    """Holds input back so that stream time does not close a window that a lagging partition is still in.
+    """Delays reading partitions that are ahead, so that stream time does not close a lagging partition's window.
 
-    A partition is idle once it has held records back for `limit_s` without advancing. It counts again when it advances.
-
-    rules: by input number, the windows and joins for which its records can be late.
+    A partition counts as idle, and is not waited for, once it has delayed others for `limit_s` without advancing. That
+    ends when it advances.
+    rules: by input number, the sizes and grace periods of the windows and joins that its records can be late for.
     """
 
     def __init__(
@@ -106,7 +106,10 @@ class LaggingPartitions:
         return limits[slowest], list(held)
 
     def _is_far_from_closing(self, watched: list[int], unread: list[int], ends: Mapping[int, int]) -> bool:
-        """Whether the brokers confirm that no unread record would close a window, which saves reading any."""
+        """Whether the brokers confirm that all unread records are too early to close any watched partition's window.
+
+        If so, no records need to be read to check their event times.
+        """
         if any(slot not in self._seen or self._seen[slot].time_ms < 0 for slot in watched):
             return False
         return self._sources.are_before(min(map(self._closes_at, watched)), {slot: ends[slot] for slot in unread})
@@ -132,7 +135,10 @@ class LaggingPartitions:
         return min(rule.closes_at(self._seen[slot].time_ms) for rule in self._rules[split_slot(slot)[0]])
 
     def _is_idle(self, slot: int) -> bool:
-        """Whether a partition that is holding records back has done so for long enough to count as idle."""
+        """Whether other partitions have waited for this lagging one for the idle timeout.
+
+        The first call starts the clock.
+        """
         seen, now = self._seen[slot], self._clock()
         if seen.holding_since is None:
             seen.holding_since = now
@@ -144,7 +150,10 @@ class LaggingPartitions:
 
 @dataclass(frozen=True)
 class _Input:
-    """An input's end offsets, since when it has had them, and its newest event time; -1 if it has no record."""
+    """Tracks whether a join's input is idle.
+
+    It holds the input's end offsets, when they last changed, and its newest event time (-1 if it has no record).
+    """
 
     ends: dict[int, int]
     since: float
@@ -152,9 +161,9 @@ class _Input:
 
 
 class IdleInputs:
-    """Holds a join's inputs to the event time that the slowest has reached: a table update may still be on its way.
+    """Keeps a join from reading any input past the event time of the slowest, whose table update may be on its way.
 
-    An input that has had no new record for `limit_s` holds nothing back until it gets one.
+    An input that has had no new record for `limit_s` is not waited for until it gets one.
     """
 
     def __init__(self, sources: StageSources, limit_s: float, clock: Callable[[], float] = time.monotonic) -> None:

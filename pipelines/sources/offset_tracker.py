@@ -11,11 +11,12 @@ from statestore.log.batch_log import Planned, Range, count_offsets
 
 
 class OffsetTracker:
-    """Holds the end offsets of the newest planned batch, by slot (input number and partition).
+    """Tracks a stage's read positions, which are the end offsets of its newest planned batch, and plans the next.
 
-    `lost` lists the ranges that Kafka has lost since, which the next plan records. `is_cut` is true if a log was
-    truncated below offsets already read. With `by_time`, a batch ends at the same event time in all partitions;
-    otherwise it takes a proportional share of each backlog.
+    Positions are keyed by slot, an integer that encodes input and partition. `lost` lists the offset ranges that Kafka
+    has lost since that batch, which are recorded with the next one. `is_cut` is true if a log was truncated below
+    offsets already read. With `by_time`, a batch ends at the same event time in all partitions; otherwise it takes a
+    proportional share of each partition's backlog.
     """
 
     def __init__(self, source: StageSources, sizer: BatchSizer, by_time: TimeCut | None = None) -> None:
@@ -27,7 +28,7 @@ class OffsetTracker:
         self._ends: dict[int, int] = {}
 
     def advance_to(self, planned: Planned) -> None:
-        """Move the positions to the end of a planned batch, and clear the recorded losses."""
+        """Move the read positions to a planned batch's end offsets, and clear the list of lost offset ranges."""
         self._ends = {r.slot: r.end for r in planned.ranges}
         self.lost, self.is_cut = (), False
 
@@ -46,9 +47,9 @@ class OffsetTracker:
         self.lost += gone
 
     def check_truncation(self, ends: Mapping[int, int]) -> bool:
-        """Check for logs that were truncated below the current positions. Returns whether any was.
+        """Return whether any source partition's log was truncated below the current read position.
 
-        Raises `Unrecoverable` unless the loss is accepted, in which case the position moves back to the log end.
+        That raises `Unrecoverable` unless `accept_loss` is set, in which case the position moves back to the log end.
         """
         cut = self._source.truncated(self._ends, ends)
         self._ends |= {each.slot: each.start for each in cut}
@@ -70,7 +71,7 @@ class OffsetTracker:
         return sum(self._backlog(ends).values())
 
     def next(self, ends: Mapping[int, int], max_offsets: int | None = None) -> tuple[Range, ...] | None:
-        """The ranges of the next batch, up to `ends` and within the batch size limit; None if there is nothing to plan.
+        """The next batch's offset ranges, up to `ends` and within the batch size limit; None if no batch is needed.
 
         max_offsets: an additional limit on the number of offsets.
         """
@@ -103,7 +104,7 @@ class OffsetTracker:
         return tuple(self._source.range(slot, self._ends.get(slot, 0), end) for slot, end in sorted(ends.items()))
 
     def nothing(self) -> tuple[Range, ...]:
-        """Empty ranges at the current positions, for a batch without input."""
+        """An empty offset range at each partition's current read position, for a batch without input."""
         return tuple(self._source.range(partition, at, at) for partition, at in sorted(self._ends.items()))
 
     def _backlog(self, ends: Mapping[int, int]) -> dict[int, int]:

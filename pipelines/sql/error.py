@@ -85,7 +85,10 @@ def reject(code: Code, at: int, message: str, hint: str | None = None) -> Refusa
 
 
 def invalid_input(code: Code, message: str, *, hint: str, **fields: object) -> InvalidInput:
-    """An error that has no position in the text. Like a `SqlError`, it shows its code and has it as `code`."""
+    """Build an `InvalidInput` for a SQL error that has no position in the SQL text.
+
+    Like a `SqlError`, it has the error code in its message and in its `code` attribute.
+    """
     error = InvalidInput(f"[{code}] {message}", hint=hint, **fields)
     vars(error)["code"] = code
     return error

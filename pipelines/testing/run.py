@@ -98,7 +98,10 @@ def _error_difference(error: Exception, expected: str) -> str | None:
 
 
 def _contains(message: str, wanted: str) -> bool:
-    """Whether the message has the text, ignoring white space, a final period and positions such as `line 2:55`."""
+    """Whether an error message contains the expected text.
+
+    White space, a final period and positions such as `line 2:55` are ignored.
+    """
     parts = (part.strip() for part in _PLACE.split(_squeezed(wanted)))
     return all(part in _squeezed(message) for part in parts)
 
@@ -117,16 +120,19 @@ def _check_records(case: Case, spark: Session, *, strict: bool, batch_records: i
 
 
 def results_of(case: Case, spark: Session) -> dict[str, list[Stored]]:
-    """The serialized records that the case's queries write, by topic. Raises `SqlError` and `InvalidInput`."""
+    """Run a SQL test case, and return the serialized records that its queries write, by topic.
+
+    Raises `SqlError` and `InvalidInput`.
+    """
     with schemas.using(schemas.MemorySchemas()):
         topics, written = _run(case, spark)
     return {name: topics[name].records[first:] for name, first in written.items()}
 
 
 def _run(case: Case, spark: Session, batch_records: int | None = None) -> tuple[dict[str, Topic], dict[str, int]]:
-    """Run the case.
+    """Run a SQL test case's input records through its queries, over in-memory topics.
 
-    Returns all topics, and for each output topic the number of input records that precede its results.
+    Returns all topics, and for each output topic the number of records that it held before the queries wrote to it.
     """
     # This imports Spark, which a case that expects an error does not need.
     from pipelines.testing.evaluate import evaluate

@@ -96,7 +96,7 @@ class ScriptUnderTest:
         return {source.topic for query in self._queries for source in query.compiled.stages[0][0].inputs}
 
     def send(self, topic: str, values: Iterable[Any], *, timestamp_ms: int | None = None) -> dict[str, list[Any]]:
-        """Run one batch of records without keys, and return the values of the results. See `run`."""
+        """Send `values` to `topic` as one batch of keyless records. Returns the result values by output name."""
         results = self.run([Record(topic, None, value, timestamp_ms) for value in values], now_ms=timestamp_ms)
         return {name: [record.value for record in records] for name, records in results.items()}
 

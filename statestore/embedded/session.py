@@ -234,9 +234,9 @@ class TaskSession:
         self.context.restored()
 
     def _open_if_intact(self, store: Store, *, logged: bool) -> None:
-        """Open a store, unless it is corrupt or new.
+        """Open a local state store, unless it is corrupt or still has to be restored for the first time.
 
-        If a new one were opened, other processes would read it as empty.
+        Opening a new store before its restore would let other processes read it as empty.
         """
         persistent = self._kinds[store.name].persistent()
         try:
@@ -305,7 +305,7 @@ class TaskSession:
                         self.plans[name] = self._plan(name, changelogs[name], known.get(name), from_scratch=True)
 
     def _load(self, changelogs: Mapping[str, Changelog]) -> None:
-        """Bulk-load these stores into a copy of the task's database, and switch to that copy."""
+        """Bulk-load the stores' changelogs into a copy of the task's RocksDB database, then swap that copy in."""
         config, records = self.parts.config, {}
         # Close the stores first, because the copy must include what they write on close.
         self._close_stores()

@@ -66,7 +66,7 @@ class SegmentScan:
             return self._open_segment(number) if held is None else held
 
     def hold(self, number: int) -> None:
-        """Open a segment that the scan has not reached yet, so that dropping it does not affect the scan."""
+        """Open an iterator now on a time segment that the scan has not reached, so the scan survives its expiry."""
         with self._lock:
             if number in self._waiting and number not in self._held:
                 self._held[number] = self._open_segment(number)

@@ -165,9 +165,9 @@ class S3Objects(ObjectStore):
             return False
 
     def _resolve_put(self, key: str, body: bytes, doubt: RollforwardError) -> bool:
-        """Resolve a failed conditional write by reading the object back.
+        """After an S3 conditional put has raised an error, read the object back to learn whether the put took effect.
 
-        Raises `doubt` unless the write took effect.
+        Returns True if it did. Otherwise raises `doubt`, the put's error.
         """
         if isinstance(doubt, InvalidConfig) or not self._has_body(key, body):
             raise doubt

@@ -33,12 +33,12 @@ class EmptyRanges:
         self.ends: GapEnds = {}
 
     def add(self, found: GapEnds) -> None:
-        """Remember the empty ranges that a scan of the committed version has found."""
+        """Remember key ranges that a scan of the committed state found empty, so later scans can seek past them."""
         older = [gap for gap in self.ends.items() if gap[0] not in found]
         self.ends = dict([*older, *found.items()][-_GAPS_MAX:])
 
     def write(self, space: str, keys: list[bytes]) -> None:
-        """Shorten the empty ranges that newly written keys fall into. `keys` must be sorted."""
+        """Shorten each cached empty key range to end at the first new key written into it. `keys` must be sorted."""
         for (its_space, lower), end in self.ends.items():
             at = bisect_left(keys, lower) if its_space == space else len(keys)
             if at < len(keys) and (end is None or keys[at] < end):
@@ -46,11 +46,12 @@ class EmptyRanges:
 
 
 class RangeScan:
-    """Yields batches of `SCANNED`, one column family after another, and within each the ranges by lower key.
+    """Scans many key ranges of a store, and yields Arrow batches of (range number, key, value).
 
-    `ranges` has the columns lower (inclusive) and upper (exclusive; null is unbounded). `limit` applies per range and
-    column family. If `is_ordered`, the result is already sorted by range and key, and so within the limit. After the
-    scan, `gaps` holds the empty ranges that it found.
+    It reads one column family after another, and within each the ranges in order of their lower keys. `ranges` has the
+    columns lower (inclusive) and upper (exclusive; null is unbounded). `limit` caps the entries per range and column
+    family. If `is_ordered`, the result is already sorted by range and key, and has at most `limit` entries per range.
+    After the scan, `gaps` holds the key ranges that it found empty.
     """
 
     def __init__(self, cursors: Mapping[str, Cursor], ranges: pa.Table, limit: int | None, known: GapEnds) -> None:

@@ -101,10 +101,10 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         return task
 
     def _task_at_epoch(self, command: dict[str, Any]) -> Task:
-        """The task that a command names, if the command has the epoch of the driver that opened the task.
+        """The task that a request names. Raises unless the request's epoch (fencing number) is the one that opened it.
 
-        Each driver numbers attempts from 0, so an older driver could otherwise commit an incomplete attempt of a newer
-        one.
+        Each driver numbers its attempts at a batch from 0, so an older driver could otherwise commit an incomplete
+        attempt of a newer one.
         """
         task = self._task(command)
         _require_not_older(task, command)
@@ -139,7 +139,10 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         return flight.GeneratorStream(ENTRIES, self._stream_entries(command))
 
     def _stream_entries(self, command: dict[str, Any]) -> Iterator[pa.RecordBatch]:
-        """Stream the entries. Flight consumes this after `do_get` has returned, so errors must be translated here."""
+        """Yield the entries of a task's store that a query asks for, as Arrow batches.
+
+        Flight consumes this after `do_get` has returned, so errors must be converted to Flight errors here.
+        """
         try:
             task = self._task(command)
             with task.handling_corruption(in_query=True):
@@ -320,7 +323,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             )
 
     def _with_local_folder(self, spec: TaskSpec) -> TaskSpec:
-        """The spec with the task's directory on this machine. The driver sends a path on its own machine."""
+        """Return the task's spec with its state directory on this machine, in place of the driver's own path."""
         if self._config.states is None:
             return spec
         return replace(spec, folder=self._config.states / spec.pipeline / spec.name)

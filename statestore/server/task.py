@@ -3,7 +3,8 @@
     CLOSED ──open──► RUNNING ──a step fails, outcome unknown──► BROKEN ──open──► RUNNING
 
 A running task owns its transactional id, and its store matches its latest commit record. `token`
-identifies that state version, and changes with every open and commit. READ returns the token and WRITE sends it back,
+identifies that state version, and changes with every open and commit. A read returns the token and a write sends it
+back,
 so rows computed from another version are rejected. A broken task serves nothing until it is reopened.
 """
 
@@ -238,7 +239,10 @@ class Task:
                 self._commit_ended.wait(left)
 
     def begin_read(self) -> None:
-        """Forget what earlier attempts have read, which would otherwise be kept until the next commit."""
+        """Drop the entry hashes that reads of earlier attempts at a batch collected for the store's checksum.
+
+        They would otherwise stay in memory until the next commit.
+        """
         with self._lock:
             if self._store is not None:
                 self._store.forget_reads()
@@ -263,7 +267,7 @@ class Task:
 
     @property
     def notes(self) -> dict[str, int]:
-        """The named integers, such as cursors, that the task's operators keep in the commit record."""
+        """The named integers, such as scan positions, that operators saved in the task's last commit record."""
         return (None if self._position is None else self._position.notes) or {}
 
     @contextmanager
@@ -297,9 +301,9 @@ class Task:
     def begin_stage(
         self, *, batch: int, attempt: int, token: int, order: StreamProgress | None = None, part: int = 0
     ) -> StagedAttempt:
-        """Start receiving one part of an attempt.
+        """Start buffering one part of the writes of an attempt at a batch.
 
-        Raises `Unavailable` if it was computed from another state version.
+        Raises `Unavailable` if `token` shows that they were computed from another version of the task's state.
         """
         with self._lock:
             self._require_token(token, "rows were computed from an outdated store version")
@@ -309,16 +313,19 @@ class Task:
             return self._unfinished.join(new, part)
 
     def check_stage(self, rows: pa.RecordBatch) -> None:
-        """Reject rows that belong to another task or that Kafka would not accept."""
+        """Raise if rows sent to this task for writing belong to another task, or Kafka would not accept them."""
         self._checks.check(rows)
 
     def abandon_stage(self, staged: StagedAttempt) -> None:
-        """Discard an attempt after one of its parts has failed."""
+        """Discard the buffered writes of an attempt at a batch, after receiving one part of them has failed."""
         with self._lock:
             self._unfinished.remove(staged)
 
     def close_stage(self, staged: StagedAttempt) -> None:
-        """Write a complete attempt to the store as uncommitted changes, replacing those of any earlier attempt."""
+        """Put the fully received writes of an attempt at a batch into the store, uncommitted.
+
+        They replace the writes of any earlier attempt.
+        """
         with self._lock:
             self._require_token(staged.token, "store version changed during staging")
             if not self._unfinished.remove(staged):
@@ -333,7 +340,10 @@ class Task:
             reach("stage.closed")
 
     def commit_load(self, *, batch: int, attempt: int) -> float:
-        """The staged attempt's expected commit time as a multiple of the time allowed; 0 if it is already committed."""
+        """The expected time to commit a batch's buffered writes, divided by what the Kafka transaction timeout allows.
+
+        0 if the batch is already committed.
+        """
         with self._lock:
             return 0.0 if batch <= self.committed_batch else self._commit_time.load(self._attempt(batch, attempt))
 
@@ -386,7 +396,10 @@ class Task:
         return True
 
     def _transaction(self, staged: StagedAttempt, plan: str, ends: Mapping[str, int]) -> CommitRecord:
-        """Write the changelog records, results, dead letters and commit record in one Kafka transaction (step 4)."""
+        """Write a batch's changelog records, results, dead letters and commit record in one Kafka transaction.
+
+        This is step 4 of the commit in docs/architecture.md.
+        """
         assert self._producer is not None
         producer, spec = self._producer, self.spec
         # 4.1 Check that Kafka has not lost committed records. The transaction begins only now, so it stays open only

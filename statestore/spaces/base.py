@@ -41,7 +41,7 @@ class ChangeColumns:
         return cls([key for key, _ in rows], [value for _, value in rows])
 
     def taken(self, rows: Sequence[int]) -> ChangeColumns:
-        """The changes at these indexes, in that order."""
+        """The key-value writes at these list positions, in that order."""
         keys, values = map(self.keys.__getitem__, rows), map(self.values.__getitem__, rows)
         return ChangeColumns(list(keys), list(values))
 

@@ -47,7 +47,10 @@ class CommitHistory:
         return self.steps[before] if is_last_before else None
 
     def last_certain(self, batch: int) -> int:
-        """The last batch through which the task is known to have committed nothing after `batch`."""
+        """The highest batch id up to which the task's commit of `batch` is known to be its latest one.
+
+        That is the batch before its next commit, `batch` itself if a gap follows, or 2**62 if `batch` is the newest.
+        """
         if batch == self.newest:
             return 1 << 62
         return self._next[batch] - 1 if batch in self._next else batch
@@ -65,7 +68,7 @@ class CommitHistory:
         return found if found[-1].batch == last else None
 
     def after(self, batch: int) -> list[HistoryEntry]:
-        """The consecutive commits after `batch`, up to the first gap."""
+        """The task's commits after `batch`, in order, up to the first gap in its known commit history."""
         found = []
         while (following := self._next.get(batch)) is not None:
             found.append(self.steps[following])

@@ -44,7 +44,7 @@ class QueryVersion:
             raise InvalidInput("batch is not finished", batch=self.batch, newest=driver.done)
 
     def _batch_at(self, at_ms: int | None) -> int:
-        """The latest batch as of `at_ms`, or the latest finished batch if that is None."""
+        """The latest batch that no task committed after the time `at_ms`; the latest finished batch if that is None."""
         if at_ms is None:
             return self.driver.done
         steps = [step for task in self.tasks for step in task.history.steps.values() if step.batch != BEGIN]
@@ -59,13 +59,14 @@ class QueryVersion:
         return min(later) - 1
 
     def ends(self) -> dict[str, int]:
-        """The source offsets after the batch, by partition. Raises `OutOfReach` if they are no longer known."""
+        """The source offsets after the selected past batch, by partition. Raises `OutOfReach` if they are unknown."""
         return self._newest().ends
 
     def recorded(self) -> int:
-        """The batch whose commit record holds the source offsets of this version.
+        """The id of the newest batch, at or before the selected past batch, for which some task wrote a commit record.
 
-        It is an earlier batch if no task has had rows since. Raises `OutOfReach` if the offsets are no longer known.
+        That record holds the source offsets. A task writes none for a batch in which it had no rows. Raises
+        `OutOfReach` if the offsets are no longer known.
         """
         return self._newest().batch
 
@@ -77,7 +78,7 @@ class QueryVersion:
         return newest
 
     def require_known(self) -> None:
-        """Raise `OutOfReach` unless every task's last commit at or before the batch is known for certain."""
+        """Raise `OutOfReach` unless each task's last commit at or before the selected past batch is certain."""
         unknown = [task.spec.number for task in self.tasks if task.history.at(self.batch) is None]
         if unknown:
             raise self.out_of_reach(
@@ -89,7 +90,7 @@ class QueryVersion:
             )
 
     def order(self, task: int) -> StreamProgress | None:
-        """The task's stream time and late count after the batch, or None if they are not known."""
+        """The task's stream time and number of late records after the selected past batch, or None if unknown."""
         step = self.tasks[task].history.at(self.batch)
         return None if step is None else step.order
 
@@ -102,12 +103,15 @@ class QueryVersion:
         return orders
 
     def notes(self) -> dict[int, dict[str, int]]:
-        """The named integers, such as cursors, that operators had committed by the batch, for the tasks that have any."""
+        """By task number, the named integers, such as scan positions, that operators had saved by the past batch.
+
+        Tasks without any are left out.
+        """
         steps = {past.spec.number: past.history.at(self.batch) for past in self.tasks}
         return {number: step.notes for number, step in steps.items() if step is not None and step.notes}
 
     def out_of_reach(self, error: OutOfReach) -> OutOfReach:
-        """A copy of the error that names the nearest earlier and later batches that are available for all tasks."""
+        """Copy a point-in-time read's error, adding the nearest batches before and after that all tasks can reach."""
         ranges = [task.reachable(self.batch) for task in self.tasks]
         bounds = {min(bound, self.driver.done) for found in ranges for one in found for bound in one}
         common = [b for b in bounds if b >= 0 and all(any(low <= b <= high for low, high in f) for f in ranges)]

@@ -80,7 +80,7 @@ class TypedStore(StateStore, Generic[S, K, V]):
         self.store.close()
 
     def position(self, isolation: Isolation = Isolation.READ_UNCOMMITTED) -> Position:
-        """The input offsets that the store reflects at this isolation level."""
+        """The input offsets that the store has processed. READ_COMMITTED counts only committed writes."""
         return self.store.position(isolation)
 
     def approximate_num_uncommitted_bytes(self) -> int:

@@ -86,7 +86,7 @@ class StoreServers:
         addresses: tuple[str, ...] = (),
         uncommitted: UncommittedConfig | None = None,
     ) -> None:
-        """Use the remote servers at `addresses`, or without any, `count` local processes."""
+        """Use the remote state store servers at `addresses`, or if there are none, `count` local server processes."""
         self._addresses = addresses
         count = len(addresses) or count
         self._answer_timeout_s = answer_timeout_s
@@ -117,12 +117,15 @@ class StoreServers:
         self.on_opened: Callable[[str, dict[str, Any]], None] = lambda _cause, _opened: None
 
     def launch(self) -> None:
-        """Pre-start the server processes, so that they have finished their imports when `ensure` needs them."""
+        """Pre-start the local store server processes, so that their imports are done when tasks are opened."""
         if not self._addresses:
             self._warm_pool.keep(len(self._servers))
 
     def assign(self, specs: list[TaskSpec], epoch: int) -> None:
-        """Add the tasks of one stage, also while others run. `ensure` opens them, with the stage's `epoch`."""
+        """Assign one stage's tasks to store servers round-robin. Other stages may be running meanwhile.
+
+        `ensure` opens the tasks later, with `epoch`, the number that fences older drivers.
+        """
         with self._lock:
             # A copy: other threads iterate over the assignments without the lock.
             assigned = dict(self._assigned)
@@ -267,7 +270,10 @@ class StoreServers:
             done.result()
 
     def _needs_replacement(self) -> bool:
-        """Whether a server has died, or a query has replaced one and reopened only its own tasks."""
+        """Whether a store server has died, or some task has not been reopened since its server was replaced.
+
+        The latter happens because a query that replaces a server reopens only its own tasks.
+        """
         if any(server is not None and server.exit_code() is not None for server in self._servers):
             return True
         return any(
@@ -369,7 +375,10 @@ class StoreServers:
         raise Unavailable("store server is not running", server=address)
 
     def commit(self, task: str, *, batch: int, attempt: int, plan: str, ends: Mapping[str, int]) -> dict[str, Any]:
-        """Commit a staged attempt. Raises `Unavailable` if the server is gone, and `Fenced` if it was fenced."""
+        """Have the task's store server commit the writes that this attempt at the batch has buffered there.
+
+        Raises `Unavailable` if the server is gone, and `Fenced` if it was fenced.
+        """
         server = self._server(task)
         try:
             epoch = self._assigned[task].epoch

@@ -1,9 +1,13 @@
-"""The programs of the two stages that aggregate a table (`plan/table_stages.py`).
+"""Builds the processing steps of the two stages that run GROUP BY over a table (`plan/table_stages.py`).
 
+The first stage shuffles changes by primary key, and addresses each to the tasks of its row's old and new group:
     decode ─► segment ─► keying ─► shuffle by row ─► `operators/moves.py` ─► internal topic
+
+The second stage aggregates by group:
     internal topic ─► shuffle by task ─► record order ─► operator ─► segment: HAVING, SELECT ─► encode
 
-The internal topic has the changes and the steps of `operators/aggregate/keying.py`, each with its own schema.
+A segment is a run of stateless steps. The internal topic has two schemas: one for row changes, and one for the add and
+retract pairs that stand in for a row's intermediate versions (`operators/aggregate/keying.py`).
 """
 
 from __future__ import annotations
@@ -38,7 +42,10 @@ _KEYED = pa.schema([(KEY, pa.binary())])
 
 
 def by_row_program(stage: Stage) -> Program:
-    """The program of the first stage, which shuffles by primary key and sends each change to the tasks of its groups."""
+    """Build the first stage of a GROUP BY over a table.
+
+    It shuffles by primary key, and sends each change to the tasks that hold the row's old and new group.
+    """
     query = by_row_query(stage)
     assert query is not None
     branch = AggregationParts(query, stage.on_error).branch(by_row=True)
@@ -46,9 +53,10 @@ def by_row_program(stage: Stage) -> Program:
 
 
 def by_group_program(query: Query, on_error: str) -> Described:
-    """Build the second stage of a table aggregation, which aggregates by group. Its description covers both stages.
+    """Build the second stage of a GROUP BY over a table, which aggregates by group.
 
-    Its input is already committed, so no error may fail its batch.
+    The returned plan description covers both stages. The first stage has already committed this stage's input, so no
+    error may fail its batch.
     """
     parts = AggregationParts(query, on_error)
     operator = parts.rendering(replace(parts.operator(), rejects_changes=True))
@@ -107,7 +115,10 @@ def _in_order(batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[p
 
 @dataclass(frozen=True)
 class _RejectResults:
-    """Encodes results that Spark has computed. One that has failed or is too large gets a dead letter without a record."""
+    """The step that serializes the aggregation results that Spark has computed into Kafka records.
+
+    A result that has an error or is too large becomes a dead letter, which lacks the source record.
+    """
 
     encode: ArrowSegment
     topic: str

@@ -74,9 +74,10 @@ def scan(
     stack: Ints,
     undecided: npt.NDArray[np.bool_],
 ) -> int:
-    """Decode Avro records into `values` and `states`, and mark in `undecided` those to decode one by one.
+    """Decode a block of Avro records into flat arrays: a 64-bit value (`values`) and a status (`states`) per field.
 
-    `doubles` is a view of `values`. Returns 0, or the number of a list or map node that needs more room.
+    Sets `undecided` for the records that the slower row-by-row decoder must read. `doubles` is a float view of
+    `values`. Returns 0, or the node number of a list or map column whose elements do not fit in the arrays.
     """
     for row in range(len(undecided)):
         at, end = _long(ends[row]), _long(ends[row + 1])

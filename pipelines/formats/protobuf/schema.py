@@ -107,7 +107,10 @@ def compilable(text: str) -> str:
 
 
 def message_at(file: Any, proto: Any, indexes: tuple[int, ...]) -> Any:
-    """The descriptor of the message at this path of positions. Raises ValueError if there is none."""
+    """The descriptor of the Protobuf message type at `indexes`: a top-level message's position, then nested ones'.
+
+    Raises ValueError if there is none.
+    """
     messages, names = proto.message_type, [proto.package] if proto.package else []
     for index in indexes:
         if not 0 <= index < len(messages):
@@ -118,9 +121,10 @@ def message_at(file: Any, proto: Any, indexes: tuple[int, ...]) -> Any:
 
 
 def message_of(schema: Schema, indexes: tuple[int, ...]) -> Any:
-    """The descriptor of a record's message. Raises ValueError if there is none.
+    """The descriptor of the Protobuf message type that a record's Confluent message indexes select in the schema.
 
-    In source text the indexes count the messages that are written, and not those that protoc adds for maps.
+    Raises ValueError if there is none. For a schema given as `.proto` text, the indexes count only the declared
+    messages, and not those that protoc adds for maps.
     """
     file, proto = file_of(schema)
     if len(indexes) > 1 and "{" in schema.text:
@@ -138,8 +142,9 @@ def message_of(schema: Schema, indexes: tuple[int, ...]) -> Any:
 def list_of(message: Any) -> Any:
     """Build the descriptor of a Protobuf message whose field 1 is a repeated field of the given message type.
 
-    In it, each type of `MESSAGES` is an ordinary message whose first field is named `MARK` and its SQL kind. ptars would
-    convert them itself, and turn a date that does not exist into one that does.
+    Timestamp, date, time and decimal messages are renamed, and their first field is named `MARK` plus the SQL type.
+    Otherwise ptars, the Protobuf-to-Arrow library, would convert them itself, and turn an invalid date into a valid
+    one.
     """
     pool, added = descriptor_pool.DescriptorPool(), set()
     kinds = {f".{name}": kind for kind, name in MESSAGES.items()}

@@ -27,7 +27,7 @@ _STREAK_MAX = 32
 
 
 class KeysFailed(ValueError):
-    """The aggregation results or states of some keys cannot be written.
+    """Raised when the aggregation results or states of some group keys cannot be written, as when they are too large.
 
     `reasons` maps each key, without its window suffix, to the reason.
     """
@@ -38,7 +38,7 @@ class KeysFailed(ValueError):
 
 
 def failing_records(rows: pa.RecordBatch, committed: RawState, attempt: Attempt) -> dict[int, str]:
-    """Find the rows that make the aggregation attempt fail. Returns the failure reason by row position."""
+    """Find the input rows on which an aggregation fails, by trial runs. Returns the failure reason by row position."""
     keys = _failing_keys(rows, Overlay(committed), attempt)
     suspects = np.flatnonzero(_among(rows, keys).to_numpy(zero_copy_only=False))
     if not len(suspects):
@@ -48,9 +48,9 @@ def failing_records(rows: pa.RecordBatch, committed: RawState, attempt: Attempt)
 
 
 class _Search:
-    """Searches each key's records for those that make the aggregation fail. All keys are searched together.
+    """Finds the records that make an aggregation fail, by aggregating each key's records in trial chunks.
 
-    The number of records that a key tries doubles after a success and halves after a failure.
+    All keys are searched together. A key's chunk size doubles after a success and halves after a failure.
     """
 
     def __init__(self, rows: pa.RecordBatch, state: Overlay, attempt: Attempt) -> None:

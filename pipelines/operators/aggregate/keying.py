@@ -4,7 +4,7 @@ It yields batches of one source partition each, of one of these kinds:
 
     records    key, task, time, order, source position, key columns, and each aggregate's value
     combined   the same with partial states in place of values, for rows of one key that fall into the same windows
-    steps      for a table, those of `retractions.netted`
+    steps      for a table, add and retract pairs that stand in for a row's intermediate versions
     bad rows   task, source position, reason and, if known, the dead letter
 
 A bad row goes to its source partition modulo the number of tasks, whatever its reason.
@@ -72,9 +72,9 @@ class Keying:
 
     carried: the key columns that are needed after the shuffle.
     arguments: the input column of each aggregate; empty if it has no argument.
-    merging: the aggregation for partial states; None to send records.
-    nets: whether a table's changes are reduced to their net effect.
-    by_row: a table's change goes to the task of its row, and not to every task.
+    merging: the aggregation that computes partial aggregates; None to shuffle the records unaggregated.
+    nets: whether several changes to one row of an input table are reduced to the last one.
+    by_row: whether a table's change goes only to the task that owns its primary key, instead of to every task.
     """
 
     query: Query

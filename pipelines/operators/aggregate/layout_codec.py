@@ -15,7 +15,10 @@ from statestore.errors import FormatUnsupported
 
 
 class LayoutCodec:
-    """A state codec for several layouts. Each layout maps its columns' stable identifiers to their types."""
+    """Encodes aggregation state in a store's newest schema version ("layout"), and decodes it from any version.
+
+    Each layout maps its columns' stable identifiers to their types.
+    """
 
     def __init__(self, layouts: Sequence[Mapping[Hashable, pa.DataType]]) -> None:
         self._layouts = layouts
@@ -44,7 +47,7 @@ class LayoutCodec:
         return times, columns
 
     def _converted(self, number: int, states: pa.BinaryArray) -> list[pa.Array]:
-        """Decode states of layout `number` into their times, followed by the newest layout's columns."""
+        """Decode store values written with schema version `number` into timestamps and the newest version's columns."""
         if number >= len(self._codecs):
             raise FormatUnsupported("stored state was written by a newer version of the query", layout=number)
         times, columns = self._codecs[number].decode(states)

@@ -61,13 +61,16 @@ def arguments_of(aggregation: Aggregation) -> list[Output | None]:
 
 
 def values_of(aggregation: Aggregation, rows: pa.RecordBatch) -> list[pa.Array]:
-    """Return each aggregate's prepared input values for these rows; nulls for an aggregate without an argument."""
+    """Return one array per aggregate function: its argument for these rows, converted to the form that it accumulates.
+
+    An aggregate without an argument gets nulls.
+    """
     pairs = zip(aggregation.aggregators, arguments_of(aggregation), strict=True)
     return [pa.nulls(len(rows)) if given is None else each.prepare(rows[given.name]) for each, given in pairs]
 
 
 def group_schema(node: Group, aggregation: Aggregation) -> pa.Schema:
-    """The schema of the node's output rows."""
+    """The Arrow schema of an aggregation's output: group keys, any window bounds, aggregates and row metadata."""
     bounds = [pa.field(name, pa.int64()) for name in (WINDOW_BOUNDS if node.window else ())]
     results = [pa.field(each.call.name, each.result_type) for each in aggregation.aggregators]
     return with_meta(key_schema(node), bounds, results)
@@ -95,9 +98,9 @@ class _Named:
 
 
 class _Windows(_Named):
-    """The state store of a windowed aggregation. It skips the lookup of windows that start after all stored ones.
+    """The state store of a windowed aggregation. It skips the lookup of a window that starts after every stored one.
 
-    Most windows of a backlog are such new ones.
+    Such a window cannot be stored yet, and most windows are of that kind while the query catches up on a backlog.
     """
 
     def __init__(self, context: TaskContext) -> None:
@@ -116,9 +119,10 @@ class _Windows(_Named):
 
 
 class GroupStep:
-    """The aggregation step of a flow. `query` provides the emission mode and the handling of late records.
+    """Runs a GROUP BY, without a window or with tumbling or hopping ones, as one step of a multi-step SQL query.
 
-    If the stage `follows` an earlier stage's time, only the batch's watermark closes windows.
+    `query` provides the emission mode and the handling of late records. With `follows`, the rows' own times do not
+    advance stream time: only the batch's watermark, which comes from an earlier stage, closes windows.
     """
 
     def __init__(self, node: Group, query: Query, *, follows: bool, stops: bool) -> None:

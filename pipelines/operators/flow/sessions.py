@@ -67,7 +67,7 @@ class _Runs:
         self.firsts, self.lasts = at[starts], at[starts + self.sizes - 1]
 
     def rows_of(self, sessions: list[_Session]) -> tuple[Ints, Groups]:
-        """The positions of the sessions' new rows, in order, and the session of each."""
+        """The positions in the batch of the rows added to these session windows, ascending, and each row's session."""
         owners = np.full(len(self.sizes), -1)
         counts = [len(each.runs) for each in sessions]
         owners[[run for each in sessions for run in each.runs]] = np.repeat(np.arange(len(sessions)), counts)
@@ -78,7 +78,7 @@ class _Runs:
 
 
 class SessionStep:
-    """The session aggregation step of a flow. Its arguments are those of `GroupStep`."""
+    """Runs a GROUP BY with session windows, as one step of a multi-step SQL query. Arguments as for `GroupStep`."""
 
     def __init__(self, node: Group, query: Query, *, follows: bool, stops: bool) -> None:
         assert node.window is not None

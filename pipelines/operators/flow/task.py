@@ -61,9 +61,10 @@ class _BySlot(_Changed):
 
 
 def flow_context(context: TaskContext, topics: Sequence[str]) -> TaskContext:
-    """Wrap a task's context so that it can reject records by slot, a number that encodes input and partition.
+    """Wrap a task's context so that a record to dead-letter can be identified by slot instead of topic and partition.
 
-    `topics` are the first stage's input topics.
+    A slot is one integer that encodes an input number and a partition. `topics` are the query's source topics, by input
+    number.
     """
     return cast(TaskContext, _BySlot(context, _topics=topics))
 
@@ -80,18 +81,17 @@ class Step(Protocol):
     def schema(self) -> pa.Schema: ...
 
     def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
-        """Take each input's rows, which are in order, and yield the node's rows."""
+        """Process a batch, given as one sorted record batch per input, and yield this operator's output rows."""
         ...
 
 
 @dataclass(frozen=True)
 class FlowOperator:
-    """The operator that runs a stateful step of a SQL flow: it sorts each input's rows and passes them to `step`.
+    """Runs one stateful step of a SQL query, such as a join: sorts each input's rows and passes them to `step`.
 
-    `inputs` are the schemas of its branches, which come first in the program.
-
-    is_table: its rows are changes, so they get serial numbers.
-    shares_time: the task's stream time is at least that of all tasks after the previous batch.
+    inputs: the schemas of the step's inputs, which are the stage's first input branches.
+    is_table: the output rows are changes to a table, so they get serial numbers.
+    shares_time: the task's stream time is first advanced to the one that all tasks share after the previous batch.
     """
 
     step: Step
@@ -134,7 +134,7 @@ class FlowOperator:
 
 @dataclass(frozen=True)
 class MovesStep:
-    """The step that addresses each change of a table to the next stage's tasks that hold its old and new group."""
+    """Routes each change of a table to the next stage's tasks that aggregate the row's old and new GROUP BY key."""
 
     schema: pa.Schema
     store: str
@@ -162,7 +162,10 @@ class RejectingBySlot:
 
 
 def due_keys(context: TaskContext, deadlines: Ints, keys: pa.BinaryArray) -> tuple[Ints, pa.BinaryArray]:
-    """Add new keys to the store `expiry`. Returns the keys, old or new, whose deadlines the stream time has passed."""
+    """Add keys with their expiry times to the task's expiry index, and take out those that stream time has passed.
+
+    Returns the expiry times and the expired keys, old or new, earliest first.
+    """
     index, now = ExpiryIndex(context, "expiry"), context.stream_time_ms
     old_deadlines, old_keys, more = index.pop(now, max(EXPIRED_MAX, 2 * len(keys)))
     due = deadlines < now
@@ -175,7 +178,10 @@ def due_keys(context: TaskContext, deadlines: Ints, keys: pa.BinaryArray) -> tup
 
 
 def idle_keys(context: TaskContext, keys: pa.BinaryArray, times: Ints, ttl_ms: int) -> pa.BinaryArray:
-    """Record the batch's keys with their times. Removes and returns the keys whose newest row is older than the TTL."""
+    """Record each key's newest event time, then forget and return the keys that have had no row for `ttl_ms`.
+
+    The TTL is measured in stream time.
+    """
     store, encoded = context.store("last-seen"), keys.dictionary_encode()
     seen, newest = encoded.dictionary, np.full(len(encoded.dictionary), -1)
     np.maximum.at(newest, encoded.indices.to_numpy(), times)

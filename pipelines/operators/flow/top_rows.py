@@ -119,7 +119,10 @@ def _chunks(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
 
 @dataclass(frozen=True)
 class Changes:
-    """The ranks whose rows have changed: the input row that caused each, the key, the rank, and the new value or null."""
+    """The changes that a batch makes to a top-N result, as parallel arrays with one entry per changed rank.
+
+    An entry has the input row that caused it, the key, the rank, and the row now at that rank, or null for none.
+    """
 
     causes: Ints
     keys: pa.BinaryArray

@@ -20,11 +20,11 @@ _NEVER_MS = 1 << 59
 
 @dataclass(frozen=True)
 class SideColumns:
-    """The positions of the special columns in one input of a script's stream-stream join.
+    """The positions of the special columns in one input of a PySpark stream-stream join.
 
-    A row begins with its payload and ends with the encoded key.
-
-    late: the event time by which a row is late. expires: the time by which it expires.
+    A row begins with the user's columns and ends with the encoded join key.
+    late: the event-time column that is compared with the watermark to drop late rows.
+    expires: the time column that decides when a buffered row is evicted.
     can_match: a flag that is not true if the row fails a condition on its side alone. Such a row is not buffered.
     """
 
@@ -74,7 +74,10 @@ class FindTimelyPairs:
 
 @dataclass(frozen=True)
 class SettleTimelyPairs:
-    """Emits a script's stream-stream join results and updates its buffers. It yields only the columns of `schema`."""
+    """The last step of a PySpark stream-stream join: emits the results and updates both sides' buffered rows.
+
+    It yields only the columns of `schema`.
+    """
 
     join: StreamJoin
     schema: pa.Schema

@@ -41,14 +41,14 @@ _WAVE = 10_000
 
 @dataclass(frozen=True)
 class Process:
-    """The operator that runs a stateful processor.
+    """The operator that runs a user's stateful Python code, such as a `transformWithState` processor.
 
-    Each side's rows are the columns of `key`, then those of its `inputs`, then the encoded key.
-
-    key_types: of the key's wire columns.
-    late_column: the event-time column of `inputs[ROWS]`, if late rows are dropped.
-    output_time: the output's event-time column, if later operators have a watermark on it.
-    tells_time: whether the processor gets the time even without a time mode.
+    It has up to two inputs, the stream and the initial state. A row has the columns of the grouping `key`, then those
+    of its schema in `inputs`, then the key encoded as bytes.
+    key_types: the Arrow types in which the key's columns arrive from Spark.
+    late_column: the position of the stream's event-time column, if late rows are dropped.
+    output_time: the position of the output's event-time column, if later operators have a watermark on it.
+    tells_time: whether the processor can read the current time even if the query has no `timeMode`.
     """
 
     name: str
@@ -98,7 +98,7 @@ class _Run:
 
     @property
     def _processor(self) -> Any:
-        """The processor, initialized on first use, so that a task without rows or timers never starts it."""
+        """The user's `StatefulProcessor`, initialized on first use: a task without rows or timers skips `init`."""
         if self._started is None:
             self._started = copy.copy(self._spec.processor)
             with self._user_code("init"):

@@ -69,7 +69,10 @@ class _State:
         return ((at, self._codec.decode(stored[8:])) for at, stored in self._table.items() if self._is_live(stored))
 
     def flush(self, most: int) -> bool:
-        """Delete up to `most` expired entries, then stage the writes. Returns whether more have expired."""
+        """Delete up to `most` entries of this state variable whose TTL has passed, then pass its writes to the store.
+
+        Returns whether more expired entries remain.
+        """
         has_more = False
         if self.variable.ttl_ms:
             index, store = ExpiryIndex(self._context, expiry_store(self.variable)), self._table.store
@@ -194,7 +197,7 @@ class Handle:
 
 
 class Declarations:
-    """The handle that a processor's `init` gets when its query starts. It collects the `variables`."""
+    """The handle passed to a `StatefulProcessor`'s `init` at query start, only to record the state it declares."""
 
     def __init__(self, name: str, parse: Callable[[str], Any], *, allows_ttl: bool) -> None:
         self.variables: dict[str, Variable] = {}

@@ -30,7 +30,10 @@ _EXPRESSION_ID = re.compile(r"#\d+L?")
 
 
 def placeholder(session: SparkSession, attributes: Sequence[Attribute]) -> Plan:
-    """A logical leaf with these columns, of which the optimizer knows nothing."""
+    """A Spark logical plan leaf with these columns, which stands in for a batch's rows during planning.
+
+    The optimizer knows nothing about its contents.
+    """
     java = session._jsparkSession
     unknown = jvm.sql_class("catalyst.plans.physical.UnknownPartitioning")(0)
     rows, none = session.sparkContext._jsc.emptyRDD().rdd(), jvm.option()
@@ -56,7 +59,7 @@ def _as_dataset(session: SparkSession, physical: Plan) -> Plan:
 
 
 def physical_segment(session: SparkSession, build: Physical, label: str, code: UserCode | None = None) -> SparkSegment:
-    """A step of a stage that Spark computes, by putting physical plan nodes on top of its input."""
+    """Build a processing step that Spark runs: `build` adds physical plan nodes on top of the input's plan."""
     return SparkSegment(lambda frame, _: _applied(session, frame, build), label=label, user_code=code)
 
 
@@ -86,10 +89,11 @@ def _applied(session: SparkSession, frame: DataFrame, build: Physical) -> DataFr
 
 @dataclass(frozen=True)
 class Replay:
-    """Applies a stateless part of a streaming plan, `plan` over the placeholder `leaf`, to each batch's rows.
+    """Applies a stateless part of a Spark streaming plan to each batch's DataFrame.
 
-    head: from the input's wire columns to the leaf's columns.
-    tail: from the plan's columns to those of the output, which are sent under `names`.
+    plan: that part's logical plan. It reads from `leaf`, an empty relation that stands in for the batch.
+    head: converts the input columns from the plain types that our operators use to the leaf's types.
+    tail: converts the plan's result to the output columns, which are named `names`.
     """
 
     session: SparkSession
@@ -102,7 +106,8 @@ class Replay:
     def segment(self, label: str, *, row_wise: bool = True) -> SparkSegment:
         """Build the step in which Spark runs this stateless plan on a batch.
 
-        Raises `Unsupported` if Spark would move the stream's rows between partitions. See `UserCode.row_wise`.
+        Raises `Unsupported` if Spark would move the stream's rows between partitions.
+        `row_wise` means that the input may be split, and the outputs concatenated, to isolate a failing row.
         """
         physical, scan = self._template
         executed = _as_dataset(self.session, physical).queryExecution().executedPlan()
@@ -137,7 +142,7 @@ class Replay:
 
 
 def _path(root: Plan, rdd: int) -> list[Plan]:
-    """The nodes from a physical plan's root down to the scan of a placeholder."""
+    """The nodes from a Spark physical plan's root down to its only scan of the RDD with the id `rdd`."""
     paths, found = [[root]], []
     while paths:
         path = paths.pop()

@@ -54,7 +54,7 @@ class TableCalls:
 
     @property
     def arrays(self) -> tuple[Output, ...]:
-        """The arrays to explode into rows, in the order of their calls."""
+        """The arrays that the SELECT's table functions, such as EXPLODE, turn into rows, in call order."""
         return tuple(self._arrays.values())
 
     def value(self, node: CallNode, arguments: tuple[Value, ...]) -> Value:

@@ -30,7 +30,10 @@ DAY_MS = 86_400_000
 
 @dataclass(frozen=True)
 class Computation:
-    """What a SELECT computes, independent of its output topic. `columns` are the result's, as its readers see them."""
+    """A planned SELECT (filter, group keys, aggregates, HAVING, outputs, window), independent of its output topic.
+
+    `columns` are the result's columns, as downstream queries see them.
+    """
 
     where: str | None
     keys: tuple[GroupKey, ...]
@@ -109,9 +112,9 @@ def _reject_duplicates(groups: list[tuple[Value, Node]], clause: str) -> None:
 def _check_items(
     items: tuple[Item, ...], groups: list[tuple[Value, Node]], rows: RowExpressions, *, windowed: bool
 ) -> None:
-    """Reject items that are neither grouped nor aggregated.
+    """Reject SELECT items that use a column which is neither in GROUP BY nor inside an aggregate.
 
-    This runs first, so that it is reported before errors in keys.
+    This runs first, so that this error is reported before any error about the group keys.
     """
     plain = {value.text: GroupKey("", value.text, value.type.spark) for value, _ in groups}
     for item in items:

@@ -50,7 +50,7 @@ class _Property:
         return self.words or ", ".join(self.values)
 
     def read(self, value: str) -> str | None:
-        """The normalized value, or None if it is not allowed."""
+        """Validate a value given to SET for this property. Returns it normalized, or None if it is not allowed."""
         if self.values:
             return value.lower() if value.lower() in self.values else None
         return value if re.fullmatch(self.pattern, value) else None
