@@ -51,7 +51,7 @@ class CaseFile(pytest.File):
     """The collector for one case's statements.sql or job.py."""
 
     def collect(self) -> Iterator[pytest.Item]:
-        """Yield the case's single test."""
+        """Yield the one pytest item of this test case folder, named after the folder."""
         yield CaseItem.from_parent(self, name=self.path.parent.name)
 
 

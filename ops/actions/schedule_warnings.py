@@ -17,7 +17,7 @@ from statestore.kafka.admin import Admin
 
 
 def schedule_warnings(schedule: BackfillSchedule, queries: Sequence[Query], settings: Settings) -> list[str]:
-    """Warnings about window retention and, if Kafka is configured, about the source topics."""
+    """Warnings about a backfill schedule: its queries' window retention and, with Kafka, their topics' settings."""
     warnings = schedule.warnings(queries)
     if not settings.bootstrap_servers:
         return warnings

@@ -52,12 +52,15 @@ class Verification:
 
     @property
     def differing(self) -> list[VerificationResult]:
-        """The verification results of the stores that differ from their expected state."""
+        """The verification results of the stores that differ from their checksum, changelog or snapshot."""
         return [one for one in self.verified if one.differs]
 
     @property
     def passed(self) -> bool:
-        """Whether at least one store was compared, none differs, and none that belongs here was skipped."""
+        """Whether verification passed: at least one store was compared, and none differs.
+
+        A skipped task fails it too, unless its store may be on a server that cannot be reached.
+        """
         return bool(self.verified) and not self.differing and all(one.expected for one in self.skipped)
 
     @property

@@ -32,7 +32,10 @@ from statestore.errors import FormatUnsupported, InvalidInput, RollforwardError,
 
 @dataclass(frozen=True)
 class Call:
-    """One request that the agent is carrying out. Its `settings` name no agent, so the action runs on this machine."""
+    """A request that the agent, which runs operations for remote callers, is carrying out.
+
+    Its `settings` name no agent, so the action runs on this machine and is not forwarded again.
+    """
 
     settings: Settings
     registry: Registry
@@ -46,7 +49,7 @@ class Call:
 
 
 def perform(call: Call) -> Any:
-    """Run the request's action, and return its JSON-serializable result."""
+    """Run the operation that a caller asked the agent for, and return its JSON-serializable result."""
     action = _ACTIONS.get(call.request.action)
     if action is None:
         hint = "run the same version of Rollforward everywhere"

@@ -91,7 +91,7 @@ def _check_starts(
 
 
 def is_due(start: DataStartRow | None, *, changed_at: float, now: float, urgent: bool = False) -> bool:
-    """Whether to check again where a pipeline's data begins. The interval doubles each time.
+    """Whether to look up a pipeline's earliest record time again. The interval between checks doubles each time.
 
     `changed_at` is when the pipeline's newest batch finished.
     """
@@ -110,7 +110,7 @@ def _publish(
     pipelines: Sequence[Deployed],
     starts: DataStarts,
 ) -> int:
-    """Report the partitions that backfills have recomputed as materialized, a day at a time. Returns how many."""
+    """Report the Dagster partitions that backfills recomputed as materialized, a day at a time; return how many."""
     by_name, deadline, filled = {pipeline.name: pipeline for pipeline in pipelines}, time.monotonic() + _STEP_S, 0
     for request in requests:
         pipeline = by_name.get(request.pipeline)

@@ -29,7 +29,7 @@ from pipelines.metastore.registry import RUNNING
 
 
 class StartConfig(dg.Config):
-    """Optional settings for starting pipelines."""
+    """Run configuration for materializing the assets that start pipelines: how long to wait for the start."""
 
     timeout_s: float = Field(default=900.0, description=START_TIMEOUT)
 

@@ -61,7 +61,7 @@ def batch_materializations(
 def _row_count(
     registry: Registry, pipeline: Deployed, result: Result, batch: BatchRow, last: Reported
 ) -> dict[str, Any]:
-    """The row count, with its accuracy unless it is exact."""
+    """Dagster metadata with a query result's row count and, if inexact, whether it is an estimate or a bound."""
     if result.rows is Rows.UNKNOWN:
         return {}
     if result.rows is Rows.STATE_KEYS:
@@ -75,8 +75,9 @@ def _row_count(
 
 
 def _rows_written(registry: Registry, pipeline: Deployed, batch: BatchRow, last: Reported) -> tuple[int, bool]:
-    """The total of rows written, which is the last reported total plus the rows of later batches, and whether the
-    registry still had all those batches.
+    """The number of rows that a query has written up to `batch`, and whether no batch is missing from that count.
+
+    It is the total last reported to Dagster, plus the rows of the later batches that the database still lists.
     """
     after = last.values.get("batch", -1)
     totals = select(func.count(), func.coalesce(func.sum(BatchRow.changed_keys), 0)).where(

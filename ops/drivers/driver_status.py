@@ -49,7 +49,7 @@ class PipelineStatus:
 
 
 def is_alive(driver: DriverRow) -> bool:
-    """Whether the process that wrote the row is still running. On another machine, this is judged by its heartbeat."""
+    """Whether the driver's process is still running. On another machine, this is judged by its heartbeat."""
     if is_elsewhere(driver):
         return driver.state in LIVING and time.time() - driver.heartbeat_at <= HEARTBEAT_STALE_S
     return runs(driver.pid, driver.process_started)
@@ -107,8 +107,9 @@ def statuses(
 
 
 def relevant_driver(driver: DriverRow | None, deployed_at: float) -> DriverRow | None:
-    """The driver, or None if it is dead and belonged to an earlier pipeline of the same name, whose failure is
-    irrelevant.
+    """Return `driver`, or None if it is dead and ran an earlier pipeline of the same name.
+
+    The failure of such a driver says nothing about the pipeline that was deployed at `deployed_at`.
     """
     if driver is None or is_of(driver, deployed_at) or is_alive(driver):
         return driver

@@ -42,7 +42,10 @@ class AgentRow(Base):
 
 
 class RequestRow(Base):
-    """One request. `progress` is the latest [step, detail]; a finished one's `answer` has a `result` or an `error`."""
+    """The database row of a request for an agent to run an action on a pipeline.
+
+    `progress` is the latest [step, detail]. A finished request's `answer` has a `result` or an `error`.
+    """
 
     __tablename__ = "agent_requests"
     # Ids order the requests, so SQLite must not reuse those of deleted rows.
@@ -89,7 +92,7 @@ class Mailbox:
         return None
 
     def submit(self, action: str, pipeline: str, arguments: dict[str, Any]) -> int:
-        """Add a request for the agent, and return its id."""
+        """Insert a database row that asks the agent to run `action` on a pipeline, and return the row's id."""
         row = RequestRow(agent=self.agent, pipeline=pipeline, action=action, arguments=arguments, asked_at=time.time())
         with Session(self._engine) as session, session.begin():
             session.add(row)
@@ -97,7 +100,7 @@ class Mailbox:
             return row.id
 
     def request(self, number: int) -> RequestRow | None:
-        """The request with this id."""
+        """Read the database row of the agent request with this id; None if there is none."""
         with Session(self._engine) as session:
             return session.get(RequestRow, number)
 
@@ -112,7 +115,7 @@ class Mailbox:
         return {request.pipeline for request in self.open_requests() if request.action == LAUNCH}
 
     def show_progress(self, number: int, step: str, detail: str) -> None:
-        """Replace the request's progress."""
+        """Store the step that the agent has reached in a request's database row, for the caller to show."""
         self._write(update(RequestRow).where(RequestRow.id == number).values(progress=[step, detail]))
 
     def finish(self, number: int, answer: dict[str, Any]) -> None:
@@ -120,11 +123,11 @@ class Mailbox:
         self._write(update(RequestRow).where(RequestRow.id == number).values(answer=answer, finished_at=time.time()))
 
     def remove(self, number: int) -> None:
-        """Delete a request."""
+        """Delete the database row of the agent request with this id."""
         self._write(delete(RequestRow).where(RequestRow.id == number))
 
     def remove_unread(self) -> None:
-        """Delete old answers that nobody has read."""
+        """Delete the agent requests that finished over an hour ago, and whose callers never collected the answer."""
         self._write(delete(RequestRow).where(RequestRow.finished_at < time.time() - _ANSWER_KEPT_S))
 
     def _write(self, statement: Executable) -> None:

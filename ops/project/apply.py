@@ -65,7 +65,10 @@ def entry_changes(folder: Path, name: str, entry: Entry, settings: Settings, reg
 def replace_entry(
     folder: Path, name: str, entry: Entry, settings: Settings, registry: Registry, tell: Progress
 ) -> Sequence[QueryChange]:
-    """Give a deployed pipeline the entry's code, as `deploy --replace` does. Its owners and schedules stay."""
+    """Replace a deployed pipeline's code with that of its `pipelines.toml` entry, as `deploy --replace` does.
+
+    Its owners and schedules stay. Returns the change to each query.
+    """
     before = registry.pipeline(name)
     changes: Sequence[QueryChange]
     if entry.is_script:

@@ -67,7 +67,7 @@ def table_routes(settings: Settings) -> APIRouter:
 
 
 def registry_of(request: Request, settings: Settings) -> Registry:
-    """The server's registry, opened at the first request that needs it."""
+    """The HTTP server's handle on the database of pipelines and drivers, opened at the first request that needs it."""
     state = request.app.state
     if not hasattr(state, "registry"):
         state.registry = Registry(settings.metastore)

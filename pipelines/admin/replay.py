@@ -59,7 +59,7 @@ _PLACE = ("source_topic", "source_partition", "source_offset")
 
 @dataclass
 class Replayed:
-    """The number of replayed letters by query, and the offsets of the skipped ones by reason."""
+    """The outcome of a dead-letter replay: replayed records per query, and the offsets of skipped ones by reason."""
 
     queries: Counter[str] = field(default_factory=Counter)
     skipped: dict[str, list[int]] = field(default_factory=dict)
@@ -210,7 +210,10 @@ def _inputs(stage: Stage, topic: str) -> list[int]:
 
 
 def _only_reader(firsts: Iterable[DeployedQuery], topic: str) -> str | None:
-    """The only query that reads the topic, or None. Needed because letters of release 0.1.0 do not name their query."""
+    """The name of the only query that reads the topic; None if there is not exactly one.
+
+    Needed because dead letters of release 0.1.0 do not name their query.
+    """
     readers = [first.stage.query for first in firsts if _inputs(first.stage, topic)]
     return readers[0] if len(readers) == 1 else None
 
@@ -244,7 +247,7 @@ def _is_table(stage: Stage, topic: str) -> bool:
 
 
 def _reads_headers(stage: Stage, topic: str) -> bool:
-    """Whether the query computes with the topic's headers. One that only passes them on can do without."""
+    """Whether the query uses the topic's record headers as columns. Only copying them to results does not count."""
     if (plan := sql_plan_of(stage)) is not None:
         return topic in plan.topics_with_headers
     own = stage.inputs[_inputs(stage, topic)[0]]
@@ -252,13 +255,16 @@ def _reads_headers(stage: Stage, topic: str) -> bool:
 
 
 def _spans(offsets: list[int]) -> list[tuple[int, int]]:
-    """Ranges that hold these sorted offsets, without the long gaps between them."""
+    """Group sorted offsets into (start, exclusive end) ranges to read, splitting at gaps larger than `_GAP_MAX`."""
     cuts = [0, *(at for at in range(1, len(offsets)) if offsets[at] - offsets[at - 1] > _GAP_MAX), len(offsets)]
     return [(offsets[start], offsets[end - 1] + 1) for start, end in pairwise(cuts)]
 
 
 def _with_sources(chosen: list[_Chosen], reader: Reader, result: Replayed) -> list[_Chosen]:
-    """Read the source topics to restore the letters' headers, and to skip table rows whose key has a newer record."""
+    """Restore the headers of the dead letters to replay, by reading their original records from the source topics.
+
+    A table's dead letter is skipped if its source partition has a newer record with the same key.
+    """
     groups: dict[tuple[str, str, int], list[_Chosen]] = {}
     for each in chosen:
         place = each.letter["source_topic"], each.letter["source_partition"]

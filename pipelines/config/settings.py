@@ -489,7 +489,7 @@ class Settings(BaseSettings):
         )
 
     def uncommitted_config(self) -> UncommittedConfig:
-        """Where tasks keep a batch until it commits."""
+        """The settings for buffering a task's uncommitted state writes: in memory or on disk, and the memory limit."""
         return UncommittedConfig(self.store_mechanism, self.uncommitted_bytes_max)
 
     @property

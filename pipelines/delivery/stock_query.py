@@ -1,7 +1,7 @@
-"""Delivery through a stock, stateless Structured Streaming query with the script's own `writeStream` settings.
+"""Feeds a Spark sink through a stateless Structured Streaming query with the script's `writeStream` settings.
 
-The query's source is Spark's MemoryStream. One batch of it holds a ticket per Spark task, and the task reads the rows
-that its ticket names from the internal topic. The checkpoint is a temporary folder. It is written anew whenever the
+The query's source is Spark's MemoryStream. One batch of it holds a "ticket" per Spark task, which says what that task
+reads from the internal Kafka topic of results. The checkpoint is a temporary folder. It is written anew whenever the
 query starts, and tells Spark the query id and the next batch id, by which Delta and other sinks recognize a replay.
 """
 
@@ -42,7 +42,7 @@ _COMMIT = 'v1\n{"nextBatchWatermarkMs":0}'
 
 
 def cloned(session: SparkSession) -> SparkSession:
-    """A copy of the session. The original does not list the copy's queries, and its listeners do not hear them."""
+    """Clone a SparkSession. The original does not list the clone's streaming queries or get their listener events."""
     return SparkSession(session.sparkContext, session._jsparkSession.cloneSession())
 
 

@@ -30,7 +30,10 @@ Locate = Callable[[Recompute], list[Extent] | None]
 
 @dataclass(frozen=True)
 class _Indexing:
-    """The time index of one backfill request. `ends` are the live query's offsets when indexing began."""
+    """An index of which source offsets hold which hours or days, being built for one backfill request.
+
+    `ends` are the offsets that the continuously running query had reached when indexing began.
+    """
 
     request: str
     index: TimeIndex
@@ -38,7 +41,10 @@ class _Indexing:
 
 
 class SlicePlanner:
-    """Plans the slices of one query's backfills. `limit` is the number of offsets that one turn should read."""
+    """Splits one query's backfills into slices: time ranges that are each recomputed as one batch.
+
+    `limit` is the number of offsets to read between two batches of the continuously running query.
+    """
 
     def __init__(self, query: Query, source: SourceTopic, locate: Locate, *, limit: int) -> None:
         self._query = query
@@ -48,10 +54,10 @@ class SlicePlanner:
         self._current: _Indexing | None = None
 
     def next(self, row: RecomputeRow, ends: dict[int, int]) -> Recompute | None:
-        """Plan the next slice of a backfill request, up to the live query's offsets `ends`.
+        """Plan the next time range of a backfill to recompute as one batch, reading no further than the offsets `ends`.
 
-        Returns None if this call only extended the time index. Raises `InvalidInput` if the remaining range cannot be
-        recomputed, and what Spark raises.
+        `ends` is how far the continuously running query has read. Returns None if this call only indexed more offsets
+        by time. Raises `InvalidInput` if the remaining range cannot be recomputed, and what Spark raises.
         """
         rest = planned_recompute(self._query, row, self._source, ends)
         if count_offsets(rest.ranges) <= self._limit:
@@ -85,7 +91,7 @@ def _is_truncated(current: _Indexing, ranges: Sequence[Range]) -> bool:
 
 
 def _head(ranges: Sequence[Range], limit: int) -> tuple[Range, ...]:
-    """About `limit` offsets from the start of the ranges, taken from each in proportion to its size."""
+    """Shorten offset ranges to about `limit` offsets in total, keeping the same leading fraction of each."""
     share = min(1.0, limit / sum(r.offsets for r in ranges))
     return tuple(replace(r, end=r.start + max(1, int(r.offsets * share))) for r in ranges)
 

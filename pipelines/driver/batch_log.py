@@ -69,10 +69,10 @@ class BatchLogWriter:
         return found
 
     def _start(self) -> int:
-        """Commit "driver started" and return its offset.
+        """Commit this driver's start record to the batches topic, and return the record's offset.
 
-        Until that record is written, a running driver that loses its producer sees no successor and takes the id back.
-        So this is tried again, unless another driver has begun to start meanwhile.
+        Until that record is written, an older driver whose producer is fenced sees no successor and initializes the
+        transactional id again. So a failed commit is retried, unless another driver has begun to start meanwhile.
         """
         starts = [self._reader.driver_log(uncommitted=True).epoch]
         attempt = 0
@@ -94,7 +94,7 @@ class BatchLogWriter:
                 self._producer.close()
 
     def _read_log(self) -> DriverLog:
-        """Read the driver's partition, which must contain at least this driver's start record.
+        """Read the driver's partition of the batches topic, and raise unless its last start record is this driver's.
 
         Mistaking the log for empty would restart the query from the beginning.
         """
@@ -147,7 +147,10 @@ class BatchLogWriter:
         self._producer.produce(self._topic, key=key, value=value, partition=partition, on_offset=on_offset)
 
     def _in_transaction(self, work: Callable[[TransactionalProducer], None]) -> None:
-        """Run `work` in a transaction, and retry if that aborts or its outcome is unknown. Raises `Fenced`."""
+        """Run `work` in a Kafka transaction, and retry if that aborts or its outcome is unknown.
+
+        Raises `Fenced` if a newer driver has started.
+        """
         for attempt in range(1, self._attempts + 1):
             assert self._producer is not None
             try:

@@ -16,15 +16,18 @@ _MESSAGE_MAX, _FRAMES_MAX = 240, 4
 
 
 def user_frames(traceback: str) -> list[re.Match[str]]:
-    """The frames of a user's function and of what it called. Empty if the worker was running the engine."""
+    """The frames of user code, and of what it called, in a Python worker's traceback. Spark's frames are left out.
+
+    Empty if any frame is in Rollforward's own code.
+    """
     frames = [frame for frame in _FRAME.finditer(traceback) if not _SPARK.search(frame["file"])]
     return [] if any(_OURS.search(frame["file"]) for frame in frames) else frames
 
 
 def user_error(traceback: str) -> str | None:
-    """The exception and where it was raised, short enough for a dead letter. None if no record is to blame.
+    """Summarize a user function's exception and its location from a worker's traceback, as a dead letter's reason.
 
-    It quotes no source line, which may hold a secret.
+    Returns None if no input record caused the error. It quotes no source line, which may hold a secret.
     """
     frames = user_frames(traceback)
     found = _EXCEPTION.search(traceback, frames[-1].end()) if frames else None

@@ -1,4 +1,4 @@
-"""Finishes a batch that was between two stages when the query was replaced by a new version.
+"""Finishes a batch that only the first of two query stages had committed when the query's code was replaced.
 
 The earlier stage has committed rows of the old version. The later stage processes them with its new code if it expects
 the same rows, so that a fix reaches a stage that keeps failing. Otherwise the old version finishes the batch. For a
@@ -22,9 +22,9 @@ from statestore.errors import FormatUnsupported, Unrecoverable
 
 
 def earlier_runner(driver: StageDriver, plan: str, batch: int) -> Runner:
-    """Return a runner for the earlier version of the stage's plan that has this hash.
+    """Return a runner that computes batches with an earlier version of the stage's plan, given by its hash `plan`.
 
-    Raises `Unrecoverable` if that version needs another script.
+    Raises `Unrecoverable` if that plan is missing, or belongs to another version of the PySpark script.
     """
     text = driver.past.plans.get(plan)
     if text is None:
@@ -45,7 +45,10 @@ def earlier_runner(driver: StageDriver, plan: str, batch: int) -> Runner:
 
 @contextmanager
 def following(before: StageDriver | None, driver: StageDriver) -> Iterator[None]:
-    """Within the block, run `driver`'s stage with a query version that can read the rows that `before` has committed."""
+    """Within the block, run a stage with the query's previous version if only that can read the stage's pending input.
+
+    `driver` runs the stage. `before` runs the upstream stage, which has committed that input.
+    """
     plan = None if before is None or driver.done.batch == before.done.batch else _needed_plan(before, driver)
     if plan is None:
         yield
@@ -67,9 +70,9 @@ def _needed_plan(before: StageDriver, driver: StageDriver) -> str | None:
 
 
 def plan_for_rows(version: object, plans: Mapping[str, str], stage: Stage) -> str | None:
-    """The hash of the plan in `plans` that must process the rows of an earlier query `version`.
+    """The hash of the old plan that a stage must use for input rows written by an earlier `version` of its query.
 
-    None if the current `stage` can read those rows.
+    `plans` maps hashes to stored plans. Returns None if the current `stage` can read those rows.
     """
     for plan, stored in plans.items() if version else ():
         earlier = stage_from_json(stored)
@@ -79,7 +82,10 @@ def plan_for_rows(version: object, plans: Mapping[str, str], stage: Stage) -> st
 
 
 def _version(stage: Stage) -> object:
-    """A value that identifies the query version that a stage belongs to. A delivery stage has none."""
+    """Identify the query version of a stage: its multi-stage SQL plan, or the fingerprint of its script's code.
+
+    A stage that only writes results to a Spark sink has none.
+    """
     plan = sql_plan_of(stage)
     return plan if plan is not None and plan.nodes else script_code(stage)
 

@@ -1,6 +1,7 @@
-"""One attempt of one task, as a worker sees it: committed state to read, and a place to stage rows.
+"""A Spark worker's access to one task's state store during one attempt at a batch.
 
-A worker cannot tell a failure upstream from the end of its input. So it only stages; the driver commits.
+The worker reads committed state, and stages its writes: it hands them to the store server uncommitted. It cannot tell a
+failure upstream from the end of its input, so only the driver commits.
 """
 
 from __future__ import annotations
@@ -56,9 +57,9 @@ class Attempt(Protocol):
         ...
 
     def stage(self, rows: pa.RecordBatch) -> None:
-        """Stage state writes, results and dead letters for the driver to commit.
+        """Hand state writes, results and dead letters to the store server, which holds them until the driver commits.
 
-        The rows have the schema `ADDRESSED`.
+        The rows have the Arrow schema `ADDRESSED`, in which a row may name its destination topic and partition.
         """
         ...
 
@@ -67,22 +68,26 @@ class Attempt(Protocol):
         ...
 
     def close(self, order: StreamProgress | None, notes: Mapping[str, int]) -> TaskResult | None:
-        """End this Python call's part of a task attempt, and pass on its stream progress and changed commit metadata.
+        """End one of the Python calls that make up a task attempt, and pass on what it changed.
 
-        The last part returns what to commit, if anything.
+        `order` is the new stream time and late-record count, and `notes` the operators' changed commit metadata. The
+        attempt's last call returns the result for the driver to commit, if there is one.
         """
         ...
 
 
 class Attempts(Protocol):
-    """A factory of task attempts. Spark segments split a task's steps into `parts` Python calls, numbered from 0."""
+    """Opens a task's connection to its state for one attempt at a batch.
+
+    Steps that Spark evaluates split a task's work into `parts` Python calls. `part` numbers them from 0.
+    """
 
     def open(self, task: int, attempt: int, part: int, parts: int) -> AbstractContextManager[Attempt]: ...
 
 
 @dataclass(frozen=True)
 class ServerAttempts:
-    """Opens attempts on the store servers. In a `trial` nothing is staged.
+    """Connects task attempts to the store servers that hold their state. A `trial` is a dry run that writes nothing.
 
     corrected: replayed dead letters, by topic and partition. `fetch` returns them in place of the records in Kafka.
     """

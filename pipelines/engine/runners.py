@@ -1,4 +1,7 @@
-"""The runners of stages, by `Stage.kind`. A front end adds a kind with one line in `_KINDS`."""
+"""Creates the runner that computes a query stage's batches, in Spark or in the driver.
+
+`_KINDS` maps each `Stage.kind` to the function that builds its program, so a new kind needs one line there.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ _FALLBACK_BATCHES = 16
 
 
 class Runner(Protocol):
-    """The interface that computes and stages the batches of one stage.
+    """Computes the batches of one query stage, and leaves their writes on the store servers for the driver to commit.
 
     `is_local` is true if small batches can run without Spark. See also `SinkRunner`.
     """
@@ -50,23 +53,24 @@ class Runner(Protocol):
     def is_local(self) -> bool: ...
 
     def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
-        """Stage the batch with Spark."""
+        """Compute the batch as a Spark job, leaving its writes uncommitted on the store servers."""
         ...
 
     def run_locally(
         self, batch: Batch, attempts: ServerAttempts, *, attempt: int, max_bytes: int, at: At
     ) -> StagedBatch:
-        """Stage the batch in this process. Raises `TooLarge`, before staging anything, if it has more than `max_bytes`.
+        """Compute the batch in this process, without Spark, leaving its writes uncommitted on the store servers.
 
-        `at` runs a function that calls a task's store server, and abandons it if that server is lost.
+        Raises `TooLarge`, before writing anything, if the batch has more than `max_bytes`. `at` runs a function that
+        calls a task's store server, and abandons it if that server is lost.
         """
         ...
 
 
 class ProgramRunner:
-    """Computes and stages a stage's batches by running its program, in Spark or in the driver.
+    """Computes a query stage's batches, in Spark or in the driver, and leaves their writes for the driver to commit.
 
-    `isolates` is true if the program has a script's code, whose failing rows can be isolated.
+    `isolates` is true if the stage runs a script's own code, so that the rows on which it fails can be singled out.
     """
 
     def __init__(self, stage: Stage, program: Program) -> None:
@@ -97,9 +101,9 @@ class ProgramRunner:
     def run_isolated(
         self, batch: Batch, attempts: ServerAttempts, isolation: Isolation, *, attempt: int, at: At
     ) -> tuple[StagedBatch, list[str]]:
-        """Stage the batch with a dead letter for each row that fails after routing.
+        """Compute the batch without committing it, turning each row that fails after the shuffle into a dead letter.
 
-        Also returns those rows' reasons.
+        Also returns the error message of each such row.
         """
         executor, totals = self._isolating(isolation), [0, 0, 0, 0]
 
@@ -146,7 +150,7 @@ class ProgramRunner:
 
 
 def program_of(stage: Stage) -> Program:
-    """Build the program that computes a fully defined stage's batches.
+    """Build a SQL stage's program: the decoding, shuffle and operators that compute one batch.
 
     Raises `FormatUnsupported` for an unknown kind.
     """
@@ -160,5 +164,5 @@ def program_of(stage: Stage) -> Program:
 
 
 def runner_of(stage: Stage) -> Runner:
-    """Create the runner that computes a fully defined stage's batches."""
+    """Create the object that computes a SQL stage's batches, in Spark or in the driver."""
     return ProgramRunner(stage, program_of(stage))

@@ -83,7 +83,10 @@ class AttemptContext:
         return {row: str(error) for row, error in self._attempt.results.oversized(keys, values)}
 
     def output(self, rows: pa.RecordBatch) -> None:
-        """Stage result records; the columns are those of `program.py`."""
+        """Hand result records to the store server, which produces them when the driver commits the batch.
+
+        The rows have `__key`, `__value` and the optional columns that `program.py` lists.
+        """
         rows = self._live(rows)
         names, now_ms = rows.schema.names, self.time.planned_ms
         times = rows.column(TIME).fill_null(now_ms) if TIME in names else _repeated(now_ms, len(rows))
@@ -98,7 +101,10 @@ class AttemptContext:
         self._stage(len(rows), EMIT_VALUE, **columns)
 
     def forward_rows(self, rows: pa.RecordBatch, port: int) -> None:
-        """Stage rows for the next stage, in this task's partition of the internal topic."""
+        """Send rows to the query's next stage, through this task's partition of an internal Kafka topic.
+
+        They are produced when the driver commits the batch.
+        """
         rows = self._live(rows)
         values = list(encode_rows(rows))
         count = len(values)
@@ -131,9 +137,9 @@ class AttemptContext:
             self._attempt.stage(pa.RecordBatch.from_arrays(arrays, schema=ADDRESSED))
 
     def close(self) -> TaskResult | None:
-        """End this call's part of the task attempt, passing on changes to stream time, late count and commit metadata.
+        """End one Python call of a task attempt, passing on changed stream time, late count and commit metadata.
 
-        Returns what the driver may commit, if anything.
+        Returns the task's result for the driver to commit, if there is one.
         """
         attempt = self._attempt
         moved = self.stream_time_ms != attempt.stream_time_ms or self.late

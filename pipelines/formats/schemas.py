@@ -29,7 +29,7 @@ _UNKNOWN_S, _UNKNOWN_MAX = 30.0, 10_000
 
 
 class Schemas(Protocol):
-    """A source of schemas, with the methods of `SchemaRegistry`."""
+    """The interface for looking up and registering schemas, as a Schema Registry client or a test's stand-in does."""
 
     def by_id(self, schema_id: int) -> Schema | None: ...
 

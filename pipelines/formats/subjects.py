@@ -16,7 +16,7 @@ Sample = Callable[[str], Sequence[tuple[bytes | None, bytes | None]]]
 
 
 def no_sample(_topic: str) -> list[tuple[bytes | None, bytes | None]]:
-    """A `Sample` that returns no records, for callers without Kafka."""
+    """Return no records. It replaces the function that samples a topic's newest records, for callers without Kafka."""
     return []
 
 
@@ -47,7 +47,11 @@ class TopicSchemas:
         return schemas.subject_of(self.topic, key=self.key)
 
     def record_types(self, name: str = "", schema_id: int = 0) -> list[RecordType]:
-        """The types that the records may have, each in its latest version. Both arguments narrow the search."""
+        """The registered record types that the topic's keys or values may have, each in its latest version.
+
+        `name` selects a type by name. `schema_id` looks in that schema instead of the latest one of the topic's
+        subject.
+        """
         found = self._of_schema(schema_id) if schema_id else self._latest(self.subject)
         if name:
             return self._named(name, found, search=not schema_id)
@@ -96,7 +100,7 @@ class TopicSchemas:
         return [RecordType(schema_id, name, shape) for name, shape in shapes.items()]
 
     def _written(self) -> list[RecordType]:
-        """The types of the sampled records, each in the version of its newest record."""
+        """The record types found in a sample of the topic, each in the schema version of its newest record."""
         from pipelines.formats.framing import HEADER_SIZE, schema_id
 
         of_schema: dict[int, list[RecordType]] = {}

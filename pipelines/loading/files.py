@@ -40,8 +40,9 @@ _CHUNK_ROWS = 10_000
 class Options:
     """The user's options for reading a data file. Those that are None are detected.
 
-    `texts` names columns to keep as strings, which the file must have. It need not have the columns in `declared`, nor
-    those in `declared_texts`, which are in upper case.
+    `texts` names CSV columns to keep as strings, which the file must have. `declared` are the target's column names, to
+    which the file's are matched. `declared_texts`, in upper case, are those of them to keep as strings. The file need
+    not have the columns in these two.
     """
 
     format: str | None = None
@@ -119,7 +120,10 @@ def _require_distinct(names: Sequence[str]) -> None:
 
 
 def _of_table(form: str, table: pa.Table, times: dict[str, str], notices: Sequence[str] = ()) -> DataFile:
-    """Wrap an Arrow table. `times` are the SQL types of the string columns that hold ISO 8601 times."""
+    """Build a `DataFile` from the Arrow table that was read from a file of the format `form`.
+
+    `times` are the SQL types of the string columns that hold ISO 8601 times.
+    """
     _require_distinct(table.column_names)
     types = {each.name: _sql_type(each.type, each.name) for each in table.schema}
     plain = pa.table({name: _physical(table[name].combine_chunks(), kind) for name, kind in types.items()})

@@ -90,9 +90,9 @@ def _desired_running(bodies: dict[tuple[str, str], Any]) -> list[str]:
 def _stop_reason(
     key: tuple[str, str], now: dict[tuple[str, str], Any], then: dict[tuple[str, str], Any], *, wanted: bool
 ) -> str:
-    """Why a restore would stop this pipeline's driver, or empty if it would not.
+    """Why restoring a metastore backup would stop this pipeline's driver, or empty if it would not.
 
-    A driver runs only its own deployment.
+    A driver stops if the backup has another deployment of its pipeline than the one that it was started for.
     """
     if key not in then:
         return "it is not in the backup"

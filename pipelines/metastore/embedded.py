@@ -104,7 +104,10 @@ def set_desired_state(
 
 
 def _catch_up_before_stop(pipeline: str, settings: Settings, registry: Registry, *, quickly: bool) -> None:
-    """Catch up with the log before a stop, because a pipeline last known to be stopped may have been started since."""
+    """Apply the metastore's newest commands from Kafka before stopping a pipeline.
+
+    A pipeline last known to be stopped may have been started since.
+    """
     try:
         require_current(with_short_timeout(settings) if quickly else settings)
     except Unavailable:
@@ -114,7 +117,7 @@ def _catch_up_before_stop(pipeline: str, settings: Settings, registry: Registry,
 
 
 def require_current(settings: Settings) -> None:
-    """Catch up with the log before an operation that deletes or overwrites data based on the definitions.
+    """Apply the metastore's newest commands from Kafka, so that no data is deleted based on stale definitions.
 
     Does nothing if Kafka is not configured. Raises `MetastoreDegraded` or `Unavailable`.
     """
@@ -132,9 +135,10 @@ def with_short_timeout(settings: Settings) -> Settings:
 
 
 def refresh(settings: Settings) -> Fault | None:
-    """Catch up with the log if Kafka is configured and answers quickly. Returns the log's fault, if it has one.
+    """Apply the metastore's newest commands from Kafka, if it is configured and answers quickly.
 
-    This is for reads. Destructive operations use `require_current`.
+    Returns what is wrong with the command log, if anything. This is for reads. Operations that delete or overwrite data
+    use `require_current`.
     """
     if not settings.bootstrap_servers:
         return None

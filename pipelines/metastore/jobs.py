@@ -85,9 +85,10 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
 def _replaced(
     pipeline: str, old: dict[str, Any], job: Job, snapshot: Definitions, resources: ExternalResources
 ) -> Accepted:
-    """Validate the replacement of a deployed script, and return its changes.
+    """Validate the replacement of a deployed PySpark script, and return its changes to the metastore.
 
-    Queries that the new code has not started by its first wait are retired, unless they run on Spark.
+    A deployed query is retired if the new code has not started it when it first waits for its queries, as with
+    `awaitTermination`. Queries that run on Spark's own engine are kept.
     """
     records, before = job.script["queries"], {query["name"]: query for query in old["script"]["queries"]}
     names = tuple(query["name"] for query in records)

@@ -1,7 +1,8 @@
-"""Reads the buffers of a script's aggregate that earlier versions of the script have stored (`plan/layouts.py`).
+"""Reads the aggregation buffers that earlier versions of a PySpark script stored with other aggregates.
 
-A value of the store's first layout is a canonical row. Any other begins with -1 minus its layout's number, as a
-little-endian 32-bit integer, which is no field's length.
+Each version's set of buffer fields is a numbered layout (`plan/layouts.py`). A value in layout 0 is just the row's
+length-prefixed fields (`canonical.py`). Any other begins with -1 minus its layout's number, as a little-endian 32-bit
+integer, which cannot be mistaken for a field's length.
 """
 
 from __future__ import annotations
@@ -22,18 +23,17 @@ _TAG = 4
 
 @dataclass(frozen=True)
 class BufferLayouts:
-    """Encodes aggregation buffers in the newest layout, and decodes them from any.
+    """Encodes aggregation buffers for the current version of a query, and decodes those that any version stored.
 
-    layouts: the field types of each slot, in every layout; the last is the one to write.
-
-    initial: the canonical row of each added slot's buffer before its first row.
+    layouts: for each version, the buffer's field types by aggregate id; the last is the one to write.
+    initial: the encoded empty buffer of each aggregate that a later version added.
     """
 
     layouts: Sequence[Mapping[str, Sequence[pa.DataType]]]
     initial: Mapping[str, bytes]
 
     def encode(self, columns: Sequence[pa.Array], count: int) -> pa.BinaryArray:
-        """Encode `count` aggregation buffers as store values, each tagged with the newest layout's number."""
+        """Encode `count` aggregation buffers as store values, each tagged with the number of their field layout."""
         tag = (-len(self.layouts)).to_bytes(_TAG, "little", signed=True)
         return joined(tag, encode_rows(columns, count))
 

@@ -1,4 +1,4 @@
-"""The column `HEADERS`, by which a result gets the headers of the record that caused it.
+"""Carries a source record's Kafka headers to the results that it causes, in the Arrow column `HEADERS`.
 
 A batch without any headers may lack the column between the shuffle and the operator, where it would cost most.
 """
@@ -56,5 +56,5 @@ def unless_empty(batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterato
 
 
 def measured(values: pa.BinaryArray, rows: pa.RecordBatch) -> pa.BinaryArray:
-    """The values enlarged by the bytes of their rows' headers. They are only for checking the record size limit."""
+    """Pad each record value by the size of its row's Kafka headers, only for checking the record size limit."""
     return headers.with_header_bytes(values, rows[HEADERS] if HEADERS in rows.schema.names else None)

@@ -1,7 +1,7 @@
 """Encodes whole rows of any Arrow schema as store values and decodes them, a column at a time.
 
-A value is a state of codec 1 without its timestamp. A struct is stored as a presence flag followed by its fields, and
-dates and times inside arrays and maps as integers.
+A value has the binary format of an aggregation's state (`StateCodec`), without the leading timestamp. A struct is
+stored as a presence flag followed by its fields, and dates and times inside arrays and maps as integers.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ Layouts = Sequence[pa.Schema]
 
 
 class RowCodec:
-    """The codec for rows of `schema`, which may be empty. A column that an earlier layout lacks is decoded as null."""
+    """Encodes Arrow rows of `schema`, which may be empty, as store values, and decodes them.
+
+    `earlier` are the schemas that earlier query versions stored. A column that an old value lacks is decoded as null.
+    """
 
     def __init__(self, schema: pa.Schema, earlier: Layouts = ()) -> None:
         self.schema = schema
@@ -28,7 +31,7 @@ class RowCodec:
 
     @classmethod
     def with_head(cls, head: Sequence[pa.Field], payload: pa.Schema, earlier: Layouts) -> RowCodec:
-        """A codec for rows that begin with the columns `head` in all layouts."""
+        """A codec for rows of the fixed columns `head`, followed by `payload` or by one of its `earlier` schemas."""
         return cls(nullable([*head, *payload]), [nullable([*head, *each]) for each in earlier])
 
     def encode(self, rows: pa.Table | pa.RecordBatch) -> pa.BinaryArray:

@@ -32,12 +32,12 @@ from pipelines.plan.sql_plan import SqlPlan
 
 @dataclass(frozen=True)
 class Delay:
-    """How late rows can come because `query` holds them back.
+    """How far rows can lag in event time because `query` emits them late, as an outer join or EMIT FINAL does.
 
-    behind_input_ms: how far a row's time can be behind that query's input.
-    behind_rows_ms: how far it can be behind earlier rows, if each batch is sorted by time. None if the rows are mixed with
-        others, whose time goes on while that query's input pauses.
-    is_own: an earlier stage of the same query holds them, so the later stages already wait (`engine/flow/clock.py`).
+    behind_input_ms: the most that a row's event time lags behind that query's input.
+    behind_rows_ms: the most that it lags behind rows emitted before it, if each batch is sorted by time. None if the
+        rows are merged with other rows, whose time advances even while that query's input pauses.
+    is_own: the reader is a later stage of the same query, whose watermark already waits (`engine/flow/clock.py`).
     """
 
     query: str
@@ -54,7 +54,10 @@ class Delay:
 
 
 def rows_of(plan: SqlPlan) -> Node:
-    """A SQL plan's tree of operators. For a single `Query`, one is built with only what affects event time."""
+    """A SQL plan's tree of operators. A plan that has no tree gets a minimal one: its source and any aggregation.
+
+    That is all that is needed to compute how long the query holds results back.
+    """
     if plan.flow is not None:
         return plan.flow.rows
     query = plan.query
@@ -63,7 +66,10 @@ def rows_of(plan: SqlPlan) -> Node:
 
 
 def topic_delays(plans: Sequence[SqlPlan]) -> dict[str, Delay]:
-    """The delay of each result topic that has one. Delays do not add up around a cycle."""
+    """For each result topic whose query holds rows back, how far their event time can lag.
+
+    If queries read each other's topics in a cycle, the delays do not add up around it.
+    """
     found: dict[str, Delay] = {}
     if all(hold_ms(node) is None for plan in plans for node in nodes_of(rows_of(plan))):
         return found
@@ -96,13 +102,16 @@ def _merged(delays: Sequence[Delay | None]) -> Delay | None:
 
 
 def input_delay(node: Group | Join, topics: Mapping[str, Delay], query: str) -> Delay | None:
-    """The delay of the rows that advance the node's stream time. `topics` is as from `topic_delays`."""
+    """How far the input rows that advance an aggregation's or join's stream time can lag in event time.
+
+    `topics` has that lag for each result topic that has one.
+    """
     is_lookup = isinstance(node, Join) and node.kind in (STREAM_TABLE, AS_OF)
     return _merged([delay_of(each.rows, topics, query) for each in (node.inputs[:1] if is_lookup else node.inputs)])
 
 
 def delay_of(node: Node, topics: Mapping[str, Delay], query: str) -> Delay | None:
-    """The delay of the rows of one of the query's nodes; None if nothing holds them back."""
+    """How far the output of one operator of a query can lag in event time; None if nothing holds its rows back."""
     if isinstance(node, Read):
         return topics.get(node.source.topic)
     if not isinstance(node, Group | Join):

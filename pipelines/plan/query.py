@@ -97,8 +97,9 @@ class Aggregate:
     """One aggregate call in a plan, named `A0`, `A1` and so on.
 
     `function` is its name in `operators/aggregate/registry.py`, in lower case. `type` is the accumulator's type: the
-    result type, the type of the sum for avg, or the argument type for the functions in `ORDERED`. `most` limits how
-    many values are kept. With `nulls`, null counts as a value. `slot` is set by a replacement; see `plan/layouts.py`.
+    result type, the type of the sum for avg, or the argument type for the functions in `ORDERED`, such as the latest
+    value, variance and lists. `most` limits how many values are kept. With `nulls`, null counts as a value. `slot` is
+    the id of its stored state, set when the query is replaced so that the state is still found (`plan/layouts.py`).
     """
 
     name: str
@@ -250,12 +251,12 @@ class Query:
 
     @property
     def stateless(self) -> bool:
-        """Whether every result comes from one row alone."""
+        """Whether the query has no aggregates, so that each result depends on one input row only."""
         return not self.aggregates
 
     @property
     def copies_key(self) -> bool:
-        """Whether the key has several columns and is null exactly if the source record's key is."""
+        """Whether the query copies a multi-column key from the source record, so that a null key stays null."""
         is_copy = self.stateless and not self.computes_key and bool(self.source.topic)
         return is_copy and bool(self.edition) and len(self.group_by) > 1
 
@@ -356,9 +357,10 @@ def _plain(query: Query) -> dict[str, Any]:
 
 
 def same_plan(planned: Query, deployed: Query) -> bool:
-    """Whether a newly planned query is the deployed one.
+    """Whether a newly planned query has the same plan as the deployed one.
 
-    A version 1 plan has no trees. Its expressions follow from its statement and source, so those decide.
+    A plan stored in format version 1 has no expression trees, so expressions are then not compared. They follow from
+    its SQL statement and source, which are.
     """
     new, old = _plain(planned), _plain(deployed)
     if old["version"] == 1:
@@ -396,7 +398,7 @@ def source_to_fields(source: Source) -> dict[str, Any]:
 
 
 def source_from_fields(fields: dict[str, Any]) -> Source:
-    """A source from plain values, as `asdict` gives them."""
+    """Rebuild a `Source`, the description of a topic and its columns, from the dictionary that `asdict` made of it."""
     columns = {part: tuple(Column(**column) for column in fields.get(part, ())) for part in ("columns", "headers")}
     return Source(**{**fields, **columns})
 

@@ -40,9 +40,10 @@ _OF_STAGE: dict[str, Callable[[Stage], object]] = {
 
 @dataclass(frozen=True)
 class QueryChange:
-    """What a replacement does to one query. `stages` are those to run; for a removed query, those that it had.
+    """What deploying new code for a pipeline does to one of its queries.
 
-    migrated: the stores whose values get a new layout. `notes` say what that means for the results.
+    `stages` are those to run; for a removed query, those that it had. `migrated` names the stores whose values get
+    other fields, and `notes` tell the user what that means for the results.
     """
 
     query: str
@@ -54,7 +55,7 @@ class QueryChange:
 
     @property
     def stores(self) -> dict[str, str]:
-        """What becomes of each store: `kept`, `migrated`, `new` or `must be rebuilt`."""
+        """What a redeployment does to each of the query's stores: `kept`, `migrated`, `new` or `must be rebuilt`."""
         fate = {ADDED: "new", INCOMPATIBLE: "must be rebuilt"}.get(self.change, "kept")
         stateful = (stage for stage in self.stages if not stage.stateless)
         return {
@@ -77,14 +78,14 @@ def by_query(stages: Iterable[Stage]) -> dict[str, list[Stage]]:
 
 
 def script_code(stage: Stage) -> str | None:
-    """The fingerprint of the script that computes the stage, if one does."""
+    """The hash of the files and arguments of the PySpark script that defines the stage; None for a SQL stage."""
     return stage.definition.get("code") if isinstance(stage.definition, dict) else None
 
 
 def is_same_script(old: Stage, new: Stage) -> bool:
     """Whether two stages come from the same PySpark script code.
 
-    Their plan hashes may still differ, because a redeployed stage may list more stored value layouts.
+    Their plan hashes may still differ, because a redeployed stage may list more earlier formats of its stored state.
     """
     return script_code(old) is not None and script_code(old) == script_code(new)
 
@@ -98,7 +99,10 @@ def compare(deployed: Mapping[str, Sequence[Stage]], wanted: Mapping[str, Sequen
 
 
 def _keeping_records(change: QueryChange, writers: Sequence[Query]) -> QueryChange:
-    """Reject the change if it alters the meaning of records that a deployed or retired query wrote to its result topic."""
+    """Mark a new or changed query as incompatible if it alters the meaning of records already in its result topic.
+
+    `writers` are the deployed and retired queries that may have written those records.
+    """
     new = result_query(change.stages[-1]) if change.change in (CHANGED, ADDED) else None
     if new is None:
         return change
@@ -126,7 +130,10 @@ def _change(name: str, old: Sequence[Stage] | None, new: Sequence[Stage]) -> Que
 
 
 def _differences(old: Stage, new: Stage) -> list[str]:
-    """The differences that prevent an in-place replacement, apart from those that `migration_of` finds."""
+    """Name the differences between two versions of a stage that keep the new one from reusing the old one's state.
+
+    `migration_of` checks the stored values' fields separately.
+    """
     found = [part for part, of in _OF_STAGE.items() if of(old) != of(new)]
     if (old.kind, [store.name for store in old.stores]) != (new.kind, [store.name for store in new.stores]):
         return [*found, _OPERATORS]
@@ -144,9 +151,9 @@ def _differences(old: Stage, new: Stage) -> list[str]:
 
 
 def _row_identity(query: Query) -> object:
-    """The plan settings that determine which bytes identify a row of the source table.
+    """The settings that determine the bytes of a source table row's key: key format, delimiter and key columns.
 
-    An aggregation stores those bytes, unless they are the record's key.
+    An aggregation stores those bytes, unless they are the Kafka record's key unchanged.
     """
     source = query.source
     is_decoded = source.key_format != "kafka" if query.edition else source.key_format in ("avro", "protobuf", "json_sr")
@@ -155,7 +162,10 @@ def _row_identity(query: Query) -> object:
 
 
 def _continued(old: Stage, new: Stage) -> Stage:
-    """Return the replacement stage `new` with the start offsets, value layouts and first sink batch id of `old`."""
+    """Return the stage `new`, set up to continue where the deployed stage `old` that it replaces left off.
+
+    It inherits the start offsets, the formats of already stored values, and the first batch id given to a Spark sink.
+    """
     new = layouts.after(old, new)
     if isinstance(new.definition, Query) or isinstance(old.definition, Query) or len(old.inputs) != len(new.inputs):
         return new

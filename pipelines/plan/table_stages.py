@@ -1,8 +1,8 @@
-"""The two stages of a `Query` that aggregates a table.
+"""Splits the aggregation of a table into two stages: one that routes row changes, and one that aggregates them.
 
-The first is keyed by the table's primary key. It knows which task holds each row, and sends a change there and to the
-task of the row's new group. The second is the query itself, reading `Query.changes_topic`. A query that was deployed with
-one stage keeps it, and sends every change to every task.
+The first is keyed by the table's primary key. It knows which task aggregates each row, and sends a change to that task
+and to the task of the row's new group. The second is the query itself, reading `Query.changes_topic`. A query that was
+deployed with one stage keeps it, and sends every change to every task.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ OWNERS = "owners"
 
 
 def in_stages(plans: Iterable[Query | Stage], pipeline: str, deployed: Sequence[Stage] = ()) -> list[Query | Stage]:
-    """Return the plans with a routing stage added before each aggregation of a table that has several tasks.
+    """Return the plans with a stage added before each table aggregation that runs in several tasks.
 
-    Queries among the `deployed` stages keep their number of stages.
+    That stage sends each row change to the tasks of the row's old and new group. Queries among the `deployed` stages
+    keep their number of stages.
     """
     alone = {stage.name for stage in deployed if not stage.upstream}
     found: list[Query | Stage] = []

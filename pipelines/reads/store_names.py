@@ -12,7 +12,7 @@ from statestore.errors import InvalidInput
 
 
 def aggregate_of(deployed: DeployedQuery) -> Mapping[str, Any] | None:
-    """The description of a PySpark aggregation in a stage's definition; None if the stage has none."""
+    """The metadata about its aggregation that a deployed PySpark stage's definition holds; None if it has none."""
     definition = deployed.stage.definition
     return definition.get("aggregate") if isinstance(definition, dict) else None
 

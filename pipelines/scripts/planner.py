@@ -1,6 +1,6 @@
-"""Decides whether each query of a script runs on our engine or on Spark.
+"""Decides whether each streaming query of a PySpark script runs on Rollforward's engine or on Spark's own.
 
-Deploy and every later driver must reach the same decision.
+The deploy command and every driver that later runs the script must reach the same decision.
 """
 
 from __future__ import annotations
@@ -46,9 +46,10 @@ _BUILT_IN_SINKS = ("foreach", "foreachbatch", "memory")
 
 @dataclass(frozen=True)
 class PlannedQuery:
-    """How one query of a script will run.
+    """The plan for one streaming query of a PySpark script: whether Rollforward's engine runs it, and in which stages.
 
-    `compiled` is None for a query on Spark. `stages` are those to store if it `is_new`, and otherwise the stored ones.
+    `compiled` is None if Spark's own engine runs it. If it `is_new`, `stages` are yet to be saved in the metastore;
+    otherwise they come from there.
     """
 
     record: QueryRecord
@@ -60,9 +61,10 @@ class PlannedQuery:
 
 
 class Planner:
-    """Plans the queries of one run of a script. `stored` are the stages of the queries that have state or offsets.
+    """Plans each streaming query that a PySpark script starts in one run.
 
-    With `replaces`, those are planned anew as well, and the metastore decides whether they fit their state.
+    `stored` has the deployed stages of the queries that have state or offsets. With `replaces`, those queries are
+    planned anew as well, and the metastore decides whether the new plans fit their state.
     """
 
     def __init__(
@@ -86,7 +88,7 @@ class Planner:
         self.lock = threading.RLock()
 
     def remember(self, record: QueryRecord, stages: Sequence[Stage]) -> None:
-        """Record that the query is now registered."""
+        """Remember a query and its stages once the metastore has them, so that later planning treats it as deployed."""
         self._records[record.name], self._stages[record.name] = record, tuple(stages)
 
     def plan(self, frame: DataFrame, writer: Writer, queries: Queries) -> PlannedQuery:
@@ -247,9 +249,9 @@ class Planner:
 
 
 def _compile(request: QueryRequest) -> CompiledQuery | RunsOnSpark:
-    """Compile the query, leaving it or its sink to Spark if its Kafka options need the Java client.
+    """Compile a script's streaming query, leaving it or its sink to Spark if its Kafka options need the Java client.
 
-    A deployed query keeps its stages.
+    For a query that is already deployed, such options do not move its source or sink to Spark.
     """
     deployed, needed = request.deployed, _java_sink_options(request)
     uses_spark_sink = bool(needed) and (not deployed or deployed[-1].kind == DELIVERY)
@@ -279,9 +281,9 @@ def _notices(request: QueryRequest, compiled: CompiledQuery, *, is_new: bool) ->
 
 
 def _why_still_on_spark(known: QueryRecord, request: QueryRequest) -> str:
-    """The reason why the new version of a query that runs on Spark stays there.
+    """Explain why a query that was deployed on Spark's own engine stays there after its code is replaced.
 
-    Raises `InvalidInput` if the query has gained state, or now writes to the service's Kafka.
+    Raises `InvalidInput` if the query has gained state, or now writes to Rollforward's Kafka cluster.
     """
     compiled = _compile(request)
     if isinstance(compiled, RunsOnSpark):

@@ -50,11 +50,11 @@ class QueryRequest:
 
 @dataclass(frozen=True)
 class CompiledQuery:
-    """A query that runs on our engine.
+    """A script's streaming query, compiled to stages that Rollforward's engine runs.
 
     source_options: the Kafka source options of each input of the first stage, in lower case. They may hold secrets.
-    delivered: None if the last stage writes the script's Kafka sink. Otherwise it writes rows of this schema to port 0
-        of its internal topic, for a delivery stage.
+    delivered: None if the last stage writes the script's Kafka sink. Otherwise the schema of the rows that it writes to
+        its internal topic (as output port 0), from which a further stage passes them to a Spark sink.
     """
 
     stages: tuple[tuple[Stage, Program], ...]
@@ -64,7 +64,7 @@ class CompiledQuery:
 
 @dataclass(frozen=True)
 class RunsOnSpark:
-    """A query that Spark runs as written, and why."""
+    """The decision to leave a script's streaming query to Spark's own engine, unchanged, with the reason."""
 
     reason: str
 

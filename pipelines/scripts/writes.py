@@ -17,7 +17,10 @@ _REPORTS_MAX = 20
 
 
 class WriteReports:
-    """Reports in the background, so that a batch never waits for the metastore."""
+    """Records in the metastore what a script's `foreachBatch` functions write to, and how often writes are repeated.
+
+    It does so in the background, so that a batch never waits for the metastore.
+    """
 
     def __init__(self, pipeline: str, script: Script, settings: Settings) -> None:
         self._pipeline, self._script, self._settings = pipeline, script, settings

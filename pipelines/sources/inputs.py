@@ -1,4 +1,7 @@
-"""All source topics of a stage as one source. Offsets are keyed by slot: the input's number and the partition."""
+"""Lets a query stage treat all its input topics as one source.
+
+Offsets are keyed by "slot", an integer that combines the input's number and the partition.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +24,9 @@ _SAMPLE = 32
 
 
 class StageSources:
-    """All source topics of a stage. Its methods apply those of `SourceTopic` to every input.
+    """The input topics of a query stage, for looking up their offsets and event times together.
 
-    `starts` are the offsets at which the plan begins.
+    Its methods apply those of `SourceTopic` to every input. `starts` are the offsets at which the stage first reads.
     """
 
     def __init__(self, stage: Stage, settings: Settings) -> None:
@@ -94,7 +97,7 @@ class StageSources:
     ) -> dict[int, int]:
         """Find the offset at which each partition in `starts` reaches the event time `time_ms`.
 
-        Transaction markers and isolated records with a later time are skipped.
+        Transaction markers are skipped, as are single outlier records whose time is ahead of their neighbors'.
         """
         found = self.first_at(time_ms, starts, max_offsets, ends)
         for number, ahead in enumerate(self._ahead):
@@ -118,7 +121,10 @@ class StageSources:
         return True
 
     def times_ahead(self, slot: int, start: int, end: int) -> Timed:
-        """The offsets and event times of the records in this range. Those that no batch has taken are read only once."""
+        """The offsets and event times of one input partition's records from `start` up to `end`, exclusive.
+
+        The times of records that no batch has processed yet are cached, so Kafka is read only once for them.
+        """
         number, partition = split_slot(slot)
         return self._ahead[number].between(partition, start, end)
 
@@ -185,7 +191,7 @@ class StageSources:
         )
 
     def _by_topic(self, ranges: tuple[Range, ...]) -> Iterator[tuple[SourceTopic, tuple[Range, ...]]]:
-        """The ranges that are not empty, for each topic that has some."""
+        """Group offset ranges by input topic, leaving out empty ranges and topics that have no others."""
         for number, topic in enumerate(self.topics):
             if mine := tuple(r for r in ranges if r.input == number and r.offsets):
                 yield topic, mine

@@ -30,14 +30,14 @@ class Stored:
 
 @dataclass
 class Topic:
-    """A topic's records, and the source that says how they are read."""
+    """An in-memory topic for tests: its records, and the stream or table declaration (`source`) that decodes them."""
 
     source: Source
     records: list[Stored] = field(default_factory=list)
 
     @cached_property
     def _codecs(self) -> tuple[Codec, Codec]:
-        """The key codec and the value codec. Without a key column, the key is a string."""
+        """The codecs of this test topic's keys and values. If no key column is declared, the key is a plain string."""
         source = self.source
         has_key = any(column.key for column in source.columns)
         return key_codec(source if has_key else replace(source, key_format="kafka")), value_codec(source)

@@ -183,7 +183,7 @@ class AdminRequester:
 
     @property
     def config(self) -> KafkaConfig:
-        """The connection settings."""
+        """The Kafka connection settings that this client was created with."""
         return self._config
 
     def connect(self) -> None:

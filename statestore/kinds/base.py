@@ -33,11 +33,12 @@ _LOCK_FREE_ATTEMPTS = 2
 
 
 class Kind(StateStore):
-    """A store that reads and writes through a `Transaction`, in the column families `<name>` and `<name>.*`.
+    """The base class of state stores. Each uses a `Transaction` on the column families `<name>` and `<name>.*`.
 
     layout: the format of its stored data, `<type>/<version>`. Data in another format is rejected, unless that is one of
-    `reads_layouts`, which this store type upgrades.
-    loads: whether it can be restored by bulk `load`, which requires that no record's effect depends on earlier ones.
+        `reads_layouts`, the older formats that this store type upgrades.
+    loads: whether it can be restored by bulk `load`, which requires that no changelog record's effect depends on
+        earlier ones.
     timestamped: whether values start with an 8-byte timestamp.
     """
 
@@ -145,7 +146,11 @@ class Kind(StateStore):
         self._position = self._committed.position
 
     def _mark(self) -> None:
-        """Record the data format in the store's checkpoint, and mark a non-transactional store as running."""
+        """Record the data format in the store's checkpoint.
+
+        If uncommitted writes reach the database, also mark the store as running and clear its changelog offset, so that
+        a crash is detected at the next open.
+        """
         version = replace(self._committed, layout=self.layout, running=self._unprotected)
         if version != self._committed:
             self._write_version(version if not self._unprotected else replace(version, offset=None))
@@ -214,7 +219,7 @@ class Kind(StateStore):
 
     @property
     def mechanism(self) -> TransactionalMechanism | None:
-        """The transactional mechanism, or None for a non-transactional store."""
+        """Where the store buffers uncommitted writes, such as in memory or a temporary RocksDB; None if it does not."""
         return self._mechanism
 
     @property
@@ -291,17 +296,18 @@ class Kind(StateStore):
         self._committed, self._position = version, self._position.merged(position)
 
     def restore_stream_time(self, time_ms: int) -> None:
-        """Advance stream time to that of the last commit: compaction may have removed the record that set it.
+        """During a restore, advance the store's stream time to `time_ms`, its value at the last commit.
 
-        The next `restore` or `loaded` writes it.
+        Compaction may have removed the changelog record that set it. The next `restore` or `loaded` call persists it.
         """
         self._observe(time_ms)
 
     def load(self, records: Columns) -> Mapping[str, Entries]:
         """Convert columnar changelog records to ordered entries by column family for a bulk load. Writes nothing.
 
-        The caller loads them into a new database, applies `loaded` and `expired` after the last records, and reopens
-        the store on that database. Until then the store is unusable.
+        The caller loads them into a new database. After the last records it writes the checkpoint from `loaded`, drops
+        the column families that `expired` names, and reopens the store on that database. Until then the store is
+        unusable.
         """
         for headers in records.headers:
             self._position = self._position.merged(position_of(headers))
@@ -312,7 +318,10 @@ class Kind(StateStore):
         return {self._name: Entries(records.keys, records.values)}
 
     def loaded(self, *, offset: int, topic_id: str) -> Mapping[str, Changes]:
-        """The entries to write after a bulk load: the store's checkpoint, as a clean close would leave it."""
+        """The entries that record the store's checkpoint at changelog `offset`, to write after a bulk restore.
+
+        They mark the store as cleanly closed.
+        """
         version = replace(
             self._committed,
             layout=self.layout,
@@ -327,11 +336,14 @@ class Kind(StateStore):
         return {space: entries}
 
     def expired(self, spaces: list[str]) -> list[str]:
-        """The column families among `spaces` that have expired by the end of a bulk load."""
+        """The column families among `spaces` that are past their retention after a bulk restore; none by default."""
         return []
 
     def _restored(self, records: Sequence[ChangelogRecord]) -> Mapping[str, Changes]:
-        """For subclasses: the records' changes by column family. May call `_observe`, but must not write."""
+        """For subclasses: convert changelog records that are being restored to (key, value) changes by column family.
+
+        It may advance stream time with `_observe`, but must not write.
+        """
         return {self._name: [(record.key, record.value) for record in records]}
 
     def _restore_ended(self) -> None:
@@ -420,7 +432,11 @@ class Kind(StateStore):
         return UNKNOWN if record is None else record.timestamp_ms
 
     def _log(self, key: bytes, value: bytes | None, timestamp_ms: int, headers: Headers = ()) -> None:
-        """Write a record to the changelog, if the store has one. Call `_advance_position` first."""
+        """Write a record to the changelog, if the store has one.
+
+        Call `_advance_position` first, so that the input offsets in the record's headers include the current input
+        record.
+        """
         if self._logged:
             if self.context.positions_in_changelog:
                 headers = (*headers, *changelog_headers(self._position))

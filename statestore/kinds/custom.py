@@ -85,7 +85,7 @@ class Custom(Kind):
             raise
 
     def registered(self, callback: RestoreCallback | None) -> None:
-        """Record the restore callback that the store has registered."""
+        """Keep the callback with which a custom store wants to receive changelog records during a restore."""
         self._callback = callback
 
     def logs(self, record: ChangelogRecord) -> None:

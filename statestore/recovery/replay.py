@@ -34,9 +34,10 @@ def replay(
     *,
     at_ms: int,
 ) -> int:
-    """Replay the plan's offsets, write the checkpoint and return the number of records applied.
+    """Apply the recovery plan's range of changelog records to a store, write its checkpoint, and return their number.
 
-    `at_ms` must have been taken before `position` was read.
+    The checkpoint is made from `position`, the task's last commit record, and the time `at_ms`, which must have been
+    taken before that record was read.
     """
     placement = Placement(spec.store)
     reach("recover.before-replay")

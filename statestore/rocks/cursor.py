@@ -1,4 +1,4 @@
-"""A forward iterator for reading many key ranges of one version."""
+"""A forward RocksDB iterator for reading many key ranges from one consistent view of a column family."""
 
 from __future__ import annotations
 

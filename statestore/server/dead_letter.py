@@ -46,7 +46,10 @@ class DeadLetter:
 
 
 def dead_letter(text: str) -> DeadLetter:
-    """Parse the JSON in a staged row's `dead` column. Raises `InvalidInput` if it lacks the record's origin."""
+    """Build a dead-letter record from the JSON with which a worker describes a rejected source record.
+
+    Raises `InvalidInput` if the JSON lacks the source topic, partition, offset or timestamp.
+    """
     fields = json.loads(text)
     if any(fields.get(name) is None for name in _ORIGIN):
         raise InvalidInput(

@@ -1,4 +1,4 @@
-"""Chooses between memory and the secondary store for one batch.
+"""Chooses whether a batch's uncommitted state writes go to memory or to a temporary RocksDB, the secondary store.
 
 A task's stores share one transaction, which makes their commit atomic. So when one store's writes go to the secondary
 store, the other stores' writes of that batch go with them.
@@ -32,7 +32,7 @@ class Mechanisms:
         self._others = {prefix: mechanism for prefix, mechanism in chosen.items() if mechanism is not self._default}
 
     def memory_limit(self, staged: StagedAttempt) -> int | None:
-        """The memory that the attempt's writes may take; None if they belong in the secondary store."""
+        """The bytes of memory that a task's uncommitted writes may use; None if they must go to a temporary RocksDB."""
         sizes = self._sizes(staged)
         if sizes[TransactionalMechanism.SECONDARY_STORE] or sizes[TransactionalMechanism.AUTO] > self._bytes_max:
             return None

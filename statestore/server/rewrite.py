@@ -75,7 +75,10 @@ class Rewritten:
 
 
 class Rewrite:
-    """Takes over one query and replaces its state. `plan` is the hash of the plan that the new state belongs to."""
+    """Fences a query's driver and store servers, and replaces the committed contents of all its state stores.
+
+    `plan` is the hash of the query plan that the new state belongs to.
+    """
 
     def __init__(
         self,
@@ -109,10 +112,10 @@ class Rewrite:
         self._producer.init()
 
     def own(self, records: Mapping[bytes, bytes]) -> DriverLog:
-        """Fence older drivers and store servers, and recover every task's store (steps 1 and 2).
+        """Fence older drivers and store servers, and recover every task's store (steps 1 and 2 of this module).
 
-        `records` are written to the driver's partition together with "driver started". Returns that partition's
-        contents. Raises `Fenced` if a newer driver has started.
+        `records` are written to the driver's partition of the batches topic, together with a "driver started" record.
+        Returns that partition's contents. Raises `Fenced` if a newer driver has started.
         """
         started: list[int] = []
         self._producer.begin()
@@ -139,14 +142,14 @@ class Rewrite:
         orders: Mapping[int, StreamProgress] | None = None,
         notes: Mapping[int, dict[str, int]] | None = None,
     ) -> list[Rewritten]:
-        """Write the new state in one Kafka transaction, and commit it as the batch `planned` (steps 3 and 4).
+        """Commit new contents for all of a query's stores in one Kafka transaction, as the batch `planned`.
 
-        versions: each task's new entries, in key order.
-        records: further records for the driver's partition.
-        orders: each task's new stream time and late count; None for a query that does not track stream time.
-        notes: each task's new operator notes.
+        versions: each task's new store entries, in key order.
+        records: further records for the driver's partition of the batches topic.
+        orders: each task's new stream time and late-record count; None for a query that does not track stream time.
+        notes: the named integers that each task's operators keep in its commit record.
 
-        Raises `Unavailable` if nothing was changed, or `Fenced`.
+        These are steps 3 and 4 of this module. Raises `Unavailable` if the transaction did not commit, or `Fenced`.
         """
         orders = {} if orders is None else orders
         # As in a task's own commit: writing to a partition that has lost records would hide the loss.
@@ -186,14 +189,14 @@ class Rewrite:
         key_header: bytes = b"",
         clear_topic: bool = False,
     ) -> list[Rewritten]:
-        """Commit empty stores as the query's new state, in one Kafka transaction (steps 3 and 4).
+        """Empty all of a query's state stores in one Kafka transaction (steps 3 and 4 of this module).
 
         results: also write a tombstone to the result topic for each stored key.
         in_record_order: the query tracks stream time, which is reset too.
         key_header: the prefix of the result topic's keys, such as a schema id, which stored keys lack.
         clear_topic: write tombstones for all keys in the result topic instead, whatever the stores hold.
 
-        Raises `Unavailable` if nothing was changed, or `Fenced`.
+        Raises `Unavailable` if the transaction did not commit, or `Fenced`.
         """
         self._tombstones, self._key_header, self._clears_topic = results and not clear_topic, key_header, clear_topic
         numbers = [spec.number for spec in self.specs]
@@ -218,7 +221,10 @@ class Rewrite:
         order: StreamProgress | None,
         notes: dict[str, int] | None,
     ) -> Rewritten:
-        """Send one task's changed keys and its commit record to Kafka, and return the numbers of puts and deletes."""
+        """Produce the changelog records that turn one task's store into the entries `version`, then its commit record.
+
+        Returns the numbers of puts and deletes.
+        """
         spec, store = task.spec, task.spec.store
         next_offset = [task.changelog_offset()]
         puts = deletes = 0

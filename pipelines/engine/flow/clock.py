@@ -1,8 +1,8 @@
-"""The time of a flow's stages.
+"""Tracks event time across the stages of a multi-stage SQL query (a flow).
 
 A stage that holds rows back (an outer join of streams, final results) or has a TTL shares the largest event time among
-its tasks, so that a quiet task's windows close too. Later stages follow it: their time is the one up to which it has
-released everything, and not that of their own rows.
+its tasks, so that a quiet task's windows close too. Later stages take as their watermark the time up to which that
+stage has emitted everything, and not the time of their own rows.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ _RELEASED = "released"
 
 @dataclass(frozen=True)
 class FlowClock(Clock):
-    """The clock of a flow's stage.
+    """Computes each batch's watermark for one stage of a multi-stage SQL query.
 
-    `follows`: the stage takes its time from the stage before it. `hold_ms`: how far the event time of a row that it
-    releases may lag behind the stage's time.
+    `follows`: the watermark comes from the upstream stage, not from this stage's rows. `hold_ms`: how far the event
+    time of a row that the stage emits may lag behind its watermark.
     """
 
     follows: bool

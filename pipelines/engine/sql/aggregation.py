@@ -35,7 +35,7 @@ from pipelines.plan.quoting import quote
 
 
 class AggregationParts:
-    """The pieces of an aggregation's program, for this module and for operators of other kinds of window.
+    """Builds the steps of a SQL aggregation before and after the shuffle. Other kinds of window reuse them.
 
     carried: the key columns that are needed after the shuffle.
     """
@@ -93,9 +93,10 @@ class AggregationParts:
     def after(
         self, updates: pa.Schema, *, always_deletes: bool = False, on_error: str = STOP
     ) -> tuple[Segment, ArrowSegment]:
-        """The segments that turn updates (`operators/aggregate/updates.py`) into result records.
+        """Build the steps that apply HAVING and SELECT to updated groups, and encode them as Kafka records.
 
-        The state is staged by then. So by default a failing expression fails the batch, and the driver finds the record.
+        `updates` is their input schema (`operators/aggregate/updates.py`). The batch's state writes have been sent by
+        then. So by default a failing expression fails the batch, and the driver finds the record that caused it.
         """
         query = self.query
         keep = [name for name in (KEY, TIME, EARLIER, HEADERS) if name in updates.names]
@@ -108,7 +109,7 @@ class AggregationParts:
         return select, ArrowSegment(encode, RECORDS)
 
     def operator(self, merging: Aggregation | None = None, *, keeps_before: bool = True) -> AggregateOperator:
-        """Build the aggregation operator, which yields group updates.
+        """Build the operator that updates each group's stored aggregates, and yields the changed groups.
 
         With `keeps_before` it also yields the groups' previous results, if HAVING needs them.
         """
@@ -125,7 +126,10 @@ class AggregationParts:
         )
 
     def rendering(self, operator: AggregateOperator) -> AggregateOperator:
-        """The operator extended to also encode the result records, or unchanged if HAVING or SELECT needs Spark."""
+        """Extend the aggregation operator to also apply HAVING and SELECT and encode the Kafka result records.
+
+        It is returned unchanged if HAVING or SELECT must be evaluated by Spark.
+        """
         select, encode = self.after(operator.schema)
         return (
             replace(operator, render=partial(_rendered, select, encode))

@@ -1,6 +1,7 @@
-"""The program of a query without aggregates: decode, segment, encode. A stream is not shuffled, so its rows keep their order.
+"""Builds the steps of a SQL query without aggregates: decode the records, apply WHERE and SELECT, encode the results.
 
-A table's records are shuffled by key first, since those of one key may be in several partitions.
+A stream is not shuffled, so its rows keep their order. A table's records are shuffled by key first, since those of one
+key may be in several partitions.
 """
 
 from __future__ import annotations

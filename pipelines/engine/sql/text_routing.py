@@ -39,7 +39,7 @@ class TextRouting:
     def tasks(self, rows: pa.RecordBatch) -> pa.Int32Array:
         """Return the task to which release 0.1.0 sent each decoded row's dead letter.
 
-        A row without an error can only be bad for its null key.
+        A row that has no error message is taken to be rejected for its null key.
         """
         if self.query.changelog:
             return pa.array(np.zeros(len(rows), np.int32))
@@ -79,7 +79,7 @@ class TextRouting:
 
 
 class _Unknown(Exception):
-    """Release 0.1.0 evaluated this expression in Spark."""
+    """Raised for an expression that release 0.1.0 could not evaluate in Arrow, and left to Spark."""
 
 
 class _Typed(NamedTuple):

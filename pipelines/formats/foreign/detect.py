@@ -85,7 +85,10 @@ def _value_header(target: Source, own: Codec, records: Sequence[Sampled]) -> byt
 
 
 def _has_grown(own: Codec, header: bytes) -> bool:
-    """Whether the header's schema matches only the first few columns, because ALTER STREAM has added the others since."""
+    """Whether the schema that a Confluent wire format header names matches only the stream's first few columns.
+
+    That is the case after ALTER STREAM has added columns.
+    """
     columns = own.layout.columns
     earlier = (type(own)(replace(own.layout, columns=columns[:count])) for count in range(len(columns) - 1, 0, -1))
     with suppress(Mismatch):

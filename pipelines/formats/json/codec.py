@@ -28,7 +28,7 @@ _WITH_NULLS = "map('ignoreNullFields', 'false')"
 
 
 class JsonCodec(Codec):
-    """Reads any JSON, and writes what Spark's `to_json` writes."""
+    """The codec of the JSON format: it parses keys or values into rows, and writes rows as Spark's `to_json` does."""
 
     def read(self, raw: bytes) -> Row:
         return with_enough_stack(self._row, raw)
@@ -93,7 +93,7 @@ class JsonCodec(Codec):
 
 
 def with_enough_stack(read: Callable[[bytes], Row], raw: bytes) -> Row:
-    """Read the record, in a new thread if the caller left too little stack for so deep a value."""
+    """Return `read(raw)`. After a `RecursionError` from deep nesting, retry in a new thread, whose stack is empty."""
     try:
         return read(raw)
     except RecursionError:

@@ -45,7 +45,10 @@ def reader_of(shape: Shape, pinned: Shape, layout: Layout, types: Sequence[SqlTy
 
 
 class TypedBlockReader:
-    """Decodes blocks of JSON records with a known schema. Nodes are numbered as in `cells.Tree`."""
+    """Decodes many JSON records of a known schema into Arrow columns at once.
+
+    Columns and their nested fields are numbered in preorder, as in `cells.Tree`.
+    """
 
     def __init__(self, shape: Shape, pinned: Shape, layout: Layout, root: SqlType) -> None:
         self._numbers = count(ROOT)
@@ -55,9 +58,10 @@ class TypedBlockReader:
         self._reader = BlockReader(layout, self._scanned(shape, pinned, root, next(self._numbers)))
 
     def _scanned(self, shape: Shape, pinned: Shape, type_: SqlType, number: int) -> SqlType:
-        """The type to scan a field as: STRING for a Connect decimal, BIGINT for a time in another unit, else its own.
+        """The SQL type as which the JSON parser first reads a field, before any conversion to its declared type.
 
-        It also notes which fields need converting after the scan, and which have defaults.
+        That is STRING for a Kafka Connect decimal, BIGINT for a time in another unit, and otherwise the declared type.
+        Also notes which fields need converting afterwards, and which have defaults.
         """
         if shape.kind == UNION and type_.kind != "string":
             raise _HasUnion
@@ -107,7 +111,7 @@ class _Cells(JsonCells):
         return self.values[base : base + size], self.states[base : base + size]
 
     def rows_of(self, number: int, records: int) -> scanner.Ints:
-        """For each scanned value of a column or nested field, the index of the record that it came from."""
+        """For each parsed value of the column or nested field `number`, the index of the JSON record it is in."""
         within = self.tree.nodes[number].within
         if not within:
             return np.arange(records)

@@ -40,7 +40,7 @@ class JoinStep:
     """The join step of a SQL query. It runs the join's `operators` in sequence, each on the previous one's output.
 
     key: the columns that a result's key is decoded to.
-    foreign: the parts of the left side's foreign key, if the operator needs it.
+    foreign: in a foreign-key join, the left side's columns that make up the foreign key, if the operator needs them.
     """
 
     operators: tuple[Operator, ...]
@@ -59,9 +59,9 @@ class JoinStep:
     def applied(
         self, operators: Sequence[Operator], sides: list[pa.RecordBatch], context: TaskContext
     ) -> Iterator[pa.RecordBatch]:
-        """Run the operators in sequence.
+        """Run a join's operators on the rows of its inputs, each operator on the previous one's output.
 
-        Each output row gets the `TURN` and headers of the input row that caused it.
+        Each output row gets the ordering time (`TURN`) and the Kafka headers of the input row that caused it.
         """
         both = pa.concat_batches([rows.select([TURN, SERIAL, SOURCE_PARTITION, OFFSET]) for rows in sides])
         sizes = [len(rows) for rows in sides]
@@ -79,7 +79,7 @@ class JoinStep:
             yield pa.record_batch(columns_of(rows) | {TURN: turns[causes]} | own)
 
     def shaped(self, rows: pa.RecordBatch) -> pa.RecordBatch:
-        """Convert the last operator's output to `schema`."""
+        """Convert joined rows to the step's schema, adding decoded key columns, row time and tombstone marks."""
         columns = columns_of(rows) | key_columns(rows[KEY], self.key)
         if self.window_ms:
             columns[WINDOW_BOUNDS[1]] = pc.add(columns[WINDOW_BOUNDS[0]], self.window_ms)
@@ -101,23 +101,26 @@ def _headers_in_order(sides: list[pa.RecordBatch], order: np.ndarray) -> pa.List
 
 
 def last_turn(sides: list[pa.RecordBatch], context: TaskContext) -> int:
-    """Return an ordering time (`TURN`) for results that must come after all of a batch's rows.
+    """Return the time by which to sort join results that must come after all of a batch's rows.
 
-    It is the largest one among the input rows, or the stream time if that is later.
+    It is the largest ordering time (`TURN`) among the input rows, or the stream time if that is later.
     """
     return max(int(rows[TURN].to_numpy().max(initial=context.stream_time_ms)) for rows in sides)
 
 
 def references_step(node: flow.References) -> JoinStep:
-    """The first step of a foreign-key join. Its output rows have the foreign key as their `ROW`."""
+    """Build the first step of a foreign-key join, which tracks the right-side key that each left row refers to.
+
+    Its output rows have that foreign key in their row key column, `ROW`.
+    """
     (left,) = node.inputs
     return JoinStep((TrackReferences(schema_of(left.kept), "references"),), pa.schema([]), 0, schema_of(left.computed))
 
 
 def join_step(node: flow.Join, late_topics: tuple[str, ...], *, every_change: bool, follows: bool) -> JoinStep:
-    """Build the step that runs a join node. Late records of `late_topics` become dead letters.
+    """Build the step that executes one join of a SQL plan. Late records of `late_topics` become dead letters.
 
-    If the stage `follows` an earlier stage's time, only the batch's watermark expires rows.
+    With `follows`, the watermark comes from an upstream stage, and only it expires buffered rows.
     """
     left, right = (schema_of(each.kept) for each in node.inputs)
     lefts, rights = earlier = [*map(schema_of, node.inputs[0].layouts)], [*map(schema_of, node.inputs[1].layouts)]

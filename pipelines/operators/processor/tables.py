@@ -1,6 +1,7 @@
-"""A processor's view of its stores during one batch: it reads many keys at once, and sees its own writes.
+"""Caches state reads and buffers state writes for a script's stateful processor during one batch.
 
-An entry's key is the group's canonical bytes, then the element's. No group's bytes are a prefix of another's.
+It reads many keys at once, and the processor sees its own writes. A store key is the encoded grouping key, followed by
+the bytes that identify a list or map element. No encoded grouping key is a prefix of another.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ _T = TypeVar("_T")
 
 
 class Wave:
-    """The grouping keys (`groups`) that the processor is called for next, whose state is read in one request.
+    """The grouping keys (`groups`) that a script's stateful processor handles next, whose state is read together.
 
-    `group` is that of the running call, or None outside a call. `failure` is an error that a store raised: user code
-    may have caught it, but the batch must fail.
+    `group` is the key being processed, or None between calls. `failure` is an error that a store raised: user code may
+    have caught it, but the batch must fail.
     """
 
     def __init__(self) -> None:
@@ -56,7 +57,7 @@ class Wave:
 
 
 class Table:
-    """A processor's read cache and write buffer for one state store.
+    """The read cache and write buffer for one state store of a script's stateful processor.
 
     The first read loads the entries of all grouping keys that are processed together. A `single` store has one value
     per key, instead of list or map elements.
@@ -86,7 +87,7 @@ class Table:
         self._changes.setdefault(self._wave.current(), {})[element] = value
 
     def is_deleted(self, element: bytes) -> bool:
-        """Whether this batch has deleted an element of the current group."""
+        """Whether this batch has deleted the given list or map element from the current grouping key's state."""
         return self._changes.get(self._wave.current(), {}).get(element, b"") is None
 
     def items(self) -> list[tuple[bytes, bytes]]:
@@ -120,7 +121,7 @@ class Table:
         self._changes[group] = dict(writes)
 
     def flush(self) -> None:
-        """Stage all buffered writes in the state store."""
+        """Pass all buffered state writes to the store, where they take effect when the batch commits."""
         changes = list(self.changes())
         self.store.put(_binary([group + element for group, element, _ in changes]), _binary([c[2] for c in changes]))
 

@@ -1,10 +1,11 @@
-"""Compiles a streaming DataFrame to stages. It works on the plans of Catalyst, which is Spark's private API.
+"""Compiles a streaming DataFrame to Rollforward's stages, working on the plans of Catalyst, Spark's private API.
 
-    prepare     Spark's checks, and its rules for filter push-down and column pruning
-    cutter      cuts the plan into stateless strands and the nodes between them (see `nodes`)
-    stages      lays those out as stages; `segments` runs a strand on batch frames
+    prepare     runs Spark's checks, and its rules for filter push-down and column pruning
+    cutter      cuts the plan into chains of stateless operators ("strands") and the nodes between them (`nodes`)
+    stages      arranges those into stages; `segments` runs a chain on batch DataFrames
 
-`tests/integration/pipelines/scripts/test_catalyst.py` holds what we rely on in Catalyst. Run it first with a new version of Spark.
+`tests/integration/pipelines/scripts/test_catalyst.py` tests what we rely on in Catalyst. Run it first with a new
+version of Spark.
 """
 
 from __future__ import annotations

@@ -109,10 +109,10 @@ LAMBDA_HINT = "only TRANSFORM, FILTER and REDUCE take lambdas"
 
 
 class Expressions:
-    """Compiles syntax trees. Subclasses define how columns and aggregates are resolved.
+    """Compiles SQL expressions from syntax trees to typed Spark SQL. Subclasses resolve columns and aggregates.
 
     `bound` holds the lambda parameters in scope, `depth` counts the lambdas compiled so far, and `place` names the
-    clause.
+    clause being compiled, such as SELECT.
     """
 
     def __init__(self) -> None:
@@ -136,7 +136,10 @@ class Expressions:
         return None
 
     def require_allowed(self, call: CallNode) -> None:
-        """Reject a call that is random or reads the clock where its result could not be kept consistent."""
+        """Reject a call of a random function unless `allows_random` is set, and of a clock function in HAVING.
+
+        Their results could not be kept consistent there: HAVING, for example, is checked only when a row changes.
+        """
         if call.function in RANDOM and not self.allows_random:
             message = f"{call.function}() is allowed only in a query without GROUP BY"
             raise reject(Code.NONDETERMINISTIC_FUNCTION, call.at, message, "compute it in an earlier query")
@@ -166,11 +169,11 @@ class Expressions:
         return value.text
 
     def coerced(self, values: Sequence[Value], nodes: Sequence[Node]) -> tuple[list[Value], SqlType]:
-        """Coerce the values to a common type; see `coercion.coerced`."""
+        """Convert the literals among SQL values to the others' type. Returns the values and their common type."""
         return coerced(values, nodes, lambda text: signed_literal(text, 0))
 
     def value(self, node: Node, *, lets_through: bool = False) -> Value:
-        """Compile a tree to a typed expression, and enforce the size limits."""
+        """Compile an expression's syntax tree to typed Spark SQL. Reject it if the SQL or its type grows too large."""
         spend(STEP, node.at)
         siblings, self._operands = self._operands, []
         try:

@@ -161,7 +161,7 @@ def build_lambda_call(node: Call, over: Expressions) -> Value:
 
 
 def _unless_failed(text: str, operand: Value, lambdas: list[Lambda], over: Expressions) -> str:
-    """Wrap the expression so that it is NULL if a lambda fails for any element or entry."""
+    """Wrap the Spark SQL `text` so that it is NULL if a lambda fails for any element of the array or map `operand`."""
     over.depth += 1
     item = f"__v{over.depth}_0"
     names, items = [item], operand.text
@@ -225,7 +225,7 @@ def _body(node: Lambda, types: tuple[SqlType, ...], over: Expressions) -> tuple[
 
 
 def _bound_body(node: Lambda, texts: list[str], types: tuple[SqlType, ...], over: Expressions) -> Value:
-    """Compile a lambda's body with its parameters bound to the expressions `texts`."""
+    """Compile a SQL lambda's body, substituting the Spark SQL expressions `texts` for its parameters."""
     return _bound(node, texts, types, over, lambda body, expressions: expressions.value(body))
 
 
@@ -236,7 +236,7 @@ def _bound(
     over: Expressions,
     made: Callable[[Node, Expressions], _Made],
 ) -> _Made:
-    """Call `made` on a lambda's body while its parameters are bound to the expressions `texts`."""
+    """Compile a SQL lambda's body with the callback `made`, while its parameters stand for the Spark SQL in `texts`."""
     if len(node.names) != len(types):
         raise reject(
             Code.WRONG_ARGUMENT_COUNT,

@@ -21,7 +21,7 @@ class Node:
 
     @cached_property
     def length(self) -> int:
-        """Roughly how many characters the node takes in SQL, without comments and extra spaces."""
+        """Roughly how many characters this syntax tree takes as SQL text, without comments and extra spaces."""
         total = 4
         for part in fields(self):
             value = getattr(self, part.name)

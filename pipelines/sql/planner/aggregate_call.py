@@ -20,9 +20,10 @@ from pipelines.sql.parser.nodes import Call, Node, Number, Star, Truth, unwrappe
 
 
 class AggregateCall:
-    """One aggregate call being planned.
+    """One call of an aggregate function, such as `SUM(x)`, while its SQL query is being planned.
 
-    `row_value` compiles an argument over the source's rows. `shared` adds an aggregate to the plan and names it.
+    The callback `row_value` compiles an argument over the source's columns. The callback `shared` adds an aggregate to
+    the query's plan, and returns it with its generated name.
     """
 
     def __init__(

@@ -31,8 +31,8 @@ class Pair:
 class On:
     """The ON clause of one join, split into `pairs`, the equalities that make the join key, and other conditions.
 
-    filters: other conditions that mean the same in the query's WHERE.
-    matching: other conditions that decide which rows match, in or before an outer join.
+    filters: other conditions that can be moved to the query's WHERE without changing the result.
+    matching: other conditions that must be evaluated in the join, because it or a later join is an outer join.
     """
 
     pairs: list[Pair]
@@ -69,9 +69,9 @@ def conjunction(conditions: Sequence[nodes.Node], at: int) -> nodes.Node:
 
 
 def cannot_fail(condition: nodes.Node, scope: Scope) -> bool:
-    """Whether the condition only compares source columns and literals.
+    """Whether a join condition only compares source columns and literals, and so cannot raise an error.
 
-    Such a condition cannot raise an error, so it can also be evaluated on rows without a match.
+    Such a condition can safely be evaluated on rows without a match too.
     """
     plain = (nodes.Text, nodes.Number, nodes.Null, nodes.Truth, nodes.Paren, nodes.Sign, nodes.Field)
     tests = (nodes.Not, nodes.Connective, nodes.IsNull, nodes.Between, nodes.In, nodes.Distinct)
@@ -84,10 +84,10 @@ def cannot_fail(condition: nodes.Node, scope: Scope) -> bool:
 
 
 def covering(key: Mapping[str, str], paths: Sequence[Path]) -> list[int] | None:
-    """Find the column or field paths that make up a key, and return their positions in `paths`, in the key's order.
+    """Find the column or struct field references in `paths` that make up a key; return their positions in key order.
 
-    Returns None if a part of the key is missing. Of equal paths, the first counts. `key` has the type of each column. A
-    struct is covered by itself, or by all of its fields.
+    `key` maps each key column to its type. A struct column is matched by a reference to it, or by references to all of
+    its fields. Of equal references, the first counts. Returns None if a part of the key has no reference.
     """
 
     def found(path: Path, type_: SqlType) -> Iterator[int]:
