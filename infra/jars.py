@@ -116,7 +116,7 @@ DEFINITIONS = {
 
 @dataclass(frozen=True, order=True)
 class Jar:
-    """One pinned jar."""
+    """A jar in the lock file: its file name, Maven coordinate and SHA-256 checksum."""
 
     file: str
     coordinate: str

@@ -39,7 +39,10 @@ def alert_routes(settings: Settings) -> APIRouter:
 
 
 class _Database:
-    """Opens the metastore's database for one request, so that no connection outlives a wipe of the home directory."""
+    """Opens the metastore's database for one HTTP request.
+
+    So no connection stays open after `down --wipe` has deleted the data directory.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self.engine = open_database(settings.metastore)

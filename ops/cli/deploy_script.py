@@ -145,6 +145,6 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False) -> None:
 
 
 def describe(query: QueryRecord) -> str:
-    """Where a query runs, where its state lives and what its sink guarantees."""
+    """Format the deploy report of a PySpark query: where it runs, where its state is, its sink and its guarantee."""
     lines = {"runs on": query.runs_on, "state": query.state, "sink": query.sink, "guarantee": query.guarantees}
     return "\n".join([f"Query {query.name}", *(f"  {label:<11}{text}" for label, text in lines.items())])

@@ -93,7 +93,10 @@ def _usage_errors(ctx: Any) -> Iterator[None]:
 
 @contextmanager
 def _undecodable_words(words: list[str]) -> Iterator[None]:
-    """An argument that is not UTF-8 is a valid file name, so it is rejected only where it is used as text."""
+    """Within the block, turn an encoding error caused by a non-UTF-8 command-line argument into `InvalidInput`.
+
+    Such an argument is a valid file name, so it is rejected only where it is used as text.
+    """
     try:
         yield
     except UnicodeEncodeError as error:

@@ -93,7 +93,7 @@ def current_schedule(
 
 
 def show_schedule(found: BackfillSchedule | None, warnings: list[str]) -> None:
-    """Print the schedule, if there is one."""
+    """Print a pipeline's backfill schedule, if it has one, and then the warnings."""
     if found is not None:
         say(f"Backfill schedule: {found.describe()}.")
     for warning in warnings:

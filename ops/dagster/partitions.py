@@ -33,7 +33,10 @@ _FIRST_HOUR_MS = int(datetime(2025, 1, 1, tzinfo=UTC).timestamp()) * 1000
 
 @dataclass(frozen=True)
 class Result:
-    """One backfill asset. `table` is the asset that the stream updates; `size` is `BY_DAY` or `BY_HOUR`."""
+    """A time-partitioned Dagster asset whose materialization recomputes (backfills) part of a query's result table.
+
+    `table` is the key of the asset that the live query updates. `size` is the partition size, `BY_DAY` or `BY_HOUR`.
+    """
 
     pipeline: str
     query: Query
@@ -74,7 +77,10 @@ def results_of(pipeline: Deployed, starts: DataStarts | None) -> list[Result]:
 
 
 def first_day_ms(pipeline: Deployed, starts: DataStarts | None) -> int:
-    """The day of the first partition: that of the earliest data, or of the deployment while there is none."""
+    """The start, in epoch ms, of the first daily partition of a pipeline's Dagster backfill assets.
+
+    It is the day of the pipeline's earliest data, or of its deployment while there is no data.
+    """
     row = None if starts is None else starts.get(pipeline.name, pipeline.deployed_at)
     if row is None:
         return _UNCHECKED_MS

@@ -34,7 +34,10 @@ _COLUMNS = {
 
 
 def snapshot_assets(pipelines: Sequence[Deployed], settings: Settings) -> list[dg.AssetsDefinition]:
-    """One definition with the snapshots assets of all pipelines; none when snapshots are turned off."""
+    """Build one Dagster multi-asset that snapshots the pipelines' state stores, with an asset per pipeline.
+
+    The list is empty if snapshots are turned off.
+    """
     pipelines = [pipeline for pipeline in pipelines if pipeline.outline.has_stages]
     by_key = {pipeline.outline.keys.snapshots: pipeline.name for pipeline in pipelines}
     if not by_key or settings.snapshot_config() is None:
@@ -75,7 +78,10 @@ def _spec(pipeline: Deployed) -> dg.AssetSpec:
 
 
 def take(context: dg.OpExecutionContext, registry: Registry, row: PipelineDefinition) -> list[dict[str, Any]] | None:
-    """Snapshot every task and record times and sizes on the stores. None if the pipeline is not running."""
+    """Snapshot the state of every task of a pipeline, and record durations and sizes as Dagster asset observations.
+
+    Returns the tasks' snapshot reports, or None if the pipeline is not running.
+    """
     # Loading the definitions must not load Kafka's and RocksDB's libraries.
     from ops.actions.snapshots import take_all
 

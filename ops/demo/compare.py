@@ -52,7 +52,10 @@ def with_pandas(watch: Watch, flights: pd.DataFrame) -> tuple[int, list[str]]:
 def join_with_pandas(
     watch: Watch, flights: pd.DataFrame, airlines: pd.DataFrame, weather: pd.DataFrame
 ) -> tuple[int, list[str]]:
-    """Compare the join's topic with pandas; returns the number of keys and the differences."""
+    """Compare the result topic of the demo's flight and weather join with the same result computed in pandas.
+
+    Returns the number of expected keys, and a line for each difference.
+    """
     (query,) = filter(None, (result_query(each.stage) for each in watch.queries if each.stage.query == JOINED))
     wanted = delays_by_visibility(flights, airlines, weather)
     topic = from_topic(query, Reader(watch.settings.kafka_config()))
@@ -60,7 +63,7 @@ def join_with_pandas(
 
 
 def from_topic(query: Query, reader: Reader) -> Rows:
-    """The table that results from reading its whole topic."""
+    """Read a query's whole result topic, and return the newest row of each key that is not deleted."""
     newest: dict[bytes, bytes | None] = {}
     for partition in range(query.output_partitions):
         start, _ = reader.begin_and_end(query.output_topic, partition)
@@ -109,6 +112,6 @@ def _name(key: tuple[Any, ...]) -> str:
 
 
 def shortened(lines: list[str]) -> list[str]:
-    """The first few lines, followed by a count of the rest."""
+    """Truncate a list of report lines to the first few, and add a line "and N more" if any were left out."""
     more = len(lines) - _SHOWN
     return [*lines[:_SHOWN], f"and {more:,} more"] if more > 0 else lines

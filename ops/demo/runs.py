@@ -29,18 +29,18 @@ class Run:
 
     @property
     def is_finished(self) -> bool:
-        """Whether its status is final."""
+        """Whether the Dagster run has ended, successfully or not."""
         return self.status in _FINISHED
 
 
 def all_runs(dagster_url: str) -> list[Run]:
-    """Every run, oldest first."""
+    """Fetch all Dagster runs from the webserver, oldest first."""
     results = ask_graphql(dagster_url, _RUNS, {}, _TIMEOUT_S)["runsOrError"]["results"]
     return [Run(run["runId"], run["jobName"], run["status"]) for run in reversed(results)]
 
 
 def running_schedules(dagster_url: str) -> dict[str, str]:
-    """The job of each schedule that is on, by the schedule's id."""
+    """Fetch Dagster's running schedules, as a map from schedule id to job name."""
     repositories = ask_graphql(dagster_url, _SCHEDULES, {}, _TIMEOUT_S)["repositoriesOrError"]["nodes"]
     return {
         schedule["scheduleState"]["id"]: schedule["pipelineName"]

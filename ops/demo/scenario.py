@@ -33,7 +33,10 @@ _POLL_S = 0.5
 
 
 class Scenario:
-    """The steps, in the order in which they are called. `sql` and `script` observe the two pipelines."""
+    """The demo's steps, such as producing input and killing drivers, as methods in the order in which they are called.
+
+    `sql` monitors the demo's SQL pipeline, and `script` its PySpark pipeline.
+    """
 
     def __init__(
         self, printer: StepPrinter, sql: Watch, script: Watch, replay: flights.Replay, dagster_url: str
@@ -45,7 +48,10 @@ class Scenario:
         self._dagster_url = dagster_url
 
     def start(self) -> None:
-        """Wait for the SQL driver, then produce the first half of the flights. The script's driver takes longer."""
+        """Wait for the SQL pipeline's driver, then start producing the first half of the demo's flight records.
+
+        This does not wait for the PySpark pipeline's driver, which takes longer to start.
+        """
         with self._printer.step("Dagster's sensor starts the drivers") as step:
             driver = self._await_driver(self.sql, step)
             self._await(lambda: compare.JOINED in self.sql.done(), "the join to read its tables", step)
@@ -70,7 +76,7 @@ class Scenario:
         self._print_recoveries(since)
 
     def take_snapshot(self) -> None:
-        """Wait until the first half of the flights is processed, then snapshot the stores with a Dagster run."""
+        """Wait until the demo has processed half of its flights, then snapshot the state stores in a Dagster run."""
         with self._printer.step("Process the first half of 2013's flights from New York (nycflights13)") as step:
             for watch in self._watches:
                 self._await_driver(watch, step)
@@ -80,9 +86,10 @@ class Scenario:
             step.details.append(f"run {run.run_id[:8]}: {run.status}")
 
     def lose_disk(self) -> list[str]:
-        """Commit batches after the snapshot, then lose the drivers and all local state, and wait for new drivers.
+        """Simulate a lost disk after the snapshot: kill both drivers, delete their local state, and wait for recovery.
 
-        Returns a problem for each pipeline that restores no task from a snapshot and a changelog tail.
+        Each pipeline first commits a batch after the snapshot. Returns an error message for each pipeline in which no
+        task was restored from a snapshot plus later changelog records.
         """
         since, killed = time.time(), {}
         with self._printer.step("kill -9 both drivers during a later batch, and delete all local state") as step:

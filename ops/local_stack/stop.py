@@ -15,9 +15,10 @@ if TYPE_CHECKING:
 
 
 def stop_everything(settings: Settings, tell: Progress, *, wipe: bool = False) -> dict[str, Any]:
-    """Stop the pipelines, so that they end between batches, and then the stack.
+    """Stop this machine's pipelines between batches, and then the local stack (Kafka, S3, Dagster and so on).
 
-    A registry error is raised only after everything has stopped, and not at all if the wipe deleted its database.
+    An error from the metastore's database is raised only after everything has stopped, and not at all if `wipe` deleted
+    that database.
     """
     import psutil
 
@@ -43,7 +44,11 @@ def stop_everything(settings: Settings, tell: Progress, *, wipe: bool = False) -
 
 
 def _stop_without_registry(settings: Settings, tell: Progress, error: Exception) -> list[str]:
-    """Stop the drivers found in the process table, then the stack, then any drivers that Dagster started meanwhile."""
+    """Stop the pipelines' drivers and the local services when the metastore is unreachable. Returns the pipelines.
+
+    Drivers are found in the OS process table, both before and after the services stop, because Dagster may start new
+    ones meanwhile.
+    """
     from ops.drivers import control
 
     reason = str(error).partition("\n")[0]
@@ -92,7 +97,10 @@ def stop_pipelines(settings: Settings, tell: Progress) -> list[str]:
 
 
 def _mark_stopped(settings: Settings, registry: Registry, name: str, tell: Progress) -> None:
-    """Mark the pipeline as stopped. If that fails, only warn, and only if it is running or marked as running."""
+    """Set the pipeline's desired state to stopped in the metastore.
+
+    A failure is not raised. It gives a warning if the pipeline is running or is still marked as running.
+    """
     from ops.drivers import control
     from pipelines.metastore.embedded import set_desired_state
     from pipelines.metastore.registry import STOPPED

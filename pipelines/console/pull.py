@@ -33,7 +33,7 @@ _CONTINUOUS = "use it in CREATE ... AS SELECT, and query the result"
 
 
 class Store(Protocol):
-    """What a pull query reads: `pipelines.reads.store_reader.StoreReader`."""
+    """The read interface of a state store that pull queries use. `reads.store_reader.StoreReader` implements it."""
 
     def get(self, key: bytes, isolation: Isolation) -> Iterator[Row]:
         """Yield the state store's row for this key, if there is one."""

@@ -33,7 +33,7 @@ _PRINTED = ("partition", "offset", "time_ms", "key", "value", "headers")
 
 @dataclass(frozen=True)
 class Selects:
-    """Runs queries in this process. Nothing is deployed or written."""
+    """Runs interactive SELECT and PRINT statements in this process. Nothing is deployed or written."""
 
     settings: Settings
     registry: Registry
@@ -74,7 +74,7 @@ class Selects:
         return Result(columns=pull.names, rows=rows)
 
     def _writer(self, relation: Relation) -> DeployedQuery | None:
-        """The stage that maintains a table, if there is one."""
+        """The deployed query stage that writes this SQL table's topic; None for a stream, or if no stage writes it."""
         row = self.registry.find(relation.query.partition(".")[0].lower()) if relation.query else None
         stages = deployed_queries(row) if row is not None and relation.kind == t.TABLE else []
         writers = (each for each in stages if each.stage.kind != SQL_SINK)
@@ -110,7 +110,10 @@ class Selects:
 
 
 def _with_aliases(select: t.Select, catalogue: Catalogue) -> t.Select:
-    """The query with an alias for each source that has none: the source's name without its pipeline prefix."""
+    """Return the SELECT with an alias on every FROM and JOIN source.
+
+    A source without one gets its own name, minus any `<pipeline>.` prefix.
+    """
 
     def named(source: t.From) -> t.From:
         if source.query is not None:

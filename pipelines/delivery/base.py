@@ -1,4 +1,4 @@
-"""What a sink gets from the delivery stage, and how it reports a failure."""
+"""The interface of external sinks, the batch that they are given, and their errors, with secrets masked."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ class SinkFailed(Unavailable):
 
 @dataclass(frozen=True)
 class Delivery:
-    """One batch for a sink. A replay has the same identity, id and rows.
+    """One micro-batch to write to an external sink. After a crash it is repeated with the same identity, id and rows.
 
-    identity: a UUID. Under one identity, batch ids only grow.
-    partitions: the number of partitions of the topic that `parts` are from.
+    identity: a UUID that names the sequence of batches. Under one identity, batch ids only grow.
+    parts: the batch's records, by topic partition.
+    partitions: the number of partitions of that topic.
     """
 
     identity: str
@@ -34,14 +35,14 @@ class Delivery:
 
 
 class Sink(Protocol):
-    """Writes the batches of one query."""
+    """An external sink, to which one streaming query writes its micro-batches."""
 
     def open(self) -> None:
-        """Prepare the sink when its query starts. It may create tables and folders, so a deploy does not call it."""
+        """Prepare the sink when its query starts. It may create tables and folders, so it is not called on deploy."""
         ...
 
     def write(self, delivery: Delivery) -> int:
-        """Return when the sink has the whole batch, with the number of rows read. Raises `SinkFailed`."""
+        """Write the micro-batch, and block until the sink has all of it. Returns the rows read. Raises `SinkFailed`."""
         ...
 
     def cancel(self) -> None:
@@ -49,7 +50,7 @@ class Sink(Protocol):
         ...
 
     def close(self) -> None:
-        """Release connections and threads."""
+        """Release the sink's connections and threads."""
         ...
 
 
@@ -59,7 +60,7 @@ def secret_values(options: Mapping[str, str]) -> list[str]:
 
 
 def without_secrets(text: str, secrets: Iterable[str] = ()) -> str:
-    """The text without these values, and without the logins and passwords of URLs."""
+    """Replace each of `secrets` in the text with `***`, and hide the logins and passwords in URLs."""
     for secret in secrets:
         text = text.replace(secret, "***")
     return _SECRET_PARAMETER.sub(r"\1***", _LOGIN.sub("", text))

@@ -1,4 +1,4 @@
-"""The sink of a script's query on our engine."""
+"""Builds the sink for a PySpark script's `writeStream`, when the query runs on Rollforward's engine."""
 
 from __future__ import annotations
 
@@ -27,9 +27,11 @@ def sink_of(
     kafka_aliases: Sequence[str] = (),
     on_write: OnWrite | None = None,
 ) -> Sink:
-    """The sink that `writer` describes, for rows of `schema`. Nothing is written before it is opened.
+    """Build the sink for a script's `writeStream` settings (`writer`). Nothing is written before it is opened.
 
-    `session` is the script's own, in which a memory sink's table appears. For the rest see `GuardedCallback`.
+    `schema` is that of the rows. `session` is the script's own, in which a memory sink's table appears. `owner` is
+    "pipeline/query". The other arguments go to `GuardedCallback`, which keeps a `foreachBatch` function's writes from
+    being repeated in a replay.
     """
     if not is_callback(writer):
         return StockQuerySink(session, schema, writer, owner)

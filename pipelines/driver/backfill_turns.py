@@ -21,9 +21,10 @@ from statestore.log.batch_log import Planned
 
 
 class BackfillTurns:
-    """Runs one query's backfills, one step ("turn") at a time.
+    """Runs one query's backfills (recomputations of a time range) in steps, between its live batches.
 
-    `limit` is the number of offsets that one turn should read. `is_running` is true during a turn.
+    A step is called a turn. `limit` is the number of source offsets that one should read. `is_running` is true during
+    one.
     """
 
     def __init__(self, driver: StageDriver, requests: BackfillRequests, *, limit: int) -> None:

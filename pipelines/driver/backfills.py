@@ -105,7 +105,7 @@ def aborted_message(drivers: int) -> str:
 
 
 def period_of(planned: Recompute | RecomputeRow, *, dry_run: bool = False) -> Period:
-    """The time range of a planned or requested backfill."""
+    """Return the time range that a backfill recomputes, given its batch plan entry or its request's database row."""
     return Period(planned.from_ms, planned.to_ms, dry_run)
 
 

@@ -77,7 +77,7 @@ class Heartbeat:
         self._now.set()
 
     def report(self, report: Callable[[Registry], object]) -> None:
-        """Queue a write to the registry. Writes run in order, in the background."""
+        """Queue a function that writes to the monitoring database. A background thread runs the queue in order."""
         self._reports.put(lambda: report(self._registry))
 
     def show_spark(self, url: str | None) -> None:

@@ -35,18 +35,18 @@ class Lockstep:
 
     @property
     def is_in_trigger(self) -> bool:
-        """Whether a trigger has begun and needs more batches."""
+        """Whether a Structured Streaming trigger is in progress. One trigger may take several batches here."""
         return self._triggers is not None and self._triggers.is_open
 
     def is_due(self, now_ms: int) -> bool:
-        """Whether a stage needs a batch even without input."""
+        """Whether the query must run a batch now even without new input, for example because a timer is due."""
         if self._triggers is not None and self._triggers.needs_first:
             return True
         return any(each.batch_runner.runner.clock.is_due(each.done.progress, now_ms) for each in self._stages)
 
     @property
     def has_pending(self) -> bool:
-        """Whether a task has work left over from the last batch."""
+        """Whether a task of any stage reported unfinished work in the last batch, which another batch must continue."""
         return any(PENDING in each.done.progress for each in self._stages)
 
     def resume(self, backfills: BackfillTurns | None) -> list[StageRun]:
@@ -74,9 +74,9 @@ class Lockstep:
         waits: bool = False,
         whole: bool = False,
     ) -> list[StageRun]:
-        """Run one batch of the records before the offsets `ends` through all stages.
+        """Run the next batch through all stages of the query, reading no further than the source offsets `ends`.
 
-        Without input, run one only if a stage is due at `due_ms`.
+        Without new input, a batch runs only if a stage needs one at the time `due_ms`, for example to fire a timer.
 
         unlimited: a new trigger ignores `maxOffsetsPerTrigger`.
         waits: a new trigger respects `minOffsetsPerTrigger`.
@@ -128,7 +128,10 @@ class Lockstep:
         return self._triggers.plan(ranges, ends, replay=replay)
 
     def run_replay(self) -> list[StageRun]:
-        """Run a batch of corrected dead letters, if any wait. They never interrupt a trigger."""
+        """Run one batch of the dead-letter records that a user has corrected and resubmitted, if any are waiting.
+
+        Nothing runs while a Structured Streaming trigger is in progress.
+        """
         first = self._first
         waiting = None if self.is_in_trigger else first.replays.waiting()
         if waiting is None:
@@ -185,7 +188,7 @@ class Lockstep:
         reach("driver.ahead")
 
     def trim(self) -> None:
-        """Delete the rows of internal topics that their readers have finished."""
+        """Delete the records in the Kafka topics between stages that the downstream stage has finished processing."""
         for driver in self._stages[1:]:
             if driver.newest is None or driver.batch != driver.done.batch:
                 continue

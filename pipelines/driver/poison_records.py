@@ -218,7 +218,10 @@ def without_poison_records(
 
 
 def _trial(failure: Failure, planned: Planned) -> Trial:
-    """A function that runs the planned batch over some ranges, with additional records excluded."""
+    """Build the trial function for bisecting a failed batch.
+
+    It runs the batch over the given offset ranges, skipping the given poison records too, and returns why that fails.
+    """
     return lambda part, without: failure(replace(planned, refused=planned.refused + without), part)
 
 

@@ -12,7 +12,7 @@ Progress = Mapping[str, int]
 
 
 def is_unfinished(progress: Progress) -> bool:
-    """Whether a stage has input or work left in the trigger of its last batch."""
+    """Whether a stage needs more batches to finish its current Spark trigger, because input or task work remains."""
     return PARTIAL in progress or PENDING in progress
 
 
@@ -30,13 +30,13 @@ class Clock:
         return {}
 
     def continued_marks(self, before: Progress, upstream: Progress | None) -> dict[str, int]:
-        """Return the watermarks and other named time values for a batch that continues the previous batch's trigger."""
+        """Return the watermarks and other time values for the second or a later batch of one Spark trigger."""
         return self.marks(before, upstream)
 
     def marks_in(self, trigger: Mapping[str, int], before: Progress, upstream: Progress | None) -> dict[str, int]:
-        """Return the next batch's watermarks and other named time values, together with the entries of `trigger`.
+        """Return the next batch's watermarks and other named time values, merged with the Spark trigger's state.
 
-        `trigger` is empty if the query has no triggers.
+        `trigger` holds that state as named integers. It is empty if the query has no triggers.
         """
         return {**(self.continued_marks if PLANNED_MS in trigger else self.marks)(before, upstream), **trigger}
 

@@ -1,4 +1,7 @@
-"""Runs a program in the calling process: small batches in the driver, and tests. The steps are those of the Spark job."""
+"""Computes a stage's batch in the calling process, with the same steps as the Spark job.
+
+The driver uses this for small batches, and so do tests.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +37,14 @@ class TooLarge(Exception):
 
 
 class NotComputed(Unavailable):
-    """A batch failed in the driver for a reason other than a server or the broker. It must be retried in Spark."""
+    """A batch that ran in the driver process failed, and not because of a store server or Kafka. Retry it in Spark."""
 
 
 class LocalExecutor:
-    """Runs a program in this process. `session` is called only if a Spark segment has rows to process."""
+    """Computes a stage's batches in this process instead of in a Spark job.
+
+    `session` returns the Spark session. It is called only if a step that Spark must evaluate has rows to process.
+    """
 
     def __init__(
         self, program: Program, tasks: int, topic: str, session: Callable[[], SparkSession] | None = None
@@ -50,9 +56,9 @@ class LocalExecutor:
     def tasks(
         self, batch: Batch, attempts: Attempts, attempt: int, count: Count
     ) -> dict[int, Callable[[], list[TaskResult]]]:
-        """Read and route the batch.
+        """Read the batch's input, and partition its rows among the stage's tasks.
 
-        Returns a function for each task that runs its remaining steps; they may run in parallel.
+        Returns, by task, a function that runs the task's operators on its rows. The functions may run in parallel.
         """
         routed: list[TaskRows] = [[] for _ in range(self._tasks)]
         for number in range(len(self._readers)):
@@ -84,7 +90,7 @@ class LocalExecutor:
         return results
 
     def _failed_rows(self, task: int) -> FailedRows | None:
-        """Where the task records the rows that fail; None if such a row fails the batch."""
+        """The collector for rows on which the task's user code raises. With None, such a row fails the batch."""
         return None
 
     def _through(

@@ -21,7 +21,7 @@ class RetryLater(Unavailable):
 
 
 class SinkRunner(ABC):
-    """A `Runner` whose `run` has side effects and may take long.
+    """The base class of batch runners that write to an external sink, so `run` has side effects and may take long.
 
     The driver calls it for every batch, empty ones included, and never for a trial, a warm-up or a prefetch. The batch
     number is `attempts.state_access.batch`. After a crash the last batch may come again. `Unavailable` is retried a few
@@ -33,7 +33,10 @@ class SinkRunner(ABC):
 
     @abstractmethod
     def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
-        """Write the batch to the external sink. Whatever it stages through `attempts` is committed afterwards."""
+        """Write the batch to the external sink.
+
+        State changes and records that it sends to the store servers through `attempts` are committed afterwards.
+        """
 
     def run_locally(
         self, batch: Batch, attempts: ServerAttempts, *, attempt: int, max_bytes: int, at: At
@@ -48,4 +51,4 @@ class SinkRunner(ABC):
         """
 
     def close(self) -> None:  # noqa: B027 - optional
-        """Release what the runner holds. No batch follows."""
+        """Release the sink's resources, such as connections. Called after the last batch."""

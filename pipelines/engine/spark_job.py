@@ -1,7 +1,8 @@
-"""Runs a program as one Spark job per batch.
+"""Computes each batch of a query stage as one Spark job.
 
-After routing, Spark's partition n is task n. A Spark task has a fixed cost of some tens of milliseconds, so where no Spark
-segment follows the routing, one Spark task per core serves several tasks in turn.
+Once rows are partitioned among the stage's tasks, Spark's partition n is task n. A Spark task has a fixed cost of some
+tens of milliseconds. So if no later step needs Spark SQL, one Spark task per core serves several of the stage's tasks
+in turn.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class _Built:
 
 
 class SparkJob:
-    """Runs the batches of a program as Spark jobs.
+    """Computes each batch of one query stage as a Spark job.
 
     Analyzing a DataFrame takes about as long as running a small batch, so the DataFrame is reused where possible.
     """
@@ -62,7 +63,10 @@ class SparkJob:
         self._reusable: _Built | None = None
 
     def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
-        """Stage the batch. Spark's errors propagate, and then nothing may be committed."""
+        """Run the batch as a Spark job, which leaves its writes uncommitted on the store servers.
+
+        Spark's errors propagate, and then nothing may be committed.
+        """
         timeless = not any(segment.uses_time for segment in self._program.spark_segments)
         in_kafka = all(isinstance(each.part, KafkaPart) for each in batch.parts)
         if not (timeless and in_kafka) or batch.refused or attempts.trial:
@@ -91,7 +95,7 @@ class SparkJob:
         return len(program.branches) > 1 and any(BranchReader.of(program, n)[1] for n in range(len(program.branches)))
 
     def frame(self, session: SparkSession) -> DataFrame:
-        """Build the Spark job's DataFrame so that EXPLAIN can show its plan. It cannot be executed."""
+        """Build the Spark job's DataFrame, only so that EXPLAIN can show its plan. The DataFrame cannot be executed."""
         return self._build(session, partial(_announced, KafkaConfig("")), BatchTime()).frame
 
     def _build(self, session: SparkSession, current: Current, time: BatchTime) -> _Built:
@@ -109,10 +113,10 @@ class SparkJob:
     def _routed(
         self, session: SparkSession, current: Current, time: BatchTime, count: Count
     ) -> tuple[DataFrame, Served, pa.Schema | None]:
-        """Build the DataFrame up to the routing.
+        """Build the job's DataFrame up to the point where rows are partitioned among the stage's tasks.
 
-        Also returns the function that splits its rows by task for the first step group, and their schema if it is
-        known.
+        Also returns the function that splits a Spark partition's rows by task for the first operators, and the rows'
+        schema if it is known.
         """
         program, tasks = self._program, self._tasks
         branches = [BranchReader.of(program, number) for number in range(len(program.branches))]
@@ -266,7 +270,10 @@ def _read_packed(
     partitions: int,
     numbers: Iterable[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
-    """Read one Spark partition's share of several input branches, and yield it as serialized blocks for the shuffle."""
+    """Read one Spark partition's share of several inputs, such as the sides of a join.
+
+    Yields the rows as serialized blocks for the shuffle, each labelled with its input and its destination task.
+    """
     batch, _ = current()
     for spark_partition in _range_values(numbers):
         for number, reader in readers.items():
@@ -304,7 +311,10 @@ def _own_task(
 
 
 def _packed_tasks(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, Inputs]]:
-    """Group packed rows by task. A task's rows are adjacent, because `coalesce` reads one partition after the other."""
+    """Deserialize shuffled blocks of rows, and yield each task's number with its input.
+
+    A task's blocks are adjacent, because `coalesce` reads one partition after the other.
+    """
     blocks = ((task, batch.slice(row, 1)) for batch in batches for row, task in enumerate(batch[TASK].to_pylist()))
     for task, mine in groupby(blocks, itemgetter(0)):
         yield task, unpacked(block for _, block in mine)

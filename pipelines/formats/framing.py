@@ -24,7 +24,10 @@ HEADER_SIZE = 5
 
 
 class BodyReader(Protocol):
-    """Decodes the record bodies of one writer schema, with the same methods as a `Codec`."""
+    """Decodes records written with one Schema Registry schema, after their schema id header is removed.
+
+    `read` decodes one record into a row, and `read_block` many records into Arrow columns.
+    """
 
     def read(self, raw: bytes) -> Row: ...
 
@@ -57,15 +60,16 @@ def schema_ids(raws: pa.BinaryArray) -> Positions:
 
 
 def header_of(layout: Layout, schema: Schema) -> bytes:
-    """Register the schema for the layout's topic, and return the header of its records."""
+    """Register the schema under the topic's key or value subject, and return its Confluent wire format header."""
     subject = schemas.subject_of(layout.topic, key=layout.key)
     return b"\0" + schemas.current().register(subject, schema).to_bytes(4, "big")
 
 
 def pinned_schema(layout: Layout, kind: str) -> Schema | None:
-    """The schema that VALUE_SCHEMA_ID names, whose defaults fill missing fields; None if none applies.
+    """Fetch the schema that the VALUE_SCHEMA_ID property names. Its defaults fill the fields that a record lacks.
 
-    Raises `InvalidConfig` if the registry no longer has it.
+    Returns None if no id applies, or the schema's format is not `kind`. Raises `InvalidConfig` if the Schema Registry
+    no longer has it.
     """
     if not layout.schema_id or layout.is_original:
         return None
@@ -79,9 +83,9 @@ def pinned_schema(layout: Layout, kind: str) -> Schema | None:
 
 
 def merged(layout: Layout, count: int, parts: Sequence[tuple[Positions, Block | None]]) -> Block:
-    """Merge blocks that each cover some of the records into one.
+    """Merge Arrow columns that were each decoded from a subset of `count` records, restoring the record order.
 
-    Records that no part covers are left to the row decoder.
+    Also returns the positions of the records that are still undecoded. The caller decodes those one by one.
     """
     order, undecided, taken = np.zeros(count, np.int64), np.ones(count, np.bool_), 1
     pieces = [[pa.nulls(1, arrow_type(column.type))] for column in layout.columns]

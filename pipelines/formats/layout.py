@@ -15,14 +15,17 @@ Row = list[Any]
 
 @dataclass(frozen=True)
 class Layout:
-    """The columns of one side of a topic's records, key or value, and the options they are serialized with.
+    """The columns of a topic's record keys or record values, and the options they are serialized with.
 
     wrapped: the columns are the fields of an object. Otherwise the only column is the whole key or value.
     base64: BYTES in a text format are base64. Early plans wrote them raw in keys.
-    version1: accept only what release 0.1.0 accepted, as the retry of a batch that it planned must.
+    version1: accept only the records that release 0.1.0 accepted. The retry of a batch planned by that release needs
+        this.
     used: the names of the columns that are needed, or None for all. A codec may return nulls for the others.
-    schema_name, nullable, edition: as in `Source`.
-    schema_id: the schema whose defaults apply, or 0.
+    schema_name: the full name of the schema's record or message, if the statement sets it.
+    nullable: how Protobuf represents null, `OPTIONAL` or `WRAPPER`, if the statement sets it.
+    edition: the version of the SQL planning rules that the reading query uses.
+    schema_id: the Schema Registry id of the schema whose defaults fill missing fields, or 0.
     """
 
     columns: tuple[Column, ...]
@@ -40,11 +43,15 @@ class Layout:
 
     @property
     def is_original(self) -> bool:
-        """Whether to decode without converting Connect's and Debezium's types, as older queries (edition 0) do."""
+        """Whether to decode without converting Kafka Connect's and Debezium's logical types, as older queries do."""
         return self.version1 or not self.edition
 
     def root(self, types: Sequence[SqlType]) -> SqlType:
-        """The type of the whole key or value, given those of the columns."""
+        """The SQL type of the whole record key or value.
+
+        It is a STRUCT of the column `types` if the columns are wrapped in an object, and otherwise the only column's
+        type.
+        """
         fields = tuple(column.field for column in self.columns)
         return SqlType("struct", inner=tuple(types), names=fields) if self.wrapped else types[0]
 

@@ -60,7 +60,7 @@ class TimeUnitCheck:
         return pc.coalesce(errors, pa.array(map(found.get, range(len(errors))), pa.string())) if found else errors
 
     def _fits(self, raws: pa.Array, column: Column, path: _Path, type_: SqlType) -> np.ndarray:
-        """A mask of the records that decode without error if the field at `path` is declared with this type."""
+        """A mask of the raw records that decode without error if the column's field at `path` has type `type_`."""
         changed = replace(column, type=_with_type(parse_type(column.type), path, type_).spark)
         columns = tuple(changed if each is column else each for each in self._source.columns)
         codec = (key_codec if column.key else value_codec)(replace(self._source, columns=columns))
@@ -82,7 +82,10 @@ def _with_type(type_: SqlType, path: _Path, new: SqlType) -> SqlType:
 
 
 def _flattened(column: Column, values: pa.Array, path: _Path) -> tuple[str, np.ndarray, np.ndarray]:
-    """The name of the field at `path`, its values with 0 for null, and the row of each."""
+    """Flatten a column to the values of its nested field at `path`.
+
+    Returns the field's name, its values with 0 for null, and the row index of each value.
+    """
     name, rows = column.name, np.arange(len(values))
     for at in path:
         if pa.types.is_struct(values.type):

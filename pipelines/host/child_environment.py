@@ -22,7 +22,7 @@ _kept: dict[str, str] = {}
 
 
 def remove_foreign_spark(environment: MutableMapping[str, str]) -> None:
-    """Remove what points to a Spark other than the installed PySpark."""
+    """Remove the variables and PYTHONPATH entries that point to a Spark other than the installed PySpark."""
     spark_home = environment.get("SPARK_HOME")
     if spark_home and "PYTHONPATH" in environment:
         entries = environment["PYTHONPATH"].split(os.pathsep)

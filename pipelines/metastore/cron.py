@@ -56,7 +56,7 @@ def normalized_cron(expression: str) -> str:
 
 
 def _values(term: str, field: _Field) -> range:
-    """The values that one list item selects. Raises ValueError."""
+    """Expand one comma-separated term of a cron field, such as `1-5` or `*/10`. Raises ValueError if it is invalid."""
     found = _TERM.fullmatch(term)
     if found is None:
         raise ValueError(term)

@@ -276,7 +276,10 @@ class _Decision:
     def _deployed(
         self, statement: script.Filling, relations: list[Relation], pipeline: str, *, replaced: bool = False
     ) -> tuple[Change, ...]:
-        """The changes that deploy and start the query. A query that is replaced in place keeps its desired state."""
+        """Return the metastore changes that deploy a persistent query as a pipeline, and mark it as running.
+
+        A query that is replaced in place stays running or stopped, as it was.
+        """
         text = script.script_of(statement, relations)
         keeps_state = replaced and not self.resources.replaces_queries
         known: Definitions = (
@@ -318,7 +321,7 @@ class _WithoutPipeline:
         self._pipeline = pipeline
 
     def get(self, kind: str, name: str) -> Any:
-        """A definition's body, None for the pipeline that is replaced."""
+        """Look up a metastore definition, but return None for the pipeline that is being replaced."""
         return None if kind == PIPELINE and name == self._pipeline else self._snapshot.get(kind, name)
 
     def all(self, kind: str) -> dict[str, Any]:

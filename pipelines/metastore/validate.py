@@ -54,7 +54,7 @@ RUNNING, STOPPED = "running", "stopped"
 
 
 class Definitions(Protocol):
-    """A consistent, read-only view of the definitions."""
+    """A consistent, read-only view of the metastore's definitions: its pipelines, streams, tables and so on."""
 
     def get(self, kind: str, name: str) -> Any:
         """A definition's body, None if there is none."""
@@ -67,16 +67,17 @@ class Definitions(Protocol):
 
 
 class ExternalResources(ResultTopics, Protocol):
-    """The external resources that definitions need, such as Kafka topics. Every method is idempotent.
+    """Checks and creates what a statement needs outside the metastore, such as Kafka topics.
 
-    `replaces_queries` is True if CREATE OR REPLACE … AS may discard a query's state, because no query has run.
+    Every method is idempotent. `replaces_queries` is True if CREATE OR REPLACE … AS may discard a query's state,
+    because no query has run.
     """
 
     default_tasks: int
     replaces_queries: bool
 
     def require_sources(self, topics: list[str]) -> None:
-        """Raise `InvalidConfig` unless the source topics exist."""
+        """Raise `InvalidConfig` unless all of these input topics exist in Kafka."""
 
     def require_topic(
         self, topic: str, partitions: int | None, *, replicas: int | None = None, retention_ms: int | None = None
@@ -252,7 +253,7 @@ def _replaced(
 
 
 def _same(parsed: Sequence[Query | Stage], deployed: Sequence[Stage]) -> bool:
-    """Whether the newly parsed plans equal the deployed ones."""
+    """Whether the query plans parsed from a pipeline's SQL equal its deployed plans, matched by name."""
     by_name = {stage.name: stage for stage in deployed}
     return len(parsed) == len(deployed) and all(
         plan.name in by_name and is_deployed_as(plan, by_name[plan.name]) for plan in parsed

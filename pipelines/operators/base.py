@@ -34,7 +34,10 @@ class UserCodeFailed(Exception):
 
 
 class NeedsFallback(Exception):
-    """Raised by a processing step to have the whole batch recomputed by the stage's fallback program."""
+    """Raised by an operator to have the whole batch recomputed with the stage's alternative plan (`Program.fallback`).
+
+    For example, an aggregation raises it if it got partial aggregates but needs the original records.
+    """
 
 
 @dataclass(frozen=True)
@@ -50,12 +53,15 @@ class BatchTime:
 
     @property
     def is_partial(self) -> bool:
-        """Whether more input of this trigger follows. Until it has all, an operator evicts nothing and fires no timer."""
+        """Whether more batches of the same Structured Streaming trigger follow with further input.
+
+        Until the trigger's input is complete, an operator evicts no state and fires no timer.
+        """
         return PARTIAL in self.marks
 
     @property
     def planned_ms(self) -> int:
-        """When this batch was planned, which may be long after its trigger began."""
+        """The wall-clock time at which the driver planned this batch. It may be long after its Spark trigger began."""
         return self.marks.get(PLANNED_MS, self.processing_ms)
 
 
@@ -81,7 +87,7 @@ class TaskContext(Protocol):
 
     @property
     def primary(self) -> RawState:
-        """The primary store. Its keys must hash to this task, and its values begin with their timestamp."""
+        """The task's main state store. Its keys must hash to this task, and its values begin with their timestamp."""
         ...
 
     def store(self, name: str) -> Store:
@@ -89,7 +95,7 @@ class TaskContext(Protocol):
         ...
 
     def dead_letters(self, texts: pa.StringArray) -> None:
-        """Stage dead letters, given as the JSON of `operators.dead_letters`."""
+        """Buffer JSON records for the dead-letter topic until the commit. `operators.dead_letters` builds them."""
         ...
 
     def reject(self, topic: str, partitions: Sequence[int], offsets: Sequence[int], reasons: Sequence[str]) -> None:

@@ -124,9 +124,10 @@ class Expression(str):
 
 @dataclass(frozen=True)
 class PythonCall:
-    """A call of a Python function whose result has `type`. `sql` gives a struct of its `value` or its `error`.
+    """A call of a Python UDF in a plan. `type` is its return type.
 
-    The opaque node that contains it lists `marker` among its calls.
+    `sql` is the Spark SQL of the call, which evaluates to a struct with the UDF's `value` or `error`. The expression
+    node that contains the call lists it, encoded as the string `marker`, among the functions that it calls.
     """
 
     function: str

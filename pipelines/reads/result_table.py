@@ -84,7 +84,7 @@ def find_table(row: PipelineDefinition, definitions: Definitions, name: str) -> 
 
 
 class _Newest:
-    """The newest record of each key among those that are added. Each partition's records must come in order."""
+    """Collects Kafka records, and keeps the newest of each key. Each partition's records must be added in order."""
 
     def __init__(self, source: Source) -> None:
         self._row_keys = RowKeys(source)
@@ -138,10 +138,13 @@ def newest_records(blocks: Iterable[Records], source: Source) -> Iterator[Record
 
 
 class TableRead:
-    """One read of a table. Its rows are as of the committed `batch`, which is -1 before the first."""
+    """A consistent snapshot of a SQL table, read from its result topic.
+
+    `batch` is the committed batch that the rows reflect, or -1 if none has been committed.
+    """
 
     def __init__(self, table: ResultTable, kafka: KafkaConfig, *, timeout_s: float) -> None:
-        """Read the topic. Raises `Unavailable` if a batch stays partly committed for `timeout_s`."""
+        """Read the table's result topic. Raises `Unavailable` if a batch stays partly committed for `timeout_s`."""
         self._table, self._kafka, self._admin = table, kafka, Admin(kafka)
         topic = table.source.topic
         found = self._admin.describe([topic]).get(topic)
@@ -164,9 +167,7 @@ class TableRead:
         self._ends = ends
 
     def _between_batches(self, timeout_s: float) -> tuple[int, dict[int, int]]:
-        """The newest finished batch and the topic's end offsets, read at a moment when no task has committed a later
-        batch.
-        """
+        """Wait until no batch is partly committed. Returns the last finished batch and the topic's end offsets."""
         stage, topic, count = self._table.writer.stage, self._table.source.topic, len(self._ends)
         log = BatchesLog(Reader(self._kafka), self._table.writer.batches_topic, tasks=stage.tasks)
         deadline = time.monotonic() + timeout_s
@@ -183,7 +184,7 @@ class TableRead:
             time.sleep(_PAUSE_S)
 
     def records(self) -> Iterator[Records]:
-        """The newest record of each key, undecoded."""
+        """Yield the newest Kafka record of each key in the table's result topic, undecoded."""
         return self._newest.records()
 
     def batches(self) -> Iterator[pa.RecordBatch]:

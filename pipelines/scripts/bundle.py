@@ -53,18 +53,18 @@ class Bundle:
 
     @property
     def fingerprint(self) -> str:
-        """SHA-256 of the files and arguments. It does not depend on where they were."""
+        """SHA-256 of the script's stored files and arguments, independent of the folder they came from."""
         hashes = {name: hashlib.sha256(data).hexdigest() for name, data in self.contents.items()}
         return hashlib.sha256(json.dumps([hashes, self.arguments], sort_keys=True).encode()).hexdigest()
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The stored files, as a user knows them."""
+        """The names of the script and its other stored files, without the archive's internal folder prefixes."""
         others = sorted(name.removeprefix(FILES).removeprefix(PY_FILES) for name in self.contents if name != MAIN)
         return (Path(self.script).name, *others)
 
     def packed(self) -> bytes:
-        """The archive. Raises `InvalidInput` if it is too large."""
+        """Serialize the script's files and arguments as a ZIP archive. Raises `InvalidInput` if it is too large."""
         manifest = {name: getattr(self, name) for name in ("arguments", "script", "directory", "origins")}
         if self.libraries:
             manifest["libraries"] = self.libraries
@@ -81,7 +81,7 @@ class Bundle:
 
     @classmethod
     def unpacked(cls, packed: bytes, fingerprint: str) -> Bundle:
-        """Inverse of `packed`. Raises `DataCorrupted` unless the content has this fingerprint."""
+        """Read a script's stored code from its ZIP archive. Raises `DataCorrupted` unless its hash is `fingerprint`."""
         with zipfile.ZipFile(io.BytesIO(packed)) as archive:
             contents = {name: archive.read(name) for name in archive.namelist() if not name.endswith("/")}
         manifest = json.loads(contents.pop(_MANIFEST))

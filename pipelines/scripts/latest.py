@@ -27,20 +27,20 @@ LATEST_OFFSET, EARLIEST_OFFSET = -1, -2
 
 
 class LatestOffsets:
-    """Resolves `latest` to end offsets, once per topic. `ends` holds the topics that were resolved so far."""
+    """Resolves `startingOffsets=latest` to end offsets, once per topic. `ends` caches them by topic."""
 
     def __init__(self, admin: Admin, is_service_kafka: Callable[[str], bool]) -> None:
         self.ends: Ends = {}
         self._admin, self._is_service_kafka = admin, is_service_kafka
 
     def of(self, topic: str) -> tuple[int, ...]:
-        """The topic's end offsets when they were first asked for."""
+        """The end offset of each partition of the topic, fetched on the first call and then cached."""
         if topic not in self.ends:
             self.ends[topic] = self._offsets(topic, self._admin.stable_ends)
         return self.ends[topic]
 
     def resolve(self, frame: DataFrame, sources: Iterable[Options]) -> Ends:
-        """The end offsets of the topics that these sources read from `latest`."""
+        """The end offsets of the topics of those Kafka sources whose `startingOffsets` is `latest`."""
         found: Ends = {}
         for options in filter(self._starts_at_latest, sources):
             try:
@@ -51,7 +51,10 @@ class LatestOffsets:
         return found
 
     def pinned(self, frame: DataFrame, ends: Ends) -> DataFrame:
-        """The frame with `latest` replaced by these offsets. Spark ignores them if the query has a checkpoint."""
+        """Return the DataFrame with `startingOffsets=latest` in its Kafka sources replaced by the offsets `ends`.
+
+        Spark ignores them if the query has a checkpoint.
+        """
 
         def starting_offsets(options: Options) -> str | None:
             offsets = self._starts(frame, options, ends) if self._starts_at_latest(options) else None
@@ -79,9 +82,9 @@ class LatestOffsets:
         return [topic.strip() for topic in named if topic.strip()]
 
     def _starts(self, frame: DataFrame, options: Options, ends: Ends) -> dict[str, dict[str, int]] | None:
-        """The starting offset of each partition that the source has now, since Spark requires all of them.
+        """Build a Kafka source's `startingOffsets` value, with `latest` replaced by the stored offsets `ends`.
 
-        None leaves the choice to Spark.
+        It lists every current partition, as Spark requires. None means that the option is left for Spark to resolve.
         """
         given, assigned = _json_option(options, "startingoffsets"), _json_option(options, "assign")
         starts = {}
@@ -104,9 +107,9 @@ class LatestOffsets:
 
 
 def engine_starts(stages: Iterable[Stage]) -> Ends:
-    """The highest starting offset that these stages have in each topic.
+    """For each source topic, the furthest starting offsets stored in the plans of these deployed stages.
 
-    Earlier releases stored the meaning of `latest` nowhere else.
+    Earlier releases recorded what `startingOffsets=latest` resolved to nowhere else.
     """
     found: Ends = {}
     for source in (each for stage in stages for each in stage.inputs if each.start):

@@ -134,7 +134,10 @@ def enter(bundle: Bundle, folder: Path, archives: Sequence[Path]) -> Path:
 
 
 def run_main(bundle: Bundle, script: Path) -> None:
-    """Run the script. It stays `__main__` afterwards, because Spark pickles its functions as that module's."""
+    """Execute the stored PySpark script as the module `__main__`.
+
+    That module stays in place afterwards, because Spark pickles the script's functions as members of it.
+    """
     loader = _StoredLoader(str(script), bundle.contents[MAIN], script.parent)
     module = ModuleType("__main__")
     module.__file__, module.__loader__ = str(script), loader

@@ -101,7 +101,10 @@ def _items(asked: Mapping[str, str], name: str) -> tuple[str, ...]:
 
 
 def _package(coordinate: str, notices: list[str]) -> str | None:
-    """The package to resolve for the one that the script names; None if the service supplies it."""
+    """Return the Maven coordinate to download for a script's requested package, whose version may be corrected.
+
+    Returns None if Rollforward or PySpark already includes the package.
+    """
     group, name, version = [*coordinate.split(":", 2), "", ""][:3]
     if _CONNECTOR.fullmatch(name) or _AVRO.fullmatch(name):
         notices.append(_supplied(coordinate))
@@ -132,7 +135,7 @@ def _included(jar: str) -> str:
 
 
 def without_included(packages: Packages) -> Packages:
-    """The packages apart from Spark's own modules, which earlier releases resolved like any other."""
+    """Drop the Maven packages that PySpark already includes. Earlier releases resolved those like any other."""
     return replace(packages, coordinates=tuple(each for each in packages.coordinates if not _is_included(each)))
 
 

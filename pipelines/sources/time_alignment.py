@@ -53,7 +53,10 @@ class TimeCut:
 
     @property
     def time_ms(self) -> int:
-        """A time that is after all records of the last search's batch, if the partitions are in time order."""
+        """The event time at which the last search cut the backlog.
+
+        If the partitions are in time order, all records of that batch are earlier.
+        """
         return self._time + self._is_within
 
     def shortened(self, ranges: tuple[Range, ...], max_offsets: int) -> tuple[Range, ...]:
@@ -88,7 +91,10 @@ class TimeCut:
     def _search(
         self, at: Mapping[int, int], backlog: Mapping[int, int], max_offsets: int
     ) -> tuple[int, dict[int, int]]:
-        """The event time at which the batch ends, and the number of offsets that it takes from each partition."""
+        """Bisect for the event time at which to cut the backlog, so that a batch has at most about `max_offsets`.
+
+        Returns that time, and the number of offsets that the batch takes from each partition.
+        """
         low, sure = _BEFORE, dict.fromkeys(backlog, 0)
         high, beyond = _AFTER, dict(backlog)
         ahead = max(_MIN_STEP_MS, int(_AIM * max_offsets * self._offset_ms))
@@ -119,7 +125,10 @@ class TimeCut:
     def _before(
         self, time_ms: int, at: Mapping[int, int], backlog: Mapping[int, int], max_offsets: int
     ) -> dict[int, int]:
-        """The number of offsets before `time_ms` in each backlog. Counts above `max_offsets` are only lower bounds."""
+        """For each partition, count the unread offsets before its first record with a timestamp of `time_ms` or later.
+
+        Counts above `max_offsets` are only lower bounds.
+        """
         first = self._first_at(
             time_ms, {p: at[p] for p in backlog}, max_offsets, {p: at[p] + left for p, left in backlog.items()}
         )
@@ -127,9 +136,10 @@ class TimeCut:
 
 
 def _fill_up(sure: dict[int, int], beyond: dict[int, int], max_offsets: int) -> dict[int, int]:
-    """Fill the batch up to `max_offsets` with records of its last millisecond, in partition order.
+    """Return how many offsets a batch takes from each partition when its last millisecond does not fit whole.
 
-    `sure` and `beyond` count each partition's offsets before and after that millisecond is included.
+    `sure` and `beyond` count each partition's offsets without and with that millisecond. Its records are added in
+    partition order, up to `max_offsets` in total.
     """
     if not any(sure.values()):
         return shares(beyond, max_offsets)

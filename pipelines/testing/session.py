@@ -34,7 +34,10 @@ def small_session(java_home: Path | None) -> SparkSession:
 
 
 def script_session(java_home: Path | None, jars: Iterable[Path]) -> SparkSession:
-    """A new session with Spark's defaults and these jars. It shares the Spark that this process runs, if there is one."""
+    """Create a Spark session for testing a PySpark script, with Spark's default SQL settings and these jars.
+
+    It reuses this process's SparkContext, if there is one.
+    """
     from pyspark import SparkContext
     from pyspark.sql import SparkSession
 

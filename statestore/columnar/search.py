@@ -38,12 +38,12 @@ def gathered(pieces: Sequence[tuple[pa.BinaryArray, Rows]]) -> pa.BinaryArray:
 
 
 def ascending(keys: pa.BinaryArray) -> bool:
-    """Whether each key is greater than the one before it, as unsigned bytes."""
+    """Whether the keys are in strictly ascending order, compared as unsigned bytes."""
     return _ascending(as_field(keys))
 
 
 def find(keys: pa.BinaryArray, known: pa.BinaryArray, wanted: Bools) -> Rows:
-    """The index of each key in the sorted column `known`, or -1 if it is missing or not `wanted`.
+    """The index of each key in the sorted array `known`; -1 if it is absent, or false in the mask `wanted`.
 
     This is a galloping search from the previous key's position, so sorted keys are fastest.
     """
@@ -68,7 +68,7 @@ def merged(
 
 
 def _used(data: pa.Buffer, ends: Ends, nulls: Bools) -> pa.BinaryArray:
-    """Shrink the buffer to its used size, and wrap it in a column."""
+    """Shrink a byte buffer to the last of the offsets `ends`, and wrap it as an Arrow binary array."""
     data.resize(int(ends[-1]), shrink_to_fit=True)
     return column_of(data, ends.copy(), nulls)
 

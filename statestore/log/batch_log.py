@@ -169,7 +169,7 @@ class Planned:
 
     @property
     def all_marks(self) -> dict[str, int]:
-        """The batch's watermarks and trigger state, plus `PARTIAL` if it covers only part of its trigger's input.
+        """The batch's watermarks and other time values, plus the flag `PARTIAL` if its Spark trigger has input left.
 
         `PARTIAL` is computed and not stored, because shortening a batch changes it.
         """
@@ -184,7 +184,10 @@ class Planned:
 
     @property
     def next_replay(self) -> Range | None:
-        """Where the next batch continues in the topic of corrected dead letters: an empty range at this one's end."""
+        """The next batch's read position in the topic of resubmitted dead letters, as an empty offset range.
+
+        It is where this batch's range ends, or None if the stage has never read that topic.
+        """
         return None if self.replay is None else replace(self.replay, start=self.replay.end)
 
     @property

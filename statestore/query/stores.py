@@ -217,7 +217,7 @@ def _inner(store: object) -> object:
 
 
 def _open_token(store: object) -> object | None:
-    """A token that changes whenever the store is reopened, or None while it is being restored."""
+    """An object whose identity changes whenever the state store is reopened; None while the store is being restored."""
     kind = _inner(store)
     if not isinstance(kind, Kind):
         return store

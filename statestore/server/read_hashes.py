@@ -19,7 +19,10 @@ Read = Callable[[pa.BinaryArray], pa.BinaryArray]
 
 
 class CommittedHashes:
-    """The entry hashes of the keys passed to `add`, in at most `bytes_max` of memory."""
+    """Caches the hashes of the committed store entries that a batch has read, for updating the store's checksum.
+
+    It uses at most `bytes_max` of memory.
+    """
 
     def __init__(self, bytes_max: int = 1 << 30) -> None:
         self._bytes_max, self._bytes = bytes_max, 0
@@ -27,11 +30,11 @@ class CommittedHashes:
         self._hashes: list[Hashes] = []
 
     def clear(self) -> None:
-        """Forget all hashes. Called after a commit, and when a new attempt starts to read."""
+        """Clear the cached entry hashes. Called after a commit, and when a new attempt at a batch starts to read."""
         self._keys, self._hashes, self._bytes = [], [], 0
 
     def add(self, keys: pa.BinaryArray, states: pa.BinaryArray) -> None:
-        """Remember the hashes of these committed entries, unless the memory limit is reached."""
+        """Hash these committed keys and values and cache the hashes, unless the memory limit is reached."""
         self._bytes += keys.nbytes + 8 * len(keys)
         if len(keys) and self._bytes <= self._bytes_max:
             self._keys.append(keys)

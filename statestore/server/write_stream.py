@@ -1,4 +1,8 @@
-"""Receives one part of an attempt from a worker: Arrow batches, then a trailer. The last part completes the attempt."""
+"""Receives a batch's uncommitted writes for one task from a Spark worker, over Arrow Flight.
+
+The writes of one attempt at a batch may come in several streams ("parts"). Each has Arrow batches, then a trailer. The
+last part completes the attempt.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from statestore.server.task import Task
 
 
 def stage_part(task: Task, command: dict[str, Any], chunks: Iterator[Any]) -> dict[str, Any]:
-    """Stage the chunks of a WRITE stream, and return the row counts for the reply."""
+    """Buffer the uncommitted writes that a worker sends in one Arrow Flight stream. Returns the row counts."""
     part, parts = command["part"]
     staged = task.begin_stage(
         batch=command["batch"],

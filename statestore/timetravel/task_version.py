@@ -43,9 +43,9 @@ class OutOfReach(InvalidInput):
 
 
 class TailIncomplete(Exception):
-    """Compaction has removed changelog records that the batch needs.
+    """A past version of a store cannot be rebuilt, because compaction has removed changelog records that it needs.
 
-    `reached` is the latest batch that can be built.
+    `reached` is the latest batch whose state can be rebuilt.
     """
 
     def __init__(self, reached: int) -> None:
@@ -85,7 +85,10 @@ class TaskVersions:
         self._facts = facts
 
     def bases(self, batch: int) -> tuple[list[StartingPoint], str]:
-        """The starting points from which `batch` can be built, nearest first, and why the others were rejected."""
+        """Find the snapshots, or the empty store, from which changelog replay can rebuild the state at `batch`.
+
+        Returns them nearest first, with a message that says why the others were rejected.
+        """
         step = self.history.at(batch)
         if step is None:
             return [], "the task's commit history for that point is no longer available"
@@ -138,7 +141,7 @@ class TaskVersions:
         return "stream time was not recorded, so the windows in retention cannot be determined"
 
     def _why_no_tail(self) -> str:
-        """Why the changelog cannot be replayed at all, or "" if it can."""
+        """An error message if the changelog topic was recreated and so cannot be replayed; otherwise ""."""
         position = self._facts.position
         if position is None or position.stores[self.spec.store.name].topic_id == self._facts.changelog_topic_id:
             return ""
@@ -234,9 +237,9 @@ class TaskVersions:
         reach("past.built")
 
     def _read_tail(self, chain: Sequence[HistoryEntry], take: Callable[[list[Record], int], None]) -> int:
-        """Pass the changelog records between the first and last commit of `chain` to `take`.
+        """Read the changelog between the first and last of the task commits in `chain`, and pass each chunk to `take`.
 
-        Returns the last batch for which no record is missing.
+        Returns the last batch for which no changelog record is missing.
         """
         store = self.spec.store.name
         ends = sorted({step.offsets[store] for step in chain})
@@ -272,7 +275,10 @@ class TaskVersions:
         return self._repository is not None and self._repository.has_all_files(manifest)
 
     def reachable(self, near: int) -> list[tuple[int, int]]:
-        """The inclusive ranges of batches that can be built, from the snapshots before and after `near`."""
+        """The inclusive ranges of past batches whose state can be rebuilt.
+
+        They cover each usable snapshot, and what changelog replay reaches from the nearest start before batch `near`.
+        """
         found = []
         for manifest in self._manifests():
             step = self.history.steps.get(manifest.batch) or HistoryEntry(
@@ -292,7 +298,10 @@ class TaskVersions:
         return found
 
     def _readable(self, chain: Iterable[HistoryEntry]) -> Iterator[tuple[int, int]]:
-        """The inclusive ranges of batches that can be read, among these consecutive commits."""
+        """Yield the inclusive ranges of batches, among these consecutive commits, at which the store can be queried.
+
+        A windowed store cannot be queried at a commit that did not record its stream time.
+        """
         for unreadable, steps in groupby(chain, key=self._why_unreadable):
             if not unreadable:
                 first, *others = steps
@@ -302,10 +311,9 @@ class TaskVersions:
         return [candidate.manifest for candidate in self._facts.snapshots if candidate.manifest is not None]
 
     def _nearest_before(self, near: int) -> HistoryEntry | None:
-        """The batch to replay from if no gapless history reaches batch `near`: that of the latest snapshot up to it, or
-        else the empty store's.
+        """The commit from which to replay the changelog if the commit history up to batch `near` has gaps.
 
-        None if neither is available.
+        It is that of the latest snapshot up to `near`, or else the empty store. None if neither is available.
         """
         batches = [m.batch for m in self._manifests() if m.batch <= near and m.batch in self.history.steps]
         if batches:
@@ -314,7 +322,10 @@ class TaskVersions:
 
 
 def _first_lost(start: int, end: int, markers: set[int]) -> int | None:
-    """The first changelog offset from `start` to `end` (exclusive) that `markers` does not account for, or None."""
+    """The first missing changelog offset from `start` to `end` (exclusive), or None.
+
+    `markers` are the offsets that are not missing because they hold transaction markers or aborted records.
+    """
     return next((offset for offset in range(start, end) if offset not in markers), None)
 
 

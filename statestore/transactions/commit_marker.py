@@ -25,7 +25,7 @@ FORMAT = 1
 
 @dataclass(frozen=True)
 class Metadata:
-    """The entries, such as the checkpoint, that are written to column family `space` with the commit's last write."""
+    """Metadata entries, such as the checkpoint, that the last write of a commit puts in the column family `space`."""
 
     space: str
     entries: list[Change]

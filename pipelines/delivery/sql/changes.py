@@ -32,8 +32,10 @@ _RANGES = {
 def read_changes(
     plan: SinkPlan, columns: Sequence[SinkColumn], parts: Iterable[SourcePart], count: Count
 ) -> tuple[pa.Table | None, list[Rejected]]:
-    """Decode a batch of a result topic into rows for a sink (None if there are none), and the records that no sink
-    could take.
+    """Decode one batch of a query's result topic into the rows to write to an external sink.
+
+    Returns the rows (None if the batch is empty), and the partition, offset and reason of each record that cannot be
+    decoded or has a value that no sink can store.
     """
     decode = decoder(replace(as_result(plan.source), places=True), (), count)
     ordered = sorted(parts, key=lambda each: each.partition)

@@ -66,11 +66,11 @@ class PostgresTarget(Target):
         self._is_pruned = False
 
     def update(self, sql: str, *parameters: object) -> int:
-        """Run a SQL statement for the ledger, and return the number of rows that it affected."""
+        """Run a SQL statement on the ledger, the table of written batches. Returns the affected row count."""
         return int(self._execute(sql, parameters).rowcount)
 
     def query(self, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
-        """Run a SQL query for the ledger, and return its rows."""
+        """Run a SQL query for the ledger, the table that records written batches, and return its rows."""
         return list(self._execute(sql, parameters).fetchall())
 
     def _execute(self, sql: str, parameters: tuple[object, ...]) -> Any:
@@ -135,7 +135,7 @@ class PostgresTarget(Target):
             self._is_pruned = True
 
     def _as_text(self, rows: pa.Table) -> pa.Table:
-        """The rows with columns that Arrow's CSV writer writes as PostgreSQL reads them."""
+        """Convert the columns for PostgreSQL's COPY in CSV format: nested values to JSON, and bytes to hex text."""
         for column in self.columns:
             values = rows[column.name]
             if column.type.is_nested:

@@ -55,13 +55,13 @@ class Changes:
 
     @property
     def kept(self) -> Changes:
-        """The changes without the deletions."""
+        """Return a copy of this batch of sink rows without the rows that are flagged as deletions."""
         return Changes(self.key, self.rows.filter(pc.invert(self.rows[DELETED])))
 
 
 @dataclass
 class Target:
-    """The table or folder that a SQL sink writes. `name` is how messages show it."""
+    """The PostgreSQL table, Delta table or Parquet folder that a SQL sink writes. `name` is shown in messages."""
 
     name: str
     columns: list[SinkColumn]
@@ -71,7 +71,7 @@ class Target:
         self.keys = [column.name for column in self.columns if column.key]
 
     def prepare(self) -> None:
-        """Create the target, or check that it fits the columns. Raises `InvalidConfig` if it does not."""
+        """Create the sink's table or folder, or check that its columns match. Raises `InvalidConfig` if they do not."""
         raise NotImplementedError
 
     def write(self, changes: Changes, *, rejects_max: int) -> list[Rejected]:
@@ -82,10 +82,10 @@ class Target:
         raise NotImplementedError
 
     def cancel(self) -> None:
-        """Make a `write` in another thread fail soon, if that is possible."""
+        """Interrupt a `write` that is running in another thread, so that it fails soon. Not every sink can do this."""
 
     def close(self) -> None:
-        """Release connections. The target can be prepared again."""
+        """Close the connections to the sink's table or folder. `prepare` may be called again afterwards."""
 
     def require_fit(self, problems: Sequence[str]) -> None:
         """Raise `InvalidConfig` that lists how the existing table differs from the result's columns, if it does."""
@@ -99,7 +99,7 @@ class Target:
 
 
 def schema_problems(wanted: pa.Schema, found: pa.Schema) -> list[str]:
-    """How the columns of existing files differ from those to be written."""
+    """List how the Arrow schema of a sink's existing files differs from the one to write, one message per column."""
     problems = [f"column {name} is not in the query" for name in found.names if name not in wanted.names]
     for each in wanted:
         if each.name not in found.names:

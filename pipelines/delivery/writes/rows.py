@@ -1,4 +1,7 @@
-"""The rows of one append. They are computed once, so their fingerprint describes exactly what is written."""
+"""Materializes a DataFrame that a `foreachBatch` function appends to a sink.
+
+The rows are computed once, so their hash describes exactly what is written.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +26,10 @@ _EXACT_JSON = {
 
 
 class Rows:
-    """Evaluates a frame into the executors' memory and disks. Raises the frame's own errors.
+    """A DataFrame materialized with `localCheckpoint`. The constructor raises any error from evaluating it.
 
-    frame: the same rows at every evaluation, until `close`.
-    stamps: the positions of the columns that hold the time or random values; see `stamps`.
+    frame: gives the same rows at every evaluation, until `close`.
+    stamps: the positions of the columns that hold the current time or random values.
     """
 
     def __init__(self, frame: DataFrame, given: Stamps | None = None) -> None:
@@ -48,7 +51,7 @@ class Rows:
 
     @property
     def count(self) -> int:
-        """The number of rows."""
+        """The number of rows in the materialized DataFrame."""
         return self._totals[0]
 
     @property
@@ -63,13 +66,14 @@ class Rows:
 
     @property
     def comparable(self) -> list[int]:
-        """The positions of the columns whose values are the same at every evaluation, by which the rows can be found in
-        a target.
+        """The positions of the columns to compare when checking whether a sink already has these rows.
+
+        They are the columns whose values are the same each time the query is evaluated.
         """
         return [n for n in range(len(self._names)) if n not in self._stamps or self._stamps[n].inputs]
 
     def are_in(self, stored: DataFrame) -> bool:
-        """Whether `stored` has each row at least as often. Its columns correspond to the frame's by position."""
+        """Whether the DataFrame `stored` contains all of these rows, counting duplicates. Columns match by position."""
         types = [field.dataType for field in self.frame.schema]
 
         def hashes(frame: DataFrame) -> DataFrame:
@@ -78,7 +82,7 @@ class Rows:
         return bool(self.comparable) and hashes(self.frame).exceptAll(hashes(stored)).isEmpty()
 
     def close(self) -> None:
-        """Free the executors' storage."""
+        """Unpersist the materialized rows from the Spark executors' memory and disks."""
         # RDD.unpersist would log a warning in every batch.
         rdd = self._stored._jdf.queryExecution().analyzed().rdd()
         rdd.sparkContext().unpersistRDD(rdd.id(), False)

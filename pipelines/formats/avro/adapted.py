@@ -122,7 +122,10 @@ class _Adapter:
         return {**part, "fields": fields} | ({"logicalType": DEFAULTS, DEFAULTS: defaults} if defaults else {})
 
     def _default(self, field: _Part, type_: SqlType) -> Any:
-        """The column value for the field's default. A default that does not fit the field's own type is ignored."""
+        """Convert an Avro field's default to a value of the SQL type `type_`.
+
+        Returns None if the field has no default, or one that does not fit its own Avro type.
+        """
         assert self._pinned is not None
         if field.get(DEFAULT) is None:
             return None

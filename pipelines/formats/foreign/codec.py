@@ -20,10 +20,11 @@ from statestore.kafka.schema_registry import AVRO, PROTOBUF, Schema
 
 
 class ForeignCodec(Codec):
-    """A codec that reads like `own` and writes like the topic's other producers.
+    """A codec that decodes with the codec `own`, and encodes as the topic's other producers do.
 
-    It registers no schema: `header` names the one to write with, unless `template` is given. Writing raises ValueError
-    for a value that the schema does not allow.
+    It registers no schema: it writes with the Schema Registry id in `header`. If `template` is given, it instead writes
+    JSON keys with that template's field order and spelling. Writing raises ValueError for a value that the schema does
+    not allow.
     """
 
     def __init__(self, own: Codec, header: bytes, template: str = "") -> None:
@@ -50,9 +51,9 @@ class ForeignCodec(Codec):
 
     @cached_property
     def writer(self) -> Write | None:
-        """The function that serializes with the topic's schema; None if the faster default codec writes the same bytes.
+        """The function that serializes a key or value with the topic's existing schema.
 
-        Raises `Mismatch`.
+        None if the faster default codec writes the same bytes. Raises `Mismatch` if the columns do not fit the schema.
         """
         if self._template:
             return json_keys.writer(self._template, self.root)

@@ -21,7 +21,7 @@ class Mismatch(Exception):
 
 
 def mismatch(path: str, type_: SqlType, found: str) -> Mismatch:
-    """The error for a column whose field has another type."""
+    """Build the error for a SQL column whose type differs from that of its field in the topic's schema."""
     return Mismatch(f"{path or 'the record'} is {type_.sql}, but {found} in the schema")
 
 
@@ -99,7 +99,7 @@ def one_of(symbols: Iterable[str], path: str) -> Convert:
 
 
 def unscaled(value: Decimal, scale: int, path: str) -> int:
-    """The decimal's digits at this scale. Raises ValueError if some would be lost."""
+    """Return the decimal's unscaled integer, `value * 10**scale`. Raises ValueError if digits would be lost."""
     numerator, denominator = value.as_integer_ratio()
     digits, rest = divmod(numerator * 10**scale, denominator)
     if rest:

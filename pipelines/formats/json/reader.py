@@ -131,5 +131,5 @@ class JsonCells(Cells):
 
 
 def ready() -> None:
-    """Load the JIT-compiled scanner in advance."""
+    """Load the Numba-compiled JSON scanner in advance, so that the first batch does not wait for it."""
     BlockReader(Layout((Column("T", "t", "string"),)), parse_type("struct<`t`:string>")).read(pa.array([b'{"t":""}']))

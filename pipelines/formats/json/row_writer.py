@@ -48,7 +48,7 @@ def document_of(row: Row, layout: Layout, types: Sequence[SqlType]) -> Any:
 
 
 def _with_objects(value: Any, type_: SqlType) -> Any:
-    """The value with its maps as dictionaries."""
+    """Convert each MAP within a SQL value from a list of (key, value) pairs to a dictionary, for JSON output."""
     if value is None or not type_.is_nested:
         return value
     if type_.kind == "array":

@@ -87,9 +87,9 @@ def _value(field: Any, value: Any, type_: SqlType | None) -> Any:
 
 
 def _days(value: Any, kind: str) -> Any:
-    """Convert a `google.type.Date` to epoch days. An empty one is null.
+    """Convert a `google.type.Date` to epoch days, or to None if its year, month and day are all 0.
 
-    An incomplete one raises ValueError, unless the column is a string.
+    If only some are 0, this raises ValueError, unless the column is a string.
     """
     parts = value.year, value.month, value.day
     if not kind or all(parts):

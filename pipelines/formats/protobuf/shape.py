@@ -78,7 +78,10 @@ def _field(field: Any, known: dict[str, Shape]) -> Shape:
 
 
 def _is_entry(shape: Shape) -> bool:
-    """Whether Connect takes the message for the entry of a map, and the format can write that map."""
+    """Whether a Protobuf message is a map entry by Kafka Connect's convention, with types that a Protobuf map allows.
+
+    The convention is a name that ends in `Entry`, and exactly the fields `key` and `value`.
+    """
     if not shape.name.endswith("Entry") or list(shape.parts) != ["key", "value"]:
         return False
     key, value = shape.parts.values()

@@ -1,4 +1,7 @@
-"""The view of a SQL aggregate call that `Aggregator.plan` gets. The SQL planner implements these protocols."""
+"""The protocols through which an aggregate function, such as SUM, inspects its SQL call and adds itself to a plan.
+
+The SQL planner implements them, and passes them to `Aggregator.plan`.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from pipelines.plan.types import SqlType
 
 
 class Argument(Protocol):
-    """An expression over the source's rows."""
+    """An argument of a SQL aggregate call, such as `price * 2` in `SUM(price * 2)`."""
 
     @property
     def text(self) -> str:
@@ -21,7 +24,7 @@ class Argument(Protocol):
 
     @property
     def at(self) -> int:
-        """The expression's character offset in the statement."""
+        """The argument's character offset in the SQL statement, for error messages."""
 
     def cast(self, to: SqlType) -> str:
         """The expression in Spark SQL, cast to the type `to`."""
@@ -87,8 +90,9 @@ class AggregateCall(Protocol):
         nulls: bool = False,
         argument_type: SqlType | None = None,
     ) -> Result:
-        """Add an aggregate to the plan, and return its result.
+        """Add an aggregate over the Spark SQL `argument` to the query plan, and return an expression for its result.
 
-        `kept` becomes `Aggregate.type`. `function` is this call's own unless it is given. An `argument` that is plain
-        text has the type `argument_type`, by default `kept`.
+        `kept` is the accumulator's type, and `result` the result's. `function` names the aggregate function, by default
+        the one that the SQL calls. An `argument` without an expression tree has the type `argument_type`, by default
+        `kept`.
         """

@@ -47,7 +47,10 @@ class Groups:
         return cls(ids[numbers], int(ids[-1]) + 1 if limit else 0)
 
     def split(self, numbers: Ints, rows: Ints | None = None) -> Groups:
-        """Divide the groups further by a number that is at least 0. `rows` selects or repeats rows first."""
+        """Subdivide the groups by a second key: `numbers` has one non-negative integer per row.
+
+        If `rows` is given, the result groups the rows at those indexes instead, which may repeat.
+        """
         ids = self.ids if rows is None else self.ids[rows]
         if not len(ids):
             return Groups(ids, 0)
@@ -60,7 +63,7 @@ class Groups:
 
     @cached_property
     def lasts(self) -> Ints:
-        """The last row of each group."""
+        """The index of the last row of each group."""
         return self.reduce(np.maximum, np.arange(len(self)), -1)
 
     @cached_property
@@ -74,7 +77,10 @@ class Groups:
         return Runs(self)
 
     def reduce(self, ufunc: np.ufunc, values: Values, start: Any) -> Values:
-        """Fold each group's values, in row order, into `start`: one value, or one per group."""
+        """Reduce each group's values with a NumPy ufunc, in row order.
+
+        `start` is the initial value: one for all groups, or one per group.
+        """
         totals = np.empty(self.count, values.dtype)
         totals[:] = start
         with np.errstate(all="ignore"):
@@ -82,7 +88,7 @@ class Groups:
         return totals
 
     def have(self, values: pa.Array) -> Bools:
-        """Whether each group has a value that is not null."""
+        """For each group, whether any of its rows is non-null in `values`."""
         found = np.full(self.count, not values.null_count)
         if values.null_count:
             found[self.ids[valid(values)]] = True
@@ -97,7 +103,7 @@ class Groups:
         return found[f"value_{function}"].combine_chunks().take(rows)
 
     def after_states(self) -> Groups:
-        """Return the grouping for an array that holds one existing state per group, followed by the input rows."""
+        """Return the group ids for a longer array: one stored aggregate state per group, followed by the input rows."""
         return Groups(np.concatenate([np.arange(self.count), self.ids]), self.count)
 
 
@@ -123,7 +129,7 @@ class Runs:
         self.slots[packed & 0xFFFF_FFFF] = np.arange(len(groups)) + (packed >> 32) + 1
 
     def spread(self, heads: Any, rows: Values) -> Values:
-        """Build one array in which each group's initial value (`heads`) is followed by the values of its rows."""
+        """Lay out values for running totals: each group's initial value from `heads`, then its values from `rows`."""
         found = np.empty(self.size, rows.dtype)
         found[self.heads] = heads
         found[self.slots] = rows
@@ -131,7 +137,10 @@ class Runs:
 
     @cached_property
     def sources(self) -> Ints:
-        """For each position of the grouped layout, its index in the groups' initial values followed by the rows."""
+        """Indexes that reorder [each group's initial value, then all rows] so that each group is contiguous.
+
+        Within a group, the initial value comes first.
+        """
         return self.spread(np.arange(self.count), np.arange(self.count, self.size))
 
     def sums(self, slots: Ints) -> Ints:

@@ -50,14 +50,16 @@ class Computed:
 
 @dataclass(frozen=True)
 class AggregateOperator:
-    """Aggregates a task's rows. It yields updates, or with `render` result records, whose size it can then check.
+    """Aggregates one task's rows for a GROUP BY query, and yields the updated groups.
 
-    is_combined: its rows are partial states. Where it needs their records, it raises `NeedsFallback`.
+    render: if set, encodes the updates as Kafka records, so that the operator can check their size.
+    is_combined: the input rows are partial aggregates. If the operator needs the original records, it raises
+        `NeedsFallback`.
     changes: set if the source is a table.
     stops: an error fails the batch, instead of making its record a dead letter.
-    rejects_changes: a table's change that fails becomes a dead letter here. Otherwise it fails the batch, and the
-        driver leaves it out in every task.
-    window_range: the first window to compute and the first after those; None for all.
+    rejects_changes: a table change that fails becomes a dead letter here. Otherwise it fails the batch, and the driver
+        excludes it in every task.
+    window_range: the numbers of the windows to compute, as (first, exclusive end); None for all.
     """
 
     query: Query
@@ -156,7 +158,10 @@ class AggregateOperator:
     def _in_open_windows(
         self, window: Window, rows: pa.RecordBatch, bad: BadRows, context: TaskContext
     ) -> pa.RecordBatch:
-        """The rows that belong to at least one open window, with the range of those windows."""
+        """Drop the rows whose time windows have all closed, and count or dead-letter the late ones.
+
+        Each remaining row gets two more columns: its first open window, and its number of open windows.
+        """
         times = rows[TIME].to_numpy()
         firsts, ends = first_windows(window, times), last_windows(window, times) + 1
         opened = np.clip(first_open(window, np.maximum(rows[ORDER].to_numpy(), context.stream_time_ms)), firsts, ends)

@@ -71,7 +71,10 @@ def is_fixed(kind: pa.DataType) -> bool:
 
 
 class StateCodec:
-    """The codec for state columns of the given types, at least one. `number` is the number of their layout."""
+    """Encodes aggregation state columns of the given types (at least one) as state store values, and decodes them.
+
+    `number` is the version of the state's schema, which is written into each value.
+    """
 
     def __init__(self, types: list[pa.DataType], number: int = 0) -> None:
         self.types = types
@@ -152,7 +155,10 @@ class StateCodec:
         return times, columns
 
     def _heads(self, starts: Places, sizes: Places, data: pa.Buffer) -> _Bytes:
-        """The fixed-width prefix of each state, as one row of bytes per state. Raises `FormatUnsupported`."""
+        """Extract the fixed-width prefix of each encoded aggregation state, as a byte matrix with one row per state.
+
+        Raises `FormatUnsupported` for an unknown format version.
+        """
         count, width = len(starts), self.fixed_size
         if (sizes < width).any():
             raise DataCorrupted("stored state is truncated", bytes=int(sizes.min()))
@@ -229,7 +235,7 @@ def _spans(array: pa.BinaryArray) -> tuple[Places, Places, pa.Buffer]:
 
 
 def _rows(head: _Bytes) -> pa.BinaryArray:
-    """Each row of the byte matrix as one binary value."""
+    """Wrap a 2-D NumPy byte array as an Arrow binary array, with one value per row."""
     count, width = head.shape
     offsets = np.arange(count + 1, dtype=np.int32) * np.int32(width)
     return pa.Array.from_buffers(_STATE, count, [None, pa.py_buffer(offsets), pa.py_buffer(head)])

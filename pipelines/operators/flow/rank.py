@@ -48,7 +48,10 @@ class RankStep:
 
     @property
     def is_columnar(self) -> bool:
-        """Whether the top N can be vectorized, because a batch's effect depends only on each key's best rows."""
+        """Whether the top-N ranking can be vectorized, because a batch's effect depends only on each key's best rows.
+
+        That holds for a stream without a TTL whose results are emitted once per batch.
+        """
         return not (self.every_change or self.node.inputs[0].is_table or self.node.ttl_ms is not None)
 
     def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
@@ -130,7 +133,7 @@ def _prefix(entry: bytes) -> bytes:
 
 
 class _Ranking:
-    """The top entries of some keys, held in memory during a batch."""
+    """An in-memory copy of the highest-ranked rows of the keys that a top-N batch touches, with its pending writes."""
 
     def __init__(self, node: Rank, store: RankedStore) -> None:
         self._most, self._keeps_all, self._store = node.most, node.inputs[0].is_table, store
@@ -141,7 +144,7 @@ class _Ranking:
         self._stored: set[bytes] = set()
 
     def load(self, removals: dict[bytes, int]) -> None:
-        """Load enough entries of each key that its top N is still known after the given number of removals."""
+        """Load enough of each key's best rows to still know its top N after `removals[key]` of them are removed."""
         by_limit: dict[int, list[bytes]] = {}
         for key, count in removals.items():
             if key not in self._entries:
@@ -156,7 +159,7 @@ class _Ranking:
             self._shown |= {key: self._first(key) for key in keys}
 
     def add(self, key: bytes, entry: bytes, value: bytes) -> bool:
-        """Add an entry. Returns whether the key's top N may have changed."""
+        """Rank a row among the key's rows by its sort key `entry`. Returns whether the top N may have changed."""
         entries = self._entries[key]
         is_first = len(entries) < self._most or entry < entries[self._most - 1]
         if is_first or self._keeps_all:
@@ -167,7 +170,7 @@ class _Ranking:
         return is_first
 
     def remove(self, key: bytes, entry: bytes) -> bool:
-        """Remove an entry. Returns whether the key's top N may have changed."""
+        """Remove the row with sort key `entry` from the key's ranking. Returns whether the top N may have changed."""
         entries = self._entries[key]
         at = bisect_left(entries, entry)
         if entries[at : at + 1] == [entry]:
@@ -176,14 +179,17 @@ class _Ranking:
         return at < self._most
 
     def forget(self, key: bytes) -> int:
-        """Delete all entries of a stream's key. Returns their number."""
+        """Delete all ranked rows of a key, when the top-N input is a stream. Returns how many were deleted."""
         entries = self._entries.pop(key)
         for entry in entries:
             self._delete(entry)
         return len(entries)
 
     def shown(self, key: bytes) -> list[tuple[int, bytes | None]]:
-        """The ranks whose rows have changed since the last call, with their new values."""
+        """Return (rank, new row) for each of the key's top N ranks that changed since the last call.
+
+        The row is None if the rank is now empty.
+        """
         before, now = self._shown[key], self._first(key)
         self._shown[key] = now
         return [(number, new) for number, (old, new) in enumerate(zip_longest(before, now), 1) if old != new]

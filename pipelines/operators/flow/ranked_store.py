@@ -31,7 +31,7 @@ class RankedStore:
         self._by_key = _BY_KEY in self._notes
 
     def serials(self, count: int) -> Ints:
-        """Allocate serial numbers for a stream's next `count` rows. They break ties in the ranking."""
+        """Allocate increasing numbers for a stream's next `count` rows. They break ties in the top-N order."""
         first = self._notes.get(_SERIAL, 0)
         self._notes[_SERIAL] = first + count
         return first + np.arange(count)
@@ -50,7 +50,7 @@ class RankedStore:
         return found["range"].to_numpy().astype(np.int64), flat(found["key"]), flat(found["value"])
 
     def write(self, deleted: pa.BinaryArray, names: pa.BinaryArray, rows: pa.BinaryArray) -> None:
-        """Stage the deletion of the entries `deleted`, and write `rows` under `names`."""
+        """Buffer changes to the top-N store: delete the entries named in `deleted`, and put `rows` under `names`."""
         if self._by_key:
             rows = joined(delimited(names), rows)
             deleted, names = split_delimited(deleted)[0], split_delimited(names)[0]

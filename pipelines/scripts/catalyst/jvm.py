@@ -20,7 +20,10 @@ _DELAY = "spark.watermarkDelayMs"
 
 
 class Unsupported(Exception):
-    """The query has something that our engine lacks. The message completes "it runs on Spark because ..."."""
+    """A PySpark query uses a feature that Rollforward's engine lacks, so it must run on Structured Streaming.
+
+    The message completes "it runs on Spark because ...".
+    """
 
 
 @cache
@@ -90,12 +93,12 @@ def is_instance(node: Any, name: str) -> bool:
 
 
 def identity(attribute: Attribute) -> int:
-    """The expression id. It differs from run to run, so it must never be stored."""
+    """The `exprId` of a Catalyst attribute. It differs from run to run, so it must never be stored."""
     return int(attribute.exprId().id())
 
 
 def alias(child: Expression, name: str, like: Attribute | None = None) -> Expression:
-    """A named expression: a new column, or one that stands for the attribute `like`."""
+    """Build a Catalyst `Alias` of `child`, with the `exprId` and metadata of the attribute `like` if given."""
     if like is None:
         return expression("Alias", child, name, _new_id(), seq(), option(), seq())
     return expression("Alias", child, name, like.exprId(), seq(), option(like.metadata()), seq())
@@ -141,7 +144,7 @@ def expressions_of(plan: Plan, name: str) -> Iterator[Expression]:
 
 
 def watermark_delay_ms(attribute: Attribute) -> int | None:
-    """The delay of an event-time column; None for any other column."""
+    """The `withWatermark` delay in a Catalyst attribute's metadata; None if it is not an event-time column."""
     metadata = attribute.metadata()
     return int(metadata.getLong(_DELAY)) if metadata.contains(_DELAY) else None
 

@@ -45,7 +45,7 @@ _TIME_TYPES = {
 
 
 def query_session(session: SparkSession, plan: Plan) -> SparkSession:
-    """The session in which the plan's segments are planned and run."""
+    """Copy the Spark session, with the optimizer settings needed to plan and run parts of this streaming query."""
     copy = job_session(session)
     excluded = [copy.conf.get(_EXCLUDED_RULES, ""), *(f"org.apache.spark.sql.{_OPTIMIZER}{rule}" for rule in _EXCLUDED)]
     copy.conf.set(_EXCLUDED_RULES, ",".join(filter(None, excluded)))
@@ -101,7 +101,7 @@ def _settled(plan: Plan) -> Plan:
 
 
 def at_time(plan: Plan, processing_ms: int) -> Plan:
-    """The plan of one batch: the current time is the batch's, and random expressions have new seeds."""
+    """Return the Catalyst plan for one batch, with `processing_ms` as the current time and new random seeds."""
     changes = {
         each: jvm.expression("CurrentBatchTimestamp", processing_ms, each.dataType(), each.timeZoneId()).toLiteral()
         for each in jvm.expressions_of(plan, "CURRENT_LIKE")
@@ -118,7 +118,10 @@ def behind_barrier(column: Expression) -> Expression:
 
 
 def is_deterministic(plan: Plan) -> bool:
-    """Whether Spark considers the plan of one batch deterministic, ignoring our barriers."""
+    """Whether Spark considers the Catalyst plan deterministic once the batch time is fixed.
+
+    The non-deterministic expressions that we insert to block filter pushdown are ignored.
+    """
     always = jvm.literal(True, jvm.sql_object("types.BooleanType"))
     return bool(at_time(plan, 0).transformAllExpressions(jvm.substitution({_barrier(): always})).deterministic())
 

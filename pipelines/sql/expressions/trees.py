@@ -28,9 +28,10 @@ def applied(op: str, type_: SqlType, *operands: str, value: Any = None) -> str:
 
 
 def sealed(text: str, type_: SqlType, parts: Iterable[str], function: str) -> Expression:
-    """Return the Spark SQL as an `Expression`, which has a tree.
+    """Wrap Spark SQL text as an `Expression`, which also carries an expression tree, unless it already is one.
 
-    Plain text becomes an opaque node that records the call of `function` and the columns that `parts` read.
+    The tree is a single node that only Spark can evaluate. It records that the text calls `function`, and the columns
+    and functions that its operands `parts` use.
     """
     if isinstance(text, Expression):
         return text

@@ -108,7 +108,7 @@ class ResultExpressions(Expressions):
         return Value(sealed(result.text, result.type, call.results, node.function), result.type, node.at)
 
     def _shared(self, wanted: Aggregate) -> Aggregate:
-        """The plan's aggregate that equals `wanted` apart from its name. It is added and named if it is new."""
+        """Add the aggregate call to the plan under the next name (`A0`, `A1`, …), or reuse an equal one."""
         spend(len(wanted.argument or ""))
         return self.entries.setdefault(wanted, replace(wanted, name=f"A{len(self.entries)}"))
 

@@ -53,7 +53,7 @@ def defaulted(statement: Statement, settings: Mapping[str, str]) -> Statement:
 def _missing(
     statement: CreateSource | CreateAs | InsertSelect, given: set[str], settings: Mapping[str, str]
 ) -> dict[str, str]:
-    """The properties that the settings provide and the WITH clause does not set."""
+    """The WITH properties to add to a statement: those that ksqlDB session settings supply and it does not set."""
     missing = {}
     is_query = not isinstance(statement, CreateSource)
     if is_query and settings.get(OFFSET_RESET) == "latest" and "AUTO_OFFSET_RESET" not in given:

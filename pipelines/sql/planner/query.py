@@ -294,14 +294,14 @@ def _in_base64(key_format: str, computed: Computation) -> bool:
 
 
 def _typed(outputs: tuple[Output, ...], form: str, columns: Sequence[Column]) -> tuple[Output, ...]:
-    """The outputs, with their types set if the format needs them."""
+    """Return the SELECT's output columns, with types set where the serialization format `form` needs them."""
     types = {column.name: column.type for column in columns}
     known = {name: kind for name, kind in types.items() if FORMATS[form].needs_type(kind)}
     return tuple(replace(each, type=known.get(each.name, each.type)) for each in outputs)
 
 
 def _widened(computed: Computation, target: Relation) -> tuple[Output, ...]:
-    """The outputs cast to the target's column types, which may be wider."""
+    """Cast the output columns of an INSERT INTO … SELECT to the target's column types, which may be wider."""
     found = {column.name: column.type for column in computed.columns}
     wanted = {column.name: column.type for column in target.source.columns}
     return tuple(

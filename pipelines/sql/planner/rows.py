@@ -40,16 +40,19 @@ class Rows:
 
     @property
     def identity(self) -> tuple[Column, ...]:
-        """The key columns and the window bounds that tell rows apart."""
+        """The columns that uniquely identify a row: the key columns, and the window bounds that are part of the key."""
         return identity_of(self.source)
 
     @property
     def changes(self) -> bool:
-        """Whether rows are updated and deleted."""
+        """Whether the operator's output is a table whose rows can be updated or deleted, rather than append-only."""
         return self.kind == TABLE and not self.appends
 
     def read_as(self, kind: str) -> Rows:
-        """The rows as a stream or a table (`kind`) if they can be read as either; otherwise unchanged."""
+        """Mark an operator's output as a stream or a table (`kind`) if each key has one immutable row.
+
+        Any other output is returned unchanged.
+        """
         return replace(self, kind=kind) if self.appends else self
 
     def with_places(self, at: int) -> Rows:
@@ -106,7 +109,10 @@ def column_node(name: str, at: int) -> nodes.Column:
 
 
 def computed_source(like: Source, columns: Iterable[Column], window_type: str = "", window_ms: int = 0) -> Source:
-    """Describe computed rows as a `Source` without a topic. It has the formats of `like`, for a result to inherit."""
+    """Describe an intermediate result, such as a join's, as a `Source` with these columns and no topic.
+
+    It keeps the serialization formats of the source `like`, so that the query's result topic can inherit them.
+    """
     found = replace(like, topic="", columns=tuple(columns), timestamp=None, timestamp_format=None, places=False)
     return replace(found, window_type=window_type, window_ms=window_ms, headers=())
 
@@ -248,7 +254,7 @@ class Scope:
         return Compute(rows.node, tuple(columns), identity=identity if rows.changes else ()), identity
 
     def expressions(self, columns: Iterable[Column], place: str) -> RowExpressions:
-        """An expression compiler over these columns. `place` names the clause in errors."""
+        """Create a compiler for SQL expressions over these columns. `place` names the SQL clause in errors."""
         first = next(iter(self.sides.values())).source
         found = RowExpressions(replace(computed_source(first, columns), name=" or ".join(self.sides)), "")
         found.place = place
@@ -256,9 +262,9 @@ class Scope:
 
 
 def with_keys(select: Select, keys: Sequence[tuple[str, Sequence[nodes.Node]]]) -> Select:
-    """Rewrite the SELECT list to read the key columns.
+    """Rewrite a SELECT list so that an item that is equivalent to a key column reads that key column instead.
 
-    `keys` pairs each key column with its equivalent expressions. The first of those that is selected is replaced.
+    `keys` pairs each key column with its equivalent expressions. Only the first of those that is selected is replaced.
     """
     items = list(select.items)
     for name, expressions in keys if select.group_by is None and select.partition_by is None else ():
