@@ -81,15 +81,16 @@ class ProcessRecord:
 
     @property
     def uptime_s(self) -> float:
-        """Seconds since the start."""
+        """Seconds since the recorded process started."""
         began = psutil.boot_time() + self.since_boot_s if self.boot else self.create_time
         return max(0.0, time.time() - began)
 
 
 def start(spec: ProcessSpec) -> ProcessRecord:
-    """Stop anything left from an earlier start with the same record, then start the process and record it.
+    """Start a detached process, and write its pid and start time to the file `spec.record`.
 
-    Returns without waiting; see `await_ready`. Raises `InfraError` if the program does not exist.
+    Any process left from an earlier start with that file is stopped first. Returns without waiting; see `await_ready`.
+    Raises `InfraError` if the program does not exist.
     """
     if shutil.which(spec.command[0], path=spec.env.get("PATH", os.defpath)) is None:
         raise InfraError(
@@ -152,7 +153,7 @@ def is_alive(record: ProcessRecord) -> bool:
 
 
 def require_own(path: Path) -> None:
-    """Raise `CopiedHome` if this record is a copy of another one whose process is running."""
+    """Raise `CopiedHome` if the pid file at `path` is a copy of another one, and that one's process is running."""
     record = read_record(path)
     leader = None if record is None else _leader(record)
     if leader is not None and _is_copied(path, leader):

@@ -44,7 +44,7 @@ def registered() -> dict[str, EntryPoint]:
 
 
 def load(name: str) -> SqlFunction:
-    """Import a registered function. Raises `InvalidConfig`."""
+    """Import the Python SQL function (UDF) that an installed package registers under `name`. Raises `InvalidConfig`."""
     if name not in registered():
         hint = "install its package wherever the driver and Spark's workers run"
         raise InvalidConfig("SQL function is not installed", function=name, hint=hint)

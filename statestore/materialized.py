@@ -43,7 +43,7 @@ class Materialized(Generic[K, V]):
 
     @classmethod
     def with_supplier(cls, supplier: StoreSupplier[Any]) -> Self:
-        """Settings for the store that `supplier` describes."""
+        """Create a `Materialized` for the state store that `supplier` creates, with the supplier's name."""
         if supplier is None:
             raise TypeError("a supplier must not be None")
         return cls(supplier.name, supplier)

@@ -197,7 +197,10 @@ class TaskStores(StoreContext):
 
     @property
     def counters(self) -> dict[tuple[str, str], float]:
-        """The metric totals by (metric name, store name). `metrics` also has rates and latencies."""
+        """The totals of the stores' counted events and operations, by (metric name, store name).
+
+        `metrics` also has rates and latencies.
+        """
         return self.metrics.totals()
 
     def restore_begins(self) -> None:
@@ -269,7 +272,7 @@ class TaskStores(StoreContext):
 
 
 def restoring_file(folder: Path) -> Path:
-    """The marker file that exists while the task's stores may be behind its last commit."""
+    """The path of the marker file that exists while a task's stores are being restored to its last commit."""
     return folder / _RESTORING
 
 

@@ -1,4 +1,4 @@
-"""The settings that commands work with."""
+"""Loads Rollforward's settings for the CLI commands."""
 
 from __future__ import annotations
 
@@ -9,14 +9,17 @@ if TYPE_CHECKING:
 
 
 def settings_of_here() -> Settings:
-    """The settings from the working directory and environment. Kafka defaults to the running local stack's broker."""
+    """Load the settings from the configuration file and the environment.
+
+    If they name no Kafka broker, that of the running local stack (`rollforward up`) is used.
+    """
     from ops.machine.environment import settings_now
 
     return settings_now()
 
 
 def configured() -> Settings:
-    """The settings as configured, without defaults from the local stack."""
+    """Load the settings from the configuration file and the environment, without defaults from the local stack."""
     from pipelines.config.settings import load_settings
 
     return load_settings()

@@ -58,10 +58,10 @@ def observe_batches(context: dg.SensorEvaluationContext) -> dg.SensorResult:
 
 
 def _sampled(rows: Iterable[BatchRow], registry: Registry, every_s: float) -> tuple[list[BatchRow], int | None]:
-    """The rows to observe, at most `BATCHES_PER_TICK_MAX`, and the id of the last row examined.
+    """Choose the finished batches to report as Dagster asset observations, at most `BATCHES_PER_TICK_MAX`.
 
-    A batch is observed if it is its query's first to finish in an interval of `every_s`. That depends only on the rows,
-    so a repeated tick selects the same ones.
+    Returns their registry rows, and the id of the last row examined. A batch is observed if it is its query's first to
+    finish in an interval of `every_s`. That depends only on the rows, so a repeated tick selects the same ones.
     """
     kept: list[BatchRow] = []
     last: int | None = None
@@ -105,7 +105,7 @@ def _events(row: BatchRow, keys: Mapping[str, PipelineKeys]) -> Iterable[dg.Asse
 
 
 def result_metrics(row: BatchRow) -> dict[str, Any]:
-    """A batch's metrics as metadata of its table or stream."""
+    """A finished batch's record counts, durations and lag, as Dagster metadata for its result table or stream."""
     return {
         "records": row.records,
         "dead letters": row.dead_letters,
@@ -120,12 +120,12 @@ def result_metrics(row: BatchRow) -> dict[str, Any]:
 
 
 def store_metrics(row: BatchRow) -> dict[str, Any]:
-    """A batch's metrics as metadata of its store."""
+    """The state's key count and size after a batch, as Dagster metadata for the state store's asset."""
     return {"state keys": row.state_keys, "state bytes": row.state_bytes}
 
 
 def _newest_stored(key: dg.AssetKey, rows: Sequence[BatchRow], instance: dg.DagsterInstance) -> int:
-    """The id of the asset's newest observed batch if it is among these rows, otherwise 0."""
+    """The registry row id of the newest batch that Dagster has observed for the asset; 0 if it is not among `rows`."""
     ids = {_identity(str(row.id), row.finished_at): row.id for row in rows}
     for record in instance.fetch_observations(key, limit=_LOOK_BACK).records:
         observed = record.asset_observation
@@ -136,7 +136,7 @@ def _newest_stored(key: dg.AssetKey, rows: Sequence[BatchRow], instance: dg.Dags
 
 
 def _identity(row: str, finished_at: float) -> str:
-    """A key for a row that stays unique even if the registry is recreated and reuses ids."""
+    """Identify a finished batch by its registry row id and finish time, since a recreated registry reuses ids."""
     return f"{row}@{finished_at:.3f}"
 
 
@@ -145,6 +145,9 @@ def _row_id(event: dg.AssetObservation) -> int:
 
 
 def _after(cursor: str | None, settings: Settings) -> int:
-    """The row id to continue after. It is 0 if the registry was recreated and its ids have restarted."""
+    """The id of the last batch row that the sensor has processed, read from its cursor.
+
+    It is 0 without a cursor, or if the registry was recreated and its ids have restarted.
+    """
     after = int(cursor) if cursor else 0
     return after if after <= newest_batch_id(settings) else 0

@@ -72,7 +72,10 @@ def _thin_check_results(storage: SqlEventLogStorage, asset: str, now: datetime) 
 
 
 def _superseded(rows: Sequence[Row[*tuple[Any, ...]]]) -> Iterator[Row[*tuple[Any, ...]]]:
-    """Yield the asset events for whose partition a later event of the same type exists. `rows` must be newest first."""
+    """Yield each Dagster asset event that has a later event of the same type and partition.
+
+    `rows` must be newest first.
+    """
     seen: set[tuple[str, str]] = set()
     for row in rows:
         if row.partition is not None and (row.dagster_event_type, row.partition) in seen:

@@ -29,7 +29,7 @@ _UNITS = {"k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 
 
 def machine(settings: Settings) -> Iterator[Finding]:
-    """Run the checks that need only this machine."""
+    """Check this machine's Java, memory, open-file limit, disks and monitoring, and yield the findings."""
     yield from _java(settings)
     yield _memory(settings)
     yield _open_files()

@@ -77,7 +77,10 @@ class PipelineView:
 
 
 def collect(registry: Registry, only: Sequence[str] = ()) -> list[PipelineView]:
-    """The view of the named pipelines, or of all. Raises `InvalidInput` for a name that is not deployed."""
+    """Collect the status and metrics that `rollforward top` shows for the pipelines in `only`, or for all.
+
+    Raises `InvalidInput` for a name that is not deployed.
+    """
     return [_pipeline(registry, name) for name in only or registry.pipeline_names()]
 
 

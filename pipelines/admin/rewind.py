@@ -56,9 +56,10 @@ class Rewound:
 
 
 def chosen(row: PipelineDefinition, query: str | None, batch: int | None) -> list[DeployedQuery]:
-    """The first stage of the named query, or of all queries. Raises `InvalidInput`.
+    """Return the first stage of the pipeline's named query, or of all its queries except SQL sinks.
 
-    Batch numbers are per query, so with a `batch` exactly one query must be selected.
+    Raises `InvalidInput` if there is none. Batch numbers are per query, so with a `batch` exactly one query must be
+    selected.
     """
     chains = deployed_chains(row)
     if not chains:
@@ -79,7 +80,10 @@ def chosen(row: PipelineDefinition, query: str | None, batch: int | None) -> lis
 
 
 def one_by_one(queries: Sequence[DeployedQuery], work: Callable[[DeployedQuery], Done]) -> list[Done]:
-    """Run `work` on each query in turn. An error lists the queries already completed in its field `queries_done`."""
+    """Run `work` on each query in turn, and return the results.
+
+    If one fails, the raised error lists the queries already completed in its field `queries_done`.
+    """
     done: list[Done] = []
     for query in queries:
         try:
@@ -151,7 +155,7 @@ def rewind(
 
 
 def require_rewritable(query: Query, *, source_partitions: int) -> None:
-    """Raise `InvalidInput` unless a replay is certain to rewrite every result that differs.
+    """Raise `InvalidInput` unless replaying the input after a rewind is certain to overwrite every outdated result.
 
     A replay may split the input into different batches. The order within a partition stays the same, but the
     interleaving of partitions can depend on the batch boundaries.
@@ -175,9 +179,7 @@ def _not_rewritable(query: str, why: str) -> InvalidInput:
 
 
 def _require_results_again(version: PastVersion, now: Planned, ranges: tuple[Range, ...]) -> None:
-    """Raise `InvalidInput` if the result topic has results that replaying the records after the batch would not
-    rewrite.
-    """
+    """Raise `InvalidInput` if a replay from the rewind's target batch would not overwrite all later results."""
     why, current_ends = "", {r.slot: r.end for r in now.ranges}
     if version.cut.batch < now.next_floor:
         why = f"batch {now.next_floor} was a reset or a backfill, or took corrected dead letters, and replay would not reproduce its results"
@@ -194,7 +196,10 @@ def _require_results_again(version: PastVersion, now: Planned, ranges: tuple[Ran
 
 
 def _require_delivered(last: PastVersion, state: StageState) -> None:
-    """Raises `InvalidInput` if the batch may have produced rows that still wait for the sink. A rewind would discard them."""
+    """Raise `InvalidInput` if a rewind to the target batch could discard rows that the sink has not received yet.
+
+    That is the case if both that batch and the newest one are in the middle of a trigger.
+    """
     waits = PARTIAL in state.progress and PARTIAL in last.cut.driver.finished.progress
     if waits and last.deployed.stage.kind == DELIVERY:
         raise InvalidInput(
@@ -207,7 +212,7 @@ def _require_delivered(last: PastVersion, state: StageState) -> None:
 
 
 def _partitions(topic: str, admin: Admin) -> int:
-    """The topic's partition count, or 0 if it is missing. `ranges_of` reports a missing topic later."""
+    """The topic's partition count, or 0 if it is missing. A later step of the rewind reports a missing topic."""
     found = admin.describe([topic]).get(topic)
     return 0 if found is None else found.partitions
 
@@ -231,7 +236,7 @@ def require_no_reader(deployed: DeployedQuery, registry: Registry, *, hint: str)
 
 
 def ranges_of(version: PastVersion, now: Planned, admin: Admin) -> tuple[Range, ...]:
-    """The offsets at which a rewound query resumes its input, as empty ranges for the batch log.
+    """The source offsets at which a rewound query resumes reading, each as a range that starts and ends there.
 
     Raises `InvalidInput` or `Unrecoverable` if later source records were deleted, or the topic was truncated or
     recreated.

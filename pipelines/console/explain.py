@@ -38,7 +38,7 @@ def _with_spark_plan(query: Query, pipeline: str, session: SparkSession) -> list
 
 
 def explain_rows(query: Query, pipeline: str) -> list[tuple[str, str]]:
-    """A query's plan as (property, value) rows."""
+    """The output of EXPLAIN for a query that only filters, projects or aggregates, as (property, value) rows."""
     tasks = f"{query.tasks} ({query.name}-0 …)" if query.tasks else "one for each source partition"
     rows = [
         ("query", query.name),
@@ -64,7 +64,7 @@ def explain_rows(query: Query, pipeline: str) -> list[tuple[str, str]]:
 
 
 def explain_flow(flow: Flow, pipeline: str) -> list[tuple[str, str]]:
-    """A flow's plan and its stages as (property, value) rows."""
+    """The output of EXPLAIN for a query planned as a tree of operators (a flow), as (property, value) rows."""
     query = flow.query
     rows = [("query", query.name)]
     rows += [("reads", f"topic {read.source.topic} as {read.source.name}") for read in flow.reads]

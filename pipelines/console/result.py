@@ -25,7 +25,7 @@ class Result:
     chunks: Iterator[list[tuple[Any, ...]]] | None = field(default=None, compare=False)
 
     def in_chunks(self, size: int = 1_000) -> Iterator[list[tuple[Any, ...]]]:
-        """The rows as they arrive for a push query, and otherwise `size` at a time."""
+        """Yield the result's rows in lists: as they arrive for a push query, and otherwise `size` at a time."""
         if self.chunks is not None:
             yield from self.chunks
             return
@@ -44,4 +44,4 @@ class Executor(Protocol):
         """
 
     def names(self) -> tuple[str, ...]:
-        """Streams, tables and query ids, for completion."""
+        """The names of the defined streams, tables and queries, for tab completion in the SQL shell."""

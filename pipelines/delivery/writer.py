@@ -1,4 +1,4 @@
-"""The sink that a script asks for."""
+"""The `writeStream` settings with which a PySpark script describes its sink."""
 
 from __future__ import annotations
 

@@ -65,12 +65,13 @@ class BatchDone:
 
 
 class Chain:
-    """One run of a query. To run it again after a stop, close this chain and make a new one.
+    """Runs the stages of one query in a thread. To run it again after a stop, close this object and make a new one.
 
-    stages: in their order. A runner of None means `runner_of(stage)`.
+    stages: (deployed stage, runner that computes its batches), in order. None means `services.runner_of(stage)`.
     on_done: called in the query's thread after each batch.
     requests: the query's backfill requests; only a SQL query with one stage takes them.
-    member: decides what a SQL query may read when, and where a run to the end of its input ends.
+    member: coordinates a SQL query with those that it depends on. It decides up to which offsets the query may read,
+        and where a run to the end of its input ends.
     """
 
     def __init__(
@@ -138,7 +139,8 @@ class Chain:
     def own(self, witness: Chain | None = None) -> None:
         """Fence earlier drivers and take ownership of every stage of the query.
 
-        `witness` is a query that this process took earlier; it must still be owned before each stage is taken.
+        `witness` is another query that this process already owns. If a newer driver has taken that one over, this
+        raises `Fenced` instead of taking the next stage.
         """
         if self.needs_spark:
             self._services.spark.ask()
@@ -162,7 +164,7 @@ class Chain:
             self._log.info("batch aborted", batch=self._first.batch)
 
     def _resume(self) -> bool:
-        """Finish an earlier driver's unfinished batch and report it. Returns whether there was one."""
+        """Finish the batch that an earlier driver left unfinished, and report it. Returns whether there was one."""
         started, runs = time.monotonic(), self._lockstep.resume(self._backfills)
         self._report(runs, started)
         return bool(runs)
@@ -172,7 +174,10 @@ class Chain:
         self._spawn(partial(self._follow, self._goal(until_end)))
 
     def resume_and_start(self, *, until_end: bool) -> None:
-        """Resume and then start the query, both in its own thread, because a sink may be unavailable for a long time."""
+        """In the query's own thread, finish any batch that an earlier driver left unfinished, and then run new batches.
+
+        The first step runs there too, because it may wait a long time for an unavailable sink.
+        """
 
         def work() -> None:
             self._resume()
@@ -279,7 +284,7 @@ class Chain:
     def _misses_partitions(self, ends: dict[int, int], due_ms: int) -> bool:
         """Before a trigger runs, look for new source partitions, and return whether any were found.
 
-        Their records would be late in a later trigger.
+        If they were first read in a later trigger, their records would be behind the watermark.
         """
         will_run = self._first.offset_tracker.left(ends) > 0 or self._lockstep.is_due(due_ms)
         return self._first.stage.has_triggers and will_run and self._find_partitions()
@@ -321,7 +326,7 @@ class Chain:
         return has_run
 
     def _backfill(self, started: float) -> bool:
-        """Run one step of a pending backfill. Returns whether there was one."""
+        """Run the next step of the query's pending backfill request. Returns False if no request is pending."""
         asked = None if self._backfills is None else self._backfills.requests.next()
         if self._backfills is None or asked is None:
             return False
@@ -331,9 +336,10 @@ class Chain:
         return True
 
     def _report(self, runs: list[StageRun], started: float) -> None:
-        """Log a finished batch and call `on_done` with its metrics.
+        """Log a finished batch and pass its metrics to the `on_done` callback.
 
-        After a restart `runs` may cover only the last stages, because the first ones had already finished the batch.
+        `runs` has one result per stage. After a restart it may lack the first stages, if they had already finished the
+        batch.
         """
         if not runs:
             return
@@ -377,7 +383,7 @@ class Chain:
 
     @property
     def is_in_trigger(self) -> bool:
-        """Whether the newest batch has left its trigger incomplete."""
+        """Whether a Structured Streaming trigger that is split into several batches still has batches to run."""
         return self._lockstep.is_in_trigger
 
     @property
@@ -397,7 +403,7 @@ class Chain:
 
     @property
     def needs_spark(self) -> bool:
-        """Whether every batch needs Spark."""
+        """Whether the query always needs Spark, because some stage cannot compute even small batches in the driver."""
         return not all(driver.batch_runner.may_be_small for driver in self.stages)
 
     def lags(self) -> dict[int, int]:
@@ -421,7 +427,7 @@ class Chain:
         return not self.following
 
     def warm_up(self) -> None:
-        """Let Spark compile the stages' jobs before the first batch that is not small."""
+        """Run the stages' Spark jobs on empty input, so that the first large batch does not wait for compilation."""
         for driver in self.stages:
             driver.batch_runner.warm_up()
 
@@ -453,7 +459,7 @@ class Chain:
             driver.batch_runner.cancel_at(address)
 
     def close(self) -> None:
-        """Close the stages' producers, threads and sinks. The tasks stay open on their servers."""
+        """Close the stages' Kafka producers, threads and sinks. The state stores stay open on the store servers."""
         for driver in self.stages:
             driver.close()
         for driver in self.stages:

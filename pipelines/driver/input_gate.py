@@ -1,10 +1,11 @@
-"""Decides up to which source offsets a group of dependent queries may read next.
+"""Decides up to which source offsets a group of queries that read each other's results may read next.
 
-Offsets are keyed by slot (input and partition), over the inputs of all members.
+Offsets are keyed by slot, a number for an input and partition, over the inputs of all queries in the group.
 
-1. Records wait until the upstream queries outside the group have finished what they had when the records were first seen.
-2. Records wait for a partition that is behind in event time, and with `max_input_idle_s` for an input that is.
-3. What remains is cut at one event time, if it is more than one round should take.
+1. A record waits until upstream queries outside the group have processed the input that they had when it was first
+    seen.
+2. It waits for a partition that is behind in event time and, with `max_input_idle_s`, for an input topic that is.
+3. If more records remain than one round (a batch of each query) should take, they are cut at one event time.
 """
 
 from __future__ import annotations
@@ -65,7 +66,10 @@ class InputGate:
         self.derived = self.internal
 
     def follow(self, graph: QueryGraph) -> None:
-        """Read from the graph of deployed queries which inputs other queries write, and which queries to await."""
+        """Read from the graph of deployed queries which of this query group's input topics other queries write.
+
+        Also note the upstream queries that must catch up before the group reads on.
+        """
         self.derived = frozenset(number for number, topic in enumerate(self._topics) if graph.writers(topic))
         awaited, pipeline = graph.awaited(self._group), self._group[0].pipeline
         if not any(node.first.aligns_time for node in self._group) and all(q.pipeline != pipeline for q in awaited):
@@ -75,7 +79,7 @@ class InputGate:
             self.wait.begin(awaited, self._topics)
 
     def ends(self, at: Offsets) -> dict[int, int]:
-        """Fetch the last stable offset of each input partition in `at`.
+        """Fetch the last stable offset of each input partition that is a key of `at`, the current read positions.
 
         They come from one request, so they are nearly simultaneous.
         """
@@ -84,9 +88,10 @@ class InputGate:
         return {slot: max(found[place], at[slot]) for slot, place in places.items()}
 
     def released(self, at: Offsets, ends: Offsets, size: int) -> dict[int, int]:
-        """Return the end offsets that may be read, without records that wait for upstream queries or lagging inputs.
+        """Return the source offsets up to which the queries may read now.
 
-        `size` is how many offsets the next batch or round should take.
+        Records that must wait for an upstream query, or for an input that is behind in event time, are left out. `size`
+        is how many offsets the next batch, or the next batches of all the queries together, should take.
         """
         if self._slots != len(at):
             self.sources.refresh_metadata()
@@ -125,7 +130,12 @@ class InputGate:
         return split_slot(slot)[0] in self.derived - self.internal
 
     def _aligned(self, at: Offsets, seen: dict[int, int], written: dict[int, int]) -> dict[int, int]:
-        """The end offsets to release: those `seen`, plus upstream results `written` since, up to the same event time."""
+        """Choose the end offsets that may be read once the upstream queries have caught up.
+
+        `seen` are the inputs' end offsets from before the wait, and `written` those of the upstream result topics after
+        it. Both are cut at a common event time, no later than just after the newest record in `seen`, unless records
+        have already been held back once or the backlog exceeds the batch limit.
+        """
         deferred, self._deferred = self._deferred, None
         if written.items() <= seen.items():
             return seen
@@ -164,9 +174,10 @@ class InputGate:
         return found
 
     def sized(self, at: Offsets, ends: Offsets, size: int) -> dict[int, int]:
-        """Lower the end offsets to one common event time, so that about `size` offsets remain to be read.
+        """Lower the end offsets to one common event time, so that about `size` offsets are read next.
 
-        The result is larger if the next time at which all inputs can be cut cleanly is later.
+        More are read if out-of-order records force a later time, since it must split every partition into earlier and
+        later records.
         """
         backlog = {slot: end - at[slot] for slot, end in ends.items() if end > at[slot]}
         if sum(backlog.values()) <= size:
@@ -194,7 +205,7 @@ class InputGate:
 
 
 def shifted(offsets: Offsets, inputs: int) -> dict[int, int]:
-    """Renumber offsets that are keyed by input and partition, adding `inputs` to each input's number."""
+    """Re-key offsets from (input number, partition) to (input number + `inputs`, partition)."""
     return {slot + slot_of(inputs, 0): offset for slot, offset in offsets.items()}
 
 

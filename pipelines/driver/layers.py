@@ -70,7 +70,10 @@ class GroupCoordinator:
         return next((each for rounds in self._rounds for each in rounds.members if each.node.name == query), None)
 
     def runner(self, deployed: DeployedQuery, services: Services) -> Runner | None:
-        """Return a runner that emits every change, if a stream joins with this stage's result table; otherwise None."""
+        """Return a special batch runner if a stream joins with this stage's result table; otherwise None.
+
+        That runner writes every change of the table, instead of the last one per key and batch.
+        """
         is_looked_up = deployed.stage.query in self._looked_up
         return services.runner_of(with_every_change(deployed.stage)) if is_looked_up else None
 
@@ -120,7 +123,10 @@ class GroupCoordinator:
             log.warning(warning, pipeline=self._name)
 
     def _keep_versions(self) -> None:
-        """Delay the compaction of derived tables that a stream looks up: it needs the version of each row's time."""
+        """Raise `min.compaction.lag.ms` on the topics of result tables that a stream joins with.
+
+        The join needs the table's row as of each stream record's time, which compaction could remove.
+        """
         tables = {topic for node in self._own for topic in node.lookups() if self._graph.writers(topic)}
         admin = Admin(self._settings.kafka_config())
         for topic in sorted(tables | {node.output for node in self._own if node.name in self._looked_up}):
@@ -147,7 +153,10 @@ class GroupCoordinator:
         return found
 
     def require_progress(self) -> None:
-        """For a run to the end of the input: raise `Unavailable` if it has waited too long for a query that is not running."""
+        """Raise `Unavailable` if a query has waited `upstream_wait_s` for an upstream query that is not running.
+
+        This is for runs that stop at the end of their input, which would otherwise wait forever.
+        """
         for rounds, blocker in self._blockers(min(_REPORTED_AFTER_S, self._settings.upstream_wait_s)):
             if blocker.query not in self._logged:
                 self._logged.add(blocker.query)

@@ -86,9 +86,10 @@ def expression_segment(
 def output_schema(
     schema: pa.Schema, columns: Sequence[Output], keep: Sequence[str] = (), passed: str = ""
 ) -> pa.Schema:
-    """The schema of a segment's rows: `keep`, `columns`, `passed` and `__error`.
+    """The output schema of a filter-and-compute step (a segment) whose input has `schema`.
 
-    A version 1 expression that has no type and needs Spark is listed with the null type.
+    It has the input columns in `keep`, the computed `columns`, the filter's result column if `passed` names one, and
+    `__error`. An untyped expression from an old (version 1) plan gets the null type if only Spark can evaluate it.
     """
     types = [
         arrow_type(name) if (name := _type_name(each)) else _arrow_type(_tree(each), schema) or pa.null()
@@ -117,7 +118,7 @@ def _tree(column: Output) -> Node:
 
 
 def _arrow_type(tree: Node, schema: pa.Schema) -> pa.DataType | None:
-    """The Arrow type of the tree's result, or None if the tree needs Spark."""
+    """The Arrow type of an expression's result, or None if only Spark can evaluate the expression."""
     try:
         return Evaluator([tree], schema).types[0]
     except Unsupported:
@@ -214,7 +215,10 @@ def _in_spark(
 
 
 def _reason(place: str, expression: str) -> str:
-    """Spark SQL for why the expression failed, if it did. Spark evaluates equal calls of a Python function once."""
+    """Build a Spark SQL expression that gives the error message for a row on which `expression` failed.
+
+    It repeats the expression's Python function calls to get their errors; Spark evaluates equal calls only once.
+    """
     tree = tree_of(expression)
     opening = string_literal(f"{failure_of(place)}: ")
     raised = [f"concat({opening}, {call.sql}.error)" for call in PythonCall.within(tree)]

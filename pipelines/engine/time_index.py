@@ -44,7 +44,10 @@ class Extent(NamedTuple):
 def find_extents(
     query: Query, session: SparkSession, parts: Sequence[Part], *, from_ms: int, to_ms: int
 ) -> list[Extent]:
-    """Run a Spark job that locates the records of a time range. Raises what Spark raises."""
+    """Run a Spark job that finds, for each hour or day in a time range, the source offsets that hold its records.
+
+    Spark's errors propagate.
+    """
     group = require_time_group(query)
     time = f"({group.expression or '`ROWTIME`'})"
     source = SourceRows(read_by(query), columns_read([group.expression]))
@@ -84,7 +87,7 @@ class _Bounds:
 class TimeIndex:
     """An index from hours or days of event time to the source offset ranges that hold their records.
 
-    `reach_ms` is the window size: rows that much later still belong to a key.
+    `reach_ms` is the query's window size: recomputing a time range also needs the records up to that long after it.
     """
 
     def __init__(self, reach_ms: int) -> None:
@@ -94,18 +97,18 @@ class TimeIndex:
         self._indexed_until: dict[int, int] = {}
 
     def missing(self, ranges: Sequence[Range]) -> tuple[Range, ...]:
-        """The parts of the ranges that are not indexed yet."""
+        """The parts of these source offset ranges that the event-time index does not cover yet."""
         rest = (replace(r, start=max(r.start, self._indexed_until.get(r.partition, 0))) for r in ranges)
         return tuple(r for r in rest if r.start < r.end)
 
     def is_beyond(self, ranges: Sequence[Range]) -> bool:
-        """Whether it has indexed offsets past the ranges' ends, as after a truncation of the topic."""
+        """Whether the event-time index covers offsets past the ends of these ranges, as after a topic truncation."""
         return any(self._indexed_until.get(r.partition, 0) > r.end for r in ranges)
 
     def add(self, ranges: Sequence[Range], extents: Iterable[Extent] | None) -> None:
         """Mark the offset ranges as indexed, and record which hours or days their records belong to (`extents`).
 
-        If `extents` is None their times are unknown, and every backfill slice reads them.
+        If `extents` is None their times are unknown, so every step of a backfill has to read these ranges.
         """
         self._indexed_until |= {r.partition: r.end for r in ranges}
         if extents is None:
@@ -116,9 +119,10 @@ class TimeIndex:
             known[new.partition] = new if old is None else new._replace(start=old.start, rows=old.rows + new.rows)
 
     def first_slice(self, *, from_ms: int, to_ms: int, limit: int) -> tuple[int, dict[int, tuple[int, int]]]:
-        """The end of the first slice of a time range, and the offsets it needs as (start, end) by partition.
+        """Choose how much of a time range the next backfill step recomputes.
 
-        A slice holds at least one hour or day that has records. It grows while it reads at most `limit` offsets.
+        Returns the step's end time, and the source offsets to read as (start, end) by partition. A step holds at least
+        one hour or day that has records. It grows while it reads at most `limit` offsets.
         """
         times = sorted(time_ms for time_ms in self._extents if from_ms <= time_ms < to_ms + self._reach_ms)
         own = [time_ms for time_ms in times if time_ms < to_ms]

@@ -23,7 +23,11 @@ from statestore.errors import InvalidConfig
 
 @dataclass(frozen=True)
 class KeyEncoder:
-    """Encodes keys. A key is null if any part is; with `null_parts`, only if all are; with `all_null`, never."""
+    """Serializes key columns to record keys.
+
+    A key is null if any of its columns is null. With `null_parts` it is null only if all are, and with `all_null`
+    never.
+    """
 
     codec: Codec
     null_parts: bool = False
@@ -50,7 +54,10 @@ class KeyEncoder:
         return self.codec.matches_spark
 
     def spark(self, expressions: Sequence[str]) -> str:
-        """Spark SQL that serializes the key as state stores hold it. Raises `InvalidConfig` if the format has none."""
+        """Build a Spark SQL expression that serializes the key columns to the bytes that state stores use as the key.
+
+        Raises `InvalidConfig` if Spark SQL cannot write the key's format.
+        """
         key = spark_expression(self.codec, expressions)
         if self.all_null or not expressions:
             return key
@@ -77,7 +84,7 @@ def key_encoder(query: Query) -> KeyEncoder:
 
 
 def value_encoder(query: Query) -> ValueEncoder:
-    """The encoder of a query's result values; it takes the columns of `outputs`."""
+    """The encoder that serializes a query's result columns (`query.outputs`) to Kafka record values."""
     return ValueEncoder(result_value_codec(query))
 
 
@@ -90,9 +97,9 @@ def spark_expression(codec: Codec, expressions: Sequence[str]) -> str:
 
 
 def source_keys(source: Source) -> Callable[[pa.BinaryArray], pa.BinaryArray]:
-    """Build a function that maps a table's record keys to the keys under which an aggregation stores the table's rows.
+    """Build a function that maps a table's Kafka record keys to the state store keys of its rows in an aggregation.
 
-    It is for queries that were deployed under the original planning rules (edition 0).
+    Only queries that were first deployed under the oldest version of the SQL planning rules (edition 0) use it.
     """
     return functools.partial(_source_keys, source)
 

@@ -1,4 +1,4 @@
-"""Warnings about declared types that do not match a schema."""
+"""Builds warnings about declared SQL column types that do not match the topic's schema."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from pipelines.plan.types import SqlType
 
 
 def mismatches(shapes: Sequence[Shape], type_: SqlType, path: str = "") -> Iterator[str]:
-    """Warnings for reading a value of one of these shapes as `type_`.
+    """Yield warnings about reading a value as the declared SQL type `type_`, if its schema type is one of `shapes`.
 
-    `path` names the value, and is empty for a whole record.
+    `path` names the column or nested field, and is empty for a whole record.
     """
     if type_.kind == "string" or any(shape.kind == ANY for shape in shapes):
         return
@@ -42,9 +42,9 @@ def mismatches(shapes: Sequence[Shape], type_: SqlType, path: str = "") -> Itera
 
 
 def _alternatives(shape: Shape, type_: SqlType) -> list[Shape]:
-    """The schema types that a declared type is checked against.
+    """The schema types against which the declared SQL type is checked: a union's branches, or else `shape` itself.
 
-    A union is one record of its branches if it is declared as such a STRUCT, and otherwise each of its branches.
+    If the SQL type is a STRUCT with fields named after the branches, the union counts as one record of its branches.
     """
     branches = shape.parts if shape.kind == UNION else {shape.aliases[0]: shape} if shape.aliases else {}
     if named := branch_fields(branches, type_):

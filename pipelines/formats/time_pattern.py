@@ -87,7 +87,7 @@ def for_spark(pattern: str, *, reads: bool) -> str:
 
 
 def names_day(pattern: str) -> bool:
-    """Whether the pattern has the name of the day of the week."""
+    """Whether a Java time pattern contains the name of the weekday (`E`)."""
     return any(token[0] == "E" for token in tokens(pattern))
 
 

@@ -21,7 +21,7 @@ Decoded = tuple[list[pa.Array], pa.StringArray]
 
 
 class BlockDecoder:
-    """Decodes blocks with one codec. The columns of a null or bad record are null."""
+    """Decodes an Arrow array of Kafka keys or values in one format to columns. Null or bad records give nulls."""
 
     def __init__(self, codec: Codec) -> None:
         self.codec = codec
@@ -65,7 +65,7 @@ class BlockDecoder:
 
 
 class BlockValues:
-    """Decodes the value columns of a source, which are `names`. A tombstone has the reason `NULL_VALUE`."""
+    """Decodes a source topic's record values to the columns in `names`. A tombstone gets the error `NULL_VALUE`."""
 
     def __init__(self, source: Source, *, version1: bool = False, used: frozenset[str] | None = None) -> None:
         self.names = [column.name for column in source.columns if not column.key]

@@ -58,7 +58,7 @@ _bearer = HTTPBearer(
 
 
 class ScheduleIn(BaseModel):
-    """A backfill schedule."""
+    """When a pipeline's backfill runs, and how far back it recomputes results."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -68,7 +68,7 @@ class ScheduleIn(BaseModel):
     queries: list[str] = Field([], description="tables to recompute; empty means all that are grouped by time")
 
     def parsed(self) -> BackfillSchedule:
-        """The validated schedule. Raises `InvalidInput`."""
+        """Validate this request body and convert it to a `BackfillSchedule`. Raises `InvalidInput`."""
         return parse_schedule(self.cron, self.lookback, self.timezone, self.queries)
 
 
@@ -82,7 +82,7 @@ class StatementIn(BaseModel):
     backfill_schedule: ScheduleIn | None = Field(None, description="backfill schedule of the deployed pipeline")
 
     def parsed(self) -> Statement:
-        """The statement in this request. Raises `InvalidInput` or `SqlError`."""
+        """Parse the SQL statement in this request, with any backfill schedule. Raises `InvalidInput` or `SqlError`."""
         statement = read_statement(self.statement, self.pipeline)
         if self.backfill_schedule is None:
             return statement
@@ -93,7 +93,7 @@ class StatementIn(BaseModel):
 
 
 class OutcomeOut(BaseModel):
-    """The outcome of a statement."""
+    """The response to a submitted statement: whether it changed anything, and where it is in the command log."""
 
     key: str = Field(
         description="The idempotency key. Use it to look up the outcome or to resend the statement safely."
@@ -139,7 +139,10 @@ class Service:
             self._ended.wait(FOLLOW_S)
 
     def poll(self) -> None:
-        """Poll the log once. An error is recorded for `readiness`, and cleared by the next successful poll."""
+        """Read and apply new commands from the metastore's command log, once.
+
+        An error is kept for the readiness check, and cleared by the next successful poll.
+        """
         try:
             if self._prepare:
                 self.metastore.prepare()
@@ -332,7 +335,7 @@ def _routes(service: Service) -> APIRouter:
 
 @contextmanager
 def _restored(service: Service) -> Iterator[None]:
-    """Reject the request, instead of blocking it, until the initial replay of the log has finished."""
+    """Raise `Unavailable`, instead of blocking the HTTP request, while the server still replays the command log."""
     if not service.restored:
         raise Unavailable(
             "server is still replaying the command log", error=service.error, hint="wait until /ready returns 200"

@@ -23,7 +23,10 @@ PART_BYTES = 512 * 1024
 
 
 def checkpoint_values(rows: Rows, head: Head, key: str) -> list[bytes]:
-    """Encode the rows as the record values of a checkpoint that continues the hash chain at `head`."""
+    """Encode all rows of the metastore's database as the Kafka record values of a checkpoint in the command log.
+
+    Each command includes the hash of the one before it; the first one here follows `head`, the log's last command.
+    """
     kept = replace(rows, commands=rows.commands[-COMMANDS_KEPT:])
     parts = list(_parts(kept))
     now = int(time.time() * 1000)
@@ -50,7 +53,10 @@ def checkpoint_values(rows: Rows, head: Head, key: str) -> list[bytes]:
 
 
 def _parts(rows: Rows) -> Iterator[list[list[Any]]]:
-    """Split the rows into lists of about `PART_BYTES`. Yields one empty list if there are no rows."""
+    """Split the metastore's database rows into lists of about `PART_BYTES` of JSON, one for each checkpoint record.
+
+    Yields one empty list if there are no rows.
+    """
     part: list[list[Any]] = []
     size = 0
     for row in rows.tagged():

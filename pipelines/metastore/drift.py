@@ -62,7 +62,10 @@ class Finding:
 
 
 def find_drift(metastore: Metastore, settings: Settings) -> list[Finding]:
-    """Return all current differences, without changing anything. Raises `Unavailable` if Kafka is unreachable."""
+    """Return the differences between the metastore's definitions and the actual topics, consumer groups and stores.
+
+    Changes nothing. Raises `Unavailable` if Kafka is unreachable.
+    """
     fault = metastore.refresh()
     if fault is not None:
         # With incomplete definitions, live resources would be reported as leftovers.
@@ -81,7 +84,7 @@ def find_drift(metastore: Metastore, settings: Settings) -> list[Finding]:
 
 
 def repair(findings: list[Finding]) -> list[Finding]:
-    """Apply the automatic repairs, and return the findings that were repaired. Idempotent."""
+    """Run the automatic repair of each drift finding that has one, and return those findings. Idempotent."""
     done = []
     for finding in findings:
         if finding.act is not None:
@@ -198,7 +201,10 @@ class _DriftChecker:
     def _state(
         self, pipeline: str, name: str, topic_id: str, partitions: int, settings: dict[str, str]
     ) -> Iterator[Finding]:
-        """Check a topic that holds a query's state, and so cannot be recreated."""
+        """Report if a query's state topic is missing, was recreated, or has the wrong partition count or settings.
+
+        A missing one is not repaired, because its state is lost.
+        """
         topic = self._admin.describe([name]).get(name)
         hint = f"its state is lost: drop {pipeline} and deploy it again to recompute everything"
         if topic is None:
@@ -209,7 +215,10 @@ class _DriftChecker:
             yield from self._shape(pipeline, topic, partitions, settings)
 
     def _plain(self, pipeline: str, name: str, partitions: int, settings: dict[str, str]) -> Iterator[Finding]:
-        """Check an output topic. Recreating it is safe: only its earlier records are lost."""
+        """Report if an output topic is missing, or has the wrong partition count or settings.
+
+        The repair recreates a missing one. That is safe: only its earlier records are lost.
+        """
         topic = self._admin.describe([name]).get(name)
         if topic is not None:
             yield from self._shape(pipeline, topic, partitions, settings)

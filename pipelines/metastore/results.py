@@ -1,7 +1,7 @@
-"""Completes newly parsed plans with properties of their result topics: partition counts, and other producers'
-conventions.
+"""Completes newly parsed query plans with facts about their existing result topics.
 
-A query that is already deployed keeps the values from its first deployment.
+The facts are the partition count, and how other producers write to the topic. A query that is already deployed keeps
+the values from its first deployment.
 """
 
 from __future__ import annotations
@@ -21,20 +21,24 @@ from pipelines.sql import Pipeline
 
 
 class ResultTopics(Protocol):
-    """Looks up the current properties of result topics."""
+    """Looks up a result topic's partition count, and how its existing producers write to it."""
 
     def partitions_of(self, topic: str) -> int:
         """The topic's number of partitions; 0 if there is no such topic."""
 
     def conventions_of(self, query: Query, target: Source) -> Conventions:
-        """How an INSERT INTO query has to write its target. Raises `InvalidInput` if it cannot."""
+        """The settings, such as the schema id, with which INSERT INTO matches the target topic's other producers.
+
+        Raises `InvalidInput` if it cannot match them.
+        """
 
 
 def plans_to_deploy(
     parsed: Pipeline, deployed: Sequence[Stage] = (), topics: ResultTopics | None = None
 ) -> list[Query | Stage]:
-    """The plans of all stages to deploy, sinks included, completed with their result topics' properties if `topics` is
-    given.
+    """Return the plans of all stages of a parsed pipeline, including its sinks, ready to deploy.
+
+    If `topics` is given, it supplies the result topics' partition counts and how their other producers write to them.
     """
     earlier = {query.name: query for query in map(result_query, deployed) if query is not None}
     plans: list[Query | Stage] = []

@@ -20,13 +20,16 @@ Filling = CreateAs | InsertSelect
 
 
 def script_of(statement: Filling, relations: list[Relation]) -> str:
-    """A script that creates the relations with their current definitions, and then runs the statement."""
+    """Build a SQL script that declares the given streams and tables as now defined, and then runs `statement`."""
     parts = [print_tree(created(relation)) for relation in relations]
     return ";\n".join([*parts, print_tree(statement)]) + ";\n"
 
 
 def created(relation: Relation) -> CreateSource:
-    """A CREATE statement that declares the relation over its existing topic, even if a query writes it."""
+    """Build the CREATE STREAM or CREATE TABLE statement that declares a stream or table over its existing topic.
+
+    It has no AS SELECT, even if a query writes that topic.
+    """
     key = "KEY" if relation.kind == STREAM else "PRIMARY KEY"
     columns = tuple(
         ColumnDef(_name(column.name), column.field, _type(parse_type(column.type)), key if column.key else "")

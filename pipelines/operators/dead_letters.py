@@ -51,9 +51,9 @@ class BadRows:
         self._reasons: list[str] = []
 
     def add(self, rows: pa.RecordBatch, reasons: list[str] | None = None) -> None:
-        """Add rows that are to become dead letters. They must have their source partition and offset.
+        """Add rows that are to become dead letters. They must have columns with their source partition and offset.
 
-        Without `reasons`, they must have `DEAD` or `ERROR`.
+        Without `reasons`, each needs its finished dead letter in the column `DEAD`, or its reason in `ERROR`.
         """
         if reasons is None:
             self._context.dead_letters(rows[DEAD].drop_null())

@@ -25,7 +25,10 @@ _GUESSES_MAX = 8
 
 
 def failure_of(call: Call, start: int, end: int, reason_of: ReasonOf) -> str | None:
-    """Why the call fails on these rows; None if it succeeds. An error that no row can have caused is raised."""
+    """Run `call` on the rows from `start` to `end`, and return the reason for its failure, or None if it succeeds.
+
+    An error that no row can have caused is raised.
+    """
     try:
         call(start, end)
     except Exception as error:
@@ -37,7 +40,10 @@ def failure_of(call: Call, start: int, end: int, reason_of: ReasonOf) -> str | N
 
 
 def likely_rows(rows: pa.Table, reason: str) -> list[int]:
-    """A guess at the rows that failed: those that hold the value which the error quotes, as parsing errors do."""
+    """Guess which rows caused an error: the positions of those that contain the value that its message quotes.
+
+    Parsing errors quote their input.
+    """
     quoted, found = _QUOTED.search(reason), set[int]()
     for column in rows.columns:
         if quoted and (pa.types.is_string(column.type) or pa.types.is_binary(column.type)):
@@ -47,7 +53,7 @@ def likely_rows(rows: pa.Table, reason: str) -> list[int]:
 
 
 def bisect_rows(count: int, call: Call, reason_of: ReasonOf, likely: Sequence[int] = ()) -> Iterator[tuple[int, str]]:
-    """The positions of the rows that fail alone, with the reasons, after a call on all `count` rows has failed.
+    """Bisect `count` rows on which `call` has failed, and yield (position, reason) for each row that fails alone.
 
     Every other row is in exactly one successful call, and those calls are made in row order. The input is first split
     around the `likely` rows, which changes only the number of calls.
@@ -76,8 +82,8 @@ def bisect_rows(count: int, call: Call, reason_of: ReasonOf, likely: Sequence[in
 class FailedRows:
     """The rows that one task has dropped from one batch because user code failed on them, as (reason, JSON) pairs.
 
-    has_source_records: the task is in a query's first stage. If an operator's input fails there, the error is raised, so
-    that the driver finds the source record, which can be replayed.
+    has_source_records: the task reads the query's source topics directly. A failure on an operator's input row is then
+        raised instead, so that the driver finds the source record and makes a dead letter that can be replayed.
     """
 
     reason_of: ReasonOf
@@ -101,7 +107,7 @@ def letter_without_record(reason: str, topic: str, time_ms: int, value: bytes | 
 
 
 def row_json(row: pa.RecordBatch) -> str:
-    """A batch of one row as a JSON object. A repeated column name gets a number."""
+    """Serialize a one-row record batch as a JSON object. A repeated column name gets a suffix: `a`, `a_2`."""
     fields: dict[str, Any] = {}
     for name, column in zip(row.schema.names, row.columns, strict=True):
         unique, number = name, 1

@@ -1,4 +1,4 @@
-"""Operators that pass rows on without a store. Each yields the first columns of its input, those of `schema`."""
+"""The pass-through and LIMIT operators. They need no state store, and keep only the input's leading columns."""
 
 from __future__ import annotations
 

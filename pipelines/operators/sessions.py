@@ -83,8 +83,9 @@ class RestoreSessions:
         return rows.take(order[touched]).set_column(session, field, windows), order[touched]
 
     def _evicted(self, merged: pa.Table, replaced: pa.BinaryArray, context: TaskContext) -> pa.RecordBatch:
-        """Delete and return the stored sessions that have closed. The `merged` ones that stay open go into the expiry
-        index.
+        """Delete and return the stored session windows that the watermark has closed.
+
+        This batch's sessions (`merged`) that stay open are added to the index of sessions by end time.
         """
         buffers, store, index = self.buffers, context.store(self.buffers.store), ExpiryIndex(context, self.index)
         _, keys, has_more = index.pop(buffers.watermarks.evict_us(context) + 1, self.evicted_max)
@@ -105,7 +106,7 @@ class RestoreSessions:
 
 @dataclass(frozen=True)
 class SaveSessions(SaveBuffers):
-    """Stores the merged aggregation buffers of session windows, and yields those that the output mode asks for.
+    """Stores the aggregation buffers of merged session windows, and emits them according to Spark's output mode.
 
     In complete mode it skips the stored sessions that this batch has merged into larger ones.
     """

@@ -33,9 +33,9 @@ _budget: ContextVar[_Budget | None] = ContextVar("planning_budget", default=None
 
 @contextmanager
 def work_budget(exhausted: Callable[[int], Exception]) -> Iterator[None]:
-    """Count the work of the block against `WORK_MAX`. A block within another shares the outer one's budget.
+    """Limit the SQL planner's work inside the `with` block to `WORK_MAX` units. Nested blocks share one budget.
 
-    `exhausted` makes the error to raise, given the offset of the text that used up the budget.
+    `exhausted` makes the error to raise, given the offset in the SQL text at which the budget ran out.
     """
     token = _budget.set(_budget.get() or _Budget(exhausted))
     try:
@@ -45,7 +45,11 @@ def work_budget(exhausted: Callable[[int], Exception]) -> Iterator[None]:
 
 
 def spend(work: int, at: int | None = None) -> None:
-    """Charge work for the text at offset `at`, by default the last one given. Free outside `work_budget`."""
+    """Subtract `work` units from the SQL planner's work budget, and raise the budget's error if it is used up.
+
+    `at` is the offset in the SQL text that the error points to, by default the last one given. Outside `work_budget`
+    this does nothing.
+    """
     budget = _budget.get()
     if budget is None:
         return
@@ -56,7 +60,7 @@ def spend(work: int, at: int | None = None) -> None:
 
 
 def metered(generate: Callable[_Arguments, str]) -> Callable[_Arguments, str]:
-    """Decorate a function so that each call spends planning budget for the length of the text that it returns."""
+    """Decorate a function that generates SQL, so that its result's length counts against the planner's work budget."""
 
     @wraps(generate)
     def charged(*arguments: _Arguments.args, **keywords: _Arguments.kwargs) -> str:

@@ -42,9 +42,9 @@ NONE_DEPLOYED, ALL_ORIGINAL = Editions(), Editions(others=0)
 
 
 def read_by(query: Query, source: Source | None = None) -> Source:
-    """Return the query's source, or `source` if given, with the query's version of the planning rules (`edition`) set.
+    """Return the query's source definition, or `source`, marked with the query's version of the SQL planning rules.
 
-    The decoder needs that version to read records as the query did when it was first deployed.
+    The decoder needs that version (`edition`) to read records as the query did when it was first deployed.
     """
     return replace(source or query.source, edition=query.edition)
 

@@ -1,4 +1,7 @@
-"""The external sink of a SQL stream or table: a query of one stage that reads the committed result topic."""
+"""Plans the delivery of a SQL stream or table to an external database or folder.
+
+The delivery is a separate query of one stage, which reads the committed records of the result topic.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +33,12 @@ class SinkPlan:
 
     @property
     def target(self) -> str:
-        """The sink and table, for messages."""
+        """The destination as `<sink name>.<table>`, for logs and error messages."""
         return f"{self.sink}.{self.table}"
 
 
 def sink_stage(query: str, plan: SinkPlan, *, on_error: str = "", interval_s: float | None = None) -> Stage:
-    """The stage that delivers the results of `query`."""
+    """Build the stage that copies the results of `query` from its result topic to an external sink."""
     name = f"{query}_sink"
     definition = {"sink": plan.sink, "table": plan.table, "is_table": plan.is_table}
     inputs = (StageInput(plan.source.topic, source=plan.source),)
@@ -43,7 +46,7 @@ def sink_stage(query: str, plan: SinkPlan, *, on_error: str = "", interval_s: fl
 
 
 def sink_plan(stage: Stage) -> SinkPlan | None:
-    """The external sink and table that a stage writes to, and its source; None if it is not a SQL sink stage."""
+    """Which topic a stage delivers to which external sink and table; None if it is not a SQL sink stage."""
     if stage.kind != SQL_SINK or not isinstance(stage.definition, dict) or stage.inputs[0].source is None:
         return None
     return SinkPlan(source=stage.inputs[0].source, **stage.definition)

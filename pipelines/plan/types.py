@@ -127,7 +127,7 @@ def parse_type(text: str) -> SqlType:
 
 
 def _parse(tokens: list[str]) -> SqlType:
-    """Take one type from the tokens, which are in reverse order."""
+    """Parse one SQL type, popping its tokens from the end of `tokens`, which are in reverse order."""
     kind = tokens.pop()
     if kind == "decimal" and tokens:
         _, precision, _, scale, _ = (tokens.pop() for _ in range(5))

@@ -1,8 +1,9 @@
-"""The clock of a script's stage, which moves watermarks as Structured Streaming does.
+"""Advances the watermarks of a PySpark script's query as Structured Streaming does.
 
 After each trigger, every `withWatermark` gives its largest event time less its delay. The least of those is the query's
-watermark for the next trigger. An operator evicts by the least watermark of its inputs, and drops rows by the one that
-it had in the trigger before. Each stage passes on the maxima and output watermarks of all stages up to itself.
+watermark for the next trigger. An operator evicts state by the least watermark of its inputs, and drops late rows by
+the watermark that it had in the trigger before. Each stage passes the largest event times and the operators' output
+watermarks, its own and those of earlier stages, to the next stage.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ def output_name(position: int) -> str:
 
 @dataclass(frozen=True)
 class TimedOperator:
-    """An operator with a watermark on its input.
+    """A stateful operator of a PySpark script whose input has a watermark.
 
-    sources: `USED` for input that comes from a `withWatermark`, an `output_name` for input from another operator.
-    delayed: its output watermark, from the one by which it evicts.
-    evicts: whether it needs a batch when the watermark advances.
+    sources: the names of its input watermarks: `USED` for the query's own, or an upstream operator's `output_name`.
+    delayed: computes its output watermark from the watermark by which it evicts state.
+    evicts: whether a batch must run when the watermark advances, even without input.
     """
 
     watermarks: Watermarks
@@ -47,10 +48,10 @@ class TimedOperator:
 
 @dataclass(frozen=True)
 class WatermarkClock(Clock):
-    """Computes the watermarks of a script's stage.
+    """Computes the watermarks of one stage of a PySpark script's query.
 
-    `delays_ms` are the watermark delays of this stage and those before it, by `maximum_name`. `choose` combines several
-    watermarks: `min`, unless the script says `max`.
+    `delays_ms` has the delay of each `withWatermark` in this stage and earlier ones, keyed by `maximum_name`. `choose`
+    combines several watermarks: `min`, unless the script sets Spark's multiple watermark policy to `max`.
     """
 
     delays_ms: Mapping[str, int]

@@ -97,22 +97,22 @@ class BatchSizer:
         return max(1, int(max_offsets))
 
     def is_guess(self, offsets: int) -> bool:
-        """Whether the record size is unknown and this many offsets could exceed the byte limit."""
+        """Whether the record size is still unknown, and a batch of this many offsets could exceed the byte limit."""
         return self._record_bytes is None and offsets * _MAX_RECORD_BYTES > self._limits.bytes
 
     def bytes_of(self, offsets: int) -> float:
-        """The estimated value bytes of this many offsets; 0 if the record size is unknown."""
+        """Estimate the bytes of record values in a batch of this many offsets; 0 if the record size is unknown."""
         return offsets * (self._record_bytes or 0)
 
     def expect(self, record_bytes: float | None) -> None:
-        """Use a sampled value size until a batch measures one, unless earlier batches showed a larger size.
+        """Set the record value size used for batch sizing from a sample, until a finished batch gives a measured one.
 
-        None stands for the broker's maximum record size.
+        A larger size that earlier batches showed takes precedence. None stands for the broker's maximum record size.
         """
         self._record_bytes = _MAX_RECORD_BYTES if record_bytes is None else max(record_bytes, self._observed_bytes)
 
     def lower_limit(self, offsets: int) -> None:
-        """Lower the limit, and if necessary the minimum size, to `offsets` after a batch had to be shortened."""
+        """Cap the batch size limit and the minimum batch size at `offsets`, after a batch had to be shortened."""
         self._records = min(self._records, offsets)
         self._min_records = min(self._min_records, offsets)
 
@@ -142,9 +142,9 @@ class BatchSizer:
         return min(backlog_s / _CATCH_UP_DIVISOR, self._limits.catch_up_s)
 
     def _wanted(self, offsets: int, seconds: float, goal_s: float, left: int) -> float:
-        """Return the batch size that the fitted duration model predicts for `goal_s` seconds.
+        """Estimate how many offsets a batch can process in `goal_s` seconds, from recent batches' sizes and durations.
 
-        Without a fit yet, return a larger or smaller size, to get the data for one.
+        While those are too few or too alike for an estimate, return a larger or smaller size, to get the data for one.
         """
         sizes, times = zip(*self._seen, strict=True)
         if max(sizes) >= _SPREAD * min(sizes):
@@ -165,7 +165,7 @@ class BatchSizer:
 
 
 def batch_sizer_of(stage: Stage, settings: Settings) -> BatchSizer:
-    """The batch sizer for a stage, with the limits from its plan and the settings."""
+    """Create the `BatchSizer` that limits a stage's batches by records, bytes and duration."""
     own_limit = 0 if stage.has_triggers else stage.max_records
     records = min(settings.max_records_per_batch, own_limit or settings.max_records_per_batch)
     plan = sql_plan_of(stage)

@@ -20,13 +20,13 @@ _MAX_BYTES_OF_BROKERS = 1_048_588
 
 
 def resolved_stage(stage: Stage, admin: Admin) -> Stage:
-    """The stage with everything filled in that depends on its topics."""
+    """Return the stage with the fields that depend on Kafka filled in: start offsets and partition counts."""
     query = single_query(stage)
     return _started(stage, admin) if query is None else stage_of(resolved(query, admin))
 
 
 def resolved(query: Query, admin: Admin) -> Query:
-    """The plan with its start offsets and, if it is stateless, one task per source partition.
+    """Fill in a query plan's start offsets from Kafka and, if it is stateless, one task per source partition.
 
     A stateless query's result gets as many partitions, unless the plan sets a number or the topic exists already, as
     with INSERT INTO. Raises `InvalidConfig` if the source does not exist.
@@ -49,7 +49,10 @@ def resolved(query: Query, admin: Admin) -> Query:
 
 
 def resolved_as(query: Query, deployed: Query) -> Query:
-    """The plan with its unresolved fields copied from the deployed plan, so that the two can be compared."""
+    """Copy the fields that deployment fills in, such as start offsets, from the deployed query plan to a new one.
+
+    The two can then be compared.
+    """
     # A plan from before `on_late` existed keeps dropping late records.
     query = replace(query, start_offsets=deployed.start_offsets, on_late=deployed.on_late and query.on_late)
     query = replace(query, changes_topic=deployed.changes_topic)
@@ -60,20 +63,26 @@ def resolved_as(query: Query, deployed: Query) -> Query:
 
 
 def resolved_like(plan: Query | Stage, deployed: Stage | None) -> Stage:
-    """The plan as a stage, with the unresolved fields of a single query copied from the deployed one."""
+    """Convert a new plan to a `Stage` that can be compared with the deployed one.
+
+    If both are single-stage SQL queries, the fields that deployment fills in, such as start offsets, are copied over.
+    """
     stage = stage_of(plan)
     new, old = single_query(stage), None if deployed is None else single_query(deployed)
     return stage if new is None or old is None else stage_of(resolved_as(new, old))
 
 
 def is_same_query(stage: Stage, deployed: Stage) -> bool:
-    """Whether both stages are single-stage SQL queries, and their plans are equivalent according to `same_plan`."""
+    """Whether a newly planned stage and a deployed one are both single-stage SQL queries, and have equivalent plans."""
     new, old = single_query(stage), single_query(deployed)
     return new is not None and old is not None and same_plan(new, old)
 
 
 def is_deployed_as(plan: Query | Stage, deployed: Stage) -> bool:
-    """Whether a newly planned query or stage is the deployed one."""
+    """Whether a newly planned query or stage equals the deployed one, apart from what deployment fills in.
+
+    Start offsets are an example.
+    """
     stage = with_layouts_of(deployed, stage_of(plan))
     if single_query(stage) is not None:
         return is_same_query(resolved_like(stage, deployed), deployed)

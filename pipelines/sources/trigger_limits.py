@@ -39,9 +39,10 @@ class TriggerLimits:
         self._taken_at = [-math.inf] * len(self._limits)
 
     def ends(self, positions: Mapping[int, int], available: Mapping[int, int], *, waits: bool) -> dict[int, int]:
-        """Return the end offsets of a trigger that starts at `positions`.
+        """Return the end offsets of a trigger that starts at `positions`, within `maxOffsetsPerTrigger`.
 
-        Unless it `waits`, `min_offsets` is ignored.
+        With `waits`, a source that has fewer than `minOffsetsPerTrigger` new offsets gives none until its delay is
+        over.
         """
         ends, now = {slot: max(at, available.get(slot, at)) for slot, at in positions.items()}, self._clock()
         for number, limit in enumerate(self._limits):

@@ -1,4 +1,4 @@
-"""Reads the files of a test case."""
+"""Reads the text files that make up a user's pipeline test."""
 
 from __future__ import annotations
 

@@ -183,7 +183,7 @@ class Admin(AdminRequester):
         return not self._try_create([_with_settings(topic, settings)], validate_only=True)
 
     def _try_create(self, topics: list[NewTopic], *, validate_only: bool = False) -> dict[str, str]:
-        """Create the topics, and return the broker's error for each one whose settings it rejects."""
+        """Create the topics, and return the error message by topic for those whose settings the broker rejects."""
         timeout, refused = self._config.request_timeout_s, {}
         futures = self._admin.create_topics(topics, request_timeout=timeout, validate_only=validate_only)
         for name, future in futures.items():

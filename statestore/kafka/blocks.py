@@ -215,7 +215,10 @@ class _Range:
         self._consumer.assign(self._topic, self._partition, self._next)
 
     def _consumed(self, limit: int) -> Iterator[Records]:
-        """Poll once and yield the records within the range. Advances the position, and detects the range's end."""
+        """Poll the consumer once, and yield the records that lie within the offset range being read.
+
+        Advances the read position, and notes when the range's end is reached.
+        """
         for found in self._consumer.consume(limit, _WAIT_S):
             if self._ended:
                 return

@@ -125,7 +125,7 @@ class TransactionalProducer:
 
     @property
     def _producer(self) -> ck.Producer:
-        """The underlying client. Raises `ProducerFatal` after `close`."""
+        """The confluent-kafka `Producer`. Raises `ProducerFatal` after `close`."""
         if self._client is None:
             raise ProducerFatal("producer is closed", transactional_id=self.transactional_id)
         return self._client

@@ -37,7 +37,10 @@ class LoggedVersion(NamedTuple):
 
 
 class VersionLog(Kind):
-    """A store without data of its own: it tracks the history changelog's offset and restores into the store `owner`."""
+    """Writes a versioned store's second changelog, of old versions, and restores them into that store (`owner`).
+
+    It acts as a store so that the changelog's offset is tracked, but holds no data of its own.
+    """
 
     layout: ClassVar[str] = "version-log/1"
 

@@ -35,13 +35,13 @@ class Query(ABC, Generic[R]):
     kinds: ClassVar[tuple[type, ...]]
 
     def answered_by(self, store: Any) -> bool:
-        """Whether the store supports this query."""
+        """Whether the state store is of a type that can answer this interactive query."""
         inner = store.store if isinstance(store, TypedStore) else store
         return isinstance(inner, self.kinds)
 
     @abstractmethod
     def ask(self, store: Any, isolation: Isolation) -> R:
-        """Run the query on a store that supports it."""
+        """Run this interactive query on a state store of a type that supports it, and return the result."""
 
 
 def _plain(value: Any) -> Any:
@@ -252,11 +252,11 @@ class MultiVersionedKeyQuery(Query[Iterator[VersionedRecord[V]]], Generic[K, V])
         return cls(key)
 
     def from_time(self, from_ms: int | None) -> Self:
-        """Leave out the versions that had ended by this time."""
+        """A copy of the query that leaves out the key's versions whose validity had ended by `from_ms`."""
         return replace(self, from_ms=from_ms)
 
     def to_time(self, to_ms: int | None) -> Self:
-        """Leave out the versions that start after this time."""
+        """A copy of the query that leaves out the key's versions whose timestamp is after `to_ms`."""
         return replace(self, to_ms=to_ms)
 
     def with_ascending_timestamps(self) -> Self:

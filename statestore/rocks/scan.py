@@ -40,7 +40,10 @@ def stop_at_bound(
 def _beyond(
     lower: bytes | None, upper: bytes | None, *, upper_inclusive: bool, reverse: bool
 ) -> Callable[[Entry], bool] | None:
-    """A predicate for entries past the bound at which the iteration ends, or None if it is unbounded."""
+    """Build a predicate that is true for entries past a scan's end: above `upper`, or below `lower` in reverse.
+
+    None if that end is unbounded.
+    """
     if reverse:
         return None if lower is None else lambda entry: entry[0] < lower
     if upper is None:
@@ -81,7 +84,7 @@ class Scan:
             yield entries
 
     def read(self, limit: int) -> list[Entry]:
-        """The next `limit` entries or fewer. Empty at the end."""
+        """Read up to `limit` more (key, value) entries from the RocksDB iterator. Empty at the end."""
         with self._lock:
             if self._items is None or self._source is None:
                 raise InvalidStateStore("store was closed under an iterator", folder=self.folder)

@@ -58,9 +58,10 @@ class StagedAttempt:
         return self.changes, self.expired, self.outputs, self.addressed, self.dead
 
     def add(self, rows: pa.RecordBatch) -> None:
-        """Stage one Arrow batch of rows (`SCHEMA` or `ADDRESSED`).
+        """Buffer an Arrow batch of state changes, output records and dead letters until the task commits.
 
-        Raises `InvalidInput` for a malformed dead letter.
+        The rows have the schema `SCHEMA`, or `ADDRESSED` if they name their own topic. Raises `InvalidInput` for a
+        malformed dead letter.
         """
         with self._lock:
             self.rows += len(rows)
@@ -125,11 +126,11 @@ class StagedAttempt:
         self._spill_if_full(tombstones.nbytes)
 
     def keep(self, live: KeyFilter) -> None:
-        """Drop the state changes of keys for which `live` is false. Their output records are still sent."""
+        """At commit, skip the state changes of keys for which `live` is false. Their output records are still sent."""
         self._live = live
 
     def live_changes(self) -> Iterator[pa.RecordBatch]:
-        """The state changes that pass the filter given to `keep`, in order, as non-empty Arrow batches."""
+        """Yield the buffered state changes in order, as non-empty Arrow batches, without keys that `keep` excluded."""
         for rows in self.changes:
             kept = None if self._live is None else self._live(rows.column(0))
             if kept is None or kept.all():
@@ -144,27 +145,30 @@ class StagedAttempt:
 
     @property
     def is_empty(self) -> bool:
-        """Whether committing this attempt would change nothing."""
+        """Whether this attempt of a batch has no rows, operator counters or stream time to commit."""
         return not self.rows and not self.notes and self.order is None
 
     @property
     def changed_rows(self) -> int:
-        """The number of state changes or of results, whichever is larger."""
+        """The number of buffered state changes or of buffered output records, whichever is larger."""
         return max(self.changes.rows, self.outputs.rows + self.addressed.rows)
 
 
 class OpenAttempts:
-    """A task's attempts that workers are still sending. Each part of an attempt has its own stream. Not thread-safe."""
+    """Tracks the attempts of a batch whose rows Spark workers are still sending to one task. Not thread-safe.
+
+    An attempt's rows arrive in parts, each on its own write stream.
+    """
 
     def __init__(self) -> None:
         self._attempts: dict[tuple[int, int], StagedAttempt] = {}
 
     def join(self, new: StagedAttempt, part: int) -> StagedAttempt:
-        """Register one write stream ("part") of an attempt, and return the open attempt with the batch and attempt
-        number of `new`, or else `new`.
+        """Register a worker's write stream (`part`) for a batch attempt, and return the attempt to add its rows to.
 
-        Attempt numbers restart with a new JVM. A part that starts twice therefore belongs to a different attempt, which
-        replaces the first. Merging the two would count rows twice.
+        That is the open attempt with the same batch and attempt number as `new`, or else `new`. Attempt numbers restart
+        with a new JVM. A part that starts twice therefore belongs to a different attempt, which replaces the first.
+        Merging the two would count rows twice.
         """
         key = (new.batch, new.attempt)
         staged = self._attempts.pop(key, new)
@@ -177,7 +181,7 @@ class OpenAttempts:
         return staged
 
     def remove(self, staged: StagedAttempt) -> bool:
-        """Remove an attempt from the open ones. Returns False if it had already been replaced or dropped."""
+        """Stop tracking a batch attempt as still receiving rows. False if it had already been replaced or dropped."""
         key = (staged.batch, staged.attempt)
         if self._attempts.get(key) is not staged:
             return False
@@ -185,5 +189,5 @@ class OpenAttempts:
         return True
 
     def clear(self) -> None:
-        """Forget all attempts, when the store's version changes."""
+        """Forget all batch attempts that are still receiving rows. Called when the store's version changes."""
         self._attempts.clear()

@@ -49,7 +49,7 @@ _PATTERNS = [(re.compile(_CONTEXT + pattern, re.DOTALL), reword) for pattern, re
 
 
 def readable_reason(reason: str) -> str:
-    """The reason as users see it. One without a Python error text is returned unchanged."""
+    """Reword the Python error text in a dead letter's reason in plain English. Other reasons are returned unchanged."""
     for pattern, reword in _PATTERNS:
         if match := pattern.fullmatch(reason):
             context, *details = match.groups()

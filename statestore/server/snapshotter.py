@@ -33,7 +33,10 @@ _RETRY_DELAY_S = 30.0
 
 @dataclass
 class _LatestSnapshot:
-    """One task's latest snapshot. `at_s` is by the snapshotter's clock, and `batch` is -1 if there is no snapshot."""
+    """What the snapshot scheduler knows about one task's latest snapshot.
+
+    `at_s` is its time on the scheduler's monotonic clock, and `batch` is -1 if there is no snapshot.
+    """
 
     batch: int
     offset: int
@@ -154,9 +157,10 @@ class Snapshotter:
             self._take(task, latest)
 
     def _look_up(self, task: Task) -> _LatestSnapshot:
-        """The task's latest snapshot.
+        """Return the batch, changelog offset and time of the task's latest snapshot.
 
-        It is read from storage at first, so the interval carries over from other servers.
+        The first call reads them from object storage, so the snapshot interval carries over when a task changes
+        servers.
         """
         with self._lookup_lock:
             return self._look_up_locked(task)
@@ -222,7 +226,7 @@ class Snapshotter:
 
 
 def copy_folder(task: Task) -> Path:
-    """The directory of a task's copy during upload.
+    """The local directory that holds a hard-linked copy of a task's RocksDB while a snapshot uploads it.
 
     It is next to the store, because hard links need one file system.
     """

@@ -152,9 +152,9 @@ def _manifests(repository: Repository) -> list[Manifest]:
 def _split(
     manifests: list[Manifest], present: set[str | None], config: SnapshotConfig, now_s: float, *, dropped: bool
 ) -> tuple[list[Manifest], list[Manifest]]:
-    """Split `manifests`, newest first, into (kept, expired).
+    """Split a task's snapshot manifests, given newest first, into (kept, expired).
 
-    Only snapshots with all their files count towards `keep`.
+    Only snapshots with all their files count towards `config.keep`, the number of snapshots to keep.
     """
     kept: list[Manifest] = []
     expired: list[Manifest] = []
@@ -180,7 +180,10 @@ def _is_garbage(
 
 
 def _is_still_old(repository: Repository, file: ObjectInfo, config: SnapshotConfig, now_s: float) -> bool:
-    """Check the file's age again with a HEAD request: a snapshot may have refreshed it, or the listing may be stale."""
+    """Whether a snapshot data file still exists and is old enough to delete, according to a new HEAD request.
+
+    A snapshot may have refreshed the file since it was listed, or the listing may be stale.
+    """
     now = repository.objects.head(file.key)
     return now is not None and now_s - now.modified_at_s >= config.minimum_age_s
 

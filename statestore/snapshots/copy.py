@@ -17,9 +17,9 @@ _NUMBERS_MAX = 200_000
 
 
 class _EncodedStep(NamedTuple):
-    """One batch's entry in a task's history, encoded as JSON.
+    """One committed batch's entry in the batch history that a task keeps for its next snapshot, encoded as JSON.
 
-    `numbers` is its weight towards the history's size limit.
+    `numbers` is roughly how many integers it holds, which counts towards the history's size limit.
     """
 
     batch: int
@@ -38,7 +38,7 @@ class BatchHistory:
         self._numbers = 0
 
     def begin(self, position: CommitRecord | None, checkpoint: Checkpoint | None) -> None:
-        """Restart the history when the task is opened, unless it already ends at the last commit, `position`.
+        """When a task is opened, restart its history of batches at its last commit (`position`), unless it ends there.
 
         Another owner may have committed batches meanwhile, and the history must have no gaps.
         """
@@ -50,7 +50,7 @@ class BatchHistory:
             self._append(position, checkpoint.written_at_ms)
 
     def add(self, position: CommitRecord) -> None:
-        """Record a batch that was just applied."""
+        """Append a batch that the store just applied to the task's history of batches since its last snapshot."""
         self._append(position, now_ms())
 
     def _append(self, position: CommitRecord, at_ms: int) -> None:
@@ -85,7 +85,7 @@ def draft_manifest(
     checkpoint: Checkpoint,
     steps: tuple[HistoryEntry, ...],
 ) -> Manifest:
-    """The manifest of a version that was just copied, without its files and write id."""
+    """Build a snapshot's manifest for a store just copied for upload. Its files and write id are left empty."""
     return Manifest(
         pipeline=spec.pipeline,
         query=spec.query,

@@ -57,7 +57,7 @@ class HistoryEntry:
     notes: dict[str, int] | None = None
 
     def encode(self) -> bytes:
-        """The entry's JSON, which takes about a seventh of the object's memory."""
+        """Encode this batch history entry as JSON, which takes about a seventh of the object's memory."""
         return _json(self)
 
     @classmethod
@@ -95,7 +95,7 @@ class Manifest:
 
     @property
     def total_bytes(self) -> int:
-        """The size of all files, including those shared with other snapshots."""
+        """The total size of the snapshot's files, including those shared with other snapshots."""
         return sum(file.bytes for file in self.files)
 
     def encode(self) -> bytes:
@@ -104,7 +104,7 @@ class Manifest:
 
 
 def checksums_compatible(one: str | None, other: str | None) -> bool:
-    """Whether two checksums may belong to the same version. An unknown checksum (None) matches any."""
+    """Whether two checksums of a task's stores are equal, or either is unknown (None)."""
     return one is None or other is None or one == other
 
 

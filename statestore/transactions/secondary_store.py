@@ -134,7 +134,7 @@ class SecondaryStoreTransaction(Transaction):
     # Reading.
 
     def _read_consistently(self, read: Callable[[Database | View], T]) -> T:
-        """Run `read` on the committed data, and retry it if the version changed meanwhile."""
+        """Run `read` on the committed database, and retry it if a concurrent commit switched versions meanwhile."""
         while True:
             generation = self._generation
             result = read(self._view or self.base)

@@ -93,7 +93,10 @@ def _bucket_name(number: int) -> str:
 
 
 def _bucket_numbers(keys: pa.Table) -> pa.Int8Array:
-    """CRC-32 of the key's values as text, joined by NUL. Times are numbers here."""
+    """For each key, the number of the Parquet file that holds it: the key's CRC-32 modulo the number of files.
+
+    The CRC is over the key's values as text, joined by NUL. Times are given as numbers.
+    """
     rows = zip(*(column.to_pylist() for column in keys.columns), strict=True)
     texts = ("\0".join(value.hex() if isinstance(value, bytes) else str(value) for value in row) for row in rows)
     return pa.array([zlib.crc32(text.encode()) % _BUCKETS for text in texts], pa.int8())

@@ -47,7 +47,7 @@ _NOTE_BYTES = 4096
 
 
 class KafkaTarget(FrameTarget):
-    """A write to one topic, or to the topics that its rows name."""
+    """An exactly-once Kafka write from a `foreachBatch` function, to one topic or to each row's `topic` column."""
 
     guarantee = Guarantee(EXACTLY_ONCE, "the records and the batch id are committed in one Kafka transaction")
 
@@ -195,8 +195,9 @@ def _producer(config: KafkaConfig, name: str) -> TransactionalProducer | str:
 
 
 def _records(write: Write, frame: DataFrame) -> DataFrame | None:
-    """The DataFrame cast to the columns of Spark's Kafka writer, in a fixed order; None if Spark would reject the
-    frame.
+    """Cast a DataFrame to the columns that Spark's Kafka sink takes, in a fixed order.
+
+    Returns None if Spark would reject it: a required column is missing, or a column has the wrong type.
     """
     types = {name.lower(): kind for name, kind in frame.dtypes}
     topic = write.option("topic").strip()
@@ -213,7 +214,7 @@ def _records(write: Write, frame: DataFrame) -> DataFrame | None:
 
 
 def _config(write: Write, call: Call) -> KafkaConfig | None:
-    """The write's connection settings for librdkafka; None if they cannot be translated."""
+    """Translate the `kafka.*` options of a DataFrame write to librdkafka settings; None if that is not possible."""
     prefix = "kafka."
     java = {name.lower()[len(prefix) :]: v for name, v in write.options.items() if name.lower().startswith(prefix)}
     servers = java.get("bootstrap.servers", "")

@@ -1,8 +1,8 @@
-"""Decides which appends to skip in one call of a `foreachBatch` function.
+"""Decides which appends of a `foreachBatch` function to skip when a batch is retried, to avoid duplicate rows.
 
-A destination records the appends of a batch in numbered slots, each with the fingerprint of its rows. A replay skips an
-append only if a slot has that fingerprint and the target shows that those rows are unchanged. Each slot lets one append
-be skipped.
+A destination (table, folder or topic) keeps a numbered record ("slot") of each append of a batch, with a fingerprint of
+its rows. A retry skips an append only if a slot has the same fingerprint and the destination shows that those rows are
+unchanged. Each slot lets one append be skipped.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ _SHARED_VALUES = "its random values are also written to another target, which mu
 class _Destination:
     """One table, folder or topic that a call of the `foreachBatch` function appends to.
 
-    `earlier` are the appends of this batch that were found in its slots. `unmatched` counts new appends that matched
-    none of them.
+    `earlier` are the appends that earlier attempts of this batch committed there. `unmatched` counts this attempt's
+    appends that matched none of them.
     """
 
     kind: str
@@ -64,7 +64,10 @@ class Appends:
         self._written: list[_Append] = []
 
     def make(self, kind: str, name: str, shown: str, target: Target) -> bool:
-        """Make the append or skip it. Returns whether it was skipped; the target must then stay open until `close`."""
+        """Append the rows to the destination, unless an earlier attempt of this batch committed the same rows there.
+
+        Returns whether the append was skipped; `target` must then stay open until `close`.
+        """
         destination = self._destinations.setdefault((kind, name, target.location), _Destination(kind, name, shown))
         self._read_slots(destination, target)
         same = [each for each in self._unclaimed(destination) if each.fingerprint in (None, target.fingerprint)]
@@ -87,8 +90,10 @@ class Appends:
         return False
 
     def before_write(self, generators: Callable[[], set[str]], destination: _Destination | None = None) -> None:
-        """Write the skipped appends after all if they share random values with the next write, which may use those as
-        foreign keys.
+        """Before a write, carry out any skipped append that shares randomly generated values with it.
+
+        The append was skipped because an earlier attempt committed it. But the write may use this attempt's random
+        values as foreign keys.
         """
         for each in list(self._skipped):
             if each in self._skipped and _share_values(each, destination, generators):
@@ -102,10 +107,10 @@ class Appends:
                 self._repeated(each.destination, _SHARED_VALUES)
 
     def undone(self) -> list[str]:
-        """The destinations in which the rows of a skipped append were deleted or updated later in this call, where new
-        rows might have survived.
+        """Name the destinations where the `foreachBatch` function deleted or updated the rows of a skipped append.
 
-        This happens if a function appends, and then deletes whatever was there before it began.
+        The append was skipped because an earlier attempt committed it; newly written rows might have survived. This
+        happens if a function appends, and then deletes whatever was there before it began.
         """
         return [
             each.destination.shown
@@ -117,8 +122,10 @@ class Appends:
         ]
 
     def close(self) -> None:
-        """Report possible duplicates: new appends to a destination that also has unmatched appends of an earlier
-        attempt.
+        """Report possible duplicates at the end of a `foreachBatch` call.
+
+        They are possible where this attempt of the batch appended new rows to a destination, and an earlier attempt had
+        appended other rows there that this one did not produce again.
         """
         for destination in self._destinations.values():
             for _ in range(min(destination.unmatched, len(self._unclaimed(destination)))):
@@ -152,7 +159,10 @@ class Appends:
 
 
 def _mark(destination: _Destination, committed: Committed) -> object:
-    """The identity of a committed append. Its token is preferred, because two URLs can lead to one ledger."""
+    """A key that identifies a committed append: the token stored with it, or else its destination and write id.
+
+    The token is preferred, because two URLs can lead to the same record of committed appends.
+    """
     return committed.token or (destination, committed.write_id)
 
 

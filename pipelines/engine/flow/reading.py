@@ -1,4 +1,4 @@
-"""Decodes a topic to the rows of a flow."""
+"""Decodes a source topic's records to input rows for a SQL query that is planned as a tree of operators (a flow)."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from statestore.log.batch_log import slot_of
 
 @dataclass(frozen=True)
 class FlowSource:
-    """Decodes the source topic that is input `number` of a SQL flow's first stage.
+    """Decodes one source topic of a SQL query that is planned as a tree of operators (a flow).
 
-    `identity` names a table's primary key columns, and is empty for a stream.
-
-    reports: false where another branch reads the same source and writes its dead letters.
+    number: the topic's position among the inputs of the query's first stage.
+    identity: a table's primary key columns; empty for a stream.
+    reports: whether it writes dead letters. False if another branch of the tree reads the same topic and does that.
     """
 
     rows: SourceRows

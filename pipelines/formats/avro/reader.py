@@ -42,7 +42,10 @@ _PLAIN = {"boolean": scanner.BOOLEAN, "float": scanner.FLOAT, "double": scanner.
 
 
 def reader_of(schema: Parsed, layout: Layout, types: Sequence[SqlType]) -> BlockReader | None:
-    """A block reader for this schema and layout, or None if only the row decoder can read them."""
+    """A reader that decodes many Avro records of this schema at once into the columns of `layout`.
+
+    None if the records have to be decoded one by one.
+    """
     root = root_type(layout, types)
     return None if root is None else BlockReader(schema, Tree(layout, root))
 

@@ -61,7 +61,7 @@ def writer(schema: Schema, root: SqlType, lone: str) -> Write:
 
 
 class _Compiler:
-    """Makes the conversions from SQL values to what fastavro writes."""
+    """Builds functions that convert SQL values to the Python values that fastavro writes for an Avro schema."""
 
     def __init__(self, named: dict[str, Any]) -> None:
         self._named = named
@@ -108,7 +108,7 @@ class _Compiler:
         return convert
 
     def _branch(self, part: dict[str, Any], type_: SqlType, path: str) -> Convert:
-        """Build the conversion to one branch of a union, which fastavro takes as a pair of branch name and value."""
+        """Build a function that converts a SQL value to an Avro union branch, as fastavro's (branch name, value)."""
         name, convert = part.get("name", part["type"]), self.of(part, type_, path)
         return lambda value: (name, convert(value))
 
@@ -149,7 +149,10 @@ class _Compiler:
 
 
 def _by_branch(branches: list[dict[str, Any]], type_: SqlType) -> dict[str, tuple[dict[str, Any], SqlType]]:
-    """The branch and type of each field, if the type is a STRUCT whose fields are all named after branches."""
+    """Map each field of a SQL STRUCT to the Avro union branch of the same name, and to the field's SQL type.
+
+    Empty unless the type is a STRUCT whose fields are all named after branches.
+    """
     named = {name.upper(): part for part in branches for name in branch_names(part)}
     if any(name.upper() not in named for name in type_.names):
         return {}

@@ -35,7 +35,7 @@ _PLAIN = {"boolean": Field.TYPE_BOOL, "string": Field.TYPE_STRING, "bytes": Fiel
 
 
 def shape(message: Any, open_: tuple[str, ...] = ()) -> object:
-    """A comparable description of a message, equal for messages that differ only in the case of names."""
+    """Describe a Protobuf message type as nested tuples, equal for types that differ only in the case of names."""
     if message is None or message.full_name in open_:
         return None
     inner = (*open_, message.full_name)
@@ -85,7 +85,10 @@ def _message(message: Any, struct: SqlType, path: str) -> Convert:
 
 
 def _with_oneof(message: Any, struct: SqlType, at: int, path: str) -> Convert:
-    """Build the conversion of a STRUCT whose field `at` holds a oneof's members, which are flattened into the message."""
+    """Build a function that converts a SQL STRUCT for a Protobuf message that has a oneof.
+
+    The STRUCT's field at position `at` holds the oneof's members, which become direct fields of the message.
+    """
     name, oneof = struct.names[at], struct.inner[at]
     names = (*struct.names[:at], *oneof.names, *struct.names[at + 1 :])
     inner = (*struct.inner[:at], *oneof.inner, *struct.inner[at + 1 :])
@@ -168,7 +171,7 @@ def message_of(schema: Schema, header: bytes) -> Any:
 
 
 def message_name(header: bytes) -> str:
-    """The full name of the message that a record's header names; empty if there is none."""
+    """The full name of the Protobuf message type that a Confluent wire format header identifies; empty if unknown."""
     schema = schemas.current().by_id(schema_id(header))
     with suppress(Mismatch):
         return "" if schema is None else str(message_of(schema, header).full_name)

@@ -53,7 +53,7 @@ class Envelopes:
         self._known: list[_Envelope] = []
 
     def read(self, raw: bytes) -> Row | None:
-        """Decode an envelope. Returns None if the record is ordinary JSON."""
+        """Decode a Kafka Connect JSON record with `schema` and `payload` to a row. Returns None for ordinary JSON."""
         if (envelope := self._of(raw)) is None:
             return None
         if not envelope.unwraps:

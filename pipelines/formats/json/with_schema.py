@@ -68,7 +68,10 @@ class JsonSchemaCodec(JsonCodec):
         return not self.layout.is_original and bool(self.layout.schema_id or any(map(_depends_on_schema, self.types)))
 
     def _by_id(self, its_id: int) -> TypedReader | None:
-        """The JSON reader for a schema id. None means plain JSON: the schema is not needed, unknown or unusable."""
+        """The reader that decodes JSON by the registered schema with this id.
+
+        None means that records are read as plain JSON, because the schema is not needed, unknown or unusable.
+        """
         if not self._needs_schema or its_id >= 2**31 or (schema := schemas.current().by_id(its_id)) is None:
             return None
         if schema not in self._typed:
@@ -117,7 +120,7 @@ class JsonSchemaCodec(JsonCodec):
 
 
 def _depends_on_schema(type_: SqlType) -> bool:
-    """Whether a schema may change what JSON means for the type."""
+    """Whether decoding JSON to this SQL type can depend on the JSON Schema: for unions, times, decimals and doubles."""
     is_union = any(name.upper().startswith(("CONNECT_UNION_", "IO.CONFLUENT.")) for name in type_.names)
     return is_union or type_.is_time or type_.kind in ("decimal", "double") or any(map(_depends_on_schema, type_.inner))
 

@@ -16,7 +16,7 @@ _DIGITS = 60
 
 
 def decimal_totals(groups: Groups, amounts: pa.Array) -> pa.Array:
-    """The sum of each group's amounts in their own type; null if it has none."""
+    """Sum the decimal `amounts` of each group exactly, keeping their decimal type. Null for a group without values."""
     kind, (low, high) = amounts.type, _halves(amounts)
     bound = min(2**62, 10**kind.precision) // max(1, len(amounts))
     if len(low) and np.array_equal(high, low >> 63) and -bound < low.min() and low.max() < bound:

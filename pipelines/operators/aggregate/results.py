@@ -1,4 +1,7 @@
-"""The result of one aggregate from the Python values of its state. Release 0.1.0 offered it as `pipelines.stored`."""
+"""Computes a SQL aggregate's result from its stored accumulator fields, given as Python values.
+
+Release 0.1.0 offered this module as `pipelines.stored`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ Value = Callable[..., Any]
 
 
 def value_of(aggregate: Aggregate) -> Value:
-    """A function from the state's columns to the result. Raises `InvalidConfig` for an unknown aggregate."""
+    """Build a function that computes the aggregate's result from its stored accumulator fields.
+
+    Raises `InvalidConfig` for an unknown aggregate.
+    """
     aggregator = aggregator_of(aggregate)
 
     def value(*parts: Any) -> Any:

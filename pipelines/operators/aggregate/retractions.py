@@ -71,11 +71,12 @@ class RowChanges:
         self._codec = StateCodec(schema.types)
 
     def steps(self, rows: pa.RecordBatch, state: RawState, more: Sequence[pa.RecordBatch] = ()) -> pa.RecordBatch:
-        """Turn a task's table changes, in record order, into steps that retract each old row and add the new one.
+        """Turn a table's changes, in record order, into a retraction of each old row and an add of the new one.
 
-        A change has a null `KEY` if it belongs to no group of this task. The steps have the columns of `schema`,
-        `TIME`, `UNDONE` and `HALF`. The rows' new contributions are written to `state`. `more` are steps from `netted`,
-        to be appended.
+        A change has a null `KEY` if it belongs to no group of this task. The output has the columns of `schema`,
+        `TIME`, `UNDONE` (true for a retraction) and `HALF` (true for a retraction that an add to the same group
+        follows). The new rows' values are written to `state`, to be retracted later. `more` are precomputed adds and
+        retractions, which are appended.
         """
         groups = Groups.of(rows[ROW])
         names = local_keys(rows[ROW].take(groups.lasts))
@@ -99,7 +100,7 @@ class RowChanges:
         return pa.concat_batches([steps, *(each.select(steps.schema.names).cast(steps.schema) for each in more)])
 
     def only(self, more: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
-        """Concatenate precomputed add and retract steps, for a task that received only those and no table changes."""
+        """Concatenate precomputed adds and retractions for an aggregation, if a task received no table changes."""
         names = [*self._schema.names, TIME, UNDONE, HALF, *({HEADERS} & set(more[0].schema.names))]
         return pa.concat_batches([each.select(names) for each in more])
 

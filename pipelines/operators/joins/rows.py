@@ -44,10 +44,15 @@ def with_head(*payloads: pa.Schema) -> pa.Schema:
 
 
 class Merged:
-    """Both sides' rows in the order of processing: by `__turn`, then the right side first, then by source and offset.
+    """The rows of both sides of a join, merged into the order in which they are processed.
 
-    head: the `HEAD` columns. side: each row's side. row: its position in `sides[side]`.
-    code: its key's position in `keys`, -1 for a null key.
+    They are sorted by the largest event time so far in their source partition (`__turn`), then the right side first,
+    then by source partition and offset.
+
+    head: each row's metadata columns (`HEAD`).
+    side: its side of the join.
+    row: its position in `sides[side]`.
+    code: its join key's position in `keys`, -1 for a null key.
     """
 
     def __init__(self, inputs: Inputs, payloads: Sequence[pa.Schema]) -> None:
@@ -70,7 +75,7 @@ class Merged:
         return len(self.side)
 
     def heads(self, positions: Ints, **replaced: npt.NDArray[np.generic]) -> list[pa.Array]:
-        """Return the metadata columns (`HEAD`) of the join rows at these positions.
+        """Return the metadata columns (key, time, offset and so on) of the join's input rows at `positions`.
 
         Keyword arguments replace the `time` and `deleted` columns.
         """
@@ -80,7 +85,7 @@ class Merged:
         ]
 
     def payload(self, side: int, positions: Ints) -> pa.Table:
-        """Return the input rows at these positions of the merged order.
+        """Return the join's input rows at these positions of the order in which both sides' rows are processed.
 
         All must belong to the given side of the join.
         """
@@ -88,9 +93,10 @@ class Merged:
 
 
 def latest(codes: Ints, is_change: Bools) -> tuple[Ints, Ints]:
-    """For each row, the position of its key's last change: once including the row itself, and once excluding it.
+    """For each row of a join's input, find the latest row up to it that has the same key (`codes`) and changes a table.
 
-    The position is -1 if there is none.
+    Returns two arrays of positions: one that considers the row itself, and one that does not. The position is -1 if
+    there is none.
     """
     order = np.argsort(codes, kind="stable")
     by_key = codes[order]
@@ -104,7 +110,10 @@ def latest(codes: Ints, is_change: Bools) -> tuple[Ints, Ints]:
 
 
 def last_of_each(codes: Ints, chosen: Bools) -> Ints:
-    """The position of the last chosen row of each non-null key, in ascending order."""
+    """For each key in `codes`, the position of its last row where `chosen` is true, in ascending order.
+
+    A negative code is a null key, and is left out.
+    """
     positions = np.flatnonzero(chosen & (codes >= 0))
     last = np.full(codes.max(initial=-1) + 1, -1)
     np.maximum.at(last, codes[positions], positions)
@@ -112,7 +121,7 @@ def last_of_each(codes: Ints, chosen: Bools) -> Ints:
 
 
 def picked(columns: Sequence[pa.Array], positions: Ints) -> list[pa.Array]:
-    """The columns at these positions; null where a position is negative."""
+    """Take the rows at `positions` from each Arrow column. A negative position gives null."""
     if len(positions) and positions.max() < 0:
         return [pa.nulls(len(positions), column.type) for column in columns]
     if len(positions) and positions[0] >= 0 and (np.diff(positions) == 1).all():
@@ -122,7 +131,7 @@ def picked(columns: Sequence[pa.Array], positions: Ints) -> list[pa.Array]:
 
 
 def stacked(first: Sequence[pa.Array], second: Sequence[pa.Array]) -> list[pa.Array]:
-    """Append each column of `second` to the same column of `first`."""
+    """Concatenate two lists of Arrow columns pairwise, so that the rows of `second` follow those of `first`."""
     pairs = ((one, other.cast(one.type)) for one, other in zip(first, second, strict=True))
     return [pa.concat_arrays([one, other]) if len(one) else other for one, other in pairs]
 
@@ -133,5 +142,5 @@ def only(rows: pa.RecordBatch, wanted: pa.BooleanArray) -> pa.RecordBatch:
 
 
 def columns_of(rows: pa.Table, schema: pa.Schema) -> list[pa.Array]:
-    """The schema's columns, each as one contiguous array."""
+    """Take the columns that `schema` names from the table `rows`, each as one contiguous array."""
     return [flat(rows.column(name)) for name in schema.names]

@@ -55,7 +55,7 @@ def coerced(values: Sequence[Value], nodes: Sequence[Node], number: Literal) -> 
 
 
 def fitted(node: Node, wanted: SqlType) -> Node:
-    """Rewrite the string literals inside an ARRAY, MAP or STRUCT constructor as literals of the type `wanted` there."""
+    """Convert the string literals in an ARRAY, MAP or STRUCT constructor to the element or field types of `wanted`."""
     match node:
         case Paren():
             return replace(node, inner=fitted(node.inner, wanted))

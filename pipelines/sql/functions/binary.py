@@ -111,7 +111,10 @@ def _split(call: Call) -> Value:
 
 
 def _coding(call: Call, index: int) -> str | None:
-    """The encoding that the literal argument `index` names. None for an unknown one, for which the call gives NULL."""
+    """The name of the encoding, such as `hex`, that the SQL call's argument at `index` gives as a literal.
+
+    None for an unknown encoding, for which the call gives NULL.
+    """
     name = call.want(index, "string")
     if name.words is None:
         raise reject(

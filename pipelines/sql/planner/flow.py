@@ -97,7 +97,7 @@ def needs_flow(select: Select, catalogue: Catalogue, options: FlowOptions) -> bo
 
 
 def result_kind(select: Select, catalogue: Catalogue) -> str:
-    """Whether the query yields a stream or a table."""
+    """Return `STREAM` or `TABLE`, whichever the SELECT produces."""
     if select.group_by is not None:
         return TABLE
     return FlowPlanner(catalogue, FlowOptions(transient=True), "the query").rows_read(select).kind
@@ -110,9 +110,9 @@ class FlowPlanner:
         self.catalogue, self.options, self.target = catalogue, options, target
 
     def plan(self, select: Select, kind: str) -> tuple[Computation, Rows]:
-        """Plan a SELECT that yields a stream or a table (`kind`).
+        """Plan a SELECT that produces a stream or a table (`kind`).
 
-        Returns its final stateless step, and the rows that this step reads.
+        Returns its final filter and projection, and the plan of the rows that these read.
         """
         select, alias, rows = self._from(select, None)
         rows = rows.read_as(STREAM if select.group_by is not None else kind)
@@ -127,13 +127,13 @@ class FlowPlanner:
         return computed, rows
 
     def rows_read(self, select: Select) -> Rows:
-        """Plan the query's FROM clause and return the rows that it yields."""
+        """Plan the SELECT's FROM clause, and return the plan and columns of the rows that it produces."""
         return self._from(select, None)[2]
 
     def _from(self, select: Select, outer: Select | None) -> tuple[Select, str, Rows]:
-        """Plan the FROM clause.
+        """Plan a SELECT's FROM clause, including joins and ROW_NUMBER ranking.
 
-        Returns the rest of the query, the alias of the rows, and the rows after joins and ranking.
+        Returns the SELECT rewritten to read the resulting rows, the alias of those rows, and their plan.
         """
         sides = [self._source(each, select) for each in (select.source, *(join.source for join in select.joins))]
         if row_numbers(select):
@@ -213,7 +213,7 @@ def _keys_and_outputs(computed: Computation) -> list[GroupKey | Output]:
 
 
 def _computed(rows: Rows, computed: Computation, source: Source) -> Rows:
-    """Add a plan node that filters `rows` and computes new columns, and return its output, which `source` describes."""
+    """Add a filter and projection (`computed`) on top of the plan `rows`. `source` describes the resulting columns."""
     types = {column.name: column.type for column in source.columns}
     columns = tuple(Output(each.name, each.expression, types[each.name]) for each in _keys_and_outputs(computed))
     identity = identity_of(source) if rows.changes else ()

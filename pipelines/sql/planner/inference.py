@@ -38,11 +38,12 @@ _Columns = dict[str, SqlType]
 
 @dataclass(frozen=True)
 class Surroundings:
-    """The inputs of column inference other than the Schema Registry.
+    """What is needed besides the Schema Registry to infer the columns of a CREATE STREAM or CREATE TABLE.
 
-    `sample` returns recent records of a topic. `deployed` are the pipeline's sources, if it is deployed. They keep
-    their columns; with `replaces`, value columns are inferred again and keep only how their unions and maps are
-    represented.
+    sample: returns recent records of a topic.
+    deployed: the pipeline's source definitions, if it is already deployed. They keep their columns.
+    replaces: the pipeline is being replaced. Value columns are then inferred again, and keep only how their unions and
+        maps are represented in SQL.
     """
 
     sample: Sample = no_sample
@@ -51,7 +52,7 @@ class Surroundings:
 
 
 def names_schema_format(text: str) -> bool:
-    """Whether the script may need a Schema Registry."""
+    """Whether the SQL text mentions a format that uses a Schema Registry, such as 'AVRO'."""
     named = "|".join(f"'{name}'" for name, form in FORMATS.items() if form.schema_type)
     return re.search(named, without_variables(text.removeprefix(BOM)), re.IGNORECASE) is not None
 
@@ -86,7 +87,10 @@ def with_inferred_columns(text: str, around: Surroundings | None = None, warning
 
 
 def _source(statement: object, around: Surroundings) -> _Source | None:
-    """Prepare column inference for the statement. None unless it declares a topic in a format with schemas."""
+    """Create the object that infers a CREATE STREAM or CREATE TABLE statement's columns from the Schema Registry.
+
+    None unless the statement declares an existing topic in a format that has registered schemas.
+    """
     if not isinstance(statement, CreateSource | CreateAs) or statement.properties is None:
         return None
     own = tuple(item.name for item in statement.properties.items)
@@ -106,7 +110,10 @@ def _source(statement: object, around: Surroundings) -> _Source | None:
 
 @dataclass
 class _Source:
-    """Infers the omitted columns of one CREATE STREAM or TABLE statement. `old` is the deployed source, if any."""
+    """Infers the columns that one CREATE STREAM or CREATE TABLE statement omits, from the Schema Registry.
+
+    `old` is the deployed definition of the same stream or table, if any.
+    """
 
     statement: CreateSource
     properties: Properties
@@ -206,7 +213,7 @@ class _Source:
         }
 
     def _record_type(self, side: TopicSchemas) -> RecordType | None:
-        """The record type of the topic's keys or values; None for a key without a schema."""
+        """The registered schema, or Protobuf message, of the topic's keys or values; None for keys without a schema."""
         at, what, found = self.statement.columns_at, "KEY" if side.key else "VALUE", self._chosen(key=side.key)
         if len(found) > 1:
             message = f"the {what.lower()}s of topic '{self.topic}' may be any of {listed(found)}"
@@ -236,13 +243,19 @@ class _Source:
 
 
 def _inferred(columns: Sequence[Column]) -> _Columns | None:
-    """The types of deployed columns by name, if they could have been inferred; None if they were declared otherwise."""
+    """Map a deployed source's columns to their SQL types, if they could have been inferred from a schema.
+
+    None if a column's name differs from its field's, which means that the columns were declared by hand.
+    """
     is_inferred = all(each.field == each.name for each in columns)
     return {each.name: parse_type(each.type) for each in columns} if is_inferred else None
 
 
 def _held(type_: SqlType, form: Format, *, key: bool) -> SqlType:
-    """Return the SQL type with STRING in place of each part that the format, or a key, cannot hold."""
+    """Return the SQL type with STRING in place of each nested type that the serialization format cannot represent.
+
+    In a key, maps become STRING too.
+    """
     if (key and type_.kind == "map") or (form.plain_names and not all(map(NAME.fullmatch, type_.names))):
         return STRING
     type_ = replace(type_, inner=tuple(_held(each, form, key=key) for each in type_.inner))

@@ -47,9 +47,9 @@ _MATCHES = "__m"
 class _Part:
     """One key column of a join's input or result.
 
-    The columns named in `equal` always have its value, and those in `matched` have it unless they are null.
-
-    written: the expressions that a chain of equalities connects with it, in the order of the ON clauses.
+    equal: the columns that always have the same value as the key column.
+    matched: the columns that have that value unless they are null, as on the unmatched side of an outer join.
+    written: the expressions that the ON clauses equate with it, directly or indirectly, in their order.
     """
 
     column: Column
@@ -74,12 +74,15 @@ class _Side:
         return [part for part in self.parts if not part.bound]
 
     def part(self, expression: nodes.Node) -> _Part | None:
-        """The key column that the expression refers to; None if it refers to none."""
+        """The key column of this join side that the expression names, directly or by an equal column; else None."""
         name = column_name(expression)
         return next((part for part in self.parts if name in (part.column.name, *part.equal)), None)
 
     def from_key(self, expression: nodes.Node) -> nodes.Node:
-        """Rewrite a reference to a part of the key, or to a field of one, so that it reads the key column."""
+        """If the expression names a column that equals a key column of this join side, make it name the key column.
+
+        Field access on such a column is rewritten too. Other expressions are returned unchanged.
+        """
         bare = nodes.unwrapped(expression)
         if isinstance(bare, nodes.Field):
             return replace(bare, operand=self.from_key(bare.operand))
@@ -94,7 +97,7 @@ class _Side:
         return found if is_key else None
 
     def computed(self, outputs: Sequence[Output], where: str | None = None) -> _Side:
-        """The join's rows that pass the filter, with these columns added or replaced."""
+        """Return this join side's plan with the filter `where` on top, and the columns `outputs` added or replaced."""
         new = {each.name: named(each.name, each.type) for each in outputs}
         kept = [column for column in self.columns if column.name not in new]
         ends = WINDOW_BOUNDS[1:] if [part.bound for part in self.parts[-1:]] == [WINDOW_BOUNDS[0]] else ()
@@ -174,9 +177,9 @@ def _keyed_as_written(side: _Side, select: Select, scope: Scope) -> _Side:
 
 
 def _with_key(select: Select, keys: list[_Part], scope: Scope, has_star: bool, target: str | None) -> Select:
-    """Make the SELECT list read the join's key columns, and reject a result that omits one.
+    """Rewrite a join's SELECT list to read the join's key columns, and reject a query result that omits one.
 
-    `*` also includes the key columns that belong to no source.
+    `*` also includes the generated key columns, which equal no source's column.
     """
     own = [Item(column_node(part.column.name, select.at), None) for part in keys if not part.equal and has_star]
     choices = [(part.column.name, [column_node(name, 0) for name in part.equal + part.matched]) for part in keys]
@@ -199,7 +202,7 @@ def _source(scope: Scope, alias: str, used: set[str], at: int) -> _Side:
 
 
 class _Joiner:
-    """Plans one join of two sides. `needed` names the columns that are read after the join."""
+    """Plans the join of a left and a right input. `needed` names the columns that are read after the join."""
 
     def __init__(self, scope: Scope, join: Join, left: _Side, right: _Side, needed: set[str]) -> None:
         self.scope, self.join, self.left, self.right = scope, join, left, right
@@ -207,7 +210,10 @@ class _Joiner:
         self.keeps = (join.kind in ("LEFT", "FULL"), join.kind in ("RIGHT", "FULL"))
 
     def joined(self, pairs: list[Pair], retention_ms: int, early: list[nodes.Node]) -> _Side:
-        """Plan the join. `early` are conditions that may already filter a stream's rows before the join."""
+        """Plan the join on the equalities `pairs`, and return its result.
+
+        `early` are filter conditions that may be pushed down to a stream input, before the join.
+        """
         kind, join, left = self._kind(pairs), self.join, self.left
         if kind == flow.TABLE_TABLE:
             pairs = [pairs[at] for at in left.key_order([pair.left for pair in pairs], by_fields=True) or ()]
