@@ -33,7 +33,7 @@ JVM_OPTIONS = ("-Xmx256m", "-XX:+UseSerialGC", "-Xshare:auto", "-XX:TieredStopAt
 
 @dataclass(frozen=True)
 class SchemaRegistryServer:
-    """The registry with its files in `home`. `record` is its process record (`infra.process`), `log` its log file."""
+    """The local Schema Registry process. `home` is its data folder, `record` the file that identifies its process."""
 
     home: Path
     log: Path

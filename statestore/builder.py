@@ -95,9 +95,8 @@ _WITH_TIMES: dict[type[Kind], type[Kind]] = {KeyValue: TimestampedKeyValue, Wind
 class TimestampedBuilder(StoreBuilder[T]):
     """A builder of stores that keep a timestamp with each value.
 
-    It makes a plain in-memory supplier timestamped, since such a store has no stored format to preserve.
-
-    It upgrades a plain in-memory supplier, which has no stored format to preserve.
+    Given the supplier of a plain in-memory store, it builds the timestamped variant instead, since such a store has no
+    on-disk format to preserve.
     """
 
     def _supplier(self) -> StoreSupplier[Any]:

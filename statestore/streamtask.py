@@ -163,7 +163,7 @@ class StreamTask:
 
     @property
     def session(self) -> TaskSession:
-        """The current session. Raises `Unavailable` if the task is not open."""
+        """The holder of the open task's stores and Kafka producer. Raises `Unavailable` if the task is not open."""
         if self._session is None:
             raise Unavailable("task is not open", task=self.config.transactional_id, hint="call open()")
         return self._session

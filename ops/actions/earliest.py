@@ -30,7 +30,10 @@ KEYS_SAMPLED = 20_000
 
 
 def check_start(row: PipelineDefinition, settings: Settings, registry: Registry) -> None:
-    """Sample the pipeline's data and store where it begins. A sample that cannot be read is logged and left out."""
+    """Sample a pipeline's source topics and stores, and save the earliest record time in the metastore.
+
+    A sample that cannot be read is logged and left out.
+    """
     now, settings = time.time(), with_short_timeout(settings)
     queries = [deployed for deployed in sql_queries(row) if time_group(deployed.query) is not None]
     if not queries:
@@ -77,7 +80,7 @@ def _archived_times(topic: Topic, partitions: list[int], settings: Settings) -> 
 
 
 def _key_times(deployed: DeployedQuery, settings: Settings, registry: Registry) -> Iterator[int]:
-    """The times of each task's first keys.
+    """Yield the window or time-bucket timestamps of the first keys in each task's store.
 
     Keys sort by time, or by group and then time, so these include early times.
     """

@@ -38,7 +38,7 @@ def show_changes(changes: Sequence[QueryChange]) -> None:
 
 
 def show_dry_run(pipeline: str, changes: Sequence[QueryChange], *, json: bool) -> None:
-    """Print the changes. Raises `InvalidInput` afterwards if the replacement would be rejected."""
+    """Print how a redeploy would change each query. Then raise `InvalidInput` if the redeploy would be rejected."""
     from pipelines.metastore.replacement import require_compatible
 
     if json:

@@ -108,7 +108,7 @@ def _health_checks_of(tables: _Tables) -> dg.AssetChecksDefinition:
 
 
 def _check_result(asset: dg.AssetKey, finding: "Finding") -> dg.AssetCheckResult:
-    """Convert a finding to an asset check result."""
+    """Convert the outcome of one health check to a Dagster asset check result that names its runbook."""
     figure = {} if finding.figure is None else {"figure": finding.figure}
     return dg.AssetCheckResult(
         passed=finding.passed,

@@ -82,7 +82,7 @@ def launch(context: dg.OpExecutionContext, config: LaunchConfig) -> dict[str, An
 
 
 def start_driver(log: logging.Logger, registry: Registry, pipeline: str, *, timeout_s: float) -> int:
-    """Start the driver unless it is running, and log its progress. Returns its pid."""
+    """Start the pipeline's driver process unless it is running, and log its startup progress. Returns its pid."""
     watcher = StartupLogger(log.info, registry, pipeline)
     pid = control.launch(settings_now(), registry, pipeline, timeout_s=timeout_s, on_progress=watcher)
     watcher.poll()

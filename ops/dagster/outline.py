@@ -33,7 +33,7 @@ class Program:
 
 @dataclass(frozen=True)
 class Source:
-    """A topic that a result reads."""
+    """A Kafka topic that a query reads, with the format and columns that Dagster shows for it."""
 
     topic: str
     value_format: str = ""
@@ -63,7 +63,7 @@ class Target:
 
 
 class Rows(Enum):
-    """Where a result's row count comes from."""
+    """What Dagster shows as a query's row count: the keys in its store, the rows that it wrote, or nothing known."""
 
     STATE_KEYS = "state keys"
     WRITTEN = "rows written"

@@ -98,7 +98,7 @@ class Dagster:
     # Viewing pages.
 
     def graph(self) -> None:
-        """Open the asset graph of the pipeline's group."""
+        """Open the Dagster UI's graph of the pipeline's asset group, and wait until it shows every asset."""
         node = self.nodes[0]
         repository, location = node["repository"]["name"], node["repository"]["location"]["name"]
         self.page.goto(
@@ -154,7 +154,7 @@ class Dagster:
         return picture
 
     def asset_of(self, *, ends_with: str = "", partitioned: bool = False) -> list[str]:
-        """The key of the pipeline's first asset that matches the filters."""
+        """The key of the pipeline's first Dagster asset with this name suffix that is (or is not) partitioned."""
         for node in self.nodes:
             path: list[str] = node["assetKey"]["path"]
             if node["isPartitioned"] == partitioned and path[-1].endswith(ends_with):
@@ -185,7 +185,7 @@ class Dagster:
         self.page.wait_for_url(re.compile("/runs/"))
 
     def choose_partitions(self, path: list[str], partitions: str) -> Locator:
-        """Open the dialog that materializes partitions, and select some. Returns the launch button."""
+        """Open an asset's Materialize dialog in the Dagster UI and enter `partitions`. Returns the launch button."""
         self._asset(path)
         self.page.get_by_role("button", name="Materialize").first.click()
         box = self.page.get_by_placeholder(re.compile("^ex: |^No matching partitions"))

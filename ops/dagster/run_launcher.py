@@ -11,7 +11,7 @@ _CONTAINER_PER_RUN = {"K8sRunLauncher", "CeleryK8sRunLauncher", "DockerRunLaunch
 
 
 def require_lasting_machine(instance: dg.DagsterInstance) -> None:
-    """Raises `InvalidConfig` if a driver would be started in a container that ends with the run."""
+    """Raise `InvalidConfig` if a Dagster run would start a pipeline's driver in a container that ends with the run."""
     if load_settings().agent:
         return
     found = _CONTAINER_PER_RUN.intersection(kind.__name__ for kind in type(instance.run_launcher).__mro__)

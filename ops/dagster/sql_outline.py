@@ -33,7 +33,10 @@ def sql_outline(pipeline: str, sql: str, queries: Sequence[Query], stages: Seque
 
 
 def _of_flow(pipeline: str, flow: Flow, chain: Sequence[Stage]) -> Result:
-    """Describe the result of a query with several sources or stages. Each stage's stores share one changelog."""
+    """Describe for Dagster the output, source topics and stores of a SQL query with several sources or stages.
+
+    Each stage's stores share one changelog.
+    """
     sources = {read.source.topic: read.source for read in flow.reads}
     return replace(
         _result(pipeline, flow.query),
@@ -105,7 +108,7 @@ def _values(query: Query) -> list[Column]:
 
 
 def _readable(expression: str, aggregates: Mapping[str, Aggregate]) -> str:
-    """The expression with each aggregate's call in place of the plan's name for it."""
+    """Rewrite a planned SQL expression for display: generated aggregate column names become calls such as `SUM(x)`."""
     text = _QUOTED.sub(lambda name: _call(aggregates[name[0]]) if name[0] in aggregates else name[1], expression)
     # The planner expands some operators, such as division, into lambdas that no user would recognize.
     return "see the SQL" if " -> " in text else text

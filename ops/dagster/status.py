@@ -58,7 +58,10 @@ class Status:
         return metadata
 
     def check(self) -> dict[str, Any]:
-        """The fields of the check's result: green while running or finished, red when failed, and yellow otherwise."""
+        """The result fields of the Dagster asset check `running`.
+
+        It passes while the pipeline is running or finished, is an error if it has failed, and is a warning otherwise.
+        """
         return {
             "check_name": CHECK,
             "passed": self.state in (RUNNING, desired.FINISHED),

@@ -34,11 +34,11 @@ class Step:
 
     @property
     def seconds(self) -> float:
-        """Seconds since the step began."""
+        """Seconds since this step of the demo began."""
         return time.monotonic() - self._started
 
     def note(self, text: str) -> None:
-        """Show the step's progress."""
+        """Show a progress message for this demo step: next to the spinner, or now and then in verbose output."""
         if self._status is not None:
             self._status.update(styled(f"{self.title} ") + styled(text, "dim"))
         elif (
@@ -48,7 +48,7 @@ class Step:
             output.say(f"{_INDENT}{text}")
 
     def progress(self, step: str, detail: str) -> None:
-        """Like `note`, with the (step, detail) signature of a progress callback."""
+        """Show `step: detail` as this demo step's progress message. Pass this method as a progress callback."""
         self.note(f"{step}: {detail}")
 
 

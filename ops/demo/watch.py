@@ -39,7 +39,7 @@ def wait_for(what: str, condition: Callable[[], T | None], *, timeout_s: float, 
 
 
 class Watch:
-    """Observes one pipeline on this machine. `queries` are its stages."""
+    """Observes a pipeline that the demo runs on this machine. `queries` has one entry per deployed stage."""
 
     def __init__(self, pipeline: str, queries: list[DeployedQuery], settings: Settings, registry: Registry) -> None:
         self.pipeline = pipeline
@@ -53,7 +53,7 @@ class Watch:
         self._logs = {q.stage.name: BatchesLog(self._reader, q.batches_topic, tasks=q.stage.tasks) for q in queries}
 
     def running(self, *, other_than: int | None = None) -> DriverRow | None:
-        """The driver if it is running and its pid is not `other_than`, otherwise None.
+        """The metastore's row for the pipeline's driver if it runs with a pid other than `other_than`, else None.
 
         Raises `Unavailable` if it has failed.
         """
@@ -75,15 +75,16 @@ class Watch:
         return set() if driver is None else {server["pid"] for server in driver.servers}
 
     def has_processed_records(self, since: float) -> bool:
-        """Whether every query has finished a batch with records after this Unix time, according to the registry."""
+        """Whether the metastore shows, for every query, a non-empty batch that finished after the Unix time `since`."""
         batches = self.registry.batches(pipeline=self.pipeline, limit=100_000)
         found = {batch.query for batch in batches if batch.records and batch.finished_at > since}
         return found >= {deployed.stage.query for deployed in self.queries}
 
     def has_reported_recovery(self, since: float) -> bool:
-        """Whether the driver that started at this Unix time has written the recovery reports of all tasks.
+        """Whether the driver started at Unix time `since` has told the metastore how each task's store was recovered.
 
-        A report is dropped if the database fails. Reports are written in order, so none is pending after a later batch.
+        A report is dropped if the database fails. Reports are written in order, so this is also true once every query
+        has finished a later batch with records.
         """
         reported = {row.plan["task"] for row in self.registry.recoveries(self.pipeline, since=since)}
         return len(reported) == sum(each.stage.tasks for each in self.queries) or self.has_processed_records(since)
@@ -134,7 +135,10 @@ class Memory:
 
     @property
     def without_workers(self) -> int:
-        """The sum over the other processes. Workers are forks, so their shared pages would be counted many times."""
+        """The resident bytes of the driver, its JVM and the store servers, without Spark's Python workers.
+
+        Workers are forks, so their shared pages would be counted many times.
+        """
         return self.driver + self.jvm + self.servers
 
 
@@ -149,13 +153,13 @@ class MemoryWatch(threading.Thread):
         self._ended = threading.Event()
 
     def stop(self) -> Memory:
-        """Stop sampling, and return the peak."""
+        """Stop sampling the pipeline's memory use, and return the largest sample."""
         self._ended.set()
         self.join()
         return self.peak
 
     def run(self) -> None:
-        """Sample until `stop` is called."""
+        """Sample the pipeline's memory use once a second and keep the peak, until `stop` is called."""
         while not self._ended.wait(_SAMPLE_S):
             driver = self._watch.registry.driver(self._watch.pipeline)
             if driver is not None and control.is_alive(driver):

@@ -77,9 +77,9 @@ def reset(
     only_new: bool = False,
     tell: Progress = lambda _step, _detail: None,
 ) -> WasReset:
-    """Reset a stopped pipeline's query, or only check that. With `only_new`, reject a query that has processed records.
+    """Empty the stores of a stopped query and move its source offsets to `target`. A dry run changes nothing.
 
-    Raises `InvalidInput` if the reset is not possible.
+    Raises `InvalidInput` if the reset is not possible, or with `only_new` if the query has already processed records.
     """
     stages, admin = stages_of(deployed, registry), Admin(settings.kafka_config())
     first, name = stages[0], deployed.stage.query

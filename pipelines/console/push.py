@@ -40,7 +40,7 @@ _BATCH_RECORDS = 10_000
 
 
 def limited(chunks: Iterator[Chunk], limit: int | None) -> Iterator[Chunk]:
-    """Yield chunks up to `limit` rows, and stop right after the last one instead of waiting for more."""
+    """Apply LIMIT to a live query's chunks of rows. Stops right after the last row, without waiting for more."""
     while (limit is None or limit > 0) and (chunk := next(chunks, None)) is not None:
         yield chunk[:limit]
         limit = None if limit is None else limit - len(chunk)

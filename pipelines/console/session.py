@@ -12,7 +12,7 @@ from pipelines.sql.planner.session_settings import PROPERTIES, apply_setting, kn
 
 
 class Session:
-    """One user's properties and variables. A script stops at its first error."""
+    """One user's SQL session, with its SET properties and DEFINE variables. A SQL script stops at its first error."""
 
     def __init__(self, executor: Executor) -> None:
         self.executor = executor
@@ -20,7 +20,7 @@ class Session:
         self.properties: dict[str, str] = {}
 
     def run(self, text: str) -> Iterator[tuple[Parsed, Result]]:
-        """Execute the statements of the text one after the other. Raises what the first failing one raises."""
+        """Execute the SQL statements in `text` in order, yielding each with its result. The first failure is raised."""
         for parsed in parse_script(text, self.variables):
             yield parsed, self._execute(parsed)
 

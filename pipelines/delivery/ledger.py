@@ -30,7 +30,7 @@ class Statements(Protocol):
         ...
 
     def query(self, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
-        """Run a query."""
+        """Run a SQL query with these parameters, and return all its rows."""
         ...
 
 
@@ -46,9 +46,9 @@ class WriteKey:
 
 @dataclass(frozen=True)
 class Entry:
-    """A ledger entry: the last batch of one write.
+    """A row of the ledger table: the last batch that one write of a `foreachBatch` function or sink committed.
 
-    `witness` is evidence by which a replay can find its rows, if needed.
+    `witness` is JSON, such as a transaction id, with which a retry of the batch can find the written rows if needed.
     """
 
     batch_id: int
@@ -57,21 +57,24 @@ class Entry:
 
     @property
     def details(self) -> dict[str, Any] | None:
-        """The evidence about the written rows that this ledger entry holds, parsed from JSON.
+        """The JSON in `witness`, parsed: what a retry needs to find the written rows, such as their transaction id.
 
-        None for a version 1 witness, which is a sample of the rows or empty.
+        None for the old format, version 1, which is a sample of the rows or empty.
         """
         found = json.loads(self.witness or "[]")
         return found if isinstance(found, dict) and found.get(_VERSION) == 2 else None
 
 
 def witness_text(**details: object) -> str:
-    """Encode the evidence about a write's rows as JSON for the ledger table, in format version 2."""
+    """Build a ledger row's `witness` column: JSON (format version 2) with what a retry needs to find written rows."""
     return json.dumps({_VERSION: 2, **details})
 
 
 def later_batch_error(batch_id: int, later: int) -> SinkFailed:
-    """The error for a target that already has a later batch than the one being written. Skipping would lose rows."""
+    """The error for a sink's destination that already holds a later batch than the one being written.
+
+    Skipping the write instead would lose rows.
+    """
     return SinkFailed(
         "the target already holds a later batch of this query",
         batch=batch_id,
@@ -104,7 +107,10 @@ class Ledger:
             self._statements.update(f"ALTER TABLE {self.table} SET UNLOGGED")
 
     def entry(self, key: WriteKey) -> Entry | None:
-        """The ledger table's entry for this write. Raises `SinkFailed` if it records a later batch."""
+        """The ledger table's row with the last batch committed by the write that `key` names, or None.
+
+        Raises `SinkFailed` if that batch is later than the one in `key`.
+        """
         rows = self._statements.query(
             f"SELECT batch_id, written_ms, witness FROM {self.table} WHERE identity_id = ? AND write_id = ?",
             key.identity,
@@ -116,7 +122,10 @@ class Ledger:
         return entry
 
     def record(self, key: WriteKey, before: Entry | None, witness: str = "") -> None:
-        """Record the batch in the open transaction. Raises an error if the entry is no longer `before`."""
+        """Save the batch id of `key` in the ledger table, in the open database transaction.
+
+        This is a compare-and-set: it raises if the row is no longer `before`, as it was read earlier.
+        """
         now_ms = time.time_ns() // 1_000_000
         if before is None:
             values = (key.identity, key.write_id, key.owner, key.batch_id, now_ms, witness)
@@ -130,7 +139,10 @@ class Ledger:
             raise SinkFailed("another process wrote to the target at the same time", ledger=self.table)
 
     def remove_old(self, key: WriteKey) -> None:
-        """Delete this owner's entries that no replay can need and that are older than a week."""
+        """Delete the query's ledger rows that are older than a week and that no retry can need.
+
+        Those are the rows of batches before the one in `key`, and of earlier deployments of the query.
+        """
         self._statements.update(
             f"DELETE FROM {self.table} WHERE owner_name = ? AND written_ms < ? AND (identity_id <> ? OR batch_id < ?)",
             *(key.owner, time.time_ns() // 1_000_000 - _KEPT_MS, key.identity, key.batch_id),

@@ -1,10 +1,10 @@
 """The delivery stage: the last stage of a query whose sink is not the service's Kafka.
 
-It has one task and no state. The batch log gives it all that a sink needs to recognize a replay:
+It has one task and no state. A sink recognizes a retried batch by two values, both from the batch log in Kafka:
 
-    batch id   the trigger's number. Its ranges are committed before the sink is called, and a reset or a rewind
+    batch id   the micro-batch's number. Its offsets are logged before the sink is called, and a reset or a rewind
                continues with a higher number.
-    identity   derived from the id of the stage's batches topic, so a clone or a new deployment after a drop has its own.
+    identity   derived from the id of the stage's batches topic, so a clone or a deployment after a drop has its own.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _IDENTITIES = uuid.UUID("5f0c1d6e-8a3b-4c57-9e21-7b64d0a9c3f8")
 
 
 def delivery_stage(upstream: Stage, first_batch: int = 0) -> Stage:
-    """The last stage of a query with an external sink. It reads the result rows from `upstream`'s internal topic.
+    """Plan the last stage of a query with an external sink. It reads what the stage `upstream` writes to Kafka.
 
     The sink sees batch ids from `first_batch` on, so that a job that was moved from Spark continues its numbering.
     """
@@ -65,7 +65,7 @@ def stage_identity(attempts: ServerAttempts) -> str:
 
 
 class DeliveryRunner(SinkRunner):
-    """Hands the rows of each trigger to a sink, as one batch."""
+    """Runs a query's last stage: passes the results of one Spark-style micro-batch to the external sink together."""
 
     def __init__(self, stage: Stage, sink: Sink) -> None:
         if not isinstance(stage.definition, dict):

@@ -52,10 +52,10 @@ _PROGRESS_S = 60.0
 
 
 class BatchRunner:
-    """Computes and stages the batches of one stage. `epoch` is set once the driver owns the stage.
+    """Computes one query stage's batches, and sends the results to the store servers to await the commit.
 
-    `compared` counts how the latest backfill differed from the store. `results` and `states` are the record size limits
-    of the output topic and the changelog.
+    `epoch` is the driver's fencing token, set once it owns the stage. `compared` counts how the latest backfill
+    differed from the store. `results` and `states` are the record size limits of the output topic and the changelog.
     """
 
     def __init__(
@@ -128,7 +128,7 @@ class BatchRunner:
             self.cancel()
 
     def warm_up(self) -> None:
-        """Run the job once on empty input, so that the first large batch finds compiled plans and running workers."""
+        """Run the stage's Spark job on empty input, so the first large batch finds compiled plans and live workers."""
         if not self._warming.acquire(blocking=False):
             return
         try:
@@ -163,9 +163,10 @@ class BatchRunner:
     # Execution paths.
 
     def stage(self, planned: Planned, after: tuple[int, ...] = ()) -> StagedBatch:
-        """Stage the batch with Spark, or in the driver for a sink that needs no Spark.
+        """Compute the batch and send its results to the store servers, uncommitted.
 
-        `after` gives, for each task, a batch that the task must have committed before its state is read.
+        It runs in Spark, or in the driver for a sink that needs no Spark. `after` gives, for each task, a batch that
+        the task must have committed before its state is read.
         """
         if planned.recompute is not None:
             return self.period(planned, planned.recompute)
@@ -181,7 +182,7 @@ class BatchRunner:
         return staged
 
     def is_small(self, planned: Planned) -> bool:
-        """Whether the batch is tried without Spark first."""
+        """Whether the batch is small and plain enough to try in the driver process, before using a Spark job."""
         if self.is_sink or planned.refused or planned.recompute is not None or planned.restarts > _RESTARTS_MAX:
             return False
         return self.may_be_small and count_offsets(planned.ranges) <= self._small_records
@@ -221,7 +222,10 @@ class BatchRunner:
         return isinstance(self.runner, ProgramRunner) and self.runner.isolates
 
     def failing_records(self, planned: Planned, max_records: int) -> list[PoisonRecord]:
-        """The batch's first source records on which the script's code fails before routing. Nothing is staged."""
+        """Find up to `max_records` source records of the batch on which the script's code fails before the shuffle.
+
+        This is a trial run that writes nothing.
+        """
         with self._isolating(planned) as (runner, isolation):
             return runner.failing_records(self._batch(planned, planned.ranges), isolation, max_records)
 
@@ -302,9 +306,9 @@ class BatchRunner:
             return None
 
     def failure(self, planned: Planned, ranges: tuple[Range, ...]) -> str | None:
-        """Run the batch over these ranges without staging it. Returns the data error that it fails with, or None.
+        """Try the batch on these offset ranges, writing nothing. Returns the data error that it fails with, or None.
 
-        A failing row that `isolated` can send to the dead-letter topic does not count as an error.
+        A row on which a script's code fails is no error if it can be sent to the dead-letter topic by itself.
         """
         reason = self._reason(partial(self._try_job, planned, ranges))
         if reason is None or not self.isolates:

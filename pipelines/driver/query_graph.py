@@ -109,7 +109,7 @@ class QueryNode:
 
     @property
     def keeps_keys(self) -> bool:
-        """Whether all results of one key come from one task, in their order."""
+        """Whether the query writes all results with the same key from one task, so that they stay in order."""
         query = self.query
         if query is None or not query.stateless:
             return query is not None
@@ -157,10 +157,11 @@ class QueryGraph:
         return {each for each in self.upstream(node) if each.pipeline != node.pipeline}
 
     def groups(self, pipeline: str) -> list[list[QueryNode]]:
-        """The pipeline's queries, in the groups that advance together.
+        """Split the pipeline's queries into groups that the driver advances through their input together.
 
-        A query is in the group of a query that it reads, if both depend on the same queries of other pipelines. So no
-        query is held for an upstream that it does not need, and two groups cannot wait for each other.
+        A query joins the group of a query whose results it reads, if both depend on the same queries of other
+        pipelines. So no query waits for an upstream query that it does not need, and two groups cannot wait for each
+        other.
         """
         group_of = {node: {node} for node in self.nodes if node.pipeline == pipeline}
         for node in list(group_of):
@@ -171,9 +172,10 @@ class QueryGraph:
         return [self._in_order(group) for group in dict.fromkeys(map(frozenset, group_of.values()))]
 
     def awaited(self, group: Sequence[QueryNode]) -> list[QueryNode]:
-        """The queries outside the group that it must not run ahead of, writers first. None of them is on a cycle.
+        """The upstream queries that this group of queries must wait for, each before those that read its results.
 
-        A query that was deployed after the group was formed counts only if it feeds all members.
+        Queries on a dependency cycle are left out. One that was deployed after the group was formed counts only if it
+        feeds all members.
         """
         found = {each for node in group for each in self.upstream(node)}.difference(group)
         common = set.intersection(*map(self._foreign, group))
@@ -205,7 +207,10 @@ class QueryGraph:
         return found
 
     def orders(self, node: QueryNode) -> dict[int, TimeOrder]:
-        """By input number, how the query sorts a topic that is not in time order. Empty if order cannot matter to it."""
+        """How the query must sort each input topic that upstream queries write out of time order, by input position.
+
+        Empty if the order cannot matter to the query.
+        """
         if node.plan is None or not (node.plan.in_record_order or node in self.looked_up(node.pipeline)):
             return {}
         found = {}

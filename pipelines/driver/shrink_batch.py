@@ -25,7 +25,7 @@ _TARGET_LOAD = 0.7
 
 
 def is_suspect(planned: Planned, rows: int = 1) -> bool:
-    """Whether the batch has crashed two drivers and is large enough for its size to be the cause.
+    """Whether the batch has crashed the driver process twice, and is large enough for its size to be the cause.
 
     `rows` is the number of state entries that one record can change.
     """
@@ -33,9 +33,9 @@ def is_suspect(planned: Planned, rows: int = 1) -> bool:
 
 
 def shortened(planned: Planned, cut: Cut | None = None, max_offsets: int = 0) -> Planned:
-    """The batch cut to its first `max_offsets` offsets, by default an eighth.
+    """A copy of the batch's plan that reads at most `max_offsets` source offsets, by default an eighth of them.
 
-    `cut` chooses the offsets. Without it, each partition is shortened in proportion.
+    The function `cut` shortens the offset ranges. Without it, each partition's range is shortened in proportion.
     """
     max_offsets = max_offsets or max(1, count_offsets(planned.ranges) // _SHRINK_FACTOR)
     ranges = (cut or _in_proportion)(planned.ranges, max_offsets)

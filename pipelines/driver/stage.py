@@ -125,9 +125,9 @@ class StageDriver:
 
     @property
     def may_shorten(self) -> bool:
-        """Whether this stage may replan a batch over fewer records.
+        """Whether this stage of a query may shrink a planned batch to fewer records.
 
-        A sink may not, nor may a later stage, which must take all that its upstream committed.
+        A sink may not. Nor may any stage but the first, because it must read all that the stage before it committed.
         """
         return not self.stage.upstream and not self.batch_runner.is_sink
 
@@ -152,7 +152,7 @@ class StageDriver:
         )
 
     def traced(self, planned: Planned) -> AbstractContextManager[object]:
-        """The tracing span of a batch."""
+        """A context manager that records a tracing span for one batch, tagged with pipeline, stage, batch and epoch."""
         at = {"pipeline": self.deployed.pipeline, "query": self.stage.name}
         return self._traces.span("batch", **at, batch=planned.batch, epoch=self.batch_log.epoch)
 
@@ -166,9 +166,10 @@ class StageDriver:
         upstream: Progress | None = None,
         trigger: Mapping[str, int] | None = None,
     ) -> Planned:
-        """Build the plan of the stage's next batch over these offset ranges, with its watermarks and `trigger` entries.
+        """Build the plan of the stage's next batch: its number, offset ranges, watermarks and processing time.
 
-        Its processing time is now unless it is given.
+        The processing time defaults to now. `trigger` holds values that are stored with the watermarks and describe the
+        Spark-style micro-batch that this batch is part of.
         """
         newest = self.newest or Planned(-1, "", ())
         batch, floor, cut = newest.batch + 1, newest.next_floor, newest.cut
@@ -409,7 +410,7 @@ class StageDriver:
         return tuple(ends[task] for task in range(self.stage.tasks))
 
     def _refresh_size_limits(self) -> None:
-        """Refresh the record size limits of the changelog and the output topic."""
+        """Read again from Kafka the largest record size that the changelog topic and the output topic accept."""
         self.batch_runner.states = ResultLimit.of(self.deployed.changelog_topic, self._admin, self._kafka)
         if self.stage.output.topic:
             self.batch_runner.results = ResultLimit.of(self.stage.output.topic, self._admin, self._kafka)

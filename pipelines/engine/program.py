@@ -1,4 +1,6 @@
-"""A program: how one stage computes a batch. Front ends build it from a stage's definition.
+"""A program: how one stage of a query computes a batch. It is built from the stage's SQL or PySpark plan.
+
+A branch is one input path, a segment is a stateless step, an operator is a stateful one, and routing is the shuffle.
 
     branch 0: decode ─► segments ─┐
                                   ├─► routing ─► steps (operators and segments) ─► output topic
@@ -7,8 +9,8 @@
 Adjacent Arrow segments and operators run in one Python call. A program without Spark segments needs no JVM.
 
 For a topic that is not internal, the last step yields `__key` and `__value` (binary), and optionally `__time` (ms),
-`__emit` (as in `statestore.server.staging`), `__topic`, `__partition` and `__headers`. For an internal topic it yields
-any columns. In both cases a row whose `__dead` is not null is that dead letter and nothing else.
+`__emit` (write nothing, the value or a tombstone), `__topic`, `__partition` and `__headers`. For an internal topic,
+which links two stages, it yields any columns. In both cases a row whose `__dead` is not null is only a dead letter.
 """
 
 from __future__ import annotations
@@ -31,9 +33,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ArrowSegment:
-    """Stateless code over Arrow batches. It is pickled to the workers, and yields rows of `schema`.
+    """A stateless step over Arrow batches. It is pickled to Spark's workers, and yields rows of `schema`.
 
-    The last segment before `Routing.KEY` may yield batches of any schemas that the first step understands.
+    The last such step before a shuffle by key may yield any schemas that the first step after the shuffle understands.
     """
 
     function: Callable[[Iterable[pa.RecordBatch], BatchTime], Iterator[pa.RecordBatch]]
@@ -43,9 +45,9 @@ class ArrowSegment:
 
 @dataclass(frozen=True)
 class RowView:
-    """Converts a Spark segment's input rows to the columns that the user's script sees, for dead letters.
+    """Converts the input rows of a failing Spark step to the columns that the user's script sees, for dead letters.
 
-    It runs `segment` first, and then `named`.
+    The Spark step `segment` runs first, and then the Arrow function `named`.
     """
 
     segment: SparkSegment
@@ -54,9 +56,9 @@ class RowView:
 
 @dataclass(frozen=True)
 class UserCode:
-    """Marks a segment that may fail on a row, and says how to isolate that row (`engine/isolation.py`).
+    """Marks a Spark step whose user code may fail on a row, and says how to find that row for the dead-letter topic.
 
-    view: for the dead letter. It returns None if the columns have no Arrow types.
+    view: returns the converter of a failing row to the script's columns, or None if those have no Arrow types.
     row_wise: the input may be split, and the outputs concatenated.
     merges: the input rows are partial aggregates, each of several records.
     """
@@ -68,9 +70,9 @@ class UserCode:
 
 @dataclass(frozen=True)
 class SparkSegment:
-    """Stateless code that Spark evaluates. It must not shuffle.
+    """A stateless step that Spark evaluates, as a function from DataFrame to DataFrame. It must not shuffle.
 
-    Its frame is built once and reused, unless it `uses_time`.
+    The DataFrame is built once and reused for every batch, unless `uses_time` says that it depends on the batch's time.
     """
 
     function: Callable[[DataFrame, BatchTime], DataFrame]
@@ -87,7 +89,8 @@ Step = Segment | Operator
 class Reading:
     """The context in which a decoder reads one batch's records.
 
-    count: call it once per block, with the records, the bad ones, those with a value, and the bytes of the values.
+    count: a metrics callback. Call it once per block of records with four numbers: records, bad records, records with
+        a value, and value bytes.
     refused: the reasons of poison records, by partition and offset. Empty unless the branch `handles_poison_records`.
     text_routing: the batch was planned by release 0.1.0, so its dead letters go to the task that their text hashes to.
     """
@@ -106,8 +109,9 @@ class Branch:
     `inputs` are positions in `Stage.inputs`, and `decode` yields rows of `schema`.
 
     handles_poison_records: `decode` turns poison records into dead letters itself. Otherwise it never sees them.
-    forward: the rows skip routing and steps, and go to this port of the internal topic. The steps write port 0.
-    observe: sees the rows that are forwarded, and may change the task's notes.
+    forward: if set, the rows skip the shuffle and the later steps, and go to the next stage as the logical stream with
+        this number. Several such streams share the topic between two stages; the steps write stream 0.
+    observe: sees the rows that are forwarded, and may change the named integers that are committed with the task.
     """
 
     inputs: tuple[int, ...]
@@ -147,6 +151,6 @@ class Program:
 
     @property
     def spark_segments(self) -> list[SparkSegment]:
-        """The segments that need the JVM."""
+        """The stateless steps of this stage that Spark evaluates, and that therefore need the JVM."""
         steps = [*(segment for branch in self.branches for segment in branch.segments), *self.steps]
         return [step for step in steps if isinstance(step, SparkSegment)]

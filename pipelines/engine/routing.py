@@ -37,7 +37,7 @@ def by_key(rows: pa.RecordBatch, tasks: int) -> Iterator[tuple[int, pa.RecordBat
 
 
 def packed(routed: Iterable[tuple[int, pa.RecordBatch]], branch: int) -> Iterator[pa.RecordBatch]:
-    """Serialize each task's rows into an opaque block for the shuffle. Yields rows of the schema `PACKED`."""
+    """Serialize each task's rows into an Arrow IPC block for the shuffle. Yields (task, input branch, block) rows."""
     for task, rows in routed:
         if rows.num_rows:
             stream = to_ipc(rows)

@@ -29,7 +29,7 @@ class StateAccess:
     states: ResultLimit = ANY
 
     def client(self, task: int) -> StoreClient:
-        """A connection to the task's server."""
+        """Connect to the store server that holds this task's state."""
         return StoreClient(self.sockets[task], pipeline=self.pipeline)
 
     def task_name(self, task: int) -> str:
@@ -37,6 +37,6 @@ class StateAccess:
         return f"{self.query}-{task}"
 
     def read(self, client: StoreClient, task: int) -> ReadStream:
-        """Open the task's READ stream, which waits until the task has committed the batch in `after`."""
+        """Open a stream of the task's state lookups. It first waits for the task to commit batch `self.after[task]`."""
         after = self.after[task] if self.after else -1
         return client.read(self.task_name(task), epoch=self.epoch, batch=self.batch, after=after)

@@ -55,12 +55,12 @@ class Codec:
 
     @cached_property
     def types(self) -> list[SqlType]:
-        """The columns' types. A result's layout has them only where `Format.needs_type` asks for them."""
+        """The SQL types of the codec's columns. For a query's results, only those that the format needs are known."""
         return [parse_type(column.type) for column in self.layout.columns]
 
     @cached_property
     def root(self) -> SqlType:
-        """The type of the whole key or value."""
+        """The SQL type of the whole Kafka key or value: a STRUCT of the columns, or a single unwrapped column's."""
         return self.layout.root(self.types)
 
     @classmethod
@@ -121,12 +121,15 @@ class Codec:
         return self.read(body)
 
     def spark_expression(self, expressions: Sequence[str]) -> str | None:
-        """Spark SQL that encodes these expressions, one per column; None if the format has none."""
+        """Spark SQL that serializes a row in this format, given one expression per column.
+
+        None if Spark cannot write the format.
+        """
         return None
 
     @property
     def matches_spark(self) -> bool:
-        """Whether `write_block` equals `spark_expression` byte for byte on every Java version."""
+        """Whether this codec's Arrow serializer writes the same bytes as its Spark SQL one, on every Java version."""
         return True
 
     def from_json(self, text: str) -> bytes | None:

@@ -18,7 +18,7 @@ def joined(*pieces: pa.BinaryArray | bytes) -> pa.BinaryArray:
 
 
 def where_valid(column: pa.Array, pieces: pa.BinaryArray) -> pa.BinaryArray:
-    """Return the binary column `pieces`, with null in each row in which `column` is null."""
+    """Return the encoded values `pieces`, set to null wherever the original `column` is null."""
     return pc.if_else(column.is_valid(), pieces, pa.scalar(None, pa.binary())) if column.null_count else pieces
 
 

@@ -50,13 +50,15 @@ def decoder(
     version1: bool = False,
     used: Collection[str] | None = None,
 ) -> Decoder:
-    """Build a function that decodes blocks of records (`records.py`) into rows.
+    """Build a function that decodes blocks of Kafka records into Arrow rows.
 
-    The rows have the source's columns, ROWTIME, the window bounds and `PLACES` if the source has them, `__error` and
-    `__raw`. `__raw` holds the original record for each row that may become a dead letter: one with an error, or with a
+    The rows have the source's columns, ROWTIME, `__error` and `__raw`, and if the source has them, the window bounds,
+    ROWPARTITION and ROWOFFSET.
+
+    `__raw` holds the original record for each row that may become a dead letter: one with an error, or with a
     null in one of the columns `raw_if_null`. If `raw_if_null` is None, every row has it.
 
-    `count` is called for every block. The poison records in `refused` are marked bad with the reason given there. With
+    `count` gets each block's metrics. The poison records in `refused` are marked bad with the reason given there. With
     `version1`, records decode as in release 0.1.0. Value columns that are not `used` may come as nulls; they are still
     checked, so the same records are bad. The exception is the unit of a TIMESTAMP (`time_units.py`), which is checked
     only in the columns that `used` lists.
@@ -101,7 +103,7 @@ def _bytes_of(values: pa.BinaryArray) -> int:
 
 
 def _refuse(records: Records, refused: Reasons) -> tuple[pa.Array, pa.Array | None, pa.Array | None]:
-    """Replace the values of poison records with nulls, because not even the decoder may see them.
+    """Null the values of the records listed in `refused`, which made a batch fail and must not even reach the decoder.
 
     Returns the values, a mask of the records that are kept, and the reasons. The last two are None without poison
     records.
@@ -114,7 +116,10 @@ def _refuse(records: Records, refused: Reasons) -> tuple[pa.Array, pa.Array | No
 
 
 def _raw(topic: str, records: Records, wanted: pa.BooleanArray) -> pa.Array:
-    """The original records for the `wanted` rows, and null for the others. Usually no row is wanted."""
+    """A struct column with the undecoded Kafka record, for dead letters, where `wanted` is true, and null elsewhere.
+
+    Usually no row is wanted.
+    """
     if not wanted.true_count:
         return pa.nulls(len(records), RAW)
     columns = [

@@ -44,9 +44,10 @@ def value_codec(source: Source, *, version1: bool = False, used: frozenset[str] 
 
 
 def as_result(source: Source) -> Source:
-    """Adjust a source so that it can read a result topic written under any version (edition) of the planning rules.
+    """Adjust a source so that it can read a query's result topic, whichever release planned that query.
 
-    Edition 0 wrote a length before bare Avro bytes, under the schema that other programs use for bytes without one.
+    This matters only for an Avro key or value that is a single unwrapped BYTES column. The oldest planning rules
+    (edition 0) wrote a length before the bytes, while other programs write none under the same schema.
     """
     keys, values = ([each.type for each in source.columns if each.key == key] for key in (True, False))
     is_bare = (source.key_format, keys) == ("avro", ["bytes"]) or (
@@ -79,7 +80,10 @@ def _with_options(layout: Layout, of: Source | Query) -> Layout:
 
 
 def conforming(own: Codec, conventions: Conventions | None) -> Codec:
-    """Wrap a codec so that it writes with the schema and key style of a topic's other producers, if any are given."""
+    """Wrap a codec so that its records match those of a topic's other producers: same schema id, same key template.
+
+    Returns the codec unchanged if `conventions` gives neither.
+    """
     given = conventions or Conventions()
     header, template = (given.key_header, given.key_template) if own.layout.key else (given.value_header, "")
     if not header and not template:

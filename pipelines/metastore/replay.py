@@ -24,11 +24,11 @@ Known = Callable[[str, str], bool]
 
 
 class Replay:
-    """Collects the row changes made by records that are fed to it in order.
+    """Replays the metastore's command log, a Kafka topic, and collects the resulting changes to the metastore's tables.
 
-    `head` is the chain head to continue from. It is None at the start of a log, where command 0 or a checkpoint must
-    come first. `has_definition(kind, name)` and `has_key(key)` look up existing rows. If `wiped` is True, the collected
-    rows replace all existing ones.
+    `head` is the end of the log's hash chain so far. It is None at the start of a log, where command 0 or a checkpoint
+    must come first. `has_definition(kind, name)` and `has_key(key)` look up existing rows. If `wiped` is True, the
+    collected rows replace all existing ones.
     """
 
     def __init__(
@@ -50,13 +50,13 @@ class Replay:
         self._first_part_at = -1
 
     def feed(self, records: Iterable[Record]) -> None:
-        """Process the records, up to the first fault."""
+        """Replay these records of the metastore's command log. Those after one that breaks the log are ignored."""
         for record in records:
             if self.fault is None:
                 self._record(record)
 
     def finish(self, end: int) -> None:
-        """End the replay at offset `end`. An incomplete checkpoint is a fault."""
+        """End the replay of the command log at offset `end`. Sets `fault` if the log ends inside a checkpoint."""
         if self.fault is None and self._parts:
             at = self._first_part_at
             self.fault, self.next_offset = Fault(Reason.BROKEN, f"incomplete checkpoint at offset {at}"), at
@@ -133,7 +133,10 @@ class Replay:
         )
 
     def _part(self, command: Command, record: Record) -> Reason | None:
-        """Collect one record of a command log checkpoint. After the last one, the checkpoint replaces all rows."""
+        """Collect one part of a checkpoint, a full copy of the metastore's rows that spans several command log records.
+
+        After the last part, the checkpoint replaces all rows.
+        """
         if command.other.get("part") != len(self._parts):
             return Reason.BROKEN
         if not self._parts:

@@ -1,4 +1,7 @@
-"""The projection's rows as plain values, for writing checkpoints and comparing projections."""
+"""The rows of the metastore's tables as plain values.
+
+They are used to write checkpoints to the command log, and to compare two copies of the tables.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ class Definition(NamedTuple):
 
 
 class Applied(NamedTuple):
-    """A command that was applied."""
+    """The metastore's row for one command of its command log that was applied, such as a deploy."""
 
     sequence: int
     id: str
@@ -31,7 +34,7 @@ class Applied(NamedTuple):
 
 
 class SkippedRecord(NamedTuple):
-    """A record that was skipped because it could not be applied."""
+    """The metastore's row for a record of its command log that could not be applied and was skipped."""
 
     sequence: int
     offset: int
@@ -45,7 +48,7 @@ _KINDS: dict[str, Any] = {"definition": Definition, "command": Applied, "set_asi
 
 @dataclass
 class Rows:
-    """All rows of a projection, each list sorted by primary key."""
+    """All metastore rows that are derived from the command log: one list per table, sorted by primary key."""
 
     definitions: list[Definition] = field(default_factory=list)
     commands: list[Applied] = field(default_factory=list)

@@ -91,7 +91,10 @@ class DeduplicateWithinWatermark:
 def _first_rows(
     inputs: Inputs, watermarks: Watermarks, time: int | None, context: TaskContext
 ) -> tuple[pa.Table | None, pa.BinaryArray]:
-    """Return each key's first row that is not late, and those keys. The rows are None if there is no input."""
+    """Drop rows behind the watermark, and keep the first row of each key. Returns those rows and their encoded keys.
+
+    The rows are None if there is no input.
+    """
     batches = [rows for _, rows in inputs]
     if not batches:
         return None, pa.array([], pa.binary())

@@ -31,14 +31,14 @@ def last_windows(window: Window, times: _Ints) -> _Ints:
 
 
 def first_open(window: Window, stream_times: _Ints) -> _Ints:
-    """The first window that is still open at each stream time."""
+    """For each stream time, the number of the earliest window whose grace period has not ended."""
     return first_windows(window, stream_times - window.grace_ms)
 
 
 def expanded(firsts: _Ints, counts: _Ints) -> tuple[_Ints | None, _Ints]:
-    """Expand rows to (row, window) pairs.
+    """List every (row, window) pair, given each row's first window number and its count of windows, at least 1.
 
-    Each row must have a window; the row positions are None if each has exactly one.
+    Returns the row positions and the window numbers. The positions are None if each row has exactly one window.
     """
     if counts.sum() == len(counts):
         return None, firsts
@@ -47,13 +47,16 @@ def expanded(firsts: _Ints, counts: _Ints) -> tuple[_Ints | None, _Ints]:
 
 
 def window_ends(starts: _Ints, size_ms: int) -> _Ints:
-    """Ends of windows, never past the largest time."""
+    """The end time of each window, given its start, capped at the largest timestamp to avoid overflow."""
     ends: _Ints = np.minimum(starts, MAX_TIME_MS - size_ms) + size_ms
     return ends
 
 
 def store_keys(keys: pa.BinaryArray, starts: _Ints | None) -> pa.BinaryArray:
-    """Append each window's start and a sequence number of 0 to the keys. Without windows they stay unchanged."""
+    """Build window store keys: each key, then its window's start and a sequence number of 0.
+
+    If `starts` is None, the keys are returned unchanged.
+    """
     if starts is None:
         return keys
     suffixes = np.zeros(len(starts), dtype=_SUFFIX)

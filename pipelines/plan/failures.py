@@ -29,12 +29,15 @@ _CAUSES = {
 
 
 def failure_of(place: str) -> str:
-    """The prefix of every failure reason for the expression that computes `place`."""
+    """The start of a dead letter's reason for a failed expression. `place` names the column or clause it computes."""
     return f"expression failed: cannot compute {place}"
 
 
 def failure_reason(place: str, tree: Node) -> str:
-    """The dead letter reason for a failure of the expression that computes `place`, with its likely causes."""
+    """The dead letter reason for a failed SQL expression, with the likely causes given the functions that it calls.
+
+    `place` names the column or clause that the expression computes.
+    """
     calls = set(tree.calls)
     causes = [cause for cause, functions in _CAUSES.items() if calls.intersection(functions.split())]
     return failure_of(place) + (f"; likely cause: {', or '.join(causes)}" if causes else "")

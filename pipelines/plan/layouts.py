@@ -1,10 +1,11 @@
-"""The layouts in which the values of a store were written, so that a replacement need not rewrite any.
+"""Tracks the layouts (lists of fields) of a store's values across query versions, so a redeploy rewrites no state.
 
-A plan lists the earlier layouts of a store, oldest first. A layout's number is its position, and the plan's own comes
-after them. Every stored value has the number of its layout, and is converted when it is read.
+A plan lists a store's earlier layouts, oldest first. A layout's number is its position, and the current layout comes
+last. Every stored value carries the number of its layout, and is converted when it is read.
 
-An aggregate's state is known by its slot, which stays the same while the aggregate stays in the query. One that is added
-gets a new slot, even if an earlier version had it, since it has missed records. A stored column is known by its name.
+A stored column is identified by its name. An aggregate's state is identified by an id, its slot, which stays the same
+while the aggregate stays in the query. An added aggregate gets a new slot, even if an earlier version had the same
+aggregate, since it has missed records.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from pipelines.plan.table_stages import by_row_query
 
 @dataclass(frozen=True)
 class SqlPlan:
-    """The plan of a SQL query of either kind.
+    """The plan of a SQL query: either a single step, or a tree of operators such as joins.
 
     query: the step that writes the result. It has the query's name, output topic, formats and options.
     flow: the whole plan, if `query` is only its last step.
@@ -82,7 +82,7 @@ class SqlPlan:
 
     @property
     def aggregations(self) -> list[Query | Group]:
-        """The steps that aggregate."""
+        """The GROUP BY steps of the SQL query's plan, including those of subqueries."""
         groups = [node for node in self.stateful if isinstance(node, Group)]
         return [*groups] if self.query.stateless else [*groups, self.query]
 
@@ -97,13 +97,13 @@ class SqlPlan:
         return self.flow is not None or self.query.in_record_order
 
     def with_query(self, query: Query) -> SqlPlan:
-        """Return a copy of the plan whose last step, which writes the result, is `query`."""
+        """Return a copy of this SQL plan with its last step, which writes the result topic, replaced by `query`."""
         return SqlPlan(query, None if self.flow is None else replace(self.flow, query=query))
 
     def plans(self, pipeline: str) -> list[Query | Stage]:
-        """The query's entries in `Pipeline.plans`: its single `Query`, or the stages of its operator tree.
+        """What a pipeline stores for this SQL query: its single-step plan, or the stages of its operator tree.
 
-        Deployment may still add a stage; see `table_stages.in_stages`.
+        Deployment may still add a routing stage before the aggregation of a table; see `table_stages.in_stages`.
         """
         return [self.query] if self.flow is None else [*stages_of(self.flow, pipeline)]
 
@@ -129,14 +129,14 @@ def single_query(stage: Stage) -> Query | None:
 
 
 def single_queries(stages: Iterable[Stage]) -> list[Query]:
-    """The SQL queries that one of these stages computes entirely by itself."""
+    """The plans of the single-stage SQL queries among `stages`. All other stages are left out."""
     return [query for query in map(single_query, stages) if query is not None]
 
 
 def result_query(stage: Stage) -> Query | None:
-    """The SQL query whose result topic the stage writes, or None if it writes no such topic.
+    """The step of a SQL query that writes its result topic; None unless this stage writes such a topic.
 
-    For a query with several steps, this is the last step, with the query's first source as its source.
+    If the query has several steps, the returned copy names the query's first source as its input.
     """
     plan = None if stage.output.internal else sql_plan_of(stage)
     if plan is None:

@@ -59,15 +59,17 @@ class NamedStore:
 
 @dataclass(frozen=True)
 class Stage:
-    """One stage of the query `query`. Its `name` is unique in the pipeline and names its topics and tasks.
+    """A part of `query` that is planned, computed and committed as a unit. Kafka topics link a query's stages.
+
+    name: unique in the pipeline. The stage's topics and tasks are named after it.
 
     kind: selects the code that runs the stage; see `pipelines.engine.runners`.
     upstream: the name of the stage before it; empty for the first.
     stores: the named stores. Every stage also has a primary store, whose keys are result keys.
     retention_ms: set if all stored keys end with a window and expire by the task's stream time.
     aligns_time: whether a batch must end at the same event time in all partitions of all inputs.
-    state_schema: the fingerprint of what the stores hold. `plan/replacement.py` decides which changes they can follow.
-    max_records: the most offsets that one trigger may take, or one batch without triggers; 0 for no limit.
+    state_schema: the fingerprint of what the stores hold. `plan/replacement.py` decides which redeploys keep them.
+    max_records: the most offsets per trigger, as in Spark, or per batch if the query has no triggers; 0 for no limit.
     interval_s: the time between triggers; None to start one whenever there is input.
     """
 
@@ -94,7 +96,10 @@ class Stage:
 
     @property
     def has_triggers(self) -> bool:
-        """Whether the query that begins with this stage runs its batches in triggers (`driver/triggers.py`)."""
+        """Whether the query that starts with this stage has Spark-style triggers, each run as one or more batches.
+
+        PySpark queries have them, and so do queries with a trigger interval.
+        """
         return self.kind == SCRIPT or self.interval_s is not None
 
     @property
@@ -143,7 +148,10 @@ def stage_of(plan: Query | Stage) -> Stage:
 
 
 def by_row_stage(query: str) -> str:
-    """The name of the first stage of a table's aggregation. No query's name has a hyphen."""
+    """The name of the routing stage that precedes an aggregation of a table, `<query>-by_row`.
+
+    It cannot collide with a query's name, because those have no hyphen.
+    """
     return f"{query}-by_row"
 
 

@@ -60,7 +60,10 @@ class ConsistentReader:
         return [-1 if position is None else position.batch for position in positions]
 
     def read(self, *, timeout_s: float) -> View:
-        """Read the store between two batches. Raises `Unavailable` on timeout, or if a server is down."""
+        """Read the entries of all tasks of a store as of the same finished batch, retrying if a batch runs meanwhile.
+
+        Raises `Unavailable` on timeout, or if a store server is down.
+        """
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             before = self._idle_batch()

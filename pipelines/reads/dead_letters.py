@@ -18,10 +18,11 @@ Letter = dict[str, Any]
 
 
 def read_letters(row: PipelineDefinition, kafka: KafkaConfig, *, settled: bool = False) -> Iterator[Letter]:
-    """The committed letters, oldest first, as plain values. `query` is None in a letter of release 0.1.0.
+    """Yield the committed records of the pipeline's dead-letter topic as dicts, oldest first.
 
-    The source partition and offset are None if no single record caused the letter. With `settled`, wait for the outcome
-    of a replay whose transaction has not ended.
+    `query` is None in those that release 0.1.0 wrote. The source partition and offset are None if no single source
+    record was the cause. `replayed` says whether the record was resubmitted to its query; with `settled`, an open
+    transaction that resubmits records is waited for.
     """
     topic, reader = names.dead_letter_topic(row.name), Reader(kafka)
     queries = {each.stage.name: each.stage.query for each in deployed_queries(row)}
@@ -57,7 +58,7 @@ def _replayed(pipeline: str, reader: Reader, admin: Admin, *, settled: bool) -> 
 
 
 def kind_of(reason: str) -> str:
-    """A reason without its details, which may quote the record."""
+    """The category of a dead letter's reason: the text before the colon. The rest may quote the record."""
     return reason.partition(":")[0] or "no reason given"
 
 

@@ -55,7 +55,10 @@ def _parts(query: Query, text: str) -> list[Any]:
 
 
 def _lone(key: GroupKey, given: Any, text: str) -> Any:
-    """The value of a single-column key. `given` is the text parsed as JSON."""
+    """Extract a single-column lookup key from the user's `text`, which `given` holds parsed as JSON.
+
+    For a scalar column, a list or object that holds only that column is unwrapped.
+    """
     type_ = parse_type(key.type)
     if type_.is_nested:
         return given

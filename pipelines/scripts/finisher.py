@@ -35,18 +35,17 @@ _REACH_S = 600.0
 
 
 class _IdleQuery(LiveQuery):
-    """A placeholder for a query that has no batch to finish. It reads no input."""
+    """Stands in for a script's streaming query that should not run while other queries finish their batches."""
 
     def request_stop(self) -> None:
         self._terminate()
 
 
 class Finisher(ScriptDriver):
-    """A script driver that only finishes open batches.
+    """Runs an earlier version of a PySpark script only to finish the batches that it left incomplete.
 
-    `stages` says, by query, how many stages have to finish the open batch.
-
-    Other queries read nothing, and the script does not get past a wait, unless it `runs_others`.
+    `stages` says, by query, how many stages have to finish that batch. Unless `runs_others` is set, other queries read
+    nothing, and the script is paused when it waits for a query.
     """
 
     def __init__(
@@ -68,7 +67,10 @@ class Finisher(ScriptDriver):
             self._queries.on_wait = self._pause
 
     def finish(self) -> str:
-        """Run the script until its open batches are finished. Returns the error message; empty on success."""
+        """Run the earlier version of the PySpark script until the batches that it left incomplete are finished.
+
+        Returns the error message, or an empty string on success.
+        """
         failed: BaseException | None = None
         try:
             self._prepare()

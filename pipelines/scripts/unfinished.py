@@ -29,8 +29,9 @@ Body = dict[str, Any]
 
 @dataclass(frozen=True)
 class Unfinished:
-    """A batch that an earlier version of a script, with the fingerprint `code`, still has to run through the query's
-    first `stages`.
+    """An incomplete batch that an earlier version of a PySpark script has to finish after a redeploy.
+
+    `code` is that version's fingerprint. `stages` is how many of the query's stages, from the first, it has to run.
     """
 
     query: str
@@ -40,15 +41,15 @@ class Unfinished:
 
 
 def codes_in_use(row: PipelineDefinition, body: Body, settings: Settings) -> set[str]:
-    """The fingerprints of the scripts that planned the newest batch of any stage, retired ones included."""
+    """The fingerprints of the script versions that planned any stage's newest batch, including in removed queries."""
     stages = deployed_queries(replace(row, queries=all_entries(body)))
     return set(filter(None, (_planned_by(log_of(each, settings).driver_log(uncommitted=True)) for each in stages)))
 
 
 def find_unfinished(row: PipelineDefinition, body: Body, settings: Settings, *, only: str = "") -> list[Unfinished]:
-    """The unfinished batches of a replaced script's earlier versions, for all queries or `only` one.
+    """Find the incomplete batches that earlier versions of a redeployed PySpark script have to finish.
 
-    This may fence an older driver.
+    `only` limits the search to one query. The search may fence an older driver.
     """
     earlier = {each["script"]["code"]: each["script"] for each in body.get("earlier", ())}
     chains = deployed_chains(replace(row, queries=all_entries(body))) if earlier else {}
@@ -72,11 +73,12 @@ def find_unfinished(row: PipelineDefinition, body: Body, settings: Settings, *, 
 def unfinished_of(
     stages: Sequence[Stage], logs: Sequence[DriverLog], begun: Sequence[bool], current: str, moved: set[str]
 ) -> Unfinished | None:
-    """The stages of a query's newest batch that an earlier version of the script has to finish, rather than the
-    `current` one.
+    """Decide whether an earlier version of the script has to finish a query's newest batch, and through which stages.
 
-    begun: whether a task of each stage may have committed its planned batch.
-    moved: the scripts whose result columns the current one would take for others.
+    Returns None if the version with the fingerprint `current` can do it.
+
+    begun: for each stage, whether one of its tasks may have committed the planned batch.
+    moved: the versions whose result rows the current one would misread, because columns were added or reordered.
     """
     if logs[0].planned is None:
         return None
@@ -105,9 +107,10 @@ def _planned_by(past: DriverLog) -> str | None:
 
 
 def _committed_log(deployed: DeployedQuery, settings: Settings) -> DriverLog:
-    """Read the driver's records in the stage's batch log.
+    """Read the committed records that drivers wrote to the stage's batch log, such as batches planned and done.
 
-    A killed driver's open transaction would block the read until it times out, so it is aborted by owning the stage.
+    A killed driver's open transaction would block the read until it times out. If there is an open transaction, this
+    takes over the driver's transactional id, which aborts it.
     """
     kafka, tasks = settings.kafka_config(), deployed.stage.tasks
     admin = Admin(kafka)
@@ -135,8 +138,8 @@ def _columns(script: Mapping[str, Any], query: str) -> list[str]:
 
 
 def _are_moved(old: Sequence[str], new: Sequence[str]) -> bool:
-    """Whether result columns were added or reordered.
+    """Whether a new version of a query adds or reorders result columns.
 
-    Delivery reads by position, which allows renames and fewer at the end.
+    The sink's stage reads rows by column position, so renaming columns or dropping the last ones is harmless.
     """
     return len(new) > len(old) or any(name in old and name != old[at] for at, name in enumerate(new))

@@ -29,7 +29,7 @@ _SECRET_LENGTH_MIN = 6
 
 
 def mentioned(bundle: Bundle, environment: Mapping[str, str]) -> dict[str, str]:
-    """The variables of the environment whose names occur in the bundle's files."""
+    """The environment variables whose names occur in the script's files, except machine-specific ones such as PATH."""
     words = {word for data in bundle.contents.values() for word in re.findall(rb"\w+", data)}
     return {
         name: value
@@ -80,7 +80,7 @@ class Secrets:
         self._values: frozenset[str] = frozenset()
 
     def learn(self, options: Mapping[str, object]) -> None:
-        """Remember the values whose names mark them as secret."""
+        """Remember, for masking in messages, the values of options whose names suggest a secret. Skips short ones."""
         found = (str(value) for name, value in options.items() if _SECRET_NAME.search(name))
         self._values |= {value for value in found if len(value) >= _SECRET_LENGTH_MIN}
 

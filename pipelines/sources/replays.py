@@ -38,9 +38,10 @@ _RECORDS_MAX, _BYTES_MAX = 10_000, 16 * 1024 * 1024
 
 @dataclass(frozen=True)
 class Address:
-    """The address of a replayed dead letter: the original letter, the target query, and the source record it replaces.
+    """Says which dead letter a resubmitted record corrects, which query reads it, and which source record it replaces.
 
-    `stage` is the query's first. With `batches_topic_id`, a later pipeline of the same name takes none of an earlier one's.
+    `stage` is that query's first stage. `batches_topic_id` identifies the deployment, so that a later pipeline of the
+    same name ignores the record.
     """
 
     letters_topic_id: str
@@ -52,9 +53,9 @@ class Address:
     offset: int
 
     def header(self) -> tuple[str, bytes]:
-        """Encode the address as the first Kafka header of the replayed record.
+        """Encode, as a Kafka header, which dead letter a resubmitted record corrects and which query should read it.
 
-        The source record's own headers follow.
+        It is the record's first header. The source record's own headers follow.
         """
         return _HEADER, json.dumps({"version": VERSION, **asdict(self)}).encode()
 
@@ -82,9 +83,9 @@ def read_corrections(reader: Reader, topic: str, *, start: int, end: int | None)
 
 
 class ReplayReader:
-    """Reads one stage's corrected dead letters from the replay topic.
+    """Reads the dead letters that users have corrected and resubmitted to one stage, from the pipeline's replay topic.
 
-    `taken` is an empty range at the offset up to which its batches have been planned.
+    `taken` is an empty offset range that marks how far that topic has been assigned to batches.
     """
 
     def __init__(self, pipeline: str, stage: Stage, batches_topic_id: str, admin: Admin, kafka: KafkaConfig) -> None:
@@ -148,7 +149,10 @@ class ReplayReader:
                 yield each
 
     def corrections(self, wanted: Range) -> list[Correction]:
-        """The corrections in a planned range of the replay topic. Raises `Unrecoverable` if the topic was deleted."""
+        """Read the corrected dead letters resubmitted to this stage, within an offset range of the replay topic.
+
+        Raises `Unrecoverable` if that topic was deleted.
+        """
         if self._held is None or not _covers(self._held[0], wanted):
             if not self._exists(wanted):
                 raise Unrecoverable(
@@ -164,7 +168,7 @@ class ReplayReader:
         return topic is not None and is_same_id(wanted.topic_id, topic.topic_id)
 
     def input_of(self, correction: Correction) -> int:
-        """Return the position of a corrected dead letter's source topic among the stage's inputs."""
+        """The index, in the stage's inputs, of the source topic that a corrected dead letter originally came from."""
         return self._inputs[correction.address.topic]
 
     def parts(self, corrections: Sequence[Correction]) -> tuple[SourcePart, ...]:

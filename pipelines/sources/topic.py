@@ -68,7 +68,7 @@ class SourceTopic:
 
     @property
     def topic(self) -> Topic:
-        """The topic's metadata from the last `refresh_metadata`."""
+        """The Kafka topic's name, id and partitions, as of the last call of `refresh_metadata`."""
         assert self._topic is not None
         return self._topic
 
@@ -185,13 +185,14 @@ class SourceTopic:
         return {partition: end - positions.get(partition, 0) for partition, end in ends.items()}
 
     def range(self, partition: int, start: int, end: int) -> Range:
-        """Build the `Range` for these offsets of one partition of the topic."""
+        """The offset range [`start`, `end`) of one partition, labelled with this topic's name, id and input number."""
         return Range(self.topic.name, self.topic.topic_id, partition, start, end, self._number)
 
     def value_bytes(self, ranges: tuple[Range, ...]) -> float | None:
-        """An estimate of the value bytes for each offset of these ranges; None if only the archive has them.
+        """Estimate the average size in bytes of record values per offset in these offset ranges.
 
-        Samples the beginning and the end of the longest ranges that hold a record, and returns the largest result.
+        Samples the beginning and the end of the longest ranges that hold a record, and returns the largest average.
+        Returns None if Kafka has deleted all the offsets, so that only the topic's archive has them.
         """
         begins, reader = self.begins(), Reader(self._kafka)
         in_kafka = (replace(r, start=min(max(r.start, begins[r.partition]), r.end)) for r in ranges)
@@ -262,7 +263,7 @@ class SourceTopic:
         return archived_spans(self._archive, self.topic)
 
     def parts(self, ranges: tuple[Range, ...]) -> tuple[Part, ...]:
-        """A reader for each range that is not empty."""
+        """One picklable reader of Kafka or archived records for each offset range that is not empty."""
         begins = {} if self._archive is None else self.begins()
         return tuple(self._part(r, begins.get(r.partition, 0)) for r in ranges if r.offsets)
 

@@ -52,13 +52,13 @@ _REWRITTEN_CALLS = {"right": 2}
 
 @contextmanager
 def planning_budget() -> Iterator[None]:
-    """Reject the statement that is planned in the block if that takes too much work."""
+    """A context manager that limits the SQL planner's work, and rejects the statement as too complex beyond that."""
     with work_budget(lambda at: reject(Code.QUERY_TOO_LARGE, at, "the SQL is too complex to plan", SPLIT_HINT)):
         yield
 
 
 def check_expansion(text: str, *, written: int, at: int) -> None:
-    """Reject Spark SQL that is out of proportion to the expression of `written` characters that it came from."""
+    """Reject generated Spark SQL that is far longer than the user's expression, which had `written` characters."""
     limit = min(max(EXPANDED_LENGTH_MAX, EXPANSION_FACTOR_MAX * written), PLAN_BYTES_MAX)
     if len(text) > limit:
         message = f"the expression expands to more than {limit:,} characters of Spark SQL"
@@ -73,7 +73,7 @@ def check_columns(count: int, at: int) -> None:
 
 
 def check_plan(query: Query, at: int) -> None:
-    """Reject a plan that Kafka could not store or Spark could not analyse."""
+    """Reject a query plan whose JSON is too large for Kafka, or whose Spark SQL has too many terms to analyse."""
     size = len(query_to_json(query))
     spend(size + STEP * (len(query.source.columns) + len(query.outputs)), at)
     if size > PLAN_BYTES_MAX:

@@ -37,20 +37,20 @@ class Memory:
         self._bodies: dict[tuple[str, str], str] = {}
 
     def get(self, kind: str, name: str) -> Any:
-        """A definition's body, None if there is none."""
+        """The parsed JSON of the metastore definition with this kind (such as "pipeline") and name, or None."""
         body = self._bodies.get((kind, name))
         return None if body is None else json.loads(body)
 
     def all(self, kind: str) -> dict[str, Any]:
-        """Every definition of a kind, by name."""
+        """The parsed JSON of every metastore definition of one kind, such as "pipeline", by name."""
         return {name: self.get(kind, name) for name in self.names(kind)}
 
     def names(self, kind: str) -> list[str]:
-        """The names of all definitions of a kind, sorted."""
+        """The sorted names of the metastore definitions of one kind, such as "pipeline"."""
         return sorted(name for of, name in self._bodies if of == kind)
 
     def apply(self, changes: tuple[Change, ...]) -> None:
-        """Apply the changes of an accepted statement."""
+        """Put or delete the in-memory metastore definitions that a validated SQL statement changes."""
         for change in changes:
             if change.op == "put":
                 # A query that is created again moves to the end of the order.
@@ -60,14 +60,14 @@ class Memory:
                 del self._bodies[change.kind, change.name]
 
     def in_order(self, kind: str) -> list[str]:
-        """The names of all definitions of a kind, in creation order."""
+        """The names of the metastore definitions of one kind, such as "pipeline", in creation order."""
         return [name for of, name in self._bodies if of == kind]
 
 
 class EveryTopic:
-    """A stub of the cluster in which every topic exists and nothing is created.
+    """A stub of the Kafka cluster for SQL tests: every topic exists, and nothing is created.
 
-    No query has run, so each can be replaced.
+    No query has run, so CREATE OR REPLACE may replace any of them.
     """
 
     default_tasks = TASKS
@@ -93,15 +93,18 @@ class EveryTopic:
         return 0
 
     def conventions_of(self, query: Query, target: Source) -> Conventions:
-        """The default conventions, since there are no other producers."""
+        """Return the default record encoding: in a test, no other producer has a schema id or key style to match."""
         return Conventions()
 
     def topic_id(self, topic: str) -> str:
-        """Use the topic's name as its id."""
+        """Return the topic's name in place of a Kafka topic id, since tests have no real topics."""
         return topic
 
     def create_topics(self, pipeline: str, plan: Query | Stage) -> dict[str, str]:
-        """Create nothing. Returns the plan, with one task if it is a `Query`, and topic names in place of ids."""
+        """Create no topics, but return the metastore entry of a deployed stage, with topic names in place of topic ids.
+
+        A single-stage SQL query gets one task.
+        """
         if (query := single_query(stage_of(plan))) is not None:
             plan = replace(query, tasks=TASKS, output_partitions=query.output_partitions or TASKS)
         ids = (names.batches_topic(pipeline, plan.name), names.changelog_topic(pipeline, plan.name))
@@ -189,7 +192,10 @@ class Definitions:
             yield replace(plans[pipeline], emission=EVERY_RECORD)
 
     def chains(self) -> Iterator[list[Stage]]:
-        """Yield each running query's stages, with the grace periods it would get if all were in one pipeline."""
+        """Yield the list of stages of each running query, set to emit a result for every record.
+
+        Grace periods are derived from upstream queries as if all queries were in one pipeline.
+        """
         pipelines, plans = self._memory.in_order("pipeline"), list[SqlPlan]()
         for pipeline, query in zip(pipelines, self.queries(), strict=True):
             plan = self.catalogue.plan(pipeline, query.name)

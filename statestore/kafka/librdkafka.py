@@ -190,7 +190,7 @@ class Consumer:
             messages.free_messages(found)
 
     def close(self) -> None:
-        """Release connections and memory. Idempotent."""
+        """Close the librdkafka consumer, and release its connections and memory. Idempotent."""
         handle, self._handle = self._handle, None
         if handle is not None:
             _queue_destroy(self._queue)

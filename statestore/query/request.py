@@ -59,7 +59,7 @@ class StateQueryRequest(Generic[R]):
         return replace(self, require_active=True)
 
     def enable_execution_info(self) -> Self:
-        """Add a description of how the query ran, and how long it took, to the result."""
+        """Return a copy of the request that asks for details of how the store query ran, and how long it took."""
         return replace(self, execution_info=True)
 
 
@@ -70,7 +70,7 @@ class InStore:
     store_name: str
 
     def with_query(self, query: Query[R]) -> StateQueryRequest[R]:
-        """Create the request that runs this query on the store."""
+        """Create the interactive query request that runs `query` on the named state store."""
         return StateQueryRequest(self.store_name, query)
 
 

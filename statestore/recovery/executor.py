@@ -214,7 +214,10 @@ class RecoveryExecutor:
         return RecoveredStore(self._database, plan, records)
 
     def _require_within_retention(self, facts: RecoveryFacts, version_at_ms: int, folder: Path) -> None:
-        """Delete `folder` and raise `Unavailable` if compaction may have removed a tombstone before the replay read it."""
+        """Delete the store in `folder` and raise `Unavailable` if the changelog replay may have missed a tombstone.
+
+        That is possible if the version that the replay started from is by now as old as `delete.retention.ms`.
+        """
         age_s = (facts.now_ms - version_at_ms) / 1000 + facts.read_at.age_s()
         if age_s * 1000 >= facts.delete_retention_ms:
             self._close()
@@ -227,7 +230,10 @@ class RecoveryExecutor:
             )
 
     def _restore(self, plan: RecoveryPlan, facts: RecoveryFacts) -> RecoveryFacts:
-        """Replace the local store with the snapshot and open it. Returns the facts with the measured download speed."""
+        """Download the snapshot that the recovery plan chose, replace the local store with it, and open it.
+
+        Returns `facts` updated with the measured download speed.
+        """
         assert self._repository is not None
         candidate = next(s for s in facts.snapshots if s.key == plan.snapshot)
         manifest = _manifest(plan, facts)
@@ -299,7 +305,10 @@ class RecoveryExecutor:
         return self._is_comparable(facts) and is_small and not checks.matches_commit_record(self._spec, manifest, facts)
 
     def _is_comparable(self, facts: RecoveryFacts) -> bool:
-        """Whether a scan should give the committed checksum. In a windowed store a replay may leave expired windows."""
+        """Whether a restored store can be verified against the checksum in the task's last commit record.
+
+        A windowed store cannot, because a changelog replay may leave expired windows in it.
+        """
         return (
             facts.position is not None and facts.position.digest is not None and self._spec.store.retention_ms is None
         )
@@ -319,10 +328,9 @@ class RecoveryExecutor:
         self._repository.objects.delete(keys)
 
     def _reread_progress(self, facts: RecoveryFacts) -> TaskProgress:
-        """Read the task's commit record and the driver's progress again.
+        """Read the task's commit record and the driver's progress again, before deleting state ahead of the commit.
 
-        Raises `Fenced` if a newer owner has appeared since the facts were collected, because what is ahead may be its
-        work.
+        Raises `Fenced` if a newer driver has taken the task since recovery began, because that state may be its work.
         """
         reach("recover.before-drop")
         progress = self._batches.task_progress(self._spec.number)
@@ -361,7 +369,10 @@ def _manifest(plan: RecoveryPlan, facts: RecoveryFacts) -> Manifest:
 
 
 def _version_at_ms(plan: RecoveryPlan, facts: RecoveryFacts) -> int:
-    """When the version that the replay starts from was written, or now if it starts from an empty store."""
+    """The write time, in ms, of the snapshot or local store that the changelog is replayed onto.
+
+    For a replay into an empty store it is the current time.
+    """
     if plan.way is Strategy.SNAPSHOT:
         return _manifest(plan, facts).version_at_ms
     if plan.way is Strategy.FULL_REPLAY or facts.checkpoint is None:

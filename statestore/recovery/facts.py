@@ -95,7 +95,7 @@ class RecoveryFacts:
         return self.done > self.batch
 
     def without(self, key: str, reason: str) -> RecoveryFacts:
-        """A copy of the facts in which one snapshot is marked as unusable."""
+        """A copy of these recovery planning inputs in which the snapshot `key` is marked as unusable for `reason`."""
         changed = (replace(s, refused=reason) if s.key == key else s for s in self.snapshots)
         return replace(self, snapshots=tuple(changed))
 
@@ -128,9 +128,10 @@ def collect_facts(
     problem: str,
     read_at: Moment,
 ) -> RecoveryFacts:
-    """Collect the facts from Kafka and the local disk. `with_finished_batch` and `with_snapshots` add the rest.
+    """Gather what planning a store's recovery needs from Kafka and the local disk, such as the changelog's offsets.
 
-    `read_at` must have been taken before `position` was read. Raises `Unrecoverable` if the changelog topic is missing.
+    `with_finished_batch` and `with_snapshots` add the rest. `read_at` must have been taken before the commit record
+    `position` was read. Raises `Unrecoverable` if the changelog topic is missing.
     """
     topic = spec.store.changelog_topic
     topics = admin.describe([topic, spec.batches_topic])
@@ -174,10 +175,11 @@ def _positions_since(
 def with_finished_batch(
     facts: RecoveryFacts, spec: TaskSpec, reader: Reader, done: int, *, transactions: bool
 ) -> RecoveryFacts:
-    """Add the query's latest finished batch. If it is after the task's commit, also look for later changelog records.
+    """Add the query's latest finished batch, `done`, to the inputs of recovery planning.
 
-    Before treating such a record as evidence of loss, read the commit record again: if it is unchanged, the changelog
-    record does not come from a concurrent commit.
+    If it is later than the task's last commit record, also look for a changelog record after that commit, which
+    suggests that Kafka has lost commit records. Before concluding that, the caller must read the commit record again:
+    if it is unchanged, the changelog record does not come from a concurrent commit.
     """
     facts = replace(facts, done=done)
     # Without transactions, a crash can leave changelog records that have no commit record yet.
@@ -222,7 +224,7 @@ def with_snapshots(facts: RecoveryFacts, repository: Repository, *, timeout_s: f
 
 
 def _listed(repository: Repository, committed: int) -> tuple[list[int], list[Manifest | UnreadableManifest]]:
-    """The batches of all snapshots, newest first, and the manifests of the latest ones up to batch `committed`."""
+    """A task's snapshot batch numbers, newest first, and the manifests of the latest up to batch `committed`."""
     batches = repository.batches()[::-1]
     return batches, repository.read_all([batch for batch in batches if batch <= committed][:SNAPSHOTS_MAX])
 

@@ -27,5 +27,5 @@ class Moment:
         self._up_ms = uptime_ms()
 
     def age_s(self) -> float:
-        """The seconds since this object was created."""
+        """The seconds elapsed since this moment, by the wall clock or the boot clock, whichever says more."""
         return max(now_ms() - self.at_ms, uptime_ms() - self._up_ms) / 1000

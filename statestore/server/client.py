@@ -52,7 +52,7 @@ class StoreClient:
         self.close()
 
     def close(self) -> None:
-        """Close the connection."""
+        """Close the Arrow Flight connection to the store server."""
         self._client.close()
 
     def act(self, action: str, **command: Any) -> dict[str, Any]:
@@ -129,7 +129,10 @@ class StoreClient:
         part: tuple[int, int] = (0, 1),
         schema: pa.Schema = SCHEMA,
     ) -> WriteStream:
-        """Open a stream that stages rows. `order` holds the stream time after them and the number of late records."""
+        """Open a stream that sends a batch's state changes and results to the store server, to await the commit.
+
+        `order` holds the task's stream time after these rows, and the number of late records.
+        """
         order_fields = None if order is None else (order.stream_time_ms, order.dropped)
         command = self._command(
             op="write", task=task, epoch=epoch, batch=batch, attempt=attempt, token=token, order=order_fields, part=part
@@ -139,7 +142,10 @@ class StoreClient:
     def scan(
         self, task: str, lowers: pa.Array, uppers: pa.Array, *, epoch: int, token: int, limit: int | None = None
     ) -> pa.Table:
-        """The committed entries of key ranges as `staging.SCANNED`, at most `limit` of each. Upper keys are excluded."""
+        """Scan a task's committed state in the key ranges [lower, upper), returning at most `limit` entries per range.
+
+        The result has the columns `range` (the range's index), `key` and `value`.
+        """
         if not len(lowers):
             return SCANNED.empty_table()
         command = self._command(op="scan", task=task, epoch=epoch, token=token, limit=limit)
@@ -164,7 +170,7 @@ class StoreClient:
 
 
 def _in_range_order(found: pa.Table, limit: int | None) -> pa.Table:
-    """Scanned entries sorted by range and key, at most `limit` of each range."""
+    """Sort a multi-range store scan's result by range index and key, and keep at most `limit` entries per range."""
     found = found.sort_by([("range", "ascending"), ("key", "ascending")])
     if limit is None:
         return found
@@ -203,7 +209,7 @@ class ReadStream:
         return answer.data.column(0), version["token"]
 
     def close(self) -> None:
-        """End the stream."""
+        """Close this Arrow Flight stream of state lookups."""
         with _translated_errors():
             self._writer.close()
 
@@ -227,7 +233,11 @@ class WriteStream:
         return rows
 
     def finish(self, *, order: StreamProgress | None = None, notes: Mapping[str, int] | None = None) -> dict[str, Any]:
-        """Complete the stream, sending the stream time and the operators' changed notes. Returns the row counts."""
+        """End the upload of a batch's rows to the store server, and return the server's row counts.
+
+        `order` has the task's new stream time. `notes` are the changed named integers that operators commit with the
+        task.
+        """
         with _translated_errors():
             order_fields = None if order is None else (order.stream_time_ms, order.dropped)
             self._writer.write_metadata(protocol.dumps(order=order_fields, notes=dict(notes or {})))

@@ -35,7 +35,7 @@ class RecordSender:
         self.changelog_offset = changelog_offset
 
     def _with_backpressure(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """Yield the rows in batches, flushing the producer first if the next batch would exceed `bytes_max`."""
+        """Yield the rows in batches, flushing the Kafka producer whenever its queue would exceed the byte limit."""
         for rows in split(batches, self._bytes_max):
             size = footprint(rows)
             if self._queued_bytes + size > self._bytes_max:
@@ -65,7 +65,10 @@ class RecordSender:
         self.changelog_offset = offset + 1
 
     def outputs(self, staged: StagedAttempt, result_partitions: int) -> None:
-        """Queue the results. `result_partitions` matters only for a windowed store."""
+        """Queue a batch's result records in the task's Kafka producer.
+
+        `result_partitions`, the output topic's partition count, matters only for a windowed store.
+        """
         placement = Placement(self._spec.store)
         for outputs in self._with_backpressure(staged.outputs):
             for partition, records in placement.results(outputs, result_partitions).items():

@@ -25,7 +25,7 @@ class CommitTimeEstimator:
         self._slowdown = 1.0
 
     def load(self, staged: StagedAttempt) -> float:
-        """The expected duration of the attempt's transaction as a multiple of the limit. Above 1 it is too long."""
+        """The expected duration of a batch's Kafka transaction, divided by the time allowed. Above 1 it is too long."""
         return self._slowdown * _nominal_s(staged) / self._limit_s
 
     def observe(self, staged: StagedAttempt, seconds: float, *, is_committed: bool) -> None:

@@ -44,7 +44,7 @@ def describe_folder(spec: TaskSpec) -> dict[str, Any]:
 
 
 def verify_folder(spec: TaskSpec, config: ServerConfig, command: dict[str, Any]) -> dict[str, Any]:
-    """Verify the task's local store with the comparison that `command` specifies."""
+    """Compare the task's local store with its committed checksum, its changelog or a snapshot, as `command` says."""
     with TemporaryDirectory(dir=spec.folder.parent, prefix=f"{spec.name}.verify-") as work:
         check = StoreCheck(config.kafka, config.snapshots, lambda _spec: Path(work, "other"))
         verified = check.run(spec, Comparison(**command["how"]), has_committed=command["has_committed"])

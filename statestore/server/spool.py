@@ -24,7 +24,7 @@ class SpillFile:
         self.size = 0
 
     def write(self, rows: pa.RecordBatch) -> tuple[int, int]:
-        """Append a batch, and return its offset and length in the file."""
+        """Append an Arrow batch to the spill file, and return its byte offset and length there."""
         message, offset = memoryview(rows.serialize()), self.size
         try:
             if self._descriptor is None:
@@ -39,7 +39,7 @@ class SpillFile:
         return offset, len(message)
 
     def read(self, offset: int, length: int, schema: pa.Schema) -> pa.RecordBatch:
-        """Read back the batch for which `write` returned this offset and length."""
+        """Read an Arrow batch back from the spill file, at the byte offset and length that `write` returned."""
         assert self._descriptor is not None
         try:
             return pa.ipc.read_record_batch(pa.py_buffer(os.pread(self._descriptor, length, offset)), schema)
@@ -62,14 +62,14 @@ class Spool:
         self.bytes = 0
 
     def append(self, rows: pa.RecordBatch) -> None:
-        """Keep the batch in memory until the next `spill`."""
+        """Append an Arrow batch, unless it is empty. It stays in memory until `spill` moves it to disk."""
         if len(rows):
             self._held.append(rows)
             self.rows += len(rows)
             self.bytes += rows.nbytes
 
     def spill(self) -> None:
-        """Move the batches that are in memory to the file."""
+        """Move the Arrow batches that are held in memory to the temporary spill file."""
         self._spilled += [(*self._file.write(rows), rows.schema) for rows in self._held]
         self._held = []
 
@@ -80,7 +80,7 @@ class Spool:
 
 
 def footprint(rows: pa.RecordBatch) -> int:
-    """The memory that these rows take as separate entries, in a transaction or in the producer's queue."""
+    """Estimate the rows' bytes in a store transaction or a Kafka producer's queue: Arrow size plus overhead per row."""
     size: int = rows.nbytes + ENTRY_OVERHEAD_BYTES * len(rows)
     return size
 

@@ -131,7 +131,7 @@ class JdbcTarget(FrameTarget):
 
     @cached_property
     def _columns(self) -> list[str]:
-        """The frame's columns as the table spells them."""
+        """The DataFrame's column names, in the JDBC table's letter case. Raises `SinkFailed` if the table lacks one."""
         spelled = {name.lower(): name for name in self._types} | {name: name for name in self._types}
         found = {name: spelled.get(name) or spelled.get(name.lower()) for name in self.write.frame.columns}
         if missing := [name for name, column in found.items() if column is None]:
@@ -185,7 +185,7 @@ class JdbcTarget(FrameTarget):
             raise Refused(call.kept[chore])
 
     def _prepare(self) -> None:
-        """Create the target and the ledger if they are missing, and remove what earlier attempts left behind."""
+        """Create the destination table and the ledger table if missing, and drop earlier attempts' staging tables."""
         db, _ = self._db, self._types
         with self._refusable("to create the ledger", _NO_TABLES):
             if not self._is_postgres and "ENGINE=InnoDB" not in db.query(f"SHOW CREATE TABLE {self._table}")[0][1]:

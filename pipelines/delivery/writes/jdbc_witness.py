@@ -1,7 +1,8 @@
-"""Evidence that every row of a JDBC append is still in its table, unchanged. The check at a replay can scan the table.
+"""Lets a retried batch check that the rows of its committed JDBC append are still in the table, unchanged.
 
-PostgreSQL marks each row version with the transaction that made it, so the evidence is the append's transaction id.
-MariaDB and MySQL do not, so there the replay's rows are looked for by value, within the ranges that the append had.
+The append saves evidence by which its rows can be found; the check may scan the table. PostgreSQL marks each row
+version with the transaction that made it, so the evidence is the append's transaction id. MariaDB and MySQL do not, so
+there the retry's rows are looked for by value, between the minimum and maximum column values of the append.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ _RANGES_MAX = 16
 
 
 class Witness(ABC):
-    """Collects and checks the evidence for one append.
+    """Records how to find the rows of one JDBC append, and checks on a retry that they are still in the table.
 
-    `types` are the table's, from `Connection.column_types`. `columns` are those of `rows`, as the table spells them.
+    `types` maps the table's columns to their SQL types. `columns` are those of `rows`, as the table spells them.
     """
 
     def __init__(self, db: Connection, table: str, types: dict[str, str], columns: list[str], rows: Rows) -> None:
@@ -34,30 +35,37 @@ class Witness(ABC):
 
     @abstractmethod
     def insert(self, statement: str, staging: str) -> dict[str, Any]:
-        """Run the INSERT that copies the staging table, in the open transaction. Returns the evidence."""
+        """Run the INSERT that copies the staging table into the destination table, in the open transaction.
+
+        Returns what is needed to find the inserted rows again, such as the transaction id.
+        """
 
     @abstractmethod
     def is_unchanged(self, evidence: dict[str, Any], staging: Callable[[], str]) -> bool:
         """Whether the rows of a committed JDBC append are still in the table, unchanged.
 
-        `staging` stages the replay's rows to compare.
+        `evidence` is what `insert` returned. `staging` loads the retried batch into a staging table and returns its
+        name.
         """
 
     @abstractmethod
     def has_rows(self, staging: str, ledger: str, key: WriteKey) -> bool:
-        """For a ledger entry in format version 1: whether the table still holds the rows that the replay has staged."""
+        """Whether the destination table still holds the rows of the table `staging`, which a retried batch has filled.
+
+        This is the check for appends that were recorded in the old ledger format, version 1.
+        """
 
     @abstractmethod
     def _primary_key(self) -> list[str]: ...
 
     def tells_attempts_apart(self) -> bool:
-        """Whether the table could hold a second copy of the rows that differs from the first."""
+        """Whether appending a batch twice could leave copies of a row that differ, as in a generated id or time."""
         key = self._primary_key()
         return len(self._stable) < len(self._types) and not (key and set(key) <= set(self._stable))
 
 
 class PostgresWitness(Witness):
-    """Finds an append's rows by their transaction id, `xmin`, which an UPDATE changes."""
+    """Finds a JDBC append's rows in PostgreSQL by their transaction id, `xmin`. An updated row no longer matches."""
 
     def insert(self, statement: str, staging: str) -> dict[str, Any]:
         self._db.update(statement)
@@ -85,10 +93,10 @@ class PostgresWitness(Witness):
 
 
 class MySqlWitness(Witness):
-    """Finds a MySQL append's rows again by the lowest and highest value of some columns, and if they hold times or
-    random values, by a checksum.
+    """Finds a JDBC append's rows again in MySQL, by the minimum and maximum that it wrote to some columns.
 
-    The ranges leave out equal rows of other batches by their generated keys and times, and let the check use an index.
+    Rows with times or random values, which differ on a retry, are compared by a checksum. The bounds on generated keys
+    and times exclude equal rows of other batches, and let the check use an index.
     """
 
     def insert(self, statement: str, staging: str) -> dict[str, Any]:
@@ -135,8 +143,10 @@ class MySqlWitness(Witness):
         )
 
     def _candidates(self, ranges: dict[str, list[str]]) -> tuple[str, list[str]]:
-        """A SQL condition for the rows that an append may have inserted: within its recorded value ranges, with
-        defaults in other columns.
+        """A WHERE condition, and its parameters, for the rows that a JDBC append may have inserted.
+
+        They lie within the minimum and maximum per column in `ranges`, and have defaults in the columns it did not
+        write.
         """
         quoted = self._db.quoted
         varying = {*self._columns, *self._filled("auto_increment", "current_timestamp", " generated")}
@@ -154,7 +164,7 @@ class MySqlWitness(Witness):
 
     @cached_property
     def _described(self) -> list[tuple[Any, ...]]:
-        """Each column's name, type, nullability, key, default and extras."""
+        """The table's SHOW COLUMNS rows: name, type, nullability, key, default and extras."""
         return self._db.query(f"SHOW COLUMNS FROM {self._table}")
 
     def _filled(self, *how: str) -> list[str]:

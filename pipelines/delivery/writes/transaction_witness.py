@@ -1,4 +1,7 @@
-"""Evidence that the rows which a `run_once` transaction inserted are still in their tables, unchanged."""
+"""Lets a retried batch check that the rows inserted by a committed database transaction are still there, unchanged.
+
+It serves `run_once`, with which a `foreachBatch` function runs a SQLAlchemy transaction once per batch.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,7 @@ _SMALL_ROWS, _SMALL_BYTES = 10_000, 8 * 2**20
 
 
 class TransactionWitness(ABC):
-    """Collects evidence of the rows that a SQLAlchemy transaction inserts, and checks at a replay that they are still
-    there.
-    """
+    """Records how to find the rows that a SQLAlchemy transaction inserts, so a retried batch can check for them."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -40,7 +41,10 @@ class TransactionWitness(ABC):
         return _ByTransactionId(connection) if connection.dialect.name == "postgresql" else _ByChecksum(connection)
 
     def watch(self, work: Callable[[Connection], object]) -> dict[str, Any] | None:
-        """Call `work` in the open transaction. Returns the evidence, or None if its rows could not be found again."""
+        """Call `work` in the open database transaction, and return what is needed to find the rows it inserted later.
+
+        Returns None if there is no way to find them.
+        """
         self._begin()
         event.listen(self._connection, "before_cursor_execute", self._on_statement)
         self._is_watching = True
@@ -52,7 +56,7 @@ class TransactionWitness(ABC):
 
     @property
     def only_deletes(self) -> bool:
-        """Whether the watched transaction did nothing but read and delete rows."""
+        """Whether the user's database transaction ran DELETE or TRUNCATE, and otherwise only SELECT."""
         return bool(self._verbs - {"SELECT"}) and self._verbs <= {"SELECT", "DELETE", "TRUNCATE"}
 
     @abstractmethod
@@ -82,7 +86,10 @@ class TransactionWitness(ABC):
 
 
 class _ByTransactionId(TransactionWitness):
-    """Finds a transaction's rows on PostgreSQL, which counts its changes per table and marks its rows with its id."""
+    """Finds the rows that a PostgreSQL transaction inserted, by the transaction id that marks them.
+
+    PostgreSQL's per-table change counters say which tables to look in, and how many rows to expect.
+    """
 
     def _begin(self) -> None:
         self._upserts = False

@@ -41,7 +41,10 @@ _UNKNOWN = Shape(ANY)
 
 
 class TypedReader:
-    """Reads the JSON of one schema. `pinned` is the version whose defaults apply."""
+    """Decodes JSON records that were written with the schema `shape` into rows.
+
+    `pinned` is the schema that VALUE_SCHEMA_ID names, if any. Its defaults fill the fields that a record lacks.
+    """
 
     def __init__(self, shape: Shape, layout: Layout, types: Sequence[SqlType], pinned: Shape | None = None) -> None:
         if layout.key and not layout.wrapped and types and not types[0].is_nested and shape.kind == RECORD:

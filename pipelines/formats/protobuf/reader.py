@@ -65,7 +65,7 @@ class MessageReader:
 
     @cached_property
     def _handler(self) -> Any:
-        """The ptars handler that decodes blocks, or None if the row decoder must read every record."""
+        """The Protobuf-to-Arrow converter of the ptars library; None if this type must be read row by row."""
         import ptars
 
         if not self._message.fields or _is_recursive(self._message, ()):

@@ -25,9 +25,9 @@ class PartitionTime:
         self._largest = np.full(tasks, -1, np.int64)
 
     def advance(self, times: Ints, owners: np.ndarray) -> Ints:
-        """Return, for a partition's next rows, the largest event time so far in each row's task.
+        """For each of a source partition's next rows, return the running maximum of event time among its task's rows.
 
-        `owners` are the rows' tasks. There must be at least one row.
+        `times` are the rows' event times, and `owners` their task numbers. There must be at least one row.
         """
         order = times
         if times[0] < self._largest.max() or (times[1:] < times[:-1]).any():

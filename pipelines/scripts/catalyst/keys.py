@@ -13,7 +13,10 @@ _EXPRESSION_ID = re.compile(r"#\d+L?")
 
 
 def grouping_key(column: Expression) -> Expression:
-    """The column with one NaN, one zero and sorted maps, as Spark's optimizer makes it for a shuffle."""
+    """Normalize a Catalyst key expression as Spark does before a shuffle, so that equal values have equal bytes.
+
+    All NaNs become the same NaN, -0.0 becomes 0.0, and maps are sorted.
+    """
     if not jvm.sql_object("catalyst.util.UnsafeRowUtils").isBinaryStable(column.dataType()):
         raise Unsupported("a key has a collation under which different bytes are equal")
     if "map<" in column.dataType().catalogString():
@@ -30,9 +33,10 @@ def sql_fingerprint(expressions: Iterable[Expression]) -> str:
 
 
 def keys_fingerprint(plan: Plan) -> str:
-    """A fingerprint of the keys of all stateful nodes in an analysed plan.
+    """A hash of the key expressions of all stateful operators in an analysed Spark plan, to detect changed keys.
 
-    A key that is a column counts as the expression that last computed it. A change further up is one of a projection.
+    A key that is a column is hashed as the expression that last computed it. A change to that expression's inputs
+    counts as a changed projection, not a changed key.
     """
     nodes = list(_streaming_nodes(plan))
     computed: dict[int, Expression] = {}

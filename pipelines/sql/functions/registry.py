@@ -1,7 +1,7 @@
 """The scalar functions a statement may call, each with its types and its Spark SQL text.
 
 Where Spark's function of the same name means something else, the expression is built so that the result is ksqlDB's.
-A function that is built with `applied` can run in Arrow; one that formats text runs in Spark.
+A function that builds an expression tree, with `applied`, can run in Arrow; one that builds only SQL text needs Spark.
 """
 
 from __future__ import annotations
@@ -52,19 +52,20 @@ TEXT_LENGTH_MAX = 20_000
 
 
 def at_most(value: str, limit: int, what: str, *, count: str = "") -> str:
-    """Spark SQL that returns `value`, but fails the record if it, or the `count` derived from it, exceeds the limit.
+    """Spark SQL that returns `value`, but raises an error for the row if `count` (by default `value`) exceeds `limit`.
 
-    Running out of memory instead would stop all records. Pass the result as the function's argument and do not guard
-    the call with CASE, because Spark folds constants even in branches that are never taken.
+    It bounds size arguments of SQL functions, since running out of memory would stop all records and not just one. Pass
+    the result as the function's argument and do not guard the call with CASE, because Spark folds constants even in
+    branches that are never taken.
     """
     return f"CASE WHEN {count or value} > {limit} THEN raise_error('{what} is limited to {limit}') ELSE {value} END"
 
 
 @dataclass(frozen=True)
 class Value:
-    """A compiled expression with its type; see `expressions.trees` for `text`.
+    """A compiled SQL expression: its Spark SQL `text`, which may carry an expression tree, and its type.
 
-    `literal` is its value if it is an integer literal, and `words` if it is a string literal.
+    `literal` holds the value of an integer literal, and `words` that of a string literal. Otherwise they are None.
     """
 
     text: str
@@ -145,7 +146,7 @@ def wrong_type(name: str, value: Value, wanted: str, hint: str | None = "use CAS
 
 
 def common_type(values: tuple[Value, ...], what: str) -> SqlType:
-    """The type that holds all values; `what` names the construct in the error."""
+    """The common SQL type of these expressions. Without one, raises an error that names the SQL construct `what`."""
     type_ = values[0].type
     for value in values[1:]:
         found = common(type_, value.type)
@@ -354,7 +355,7 @@ SCALARS: dict[str, Scalar] = {
 
 
 def register(functions: dict[str, Scalar]) -> None:
-    """Add a family of functions to `SCALARS`."""
+    """Add these scalar functions, by name, to those that SQL statements may call."""
     SCALARS.update(functions)
 
 

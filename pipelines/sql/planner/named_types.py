@@ -25,7 +25,10 @@ OWN = frozenset((*BY_NAME, *NESTED, "DECIMAL"))
 
 @planning_budget()
 def with_types(tree: _Tree, types: Types) -> _Tree:
-    """The tree with its named types expanded. Each expansion keeps the offset of the name."""
+    """Replace the CREATE TYPE names in a syntax tree by their definitions.
+
+    Each definition takes the name's position in the SQL text, for error messages.
+    """
     return _replaced(tree, types) if types else tree
 
 
@@ -46,6 +49,6 @@ def _replaced(part: Any, types: Types) -> Any:
 
 
 def _placed(type_: TypeName, at: int) -> TypeName:
-    """The type with all its offsets set to `at`."""
+    """A copy of a parsed SQL type in which every part has the position `at` in the SQL text, for error messages."""
     names = tuple(replace(name, at=at) for name in type_.names)
     return replace(type_, at=at, inner=tuple(_placed(inner, at) for inner in type_.inner), names=names)

@@ -26,9 +26,10 @@ UNSELECTED = "__u_"
 def plan_projection(
     select: Select, rows: RowExpressions, *, target: str = "", is_subquery: bool = False, transient: bool = False
 ) -> Computation:
-    """Plan a stateless query, in the order WHERE, PARTITION BY, SELECT. `target` is what errors call its result.
+    """Plan a stateless query, in the order WHERE, PARTITION BY, SELECT. `target` names its result in error messages.
 
-    A `transient` result keeps the order of its items, and gets `UNSELECTED` columns for what its records would lack.
+    A `transient` query, whose result is not persisted, keeps its columns in SELECT order. It gets extra columns for key
+    expressions that it does not select, and a dummy value column if it selects none.
     """
     if select.having is not None:
         raise reject(Code.GROUP_BY_REQUIRED, select.tail_at, "HAVING needs GROUP BY", "use WHERE to filter rows")

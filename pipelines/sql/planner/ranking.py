@@ -27,7 +27,10 @@ def row_numbers(select: Select) -> list[Item]:
 
 
 def plan_rank(select: Select, alias: Name, rows: Rows, outer: Select | None, ttl_ms: int | None) -> tuple[Select, Rows]:
-    """Plan a subquery with ROW_NUMBER(). Returns the rest of the subquery, and the ranked rows that it reads."""
+    """Plan the top-N step of a subquery that selects ROW_NUMBER(), taking N from the WHERE of the `outer` query.
+
+    Returns the subquery with that call replaced by a rank column, and the ranked rows that it now selects from.
+    """
     item, *more = row_numbers(select)
     if more or select.joins or select.group_by or select.partition_by or select.window:
         message = "a query with ROW_NUMBER() cannot have a second one, a join, GROUP BY, PARTITION BY or WINDOW"
