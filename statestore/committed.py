@@ -70,7 +70,7 @@ class CommittedStores(TaskStores):
         return database
 
     def _fingerprint(self) -> tuple[int, ...]:
-        """A fingerprint of the directories, which changes with any activity that could make an open inconsistent.
+        """The store directories' modification times and MANIFEST sizes, to detect changes during a read-only open.
 
         Raises `Unavailable` while a commit is being copied or the stores are being restored.
         """

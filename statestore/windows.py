@@ -60,7 +60,7 @@ class TimeWindows:
         return window_end(start_ms, self.size_ms) <= stream_time_ms - self.grace_ms
 
     def store_options(self) -> dict[str, int]:
-        """The window size and the shortest retention for a store of these windows."""
+        """The `window_size_ms` and minimum `retention_ms` arguments for a tumbling or hopping window store."""
         return {"window_size_ms": self.size_ms, "retention_ms": self.size_ms + self.grace_ms}
 
     def check_retention(self, retention_ms: int) -> None:
@@ -104,7 +104,7 @@ class SlidingWindows:
         _at_least("grace", self.grace_ms, 0)
 
     def store_options(self) -> dict[str, int]:
-        """The window size and the shortest retention for a store of these windows."""
+        """The `window_size_ms` and minimum `retention_ms` arguments for a store of these sliding windows."""
         return {"window_size_ms": self.difference_ms, "retention_ms": 2 * self.difference_ms + self.grace_ms}
 
     def check_retention(self, retention_ms: int) -> None:

@@ -47,10 +47,10 @@ def run_in_progress(instance: dg.DagsterInstance, pipeline: str, *, now: float |
 
 
 def _is_waiting(record: dg.RunRecord, now: float) -> bool:
-    """Whether a run without a worker is still expected to start.
+    """Whether a Dagster run that has no worker process yet is still expected to start.
 
-    A queued start, stop or recovery always is, because another one would only queue after it. Any other run times out,
-    so that it cannot block a recovery forever.
+    A queued run that starts, stops or recovers a pipeline always is, because a new run would only queue after it.
+    Any other run times out, so that it cannot block a recovery forever.
     """
     run = record.dagster_run
     if run.status is Status.QUEUED and run.job_name in PRIORITIES:
@@ -76,7 +76,7 @@ def _this_process() -> str:
 
 
 def _may_be_alive(worker: str) -> bool:
-    """Whether the worker may be alive. False only if it ran on this host and its process is gone."""
+    """Whether a Dagster run's worker process may be alive. False only if it ran on this host and is gone."""
     try:
         host, pid, created = worker.rsplit("/", 2)
         if host != socket.gethostname():

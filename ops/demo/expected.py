@@ -83,7 +83,7 @@ def closed_days(flights: pd.DataFrame) -> Rows:
 
 
 def _integer(value: float) -> int | None:
-    """A delay as an integer, or None. pandas reads an integer column with missing values as floats."""
+    """A flight delay as an integer; None for NaN. pandas reads an integer column with missing values as floats."""
     return None if math.isnan(value) else int(value)
 
 

@@ -61,7 +61,7 @@ class Entry(_Table):
         return self.file.lower().endswith(".py")
 
     def backfill_schedule(self) -> BackfillSchedule | None:
-        """The validated backfill schedule, or None. Raises `InvalidInput`."""
+        """Parse this pipeline's backfill schedule; None if it has none. Raises `InvalidInput` for an invalid one."""
         given = self.backfill
         return None if given is None else parse_schedule(given.cron, given.lookback, given.timezone, given.queries)
 
@@ -74,7 +74,10 @@ class Entry(_Table):
 
 
 def read_manifest(folder: Path) -> dict[str, Entry]:
-    """The folder's pipelines, in the file's order. Raises `InvalidInput` for the first mistake in any of them."""
+    """Read the folder's `pipelines.toml` into entries by pipeline name, in file order.
+
+    Raises `InvalidInput` for the first mistake in any entry.
+    """
     path = folder / MANIFEST
     if not path.is_file():
         raise InvalidInput(f"the folder has no {MANIFEST}", folder=folder, hint="`rollforward init` creates one")

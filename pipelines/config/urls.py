@@ -37,7 +37,7 @@ def redact(url: str) -> str:
 
 
 def share_a_broker(servers: str, others: Iterable[str]) -> bool:
-    """Whether a list of Kafka brokers has an address of one of the other lists."""
+    """Whether the `bootstrap.servers` list `servers` shares a broker address with any of the lists in `others`."""
     return bool(_brokers(servers) & _brokers(",".join(others)))
 
 

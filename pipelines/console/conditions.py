@@ -46,9 +46,9 @@ Bounds = tuple[bytes | None, bytes | None]
 
 @dataclass(frozen=True)
 class Condition:
-    """A predicate `test` on one column.
+    """A WHERE condition of a pull query on one column. `test` evaluates it.
 
-    `values` lists the only values that can pass, if known; `low` and `high` bound them.
+    `values` lists the only values that can satisfy it, if known; `low` and `high` bound them.
     """
 
     column: str
@@ -72,9 +72,9 @@ def key_bytes(query: Query, conditions: Sequence[Condition]) -> list[bytes] | No
 
 
 def key_ranges(query: Query, conditions: Sequence[Condition]) -> list[Bounds]:
-    """Ranges of key bytes that cover every entry that can pass.
+    """The ranges of serialized keys that a pull query must scan to find every row that meets its WHERE conditions.
 
-    In byte order, negative numbers sort after all others.
+    A numeric range may be split in two, because in byte order negative numbers sort after all others.
     """
     key = query.group_by[0]
     own = [c for c in conditions if c.column == key.name]
@@ -107,7 +107,7 @@ def condition_of(node: Node, alias: str, known: dict[str, PlanColumn]) -> Condit
 
 
 def column_name(node: Node, alias: str) -> str:
-    """The source's column that the node names; empty if it is anything else."""
+    """The column name if the SQL expression is just a column, unqualified or qualified by `alias`; otherwise empty."""
     bare = unwrapped(node)
     is_column = isinstance(bare, Column) and (bare.source is None or bare.source.text == alias)
     return bare.name.text if isinstance(bare, Column) and is_column else ""
@@ -215,7 +215,7 @@ def _is_comparable(condition: Condition, type_: str) -> bool:
 
 
 def _fitting(key: GroupKey, values: Iterable[Plain]) -> Iterator[Any]:
-    """The values converted to the key's type.
+    """Convert the literals of a WHERE condition to the type of the GROUP BY column `key`.
 
     Those that cannot be converted are dropped, since no key can equal them.
     """

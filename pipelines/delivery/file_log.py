@@ -46,7 +46,10 @@ class FileLog:
         return int(found.get()) if found.isDefined() else -1
 
     def claim(self, owner: str, delivery: Delivery) -> int:
-        """The id under which Spark is to write the batch. Raises `SinkFailed` if another query writes the folder."""
+        """Reserve and return the batch id under which Spark's file sink is to write this batch.
+
+        A replay gets the same id. Raises `SinkFailed` if another query writes to the folder.
+        """
         last, claims = self.last(), self._claims()
         mine = {"version": 1, "owner": owner, "identity": delivery.identity, "batch": delivery.batch_id}
         for log_id, claim in claims.items():
@@ -61,9 +64,9 @@ class FileLog:
         return last + 1
 
     def _claims(self) -> dict[int, dict[str, Any] | None]:
-        """The records of which query and batch took each id of the file sink's log.
+        """Read the marker files that say which query and batch reserved each batch id of Spark's file sink.
 
-        One that a crash has truncated is None.
+        The result maps each id to its file's JSON, or to None if a crash has truncated the file.
         """
         found: dict[int, dict[str, Any] | None] = {}
         for name in self._folder.names(_CLAIMS):

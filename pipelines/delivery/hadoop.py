@@ -24,7 +24,7 @@ class Folder:
         self._root: str = self._fs.makeQualified(given).toString().rstrip("/")
 
     def url(self, name: str = "") -> str:
-        """The full name of an entry, with the file system's scheme."""
+        """The URL of a file or subfolder, with the file system's scheme; the folder's own URL if `name` is empty."""
         return f"{self._root}/{name}" if name else self._root
 
     def _path(self, name: str) -> Any:

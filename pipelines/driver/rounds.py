@@ -42,7 +42,7 @@ class Turn:
 class _Share:
     """The end offsets that one query must reach in a round, in which dependent queries advance together.
 
-    The `growing` partitions also get what the round's earlier queries write to them.
+    For the partitions in `growing`, the end offset is extended to cover what upstream queries write in the same round.
     """
 
     ends: dict[int, int]
@@ -85,13 +85,14 @@ class Rounds:
 
     @property
     def is_single(self) -> bool:
-        """Whether the group is one query that reads no results, and so sizes its own batches."""
+        """Whether this group of queries has only one, which reads no other query's output and sizes its own batches."""
         return len(self.members) == 1 and not self.gate.derived and not self._shares
 
     def share_of(self, member: GroupMember, first: StageDriver, ends: Mapping[int, int]) -> _Share | None:
-        """Record a query's read position, and plan its group's next round of batches if one is due.
+        """Record a query's read position, and return the end offsets that it must reach in the current round.
 
-        Returns the offsets that the query must read in this round, or None if it is not its turn.
+        In a round, dependent queries read up to the same event time, upstream queries first. This plans the next round
+        if one is due. Returns None if it is not the query's turn.
         """
         with self._lock:
             if (graph := self._current_graph()) is not self._graph:
@@ -132,17 +133,20 @@ class Rounds:
         self.wake()
 
     def _size(self) -> int:
-        """The number of offsets for the next round, chosen so that the busiest member gets about one full batch."""
+        """How many source offsets the dependent queries should read in their next joint step (round).
+
+        It is chosen so that the busiest query gets about one full batch.
+        """
         sizes = [each.size * self._planned / taken for each in self.members if (taken := self._taken.get(each))]
         size = min(sizes or [each.size for each in self.members])
         return max(1, int(min(size, self.settings.max_records_per_batch // 2)))
 
     def record_share(self, member: GroupMember, offsets: int) -> None:
-        """Record how many offsets a query reads in the current round, which is used to size the next round."""
+        """Record how many offsets a query reads in this joint step (round) of dependent queries, to size the next."""
         self._taken[member] = offsets
 
     def finish(self, member: GroupMember, first: StageDriver) -> bool:
-        """Mark a query as finished with its group's current round of batches.
+        """Record that a query has read its part of the current round, a step that dependent queries take together.
 
         Returns whether that was the last round.
         """
@@ -185,7 +189,10 @@ class GroupMember:
         self.size = min(first.sizer.offsets, first.batch_runner.cold_start_limit or first.sizer.offsets)
 
     def turn(self, first: StageDriver, ends: Mapping[int, int]) -> Turn:
-        """Return how far the query may read now, given its sources' end offsets. Call `pause` after the batch."""
+        """Return the end offsets up to which the query may read now, without getting ahead of its related queries.
+
+        `ends` are its sources' end offsets. Call `pause` after the batch.
+        """
         self.woken.clear()
         share = self._share = self._rounds.share_of(self, first, ends)
         at = first.offset_tracker.ends
@@ -208,9 +215,9 @@ class GroupMember:
         return Turn(goal, self._fits(first, goal))
 
     def _has_results(self, first: StageDriver, share: _Share) -> bool:
-        """Extend the query's end offsets for this round to cover what its upstream queries have just written.
+        """Extend the end offsets that the query must read next to cover what its upstream queries have just written.
 
-        Returns False while an open transaction hides some of that.
+        Returns False while an open Kafka transaction hides some of those records.
         """
         if not share.growing:
             return True
@@ -224,9 +231,9 @@ class GroupMember:
         return True
 
     def _fits(self, first: StageDriver, goal: Mapping[int, int]) -> bool:
-        """Whether to read this round's share in one batch.
+        """Whether the query should read up to the end offsets `goal` in a single batch.
 
-        That is so if it fits the batch limits and includes other queries' results, which cannot be cut by event time.
+        True if that input fits the batch limits and includes other queries' results, which cannot be cut by event time.
         """
         derived, at, left = self._rounds.gate.derived, first.offset_tracker.ends, first.offset_tracker.left(goal)
         if not any(end > at[slot] and self.first_input + split_slot(slot)[0] in derived for slot, end in goal.items()):

@@ -9,14 +9,17 @@ from statestore.errors import Unavailable
 
 
 class SinkWait:
-    """Remembers since when each sink has been waiting."""
+    """Tracks how long each query's external sink has been unavailable, to fail the run after `limit_s`."""
 
     def __init__(self, limit_s: float) -> None:
         self._limit_s = limit_s
         self._since: dict[str, float] = {}
 
     def check(self, causes: Mapping[str, str]) -> None:
-        """Raise `Unavailable` if a sink has waited too long. `causes` says by query why it waits; empty if it does not."""
+        """Raise `Unavailable` if a query's sink has been unavailable for longer than the limit.
+
+        `causes` maps each query to the reason that its sink is unavailable, or to an empty string if it is not.
+        """
         now = time.monotonic()
         self._since = {query: self._since.get(query, now) for query, cause in causes.items() if cause}
         for query, since in self._since.items():

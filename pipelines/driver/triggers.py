@@ -24,7 +24,7 @@ FIRST_TRIGGER = "first_trigger"
 
 
 class TriggerPlanner:
-    """Plans the batches of a query whose first stage `has_triggers`."""
+    """Splits each trigger (one Spark micro-batch) of a script's query or a query with an interval into batches."""
 
     def __init__(self, stages: Sequence[StageDriver]) -> None:
         self._stages, self._first = stages, stages[0]
@@ -32,7 +32,7 @@ class TriggerPlanner:
 
     @property
     def is_open(self) -> bool:
-        """Whether the newest trigger needs more batches."""
+        """Whether the latest trigger (one Spark micro-batch, run as one or more batches) still has work left."""
         return any(is_unfinished(each.done.progress) for each in self._stages)
 
     @property
@@ -41,7 +41,10 @@ class TriggerPlanner:
         return self._first.newest is None and self._first.stage.kind == SCRIPT
 
     def ends(self, available: Mapping[int, int], *, unlimited: bool = False, waits: bool = False) -> dict[int, int]:
-        """The end offsets of the open trigger, or else of a new one over the `available` records."""
+        """The source end offsets of the unfinished trigger (one Spark micro-batch, run as one or more batches).
+
+        If none is unfinished, chooses those of a new trigger, up to the `available` offsets.
+        """
         first = self._first
         if self.is_open and first.newest is not None and first.newest.trigger_ends is not None:
             # The source may have been truncated since.
@@ -57,7 +60,10 @@ class TriggerPlanner:
         return dict(available) if unlimited else self._limits.ends(first.offset_tracker.ends, available, waits=waits)
 
     def plan(self, ranges: tuple[Range, ...], ends: Mapping[int, int], *, replay: Range | None = None) -> Planned:
-        """Plan the first stage's next batch as part of the trigger whose end offsets are `ends`."""
+        """Plan a batch of the query's first stage over the offset `ranges`, as part of a trigger.
+
+        A trigger is one Spark micro-batch, run as one or more batches. `ends` are its source end offsets.
+        """
         first, continues = self._first, self.is_open
         newest = first.newest or Planned(-1, "", ())
         # After a reset or a rewind the number jumps to the batch's, so it never repeats.
@@ -71,9 +77,9 @@ class TriggerPlanner:
 
 
 def following_marks(before: StageDriver) -> dict[str, int]:
-    """Return the trigger metadata that the next stage's batch inherits from the stage `before`.
+    """Return the metadata that a stage's batch inherits from the latest batch of the preceding stage, `before`.
 
-    It has the trigger's number, the planning time, and whether more input follows.
+    It has the number of the trigger (Spark micro-batch), the planning time, and whether more input follows.
     """
     marks = {} if before.newest is None else before.newest.marks
     found = {name: marks[name] for name in (TRIGGER, PLANNED_MS) if name in marks}
@@ -97,7 +103,10 @@ class TriggerSchedule:
         return left if 0 < left <= self.interval_s else 0.0
 
     def fired(self, seconds_ago: float, *, ran: bool) -> None:
-        """Schedule the next trigger after one that fired `seconds_ago`. `ran` is false if it found nothing to do."""
+        """Set when the next micro-batch trigger may start, given that the last one fired `seconds_ago`.
+
+        `ran` is false if that one found nothing to do.
+        """
         at = self._clock() - seconds_ago
         if self._aligned and self.interval_s:
             self._next = (at // self.interval_s + 1) * self.interval_s

@@ -22,7 +22,7 @@ class Records(Protocol):
 
     @property
     def partition(self) -> int:
-        """The source partition of all the records."""
+        """The number of the Kafka partition that all records of this block come from."""
         ...
 
     @property

@@ -88,7 +88,10 @@ def insertable(statement: InsertValues, catalogue: Catalogue) -> Relation:
 def record_of(
     statement: InsertValues, relation: Relation, conventions: Conventions | None = None
 ) -> tuple[bytes | None, bytes | None, int]:
-    """The record's key, value and timestamp in ms. Rejects unknown columns and values of the wrong type."""
+    """Convert an INSERT INTO … VALUES statement to a Kafka record's key, value and timestamp in ms.
+
+    Rejects unknown columns and values of the wrong type.
+    """
     columns = {column.name: column for column in relation.source.columns}
     names = [name.text for name in statement.columns] if statement.columns else list(columns)
     if len(names) != len(statement.values):

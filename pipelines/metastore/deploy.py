@@ -110,7 +110,7 @@ class DeployedQuery:
 
 
 def deployed_queries(row: PipelineDefinition) -> list[DeployedQuery]:
-    """All stages of a definition's queries."""
+    """Every stage of every query of a deployed pipeline, each with the ids of the Kafka topics that it owns."""
     return [
         DeployedQuery(
             row.name,
@@ -189,7 +189,7 @@ class KafkaResources:
         self._admin.create(topic, partitions=partitions, settings=settings, replication=replicas or self._replication)
 
     def prepare_sinks(self, sinks: Sequence[Stage]) -> Sequence[Stage]:
-        """Create or check the tables of external sinks. Raises `InvalidConfig`."""
+        """Create the database table of each external sink, or check the existing one. Raises `InvalidConfig`."""
         # It imports the engine, which most commands do not need.
         from pipelines.delivery.sql.runner import prepare_sink
 
@@ -207,7 +207,10 @@ class KafkaResources:
         return 0 if found is None else found.partitions
 
     def conventions_of(self, query: Query, target: Source) -> Conventions:
-        """How an INSERT INTO query has to write its target. Raises `InvalidInput` if it cannot."""
+        """Infer the schemas, key serialization and partitioner that INSERT INTO must use to match its target topic.
+
+        Raises `InvalidInput` if the query cannot write to that topic.
+        """
         # It imports Arrow, which most commands do not need.
         from pipelines.loading.target import conventions_in
 
@@ -280,7 +283,7 @@ class KafkaResources:
         return topic is not None and any(self._admin.ends(name, partitions=topic.partitions).values())
 
     def remove(self, topics: dict[str, str], groups: list[str]) -> list[str]:
-        """Delete the groups, and the topics that still have the given ids. Returns the names of what was deleted."""
+        """Delete the consumer groups, and those topics that still have the given topic ids. Returns deleted names."""
         present = self._admin.describe(sorted(topics))
         ours = [name for name, topic in present.items() if topic.topic_id == topics[name]]
         self._admin.delete(ours)
@@ -301,7 +304,7 @@ class KafkaResources:
 
 
 def output_settings(output: StageOutput) -> dict[str, str]:
-    """The settings of a stage's result topic, if deploy has to create it."""
+    """The Kafka topic configuration with which a deploy creates a stage's result topic, if it is missing."""
     return {**EVENT_TIMES, **({"cleanup.policy": "compact"} if output.compacted else {})}
 
 
@@ -345,5 +348,5 @@ def require_unchanged(deployed: DeployedQuery, admin: Admin) -> None:
 
 
 def log_of(deployed: DeployedQuery, settings: Settings) -> BatchesLog:
-    """The stage's batch log."""
+    """A reader of the Kafka topic that records the stage's planned and finished batches and its tasks' commits."""
     return BatchesLog(Reader(settings.kafka_config()), deployed.batches_topic, tasks=deployed.stage.tasks)

@@ -63,8 +63,9 @@ class FullCatalogue(SnapshotCatalogue):
         return matches[0] if matches else None
 
     def qualified(self, statement: _Filling) -> _Filling:
-        """The statement with each file relation prefixed by its pipeline, so that later deployments cannot make it
-        ambiguous.
+        """Rewrite the statement to name each stream or table of a deployed SQL file as `PIPELINE.NAME`.
+
+        That way later deployments cannot make a name ambiguous.
         """
         if isinstance(statement, t.InsertSelect):
             return replace(statement, name=self._full(statement.name), query=self._select(statement.query))
@@ -92,7 +93,7 @@ class FullCatalogue(SnapshotCatalogue):
         return [*super().names(), *self._of_files]
 
     def all(self) -> list[Relation]:
-        """All relations, in the order of `names`."""
+        """All streams and tables: first those defined by single statements, then those of deployed SQL files."""
         return [*super().all(), *self._of_files.values()]
 
     def users(self, relation: Relation) -> list[str]:
@@ -109,7 +110,7 @@ class FullCatalogue(SnapshotCatalogue):
 
 @lru_cache(maxsize=256)
 def file_relations(pipeline: str, sql: str, editions: Editions) -> tuple[Relation, ...]:
-    """A file's relations, with their names and query ids scoped by the pipeline."""
+    """Parse a pipeline's SQL file into its streams and tables, with names and query ids prefixed by the pipeline."""
     parsed, scope = parse_pipeline(sql, pipeline=pipeline, editions=editions), pipeline.upper()
 
     def query_id(query: str) -> str:

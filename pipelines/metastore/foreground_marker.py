@@ -33,7 +33,7 @@ def foreground_marker(home: Path, pipeline: str) -> Iterator[Callable[[], bool]]
 
 
 def remove_markers(home: Path, pipeline: str) -> None:
-    """Delete the pipeline's markers, so that it keeps running after the processes that created them exit."""
+    """Delete the marker files that tie a pipeline to foreground processes, so that it runs on after they exit."""
     for mark in (home / _LOCKS).glob(f"*{_MARK}*"):
         if mark.name.rpartition(_MARK)[0] == pipeline:
             mark.unlink(missing_ok=True)

@@ -46,23 +46,23 @@ class Snapshot:
         self.connection = connection
 
     def get(self, kind: str, name: str) -> Any:
-        """A definition's body, None if there is none."""
+        """The parsed JSON of the metastore definition with this kind (such as pipeline) and name; None if missing."""
         wanted = select(DefinitionRow.body).where(DefinitionRow.kind == kind, DefinitionRow.name == name)
         body = self.connection.scalar(wanted)
         return None if body is None else orjson.loads(body)
 
     def has(self, kind: str, name: str) -> bool:
-        """Whether there is such a definition; its body may be null."""
+        """Whether the metastore has a definition of this kind and name, even one whose JSON body is null."""
         wanted = select(DefinitionRow.sequence).where(DefinitionRow.kind == kind, DefinitionRow.name == name)
         return self.connection.scalar(wanted) is not None
 
     def all(self, kind: str) -> dict[str, Any]:
-        """Every definition of a kind, by name."""
+        """The parsed JSON of every metastore definition of one kind, such as all pipelines, by name."""
         wanted = select(DefinitionRow.name, DefinitionRow.body).where(DefinitionRow.kind == kind)
         return {name: orjson.loads(body) for name, body in self.connection.execute(wanted.order_by(DefinitionRow.name))}
 
     def names(self, kind: str) -> list[str]:
-        """The names of all definitions of a kind, sorted."""
+        """The sorted names of all metastore definitions of one kind, such as all pipelines."""
         wanted = select(DefinitionRow.name).where(DefinitionRow.kind == kind)
         return list(self.connection.scalars(wanted.order_by(DefinitionRow.name)))
 
@@ -76,15 +76,18 @@ class Projection:
 
     @contextmanager
     def snapshot(self) -> Iterator[Snapshot]:
-        """A view of the current definitions.
+        """Yield a read-only view of the metastore's current definitions, such as pipelines, in the database.
 
-        They cannot change while the caller holds the writer's Kafka transaction.
+        They cannot change while the caller holds the Kafka transaction that fences other metastore writers.
         """
         with self._engine.connect() as connection:
             yield Snapshot(connection)
 
     def position(self) -> Position:
-        """How far the log has been applied. Raises `InvalidConfig` if the database belongs to another service."""
+        """How far the metastore's Kafka command log has been applied to the database.
+
+        Raises `InvalidConfig` if the database belongs to another service.
+        """
         with self._engine.connect() as connection:
             return self._position(connection)
 
@@ -116,18 +119,21 @@ class Projection:
             return [Applied(*row) for row in reversed(connection.execute(wanted).all())]
 
     def set_aside(self) -> list[SkippedRecord]:
-        """The records that were skipped because they could not be applied, oldest first."""
+        """The records of the metastore's command log that could not be applied and were skipped, oldest first."""
         with self._engine.connect() as connection:
             rows = connection.execute(select(SetAsideRow.__table__).order_by(SetAsideRow.sequence))
             return [SkippedRecord(*row) for row in rows]
 
     def has_newer(self) -> bool:
-        """Whether a record was skipped because it needs a newer release."""
+        """Whether a record of the metastore's command log was skipped because it needs a newer Rollforward release."""
         with self._engine.connect() as connection:
             return connection.scalar(select(SetAsideRow.sequence).where(SetAsideRow.newer).limit(1)) is not None
 
     def rows(self) -> Rows:
-        """All rows, for writing a checkpoint or comparing projections."""
+        """The database's definitions, applied commands and skipped command log records.
+
+        They are used to write a checkpoint to the log, or to compare two databases built from it.
+        """
         with self._engine.connect() as connection:
             order = (DefinitionRow.kind, DefinitionRow.name)
             definitions = connection.execute(select(DefinitionRow.__table__).order_by(*order)).all()
@@ -140,10 +146,10 @@ class Projection:
         )
 
     def apply(self, records: Sequence[Record], *, topic_id: str, start: int, end: int) -> Fault | None:
-        """Apply committed records up to offset `end`. `start` is the log's start offset. Returns the log's fault, if
-        any.
+        """Apply committed records of the metastore's command log to the database, up to offset `end`.
 
-        Records before a fault are still applied. Records that were applied earlier are skipped.
+        `start` is the log's start offset. Returns the problem found in the log, such as truncation, or None. Records
+        before the problem are still applied. Records that were applied earlier are skipped.
         """
         reach("projection.before-write")
         with writing(self._engine) as connection:
@@ -177,10 +183,11 @@ class Projection:
         accept_loss: bool = False,
         known: Position | None = None,
     ) -> Fault | None:
-        """Replace all rows by replaying the whole log, unless the log lacks commands that were applied here.
+        """Rebuild the metastore's database rows by replaying its whole command log.
 
-        `known` is the applied position, for when the database has lost it. `accept_loss` skips that check. If there is
-        a fault, it is returned and nothing changes.
+        If the log is damaged, or lacks commands that the database has applied, this returns the problem and changes
+        nothing. `accept_loss` skips the check for missing commands. `known` is the log position that had been applied,
+        for when the database has lost it.
         """
         replay = Replay(None)
         replay.feed(records)
@@ -227,14 +234,15 @@ class Projection:
             connection.execute(insert(PositionRow).values(service=self._service, **fields))
 
     def mark_verified(self, start: int) -> None:
-        """Record that the log was verified to be complete from its new start offset."""
+        """Record that the metastore's command log was verified to be complete from its new start offset, `start`."""
         with writing(self._engine) as connection:
             self._move(connection, replace(self._position(connection, lock=True), start=start))
 
 
 def _lost_commands(replay: Replay, known: Position) -> Fault | None:
-    """The error to report if a replayed command log lacks, or differs from, the commands that were applied up to
-    `known`.
+    """Check that a replayed command log still has the commands that were applied up to the position `known`.
+
+    Returns the problem if some are missing or differ, and otherwise None.
     """
     if replay.head.sequence < known.head.sequence:
         lost = known.head.sequence - replay.head.sequence

@@ -91,7 +91,7 @@ class Recomputes:
 
         `deployed_at` is the pipeline's deployment time in Unix seconds. A pipeline rejects requests older than its
         deployment, so the request is never stamped earlier, even if the deploying machine's clock was ahead.
-        `published` means that the caller is a Dagster run, which fills the partitions itself.
+        `published` means that the caller is a Dagster run, which marks the asset partitions as materialized itself.
         """
         row = RecomputeRow(
             id=uuid.uuid4().hex,
@@ -155,7 +155,7 @@ class Recomputes:
         self._move(request, (ASKED, RUNNING), _DONE_UNTIL == from_ms, **changed)
 
     def unpublished(self) -> list[RecomputeRow]:
-        """Backfills with finished slices that Dagster's partitions do not show yet, oldest first."""
+        """Backfills with finished time ranges whose Dagster asset partitions are not yet materialized, oldest first."""
         published = func.coalesce(RecomputeRow.published_until_ms, RecomputeRow.from_ms)
         done = case((RecomputeRow.state == DONE, RecomputeRow.to_ms), else_=_DONE_UNTIL)
         wanted = select(RecomputeRow).where(~RecomputeRow.dry_run, published < done).order_by(RecomputeRow.asked_at)
@@ -163,7 +163,7 @@ class Recomputes:
             return list(session.scalars(wanted))
 
     def published(self, request: str, until_ms: int) -> None:
-        """Record that Dagster's partitions are filled up to this time."""
+        """Record that a backfill's Dagster asset partitions are marked as materialized up to `until_ms`."""
         self._move(request, (RUNNING, DONE, FAILED), published_until_ms=until_ms)
 
     def failed(self, request: str, error: str) -> None:

@@ -47,7 +47,7 @@ _AHEAD = 10_000
 class PipelineDefinition:
     """A deployed pipeline. `queries` is a list of {plan, topic ids}; `desired` is running or stopped.
 
-    `origin` is the pipeline that a clone is a copy of. `script` describes a PySpark script, whose `sql` is empty.
+    If it is a clone, `origin` names the original. For a PySpark pipeline, `script` is set and `sql` is empty.
     `revision` counts the versions of its code. `owners` and `start_schedule` come from a project's `pipelines.toml`.
     """
 
@@ -199,7 +199,7 @@ class Registry:
             return {row.pipeline: row for row in session.scalars(select(DriverRow))}
 
     def driver(self, pipeline: str) -> DriverRow | None:
-        """The newest driver's row."""
+        """The database row with the status of the pipeline's most recent driver process; None if it never had one."""
         with self._session() as session:
             return session.get(DriverRow, pipeline)
 
@@ -269,9 +269,9 @@ class Registry:
         self._update_driver({"spark_url": url}, pipeline=pipeline, pid=pid, process_started=process_started, host=host)
 
     def _update_driver(self, values: dict[str, Any], **where: object) -> bool:
-        """Update the driver's row, if there is one, in a single statement.
+        """Update the status row of the driver process that matches `where`. Returns whether there was one.
 
-        A read before the write could fail on SQLite's lock.
+        It uses a single SQL statement, because a read before the write could fail on SQLite's lock.
         """
         with self.engine.begin() as connection:
             return bool(connection.execute(update(DriverRow).filter_by(**where).values(values)).rowcount)
@@ -301,7 +301,7 @@ class Registry:
             return list(session.scalars(wanted.order_by(BatchRow.id).limit(limit)))
 
     def batch_before(self, row: BatchRow) -> BatchRow | None:
-        """The same query's previous batch, if its row still exists."""
+        """The metrics row of the batch that the same query finished before `row`; None if there is none left."""
         mine = (BatchRow.pipeline == row.pipeline, BatchRow.query == row.query, BatchRow.id < row.id)
         with self._session() as session:
             return session.scalars(select(BatchRow).where(*mine).order_by(BatchRow.id.desc()).limit(1)).first()
@@ -334,7 +334,7 @@ class Registry:
             return list(session.scalars(mine.order_by(BatchRow.id.desc()).limit(limit)))
 
     def first_batch(self, pipeline: str, query: str, *, after: int) -> BatchRow | None:
-        """The first of the kept batches of a query whose number is above `after`."""
+        """The metrics row of a query's earliest batch with a number above `after`, among the rows not yet pruned."""
         with self._session() as session:
             mine = (_batches_of(session, pipeline), BatchRow.query == query, BatchRow.batch > after)
             return session.scalars(select(BatchRow).where(*mine).order_by(BatchRow.id).limit(1)).first()
@@ -386,7 +386,7 @@ def _deployed_at(session: Session, pipeline: str) -> float | None:
 
 
 def _totals(session: Session, pipeline: str) -> TotalsRow | None:
-    """The pipeline's totals, unless they are those of an earlier deployment."""
+    """The pipeline's row of running totals over its batches; None if missing or from an earlier deployment."""
     totals = session.get(TotalsRow, pipeline)
     return totals if totals is not None and _deployed_at(session, pipeline) in (None, totals.deployed_at) else None
 

@@ -41,9 +41,10 @@ _VERBS = {"RESUME": START, "PAUSE": STOP}
 
 @dataclass(frozen=True)
 class Job:
-    """A PySpark script's description, the stages of its queries, and at deploy its files as a ZIP archive in base64.
+    """A PySpark script as it is submitted to the metastore: its description and the stages of its queries.
 
-    keep: for a replacement, the fingerprints of earlier versions that may still have a batch to finish.
+    archive: at deploy, the script's files as a ZIP archive in base64.
+    keep: when replacing a script, the code fingerprints of earlier versions that may still have a batch to finish.
     """
 
     script: dict[str, Any]
@@ -54,8 +55,9 @@ class Job:
 
 @dataclass(frozen=True)
 class Statement:
-    """One request. `pipeline` is the pipeline that it creates or changes, and `names` are any other names it defines.
+    """A request to the metastore, such as to deploy, start or drop a pipeline.
 
+    `pipeline` is the pipeline that it creates or changes, and `names` are any other names it defines.
     `origin` is the pipeline that a clone is copied from, and otherwise empty. `backfill` is the schedule to set: a
     deploy without one keeps the current schedule, and a `schedule` statement without one removes it. A deploy with
     `replaces` may change the code of a deployed pipeline. `attributes` are the values that a `describe` statement sets.
@@ -73,7 +75,10 @@ class Statement:
 
     @property
     def logged(self) -> str:
-        """The text that the command log shows, and that a repeated idempotency key must match."""
+        """The statement's text for the metastore's command log, with `--replace` and any schedule as comments.
+
+        A request that repeats an idempotency key must have the same text.
+        """
         text = f"{self.text}\n-- with --replace" if self.replaces else self.text
         return text if self.backfill is None else f"{text}\n-- {self.backfill.describe()}"
 
@@ -92,7 +97,7 @@ def deploy_job(pipeline: str, job: Job, *, replaces: bool = False) -> Statement:
 
 
 def add_query(pipeline: str, job: Job) -> Statement:
-    """Registers the queries of `job` that the deployed script does not have yet."""
+    """Build the metastore statement that adds the streaming queries of `job` to a deployed PySpark script."""
     names = ", ".join(query["name"] for query in job.script["queries"])
     return Statement(ADD_QUERY, pipeline, f"-- add query {names} to {pipeline}", job=job)
 

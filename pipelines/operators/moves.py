@@ -1,6 +1,7 @@
-"""Finds the tasks that a table's changes concern, when its rows are grouped or ranked by a key that may change.
+"""Routes a table's changes to the tasks of a GROUP BY or top-N whose key can change when a row is updated.
 
-It runs in a stage that is keyed by the row's identity. The store has the next stage's task that holds each row.
+It runs in a stage that is keyed by the table's primary key. Its store records which task of the next stage holds each
+row, so that a row that moves is also retracted there.
 """
 
 from __future__ import annotations
@@ -19,9 +20,10 @@ _NONE = -1
 
 
 def to_their_tasks(rows: pa.RecordBatch, store_name: str, context: TaskContext) -> pa.RecordBatch:
-    """Address each change to the task of its new `KEY`, after a keyless copy for the row's old task if that differs.
+    """Assign each change of a table to the task that owns its new grouping key, in the added column `TASK`.
 
-    `rows` are in order. Their `KEY` is null where the row is deleted or belongs to no group. The result has `TASK`.
+    If another task held the row, a copy with a null key goes to that task first, to retract it. `rows` are in order.
+    Their `KEY` is null where the row is deleted or belongs to no group.
     """
     groups, store = Groups.of(rows[ROW]), context.store(store_name)
     identities = rows[ROW].take(groups.lasts)

@@ -32,15 +32,17 @@ _BOUND_BYTES = 8
 class Projection:
     """The last operator of a stateless query: encodes rows as Kafka records, and turns bad rows into dead letters.
 
-    A source tombstone becomes a tombstone, and so does a row that has not `PASSED`. `TIME` replaces the row's time.
+    A source tombstone becomes a tombstone, and so does a row that failed the filter (`PASSED` is false). A `TIME`
+    column, if present, replaces the row's timestamp.
 
-    stored_keys: the key of each row; None if results have none.
-    bounds: the columns that follow the key, if results stay in their window.
+    stored_keys: computes the binary key of each row; None if results have none.
+    bounds: the window bound columns that are appended to the key, if results keep their source's window.
     keeps_tombstones: false if source tombstones have no result.
     needs_key: rows without a key have no result. With `rejects_keyless`, they are dead letters.
     exploded: a record may have several rows, which are adjacent. If one is bad, none has a result.
     stops: a result that is too large, or that its format or schema cannot hold, fails the batch.
-    keyless_tombstones: the key is computed from the value, so a tombstone has none. Nor has a row whose `ROW` is null.
+    keyless_tombstones: the key is computed from the value, so a tombstone has none. Nor has a row whose primary key
+        (`ROW`) is null.
     partitioner: if given, it chooses the partitions, by the key without its window.
     """
 
@@ -138,7 +140,10 @@ class Projection:
 def _encoded(
     encode: Callable[[pa.RecordBatch], pa.BinaryArray], rows: pa.RecordBatch, wanted: Bools
 ) -> tuple[pa.BinaryArray, dict[int, str]]:
-    """Encode the `wanted` rows, with null for all others. Also returns, by row, why some rows could not be encoded."""
+    """Serialize the rows in the mask `wanted` with `encode`, giving null for all other rows.
+
+    Also returns an error message, by row index, for each row that could not be serialized.
+    """
     if not wanted.any():
         return pa.nulls(len(rows), pa.binary()), {}
     try:

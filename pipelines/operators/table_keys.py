@@ -82,14 +82,14 @@ def written_order(keys: Ints, partitions: Ints, times: Ints) -> Ints | None:
 
 
 def newest_of_each(keys: Ints, partitions: Ints, times: Ints) -> Ints:
-    """The position of each key's last record, in ascending order. The arguments are those of `written_order`."""
+    """The sorted row indices of each key's last written record, given each record's key number, partition and time."""
     order, last = written_order(keys, partitions, times), np.zeros(keys.max(initial=-1) + 1, np.int64)
     np.maximum.at(last, keys, np.arange(len(keys)))
     return np.sort(last if order is None else order[last])
 
 
 def routed_by_row(batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
-    """Use each table record's primary key as its shuffle key, so that all records of a row go to one task."""
+    """Use each table record's primary key as its shuffle key, so that all changes of a table row go to one task."""
     return (rows.append_column(KEY, rows[ROW].fill_null(b"")) for rows in batches)
 
 

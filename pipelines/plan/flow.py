@@ -27,7 +27,7 @@ SHOWN = "shown"
 
 @dataclass(frozen=True)
 class Read:
-    """A node that reads a topic.
+    """A leaf of a SQL query's plan tree, which reads a stream or table from its Kafka topic.
 
     In every kind of node, `identity` lists the primary key columns of a table; it is empty for a stream.
     """
@@ -52,11 +52,13 @@ class Compute:
 
 @dataclass(frozen=True)
 class Keyed:
-    """One input of a stateful plan node, such as a join.
+    """One input of a stateful plan node, such as one side of a join.
 
-    `key` assigns its rows to tasks; None means a table's primary key. The node gets the columns `kept` and `computed`.
-    `layouts` are the kept columns of earlier query versions. `identity` is the table's primary key if `key` consists
-    only of its columns, so that a row's `key` never changes.
+    rows: the plan node that produces the input.
+    key: the expressions by which rows are shuffled to tasks; None means a table's primary key.
+    kept, computed: the columns that the stateful node gets unchanged, and those that are evaluated for it.
+    layouts: what `kept` was in earlier versions of the query.
+    identity: the table's primary key, if `key` consists only of its columns, so that a row's `key` never changes.
     """
 
     rows: Node
@@ -71,7 +73,10 @@ class Keyed:
 
 @dataclass(frozen=True)
 class References:
-    """The first stage of a foreign-key join. Its input computes the parts of the foreign key."""
+    """The first stage of a foreign-key join, which remembers each left row's foreign key.
+
+    Its input computes the columns of that key.
+    """
 
     inputs: tuple[Keyed]
 
@@ -80,8 +85,8 @@ class References:
 class Moves:
     """The stage before the aggregation or ranking of a table whose rows may change their grouping key.
 
-    It tracks which task holds each row. It evaluates the input expressions of the node after it, so its own input has
-    only the rows.
+    It tracks which task of the next stage holds each row, so that a row that moves is retracted there. It evaluates
+    the next node's input expressions, so its own input defines none.
     """
 
     inputs: tuple[Keyed]
@@ -113,7 +118,10 @@ class Join:
 
 @dataclass(frozen=True)
 class Group:
-    """An aggregation. Its rows have the keys, the window bounds and the aggregates. A session's size is its gap."""
+    """A GROUP BY node of a query plan. Its output has the grouping keys, the window bounds and the aggregates.
+
+    For a session window, the size in `window` is the inactivity gap.
+    """
 
     inputs: tuple[Keyed]
     aggregates: tuple[Aggregate, ...]
@@ -141,7 +149,7 @@ class Rank:
 
     @property
     def number_is_key(self) -> bool:
-        """Whether the rank is part of a result's key."""
+        """Whether this top-N's rank column is part of the result's key: if N is above 1 or there is no PARTITION BY."""
         return self.most > 1 or not self.inputs[0].key
 
 
@@ -155,9 +163,10 @@ _CLASSES = {
 
 @dataclass(frozen=True)
 class Flow:
-    """A flow: the tree of nodes `rows`, and the stateless `query` that turns its rows into results.
+    """The plan of a multi-stage SQL query: a tree of operators, `rows`, and a stateless `query` that writes its output.
 
-    The query's source has the columns of `rows` and no topic. `mechanism` is as in `NamedStore`.
+    The query's source has the columns of `rows` and no topic. `mechanism` is the state stores'
+    `TransactionalMechanism`, or empty for the configured default.
     """
 
     query: Query
@@ -171,7 +180,7 @@ class Flow:
 
     @property
     def tracks_shown(self) -> bool:
-        """Whether the query's last stage stores the result's keys, to avoid tombstones for rows never emitted.
+        """Whether the query's last stage stores which keys it has emitted, to avoid tombstones for any other key.
 
         That is possible only if the keys stay in one task and do not expire with a window.
         """
@@ -183,7 +192,7 @@ class Flow:
 
     @property
     def reads(self) -> list[Read]:
-        """The nodes that read topics, from left to right."""
+        """The leaves of the plan tree, each of which reads a Kafka topic, from left to right."""
         return [node for node in nodes_of(self.rows) if isinstance(node, Read)]
 
     @property
@@ -212,7 +221,7 @@ def hold_ms(node: Node) -> int | None:
 
 
 def stores_of(node: Stateful) -> tuple[str, ...]:
-    """The names of a node's stores."""
+    """The names of the state stores that a stateful plan node, such as a join or an aggregation, uses."""
     if isinstance(node, References):
         return ("references",)
     if isinstance(node, Moves):
@@ -271,7 +280,7 @@ def flow_of(stage: Stage) -> Flow | None:
 
 
 def with_rows(stage: Stage, rows: Node) -> Stage:
-    """Copy a stage with its tree of plan nodes replaced by `rows`, which must have the same stateful nodes."""
+    """Copy a SQL query's stage with its plan tree replaced by `rows`, which must have the same stateful nodes."""
     assert isinstance(stage.definition, dict)
     return replace(stage, definition={**stage.definition, "rows": _plain(rows)})
 
@@ -289,7 +298,7 @@ def _is_timed(node: Stateful) -> bool:
 
 
 def _state(node: Stateful) -> Any:
-    """What the node's stores depend on: everything but its filters and where its rows come from."""
+    """The parts of a plan node that its stored state depends on, as JSON: all but its filters and upstream nodes."""
     plain = _plain(node)
     plain.pop("condition", None)
     for each in plain["inputs"]:

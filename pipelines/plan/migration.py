@@ -28,11 +28,11 @@ _OF_NODE = {
 
 @dataclass
 class Migration:
-    """The effect of a replacement on one stage's stores.
+    """How deploying a new version of a query affects the state stores of one of its stages.
 
-    stores: those whose values get a new layout.
-    notes: what that means for the results.
-    changed: the changes that require a rebuild.
+    stores: the stores whose values are migrated to a new layout.
+    notes: messages on what that migration means for the results.
+    changed: the changes to the query that cannot be migrated, and so require rebuilding the state.
     """
 
     stores: list[str] = field(default_factory=list)
@@ -42,7 +42,10 @@ class Migration:
 
 @dataclass(frozen=True)
 class _Slots:
-    """The ids (slots) under which aggregates store state: the current ones with labels, and earlier versions' ones."""
+    """The ids (slots) under which a query's aggregate functions store their state.
+
+    `labels` maps each current id to its display name. `earlier` has the ids of each earlier version of the query.
+    """
 
     labels: dict[str, str]
     earlier: list[list[str]]
@@ -51,7 +54,8 @@ class _Slots:
 def migration_of(old: Stage, new: Stage) -> Migration:
     """Compare two versions of a stage, and return which stores can be migrated and which changes require a rebuild.
 
-    `new` must already have the value layouts of `old` (`plan/layouts.py`). Stores are named as in `QueryChange.stores`.
+    `new` must already list the formats in which `old` stored its values (`plan/layouts.py`). The store names in the
+    result match those in `QueryChange.stores`.
     """
     found, before, after = Migration(), old.definition, new.definition
     if isinstance(before, Query) and isinstance(after, Query):
@@ -66,7 +70,7 @@ def migration_of(old: Stage, new: Stage) -> Migration:
 
 
 def script_slots(aggregate: Mapping[str, Any]) -> list[str]:
-    """The id (slot) under which each aggregate of a script stores its state, from the stage's `aggregate` entry."""
+    """The id under which each aggregate call of a PySpark query stores its state, read from its stage's JSON."""
     return [call.get("slot", f"A{number}") for number, call in enumerate(aggregate["calls"])]
 
 

@@ -45,7 +45,7 @@ class TimeGroup:
 
     @property
     def unit_ms(self) -> int:
-        """The shortest range that can be backfilled: a day for keys that are dates, otherwise an hour."""
+        """The shortest time range that a backfill can cover: a day if the query groups by date, otherwise an hour."""
         return DAY_MS if self.step_ms >= DAY_MS else HOUR_MS
 
     def rows(self, query: Query, from_ms: int, to_ms: int) -> str:

@@ -1,7 +1,7 @@
-"""Translates the Spark SQL text of a version 1 plan into a tree, so that Arrow can evaluate it.
+"""Parses the Spark SQL expressions of query plans stored in format version 1 into trees that Arrow can evaluate.
 
-The tree is never rendered: Spark gets the original text. So only literals and casts have types, and an opaque node
-holds no SQL.
+Such a tree is never turned back into SQL: Spark gets the original text. So only literals and casts have types, and a
+node for an untranslated expression holds no SQL.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ _CHUNK_ROWS = 5_000
 
 
 class StoredTable:
-    """Computes a table's rows from store entries.
+    """Computes an aggregation query's result rows from its state store entries, by evaluating HAVING and SELECT.
 
     Only the `wanted` columns are computed, so that Spark starts only if needed.
     """
@@ -40,13 +40,13 @@ class StoredTable:
         self._computed = Computed(self._schema, numbered, spark, where=query.having, keep=keep, passed=PASSED)
 
     def batches(self, entries: Iterable[Row]) -> Iterator[pa.RecordBatch]:
-        """The rows that pass HAVING: keys, window bounds, ROWTIME and the wanted columns."""
+        """Yield the store entries that pass HAVING as record batches: keys, window bounds, ROWTIME, chosen columns."""
         for chunk in _chunks(entries):
             found = self._table(chunk)
             yield from found.filter(found[PASSED]).drop_columns(PASSED).to_batches()
 
     def completed(self, entries: Iterable[Row]) -> Iterator[Row]:
-        """Each entry with the wanted columns added to its aggregates. They are null if it does not pass HAVING."""
+        """Yield each aggregation store entry with the requested SELECT columns added; null if it fails HAVING."""
         for chunk in _chunks(entries):
             found = self._table(chunk)
             columns = {each.name: python_values(found[each.name]) for each in self._outputs}
@@ -62,7 +62,7 @@ class StoredTable:
 
 
 def with_computed(query: Query, entries: Iterator[Row], spark: Spark) -> Iterator[Row]:
-    """The entries with every column of the query's table in their `value`."""
+    """Yield an aggregation's state store entries with all of the query's SELECT columns added to their `value`."""
     return completing(query, spark)(entries)
 
 

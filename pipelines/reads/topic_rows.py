@@ -30,7 +30,7 @@ class TopicTail:
     """A position in each partition of a topic: at its beginning, or at its end as of now."""
 
     def __init__(self, kafka: KafkaConfig, topic: str, *, from_beginning: bool, headers: bool = False) -> None:
-        """Raises `InvalidInput` if there is no such topic."""
+        """Start reading the topic at its beginning or its current end. Raises `InvalidInput` if it does not exist."""
         self._admin, self._reader, self._topic, self._headers = Admin(kafka), BlockReader(kafka), topic, headers
         self._next = {} if from_beginning else self._admin.stable_ends(topic, partitions=self._partitions())
         self._partitions()
@@ -79,8 +79,9 @@ class TopicTail:
 
 
 class RowDecoder:
-    """Records to rows with all of a source's columns and system columns. Bad records are logged and skipped.
+    """Decodes Kafka records into rows with a stream's or table's own columns and its system columns, such as ROWTIME.
 
+    Records that cannot be decoded are logged and skipped.
     With `tombstones`, a record without a value is a row whose value columns are null. Otherwise it is skipped.
     """
 

@@ -46,7 +46,10 @@ _NO_OUTPUT_YET = (
 
 
 class Inspector:
-    """One run of a script at deploy. `deployed` and `stored` are what the pipeline already has."""
+    """Runs a PySpark script once at deploy time, without reading any records, to discover its streaming queries.
+
+    For a pipeline that exists already, `deployed` is its script's description and `stored` has its queries' stages.
+    """
 
     def __init__(
         self,
@@ -76,7 +79,10 @@ class Inspector:
         self._loaded = set(sys.modules)
 
     def run(self) -> Inspection:
-        """Run the script up to its first wait. Raises `ScriptFailed`, `InvalidInput` and `InvalidConfig`."""
+        """Run the PySpark script until it has started its streaming queries and waits, and return what to deploy.
+
+        Raises `ScriptFailed`, `InvalidInput` and `InvalidConfig`.
+        """
         host = Host(self._main, self._queries, self._secrets)
         host.start()
         while not self._paused.wait(0.05) and not host.is_waiting(_QUIET_S):
@@ -134,15 +140,16 @@ class Inspector:
         program.run_main(bundle, script)
 
     def _variables(self, bundle: Bundle) -> dict[str, str]:
-        """The environment variables to save: those that the files mention, that `--env` names, or that an earlier
-        deploy saved.
+        """The environment variables to save with a deployed script.
+
+        They are those that its files mention, that `--env` names, or that an earlier deploy saved.
         """
         named = {*self._request.variables, *(self._deployed.variables if self._deployed else ())}
         found = {name: value for name, value in self._environment.items() if name in named}
         return variables.mentioned(bundle, self._environment) | found
 
     def _is_user_code(self) -> bool:
-        """Whether the caller of our caller is neither a library nor Rollforward."""
+        """Whether the code two stack frames up is the user's, as opposed to an installed library or Rollforward."""
         frame = sys._getframe(2)
         is_ours = frame.f_globals.get("__name__", "").startswith(("pipelines.", "statestore.", "infra.", "ops."))
         return not is_ours and not is_installed(Path(frame.f_code.co_filename))
@@ -193,9 +200,9 @@ class Inspector:
         return query
 
     def _describe(self) -> tuple[Bundle, Script, Planner]:
-        """Collect the script's code and settings.
+        """Collect the PySpark script's files and settings for deployment, and create the planner for its queries.
 
-        This runs at the first query, once its imports and session are set up.
+        This runs when the script starts its first query, once its imports and Spark session are set up.
         """
         request, bundle = self._request, self._collect()
         script = Script(
@@ -233,7 +240,10 @@ class Inspector:
             self._opened.add(os.path.abspath(os.fsdecode(arguments[0])))
 
     def _unstored(self, bundle: Bundle) -> list[str]:
-        """A notice about the files near the script that it has read and that another machine would lack."""
+        """A warning that lists the nearby data files that the script has read but the deploy will not store.
+
+        Another machine would lack them. The list is empty if there are none.
+        """
         near = (Path(bundle.directory), Path(bundle.script).parent)
         stored = [*self._request.files, *self._request.py_files, self._settings.home]
         stored += [Path(root, name) for name in bundle.contents if (root := bundle.origins.get(name.partition("/")[0]))]

@@ -69,7 +69,10 @@ class _ArchivedRecords:
 
 
 def archived_part(config: ObjectsConfig, archive: Archive, wanted: Range) -> ArchivedPart:
-    """The archived records of the range. Raises `Unrecoverable` if the archive does not hold all of them."""
+    """Find the files in object storage that archive an offset range of a source partition, and return their reader.
+
+    Raises `Unrecoverable` if they do not cover the whole range.
+    """
     pieces = archive.pieces(wanted.partition)
     if not pieces or pieces[0].start > wanted.start or pieces[-1].end < wanted.end:
         raise Unrecoverable(

@@ -16,14 +16,14 @@ log = structlog.get_logger()
 
 
 class ColumnTimes(TimesAhead):
-    """Reads the event times of a query's source ahead of its batches, by decoding the timestamp column."""
+    """Finds the event times of source records that no batch has read yet, by decoding their timestamp column."""
 
     def __init__(self, source: Source, topic: SourceTopic) -> None:
         super().__init__(lambda *span: map(self.timed, topic.blocks(*span)))
         self._decode = decoder(source, (), lambda *_counts: None, used=())
 
     def timed(self, block: Records) -> Timed:
-        """The offsets and times of the block's records that have a time."""
+        """Decode a block of Kafka records, and return the offsets and event times of those without errors."""
         try:
             (rows,) = self._decode([block])
         except RollforwardError:

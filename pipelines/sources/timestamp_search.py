@@ -1,4 +1,4 @@
-"""Finds where a partition reaches an event time by reading ahead of the batches, for times that brokers cannot look up.
+"""Finds the offset at which a partition reaches an event time by reading ahead, for times that brokers do not index.
 
 Each record is read once. For records in time order the answer is exact. A lone record with a later time is passed over:
 the query may well discard it, and ending the partition's batch there would let the other partitions run ahead and make
@@ -38,7 +38,7 @@ class _ReadAhead:
     times: _Ints = field(default_factory=_nothing)
 
     def since(self, start: int) -> _ReadAhead:
-        """A copy without the records before the offset `start`; empty if that is outside the range that was read."""
+        """Return these prefetched event times from offset `start` on; empty if it is outside the prefetched range."""
         if start == self.start:
             return self
         if not self.start <= start <= self.end:
@@ -48,16 +48,19 @@ class _ReadAhead:
 
     @property
     def undecided(self) -> int:
-        """The first offset for which too few records have been read to tell whether a time is reached there."""
+        """The first offset with too few prefetched records after it to tell whether its event time is an outlier."""
         return int(self.offsets[-_WITNESSES:][0]) if len(self.offsets) else self.end
 
     @cached_property
     def _latest(self) -> _Ints:
-        """The running maximum of `times`."""
+        """For each prefetched record, the largest event time up to and including it."""
         return np.maximum.accumulate(self.times)
 
     def first(self, time_ms: int, *, is_complete: bool) -> int | None:
-        """The offset at which this time is reached; None if it is not, or if that depends on records not yet read."""
+        """The first prefetched offset whose event time is at least `time_ms`, ignoring outliers.
+
+        None if there is none, or if the answer depends on records not yet read.
+        """
         # No earlier record has this time. Unless that one is an outlier, the first piece holds the answer.
         begin, size = int(np.searchsorted(self._latest, time_ms)), _WITNESSES
         while begin < len(self.times):
@@ -85,10 +88,10 @@ class TimesAhead:
     def first_at(
         self, time_ms: int, starts: Mapping[int, int], max_offsets: int, ends: Mapping[int, int]
     ) -> dict[int, int]:
-        """By partition, the offset between `starts` and `ends` at which this time is reached; the end if it is not.
+        """For each partition, the first offset from `starts` whose event time reaches `time_ms`, ignoring outliers.
 
-        Reading stops once more than `max_offsets` offsets lie before the answers. The remaining answers are then lower
-        bounds.
+        It is the offset in `ends` if there is none before that. Reading stops when the offsets from `starts` to the
+        answers total more than `max_offsets`. The remaining answers are then lower bounds.
         """
         step = max(_STEP_MIN, max_offsets // (_STEPS_PER_BATCH * len(starts)))
         found, room = {}, max_offsets

@@ -31,7 +31,7 @@ _WORK_PREFIX = ".training-"
 
 
 def archive_path(settings: Settings, folder: Path) -> Path:
-    """The path in `folder` of the archive for these settings, whether or not it exists."""
+    """The path in `folder` of the JVM's class data sharing archive for this Java and Spark. It may not exist."""
     release = (settings.java_home / "release") if settings.java_home is not None else None
     java = release.read_text() if release is not None and release.exists() else str(settings.java_home)
     spark = find_spec("pyspark")
@@ -44,7 +44,7 @@ def archive_path(settings: Settings, folder: Path) -> Path:
 
 
 def archive_exists(archive: Path) -> bool:
-    """Whether the archive exists. Release 0.1.0 left an empty file after a failed attempt."""
+    """Whether the JVM's class data sharing archive exists and is not empty, as release 0.1.0 left it on failure."""
     return archive.is_file() and archive.stat().st_size > 0
 
 

@@ -87,7 +87,7 @@ class SparkStart:
     def poll(self) -> SparkSession | None:
         """Check, without blocking, whether Spark has started.
 
-        Its outcome is reported once, by returning the session or raising the error or timeout. Otherwise None.
+        The first call after startup ends returns the session, or raises its error or timeout. Other calls return None.
         """
         if self._until is None or self._reported:
             return None

@@ -62,7 +62,7 @@ class MemoryTask:
 
 @dataclass
 class BatchOutput:
-    """What one batch committed. Dead letters are their parsed JSON."""
+    """The output of one in-memory test batch: result records, dead letters as parsed JSON, and the late count."""
 
     messages: list[Message] = field(default_factory=list)
     dead_letters: list[dict[str, Any]] = field(default_factory=list)
@@ -114,7 +114,10 @@ class _MemoryAttempt:
 
 
 class MemoryStage:
-    """Runs one stage of a query in memory, and holds its tasks' committed state. `results` limits a result's size."""
+    """Runs one stage of a query in memory, and holds its tasks' committed state.
+
+    `results` is the size limit for a result record.
+    """
 
     def __init__(
         self,
@@ -192,9 +195,9 @@ class MemoryQuery:
         self.stages = [MemoryStage(stage, program, self._log, session) for stage, program in stages]
 
     def run(self, messages: Sequence[Message], now_ms: int = 1, *, partial: bool = False) -> BatchOutput:
-        """Run one batch over these input records through all stages; the messages are those of the last stage.
+        """Run one batch of input records through all stages, and return the last stage's output records.
 
-        partial: the next batch has more input of the same trigger.
+        partial: the next batch continues the same trigger (Spark micro-batch).
         """
         total, upstream, has_triggers = BatchOutput(), None, self.stages[0].stage.has_triggers
         continues = self._is_in_trigger
@@ -214,7 +217,7 @@ class MemoryQuery:
         return self.stages[0].stage.has_triggers and any(is_unfinished(each.progress) for each in self.stages)
 
     def trigger(self, batches: Sequence[Sequence[Message]], now_ms: int = 1) -> BatchOutput:
-        """Run one trigger whose input is split into these batches, and return all its output."""
+        """Run one trigger (Spark micro-batch) whose input is split into these batches, and return all its output."""
         outputs = [self.run(each, now_ms, partial=number < len(batches)) for number, each in enumerate(batches, 1)]
         while self._is_in_trigger:
             outputs.append(self.run([], now_ms))
@@ -231,7 +234,7 @@ class MemoryQuery:
         return outputs
 
     def forget_input(self) -> None:
-        """Free the records of earlier batches. Dead letters can no longer quote them."""
+        """Free the input records kept from earlier batches. Dead letters can then no longer include their content."""
         self._log.clear()
 
     def _parts(self, topics: tuple[str, ...], messages: Sequence[Message]) -> tuple[SourcePart, ...]:

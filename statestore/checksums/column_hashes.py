@@ -26,7 +26,7 @@ def column_hashes(keys: pa.BinaryArray, values: pa.BinaryArray) -> Hashes:
 
 
 def rows_of(keys: pa.BinaryArray, known: pa.BinaryArray) -> Rows:
-    """For each key, its row number in `known`, found in one forward pass.
+    """For each of `keys`, its index in the Arrow column `known`, found in one forward pass over both.
 
     This assumes that the keys are in the order of `known`. From the first key that is not found, all results are -1,
     even for keys that `known` has.

@@ -31,7 +31,7 @@ class Entries:
     values: pa.LargeBinaryArray
 
     def taken(self, rows: npt.NDArray[np.int64]) -> Entries:
-        """The rows at these indexes, in that order."""
+        """The key-value entries at these indices, in that order."""
         indices = pa.array(rows)
         return Entries(self.keys.take(indices), self.values.take(indices))
 
@@ -74,7 +74,7 @@ class Columns:
         end: int,
         headers: tuple[Headers, ...] = (),
     ) -> Columns:
-        """Build the columns from lists of equal length."""
+        """Build a columnar batch of Kafka records from equally long lists of keys, values and timestamps."""
         return cls(column(keys), column(values), np.array(times_ms, np.int64), end, headers)
 
     @classmethod
@@ -95,7 +95,7 @@ class Columns:
         return self.only(self.keys.is_valid())
 
     def only(self, kept: pa.BooleanArray) -> Columns:
-        """The records for which `kept` is true."""
+        """The Kafka records of this batch that the boolean mask `kept` selects."""
         return Columns(
             self.keys.filter(kept),
             self.values.filter(kept),

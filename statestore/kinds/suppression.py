@@ -99,9 +99,9 @@ class SuppressionBuffer(Kind):
         return self._ordered.peekitem(0)[0][0] if self._ordered else EMPTY_MIN_TIME
 
     def put(self, buffer_time_ms: int, key: bytes, change: Change, context: RecordContext) -> None:
-        """Buffer a key's change instead of emitting it.
+        """Hold a key's change in the suppression buffer instead of emitting it.
 
-        A key that is already buffered keeps its time and prior value.
+        A key that is already buffered keeps its buffer time, and the value that downstream last saw.
         """
         if change is None or context is None:
             raise TypeError("change and context must not be None")
@@ -121,7 +121,7 @@ class SuppressionBuffer(Kind):
         return None if buffered is None else PriorValue(buffered.prior)
 
     def evict_while(self, predicate: Callable[[], bool], callback: Callable[[Eviction], None]) -> None:
-        """Pass changes to `callback` and remove them, oldest first, as long as `predicate` is true.
+        """Evict changes from the suppression buffer to `callback`, oldest first, as long as `predicate` is true.
 
         The predicate is checked before each change. During the callback the change still counts as buffered.
         """

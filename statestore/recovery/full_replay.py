@@ -17,7 +17,7 @@ from statestore.recovery.rates import LOAD_RECORDS_MIN
 
 
 def should_bulk_load(plan: RecoveryPlan) -> bool:
-    """Whether the plan is a full replay with enough records for bulk loading to be faster than single writes."""
+    """Whether the recovery replays the whole changelog, with enough records for a bulk load to beat single writes."""
     return plan.way is Strategy.FULL_REPLAY and plan.end - plan.start >= LOAD_RECORDS_MIN
 
 
@@ -31,9 +31,10 @@ def rebuild(
     *,
     at_ms: int,
 ) -> int:
-    """Build the new database next to the task's directory, and return the number of records applied.
+    """Bulk-load a task's changelog into a new RocksDB next to its directory. Returns the number of records applied.
 
-    The caller swaps it in with `directories.swap_in`. `at_ms` must have been taken before `position` was read.
+    The caller swaps it in with `directories.swap_in`. The clock time `at_ms` must have been taken before the
+    task's commit record, `position`, was read.
     """
     placement = Placement(spec.store)
     restoring = Restoring(spec.store.name, spec.store.changelog_topic, spec.number, plan.start, plan.end)

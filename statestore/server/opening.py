@@ -55,7 +55,7 @@ def lock_folder(spec: TaskSpec) -> FolderLock:
 
 @dataclass(frozen=True)
 class Recovery:
-    """The recovery of one task whose folder is locked."""
+    """Restores one task's local RocksDB store to its last commit. The caller must hold the lock on its directory."""
 
     spec: TaskSpec
     epoch: int
@@ -68,10 +68,10 @@ class Recovery:
     def run(
         self, progress: TaskProgress, read_at: Moment, listener: RestoreListener
     ) -> tuple[RecoveredStore, Repository | None]:
-        """Recover the store. Returns it, open, with the task's snapshot repository. After an error nothing is left
-        open.
+        """Restore the task's store to its last commit, and return it, open, with the task's snapshot repository.
 
-        `read_at` must have been taken before `progress` was read.
+        After an error nothing is left open. The time `read_at` must have been taken before `progress`, which has the
+        task's commit record, was read from Kafka.
         """
         with ExitStack() as undo:
             facts, database = self._facts(undo, progress, read_at)
@@ -95,7 +95,10 @@ class Recovery:
     def _facts(
         self, undo: ExitStack, progress: TaskProgress, read_at: Moment
     ) -> tuple[RecoveryFacts, TaskDatabase | None]:
-        """Collect the facts for the recovery plan from disk and Kafka. If the database opens, `undo` will close it."""
+        """Inspect the local store and its Kafka topics, to choose a recovery strategy.
+
+        Also returns the local RocksDB if it opens. `undo` will close it.
+        """
         spec, database = self.spec, None
         finish_swap(spec.folder)
         checkpoint, problem = None, why_not_opened(spec.folder)

@@ -26,7 +26,7 @@ _HEADER_OVERHEAD_BYTES = 10
 
 
 class RowChecks:
-    """Validates the rows that are staged for one task."""
+    """Validates the state changes and output records that a batch sends to one task, before they are committed."""
 
     def __init__(self, spec: TaskSpec, admin: Admin) -> None:
         self._spec, self._admin = spec, admin
@@ -36,7 +36,11 @@ class RowChecks:
         self._since = time.monotonic()
 
     def check(self, rows: pa.RecordBatch) -> None:
-        """Raises `InvariantBroken` for a state key that cannot be this task's, `InvalidInput` for an unsendable record."""
+        """Validate a batch's state changes and output records before they are committed.
+
+        Raises `InvariantBroken` for a state key that cannot be this task's, and `InvalidInput` for a record that Kafka
+        would reject.
+        """
         keys, states, dead = (rows.column(name) for name in ("key", "state", "dead"))
         if states.null_count or dead.null_count < len(dead):
             keys = keys.filter(pc.and_(dead.is_null(), states.is_valid()))

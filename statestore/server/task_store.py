@@ -44,9 +44,10 @@ _PIECE_BYTES_MAX = 1 << 30
 
 @dataclass
 class PendingWrites:
-    """The effect of an attempt's uncommitted writes.
+    """The effect on a task's store of a batch's writes that are not committed yet.
 
-    digest: the store's checksum after them; None if the store has none. `keys_added` is known only with it.
+    digest: the store's checksum after them; None if the store has none.
+    keys_added: the change in the number of keys. It is known only if the store has a checksum.
     cached: the changed keys and their values, for the read cache; None if they were written in several pieces.
     """
 
@@ -56,10 +57,10 @@ class PendingWrites:
 
 
 class TaskStore:
-    """A task's store and its open transaction. All methods but `entry` and `entries` need the task's lock.
+    """A task's RocksDB store and its open transaction. All methods but `entry` and `entries` need the task's lock.
 
-    `stream_time_ms` is the stream time of the version in `database`. Keys are counted and checksummed only if
-    `with_digest` is set.
+    `stream_time_ms` is the stream time of the state committed in `database`. Keys are counted and checksummed only
+    if `with_digest` is set.
     """
 
     def __init__(
@@ -168,9 +169,10 @@ class TaskStore:
     # Writing.
 
     def write(self, staged: StagedAttempt, stream_time_ms: int, digest: str | None) -> PendingWrites:
-        """Replace the uncommitted writes with those of the attempt. An error rolls back all uncommitted writes.
+        """Write the state changes of one attempt at a batch to the store's transaction, replacing uncommitted writes.
 
-        `stream_time_ms` is the task's stream time after the attempt, and `digest` is the committed checksum.
+        An error rolls back all uncommitted writes. `stream_time_ms` is the task's stream time after the batch, and
+        `digest` is the store's checksum at the last commit.
         """
         with self._writing, ExitStack() as undo:
             self.transaction.rollback()

@@ -45,7 +45,10 @@ class Repository:
         return manifest
 
     def newest_first(self, *, at_most: int | None = None) -> Iterator[Manifest | UnreadableManifest]:
-        """The manifests of batches up to `at_most`, newest first. An unreadable one gives an `UnreadableManifest`."""
+        """Yield the manifests of the task's snapshots, newest first, from batch number `at_most` down.
+
+        An unreadable one gives an `UnreadableManifest`.
+        """
         for batch in reversed(self.batches()):
             if at_most is None or batch <= at_most:
                 yield self._try_read(batch)

@@ -18,7 +18,7 @@ V = TypeVar("V")
 
 
 class _KeyValueKind(Kind, KeyValueStore):
-    """For type checking: a `Kind` that is also a `KeyValueStore`."""
+    """For type checking only: a built-in state store (`Kind`) that also has the `KeyValueStore` interface."""
 
 
 class TypedKeyValueStore(TypedStore[Any, K, V], Generic[K, V]):

@@ -39,12 +39,15 @@ def quoted(name: str) -> str:
 
 
 def column_type(kind: SqlType) -> str:
-    """The type of a new table's column."""
+    """The PostgreSQL type with which a sink creates a column of this SQL type."""
     return f"numeric({kind.precision},{kind.scale})" if kind.kind == "decimal" else _TYPES[kind.kind][0]
 
 
 def fit(database: Statements, parts: Sequence[str], columns: Sequence[SinkColumn]) -> tuple[dict[str, str], list[str]]:
-    """Compare our columns with an existing PostgreSQL table. Returns the table's spelling of each, and the mismatches."""
+    """Check that an existing PostgreSQL table can take the sink's columns.
+
+    Returns each column's name as the table spells it, and a message for each mismatch.
+    """
     table = ".".join('"' + part.replace('"', '""') + '"' for part in parts)
     found = {name: rest for name, *rest in database.query(_COLUMNS, table)}
     names = {name.lower(): name for name in found} | {name: name for name in found}

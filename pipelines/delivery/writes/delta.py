@@ -96,7 +96,10 @@ def has_own_transaction(write: Write) -> bool:
 
 
 def append_with_own_transaction(write: Write, call: Call) -> bool:
-    """Make a write for which the script set Delta's `txnAppId` or `txnVersion`. Returns whether Delta skips it."""
+    """Run a Delta write for which the user's script set `txnAppId` or `txnVersion` itself.
+
+    Returns whether Delta skips it as already committed.
+    """
     application, version = _own_transaction(write)
     committed = committed_version(_table(write), application) if call.may_be_replay and version.isdecimal() else -1
     if committed >= 0 and committed > int(version):

@@ -53,7 +53,7 @@ class Connection:
             return int(statement.executeUpdate())
 
     def query(self, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
-        """Run a query with a small result."""
+        """Run a SQL query over JDBC and return all its rows, with values as strings. Meant for small results."""
         with self._statement(sql, parameters) as statement:
             result, rows = statement.executeQuery(), []
             columns = range(1, result.getMetaData().getColumnCount() + 1)

@@ -1,4 +1,4 @@
-"""Checks that the records of an earlier attempt are in their topic, and are still the latest for their keys."""
+"""Checks whether an earlier attempt at a batch already wrote its records to Kafka, as the latest for their keys."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _TAIL = 100_000
 
 
 def are_latest(config: KafkaConfig, topic: str, records: pa.Table, starts: list[int] | None, stamps: Set[str]) -> bool:
-    """Whether sending `records` again would only duplicate what a consumer of the topic has.
+    """Whether an earlier attempt already wrote `records` to the topic, and they are still the latest for their keys.
 
     starts: the partitions' end offsets before the earlier attempt, if they are known.
-    stamps: the names of the columns that had other values in that attempt.
+    stamps: the columns that hold the time or random values, and so had other values in that attempt.
     """
     if starts is None and stamps & {"key", "value"}:
         return False

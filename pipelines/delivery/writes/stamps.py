@@ -1,7 +1,8 @@
 """Finds the stamps of a DataFrame: columns that differ at each evaluation because they hold the time or a random value.
 
-A fingerprint leaves out a stamp's value. A stamp can hold data too, as `to_json(struct(id, current_timestamp()))` does,
-so the fingerprint takes its expression and the columns that it is computed from instead.
+A replayed write is recognized by a fingerprint of its rows, which must leave out a stamp's value. A stamp can hold data
+too, as `to_json(struct(id, current_timestamp()))` does, so the fingerprint takes its expression and the columns that it
+is computed from instead.
 
 A column that this module does not understand is no stamp. Its value then counts, and at worst a write is repeated.
 """
@@ -36,9 +37,9 @@ _DISTINCT = {"Distinct", "Deduplicate"}
 
 @dataclass(frozen=True)
 class Stamp:
-    """A column that holds the time or a random value.
+    """A DataFrame column that differs at each evaluation, because it holds the current time or a random value.
 
-    `text` is its SQL without seeds. `inputs` are the ids of the ordinary columns that it is computed from.
+    `text` is its SQL without random seeds. `inputs` are the ids of the other columns that it is computed from.
     """
 
     text: str
@@ -50,9 +51,9 @@ Stamps = Mapping[int, Stamp]
 
 
 def stamps_of_batch(frame: DataFrame, query_id: str) -> Stamps:
-    """The columns of a Spark streaming query's batch that hold random values.
+    """Find the columns that hold random values in a micro-batch of the Spark streaming query `query_id`.
 
-    A replay repeats the batch's time, but not those.
+    Columns with the current time are left out: a replayed batch has the same timestamp, but new random values.
     """
     try:
         java: Any = frame.sparkSession._jvm
@@ -108,7 +109,10 @@ def random_generators(frame: DataFrame, given: Stamps) -> set[str]:
 
 
 def _log_failure(error: Exception) -> None:
-    """Log a failed analysis. It uses Spark's private API, and must not fail a write that works without it."""
+    """Log that the search for a DataFrame's time and random columns failed.
+
+    The search uses Spark's private API, and must not fail a write that works without it.
+    """
     log.warning("could not analyse a write, so a replay compares all its values", error=error_text(error))
 
 
@@ -127,9 +131,9 @@ class _Lineage:
         return self._sql.catalyst.plans.logical.Project(self._java.PythonUtils.toSeq(columns), child)
 
     def visit(self, plan: Any, *, may_widen: bool) -> tuple[Any, dict[int, Stamp]]:
-        """Find the plan's columns that hold the time or random values, by id.
+        """Find the columns of a Catalyst plan that hold the current time or random values, by expression id.
 
-        With `may_widen`, the returned plan also keeps their inputs.
+        Returns the plan and those columns. With `may_widen`, the plan is rewritten to also output their input columns.
         """
         if not self._given and not self._varies(plan):
             return plan, {}

@@ -78,7 +78,7 @@ class AvroShapes:
 
 
 def branch_names(part: dict[str, Any]) -> tuple[str, ...]:
-    """The names that a STRUCT's field may have for this branch of a union, the usual one first."""
+    """The field names that can stand for this branch of an Avro union in a SQL STRUCT, the usual one first."""
     full = part["name"] if part["type"] in ("record", "enum", "fixed") else part["type"]
     return full.rpartition(".")[2], full, full.replace(".", "_")
 

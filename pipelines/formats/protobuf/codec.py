@@ -81,7 +81,7 @@ class BareProtobufCodec(BlockWriter):
 
 
 class _Reader:
-    """Reads the messages of one schema."""
+    """Decodes Protobuf record values or keys of one registered schema into rows."""
 
     def __init__(self, schema: Schema, layout: Layout, types: Sequence[SqlType]) -> None:
         if layout.is_original and any(compilable(e.text) != e.text for e in (schema, *schema.imported().values())):
@@ -113,7 +113,7 @@ class _Reader:
         return merged(self._layout, len(raws), parts)
 
     def _message(self, raw: bytes) -> tuple[MessageReader, int]:
-        """The reader of the record's message type, and the size of its indexes."""
+        """Return the decoder for the Protobuf type that the record's message indexes select, and their byte length."""
         indexes, at = message_indexes(raw)
         if indexes not in self._readers:
             is_original = self._layout.is_original

@@ -41,9 +41,9 @@ class Aggregation:
         return cls(map(aggregator_of, calls), (map(aggregator_of, layout) for layout in layouts))
 
     def in_form(self, form: Callable[[Aggregator], Aggregator]) -> Aggregation:
-        """Return a copy of the aggregation with the function `form` applied to every aggregator.
+        """Return a copy of this set of aggregate functions, with each one replaced by `form(aggregator)`.
 
-        That includes the aggregators of earlier state layouts.
+        That includes the aggregators that read state written by earlier versions of the query.
         """
         return Aggregation(map(form, self.aggregators), (map(form, layout) for layout in self._layouts[:-1]))
 
@@ -52,7 +52,7 @@ class Aggregation:
         return self.in_form(lambda each: each.for_stream())
 
     def for_merging(self) -> Aggregation:
-        """Return a copy of the aggregation whose aggregators keep partial states that can be merged."""
+        """Return a copy in which every aggregate function keeps a partial state that can be merged with others."""
         return self.in_form(lambda each: each.for_merging())
 
     @property
@@ -73,7 +73,10 @@ class Aggregation:
         return times, self.split(columns)
 
     def existing(self, stored: pa.BinaryArray) -> list[Bools]:
-        """For each aggregate, return a mask of the non-null store values that contain that aggregate's state."""
+        """For each aggregate function, return a mask of the values in `stored` that contain its state.
+
+        A null value has none, and a value written by an earlier query version lacks the aggregates added since.
+        """
         if len(self._layouts) == 1:
             return [stored.is_valid().to_numpy(zero_copy_only=False)] * len(self.aggregators)
         numbers, slots = layout_numbers(stored), [{each.call.stored_as for each in some} for some in self._layouts]

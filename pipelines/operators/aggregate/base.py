@@ -27,14 +27,14 @@ RECORD_ERRORS = (ArithmeticError, ValueError)
 
 @dataclass(frozen=True)
 class Rows:
-    """The input of one aggregator, in record order.
+    """The input rows of one aggregate function, in record order, with the group that each belongs to.
 
-    values: from `Aggregator.prepare`; nulls if the call has no argument.
+    values: the function's argument, converted by `Aggregator.prepare`; nulls if the call has no argument.
     existing: whether each group has a state; None if none has.
     undone: the rows to retract; None if there are none.
-    unseen: rows after which nobody reads the state. Their rows of `Aggregator.running` may hold anything.
+    unseen: rows whose intermediate state is never read, so `Aggregator.running` may return anything for them.
     sequence: two numbers, at least 0, that order a row among all rows whose states may be merged later.
-    elements: storage outside the state, for aggregators that name a `store`.
+    elements: per-group sets with one state store entry per element, for aggregators that name a `store`.
     """
 
     groups: Groups
@@ -129,7 +129,7 @@ class Aggregator(ABC):
         return self
 
     def widen(self, state: State, existing: Bools) -> State:
-        """Convert a stored state to the mergeable form of the state, in which it is ordered before every new row."""
+        """Convert stored aggregate states to the form used for merging, as if they preceded every new input row."""
         return state
 
     def empty(self, count: int) -> State:
@@ -186,5 +186,5 @@ def taken(state: State, rows: Ints) -> State:
 
 
 def joined(*states: State) -> State:
-    """Concatenate the rows of several states."""
+    """Concatenate aggregate states column by column. Each is a list of Arrow columns with one row per group."""
     return [pa.concat_arrays(columns) for columns in zip(*states, strict=True)]

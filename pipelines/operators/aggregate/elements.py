@@ -41,7 +41,10 @@ class Elements:
     windowed: bool
 
     def add(self, store: str, name: str, groups: Ints, elements: pa.BinaryArray) -> Bools:
-        """Add elements, which do not begin with a zero byte, to the sets of their groups. Returns which were new."""
+        """Add each element to the stored set of its aggregation group. Returns a mask of those that were new.
+
+        No element may begin with a zero byte.
+        """
         keys = self._entry_keys(name, groups, _shortened(elements))
         distinct = Groups.of(keys)
         firsts = distinct.reduce(np.minimum, np.arange(len(keys)), len(keys))
@@ -62,7 +65,7 @@ class Elements:
 
 
 def group_of(entry: bytes, *, windowed: bool) -> bytes:
-    """The primary key of the group that an element's stored key belongs to."""
+    """Extract the aggregation group's state store key from the key under which one element of its set is stored."""
     start = len(PREFIX) + 1 + entry[len(PREFIX)] + _LENGTH
     key = entry[start : start + int.from_bytes(entry[start - _LENGTH : start], "big")]
     return key + entry[-SUFFIX_BYTES:] if windowed else key

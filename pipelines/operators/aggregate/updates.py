@@ -1,8 +1,8 @@
-"""Updates of groups, and the records that they become.
+"""Updates of an aggregation's groups, and their encoding as Kafka result records.
 
-An update has the group's stored key, its time, the key columns and window bounds, and each aggregate's result. With
-HAVING, a group that is hidden now needs a tombstone only if it was shown before. So its earlier results travel as a row
-of their own, marked `EARLIER`, directly before the update, and the same expression judges both.
+An update has the group's stored key, its time, the key columns and window bounds, and each aggregate's result. A group
+that now fails HAVING needs a tombstone only if it passed before. So its previous results are a row of their own, marked
+`EARLIER`, directly before the update, and HAVING is evaluated on both rows.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ RECORDS = pa.schema([(KEY, pa.binary()), (VALUE, pa.binary()), (TIME, pa.int64()
 
 @dataclass(frozen=True)
 class Updates:
-    """A batch of group updates.
+    """A batch of changed aggregation results: each row has a GROUP BY key and its new aggregate values.
 
-    `before`, if kept, has a row for each update with the aggregates' previous results, and `EARLIER` if there were any.
+    `before`, if set, has a row for each update with the previous values. Its column `EARLIER` says if there were any.
     """
 
     rows: pa.RecordBatch
@@ -43,14 +43,14 @@ class Updates:
         return cls(pa.concat_batches([each.rows for each in pieces]), pa.concat_batches(before) if before else None)
 
     def one_per_key(self) -> Updates:
-        """The last update of each key, with the results from before its first update."""
+        """Collapse the aggregation updates to the last per key, paired with the key's results from before its first."""
         groups = Groups.of(self.rows[KEY])
         lasts = np.sort(groups.lasts)
         firsts = groups.reduce(np.minimum, np.arange(len(groups)), len(groups))[groups.ids[lasts]]
         return Updates(self.rows.take(lasts), None if self.before is None else self.before.take(firsts))
 
     def to_batch(self) -> pa.RecordBatch:
-        """Return the group updates as the record batch from which HAVING and the result columns are computed.
+        """Return the changed aggregation results as the record batch on which HAVING and SELECT are evaluated.
 
         If previous results are kept, each one is a row of its own directly before its update.
         """
@@ -65,9 +65,9 @@ class Updates:
 
 @dataclass(frozen=True)
 class UpdateEncoder:
-    """Encodes each group update as a Kafka result record. An update with `ERROR` set is a deleted group.
+    """Encodes each changed aggregation result as a Kafka record. A row with `ERROR` set is a deleted group.
 
-    always_deletes: every hidden group gets a tombstone.
+    always_deletes: a group that is deleted or fails HAVING gets a tombstone even if it was never emitted.
     """
 
     keys: KeyEncoder

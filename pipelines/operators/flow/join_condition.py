@@ -1,7 +1,8 @@
-"""An outer join of streams with a further condition in ON, as the two steps around the segment that evaluates it.
+"""An outer stream-stream join with an extra ON condition, as one step before its evaluation and one after it.
 
-If Spark evaluates the condition, the steps run in separate calls and share no context. So the first step ends with a
-row that carries the task's stream time and last turn.
+The first step finds candidate pairs, and the second emits the results. If Spark evaluates the condition, the steps run
+in separate calls and share no context. So the first step ends with a row that carries the task's stream time and the
+batch's largest ordering time (`TURN`).
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _END = -1
 class PairsStep:
     """Yields the candidate pairs of a stream-stream join, on which the extra ON condition is evaluated next.
 
-    Rows that lack a side are marked as tombstones, so that the evaluation skips them.
+    Rows that have only a left or only a right record are marked as tombstones, so that the evaluation skips them.
     """
 
     join: JoinStep

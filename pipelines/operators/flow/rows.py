@@ -1,15 +1,15 @@
-"""The rows that pass between the nodes of a flow, and how they reach a node's tasks.
+"""The rows that pass between the operators of a multi-stage SQL query, and how they are routed to tasks.
 
 In addition to its own columns, a row has those of `META`:
 
     ROWTIME              its event time
-    __source_partition   the slot (input and partition) and
+    __source_partition   the input number and partition, as one integer, and
     __offset             the offset of the record that caused it; -1 if the passing of time did
     __turn               the largest event time so far in that partition, within the batch
     __o_serial           orders a task's changes of a table, whatever caused them; 0 elsewhere
     __row                the canonical bytes of a table row's identity
     __headers            the headers of the record that caused it
-    __dead, __error      as in a decoded source; a table's tombstone has the error `NULL_VALUE`, and its key columns
+    __dead, __error      set for a bad record; a table's tombstone has the error `NULL_VALUE`, and its key columns
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def schema_of(columns: Iterable[Column | Output]) -> pa.Schema:
 
 
 def with_meta(*schemas: Iterable[pa.Field]) -> pa.Schema:
-    """Return a schema of the given fields followed by the hidden metadata columns (`META`)."""
+    """Return an Arrow schema of the given fields, then the metadata columns such as event time and source offset."""
     return pa.schema([*(field for schema in schemas for field in schema), *META])
 
 
@@ -87,7 +87,7 @@ def key_columns(keys: pa.BinaryArray, schema: pa.Schema) -> dict[str, pa.Array]:
 
 
 def whole_keys(columns: Sequence[pa.Array], count: int) -> pa.BinaryArray:
-    """Encode the columns as one binary key per row; null if any column is null, since such a key equals no other."""
+    """Encode the columns as one binary key per row. It is null if any column is, as SQL's NULL equals nothing."""
     keys = encode_keys(columns, count)
     for column in columns:
         keys = pc.if_else(column.is_valid(), keys, None) if column.null_count else keys
@@ -95,28 +95,32 @@ def whole_keys(columns: Sequence[pa.Array], count: int) -> pa.BinaryArray:
 
 
 def tombstones(deleted: Bools | pa.BooleanArray) -> pa.StringArray:
-    """The `ERROR` column that marks the `deleted` rows as tombstones."""
+    """Build the error column that marks tombstones: `NULL_VALUE` where `deleted` is true, and null elsewhere."""
     return pc.if_else(pa.array(deleted, pa.bool_()), NULL_VALUE, pa.scalar(None, pa.string()))
 
 
 def origin_of(rows: pa.RecordBatch, causes: Ints) -> dict[str, pa.Array]:
-    """Return the source position, ordering time and headers that results inherit from the rows at `causes`."""
+    """Return the metadata columns that output rows inherit from the input rows at the indices `causes`.
+
+    They are the source partition and offset, the time by which rows are ordered, and the Kafka headers.
+    """
     return {name: rows[name].take(causes) for name in ORIGIN} | headers.headers_of(rows, causes)
 
 
 def no_origin(count: int, turns: Ints) -> dict[str, np.ndarray]:
-    """Return the source position columns for rows that a timeout causes: partition and offset are -1.
+    """Return the source columns for rows emitted by a timeout and not by a record: partition and offset are -1.
 
-    `turns` are the rows' ordering times.
+    `turns` are the event times by which the rows are sorted into processing order.
     """
     return {SOURCE_PARTITION: np.full(count, -1), OFFSET: np.full(count, -1), TURN: turns}
 
 
 def order_of(rows: pa.RecordBatch | pa.Table, priority: Ints | None = None) -> Ints:
-    """Return the indices that sort rows into a task's processing order, primarily by their ordering time (`TURN`).
+    """Return the indices that sort rows into the order in which a task processes them.
 
-    At equal times a lower priority comes first, then a later input. So a later stage takes the results of a join in the
-    order in which the join took their causes.
+    Rows are sorted by `TURN`, the largest event time so far in their source partition. At equal times a lower priority
+    comes first, then a higher-numbered input. So a later stage processes a join's results in the order in which the
+    join processed the records that caused them.
     """
     offset, slot, serial, turn = (rows[name].to_numpy() for name in (OFFSET, SOURCE_PARTITION, SERIAL, TURN))
     return np.lexsort((offset, slot ^ -slot_of(1, 0), serial, *([] if priority is None else [priority]), turn))
@@ -126,8 +130,11 @@ def order_of(rows: pa.RecordBatch | pa.Table, priority: Ints | None = None) -> I
 class Reshape:
     """A stateless step that converts record batches to exactly `schema`.
 
-    identity: restored from `ROW`, since expressions give null for a deleted row. Rows that have not `PASSED` are deleted.
-    copies: further columns, each a copy of another.
+    Rows that failed the filter (`PASSED` is false) become tombstones.
+
+    identity: a table's primary key columns. They are decoded from the binary key `ROW`, since expressions give null for
+        a deleted row.
+    copies: (new name, existing name) of columns to duplicate.
     """
 
     schema: pa.Schema
@@ -151,13 +158,13 @@ class Route:
 
     It yields rows of `schema`, and separate batches of bad rows, which have `ERROR`.
 
-    key: the key's columns; None to route by `ROW`.
-    null_parts: a key with a null part is a key like any other. Otherwise it is null.
+    key: the key's columns; None to route by the table's primary key (`ROW`).
+    null_parts: a key with a null column is a key like any other. Otherwise the whole key is null.
     needs_key: a stream's row with a null key is bad.
-    regroups: the rows are a table's changes for a group or a rank. A deleted row has a null key, and a change goes:
-        with `identity`, whose columns `parts` are the key, to that key's task;
-        `by_row`, to the task of `ROW`;
-        otherwise, in plans from before those two, to every task, of which only one gets the key.
+    regroups: the rows are a table's changes for a GROUP BY or a top-N. A deleted row has a null key. A change goes:
+        if `identity` (the primary key) is set, to the task of the key made of its columns `parts`;
+        if `by_row` is set, to the task of its primary key;
+        otherwise, in plans older than those two options, to every task, of which only one gets the key.
     """
 
     key: pa.Schema | None

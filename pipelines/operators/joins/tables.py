@@ -30,9 +30,10 @@ _TIME = pa.field("__time", pa.int64())
 
 
 class TableSide:
-    """One table of a join during a batch: its stored rows and the batch's changes, each addressed by a version number.
+    """One table of a join during a batch. Each stored row and each change in the batch is a numbered row version.
 
-    now: each row's version of its key, with its own change applied. before: without it. -1 where there is none.
+    For each input row of the join, `now` is the version that this table has for its key after that row is applied, and
+    `before` is the version before it. Both are -1 where the table has no row for the key.
     """
 
     def __init__(self, rows: Merged, side: int, payload: pa.Schema, store: Store, earlier: Layouts = ()) -> None:
@@ -51,11 +52,11 @@ class TableSide:
         self.stored: Ints = in_store
 
     def columns(self, versions: Ints) -> list[pa.Array]:
-        """Return the table's columns for the given row versions; null where a version is -1."""
+        """Return the table's columns for the rows, stored or changed in this batch, at these indices; null for -1."""
         return picked(self._columns, versions)
 
     def times(self, versions: Ints) -> Ints:
-        """The event times of these versions; -1 where there is no version."""
+        """Return the event times of the table's rows, stored or changed in this batch, at these indices; -1 for -1."""
         return self._times[versions]
 
     def save(self) -> None:

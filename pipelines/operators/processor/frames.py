@@ -41,7 +41,7 @@ class RowForm:
         return lambda start, end: iter(found[start:end])
 
     def results(self, items: Sequence[Any], schema: StructType) -> Iterator[pa.RecordBatch]:
-        """Convert the rows that the processor yielded to Arrow. Fields are matched by name."""
+        """Convert the `Row`s that a user's stateful processor yielded to Arrow. Fields are matched by name."""
         arrow, names = to_arrow_schema(schema, timezone="UTC"), schema.names
         if any(map(pa.types.is_nested, arrow.types)) or any(list(row.__fields__) != names for row in items):
             yield pa.RecordBatch.from_pylist([row.asDict(True) for row in items], schema=arrow)

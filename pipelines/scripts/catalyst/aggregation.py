@@ -33,8 +33,9 @@ def _value(argument: Expression) -> Expression:
 
 
 def over_columns(call: Expression, columns: list[Attribute]) -> Expression:
-    """The aggregate call with its filter and non-constant arguments replaced by the first of `columns`, which are
-    removed from the list.
+    """Rewrite a Catalyst aggregate call to read its filter and non-constant arguments from precomputed columns.
+
+    It pops one attribute from the front of `columns` for each.
     """
     condition = columns.pop(0) if call.filter().isDefined() else None
     function, children = call.aggregateFunction(), []
@@ -54,12 +55,11 @@ def _call(function: Expression, mode: str, condition: Expression | None, result_
 
 @dataclass(frozen=True)
 class Aggregation:
-    """Spark's partial, merging and final physical aggregates for one `groupBy().agg()`, planned so that none needs a
-    shuffle.
+    """Spark's partial, merging and final physical aggregates for one `groupBy().agg()`, planned without a shuffle.
 
-    keys: the grouping columns. A global aggregate gets the `constant` one, so that tasks without rows yield none.
+    keys: the grouping columns. A global aggregate groups by `constant`, so that a task without input yields no row.
     partial_node: Spark's partial aggregate, which also finds each group's largest event times.
-    final_node: Spark's final aggregate, without those.
+    final_node: Spark's final aggregate, without the event times.
     """
 
     keys: Sequence[Attribute]
@@ -76,8 +76,9 @@ class Aggregation:
         arguments: Sequence[Attribute],
         times: Sequence[Attribute],
     ) -> Aggregation:
-        """Plan the physical aggregates for an input of the columns `groups`, the calls' `arguments` and the event
-        `times`.
+        """Plan Spark's partial and final physical aggregates for the aggregate `calls`.
+
+        The input has the grouping columns `groups`, the calls' `arguments`, and the event-time columns `times`.
         """
         # Without its mark a session is a plain group. Our operator has merged sessions before Spark sees them.
         groups = [each.withMetadata(jvm.sql_object("types.Metadata").empty()) for each in groups]

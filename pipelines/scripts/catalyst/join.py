@@ -116,7 +116,10 @@ def _own_conditions(condition: Expression, child: Plan) -> list[Expression]:
 def _offset_ms(
     condition: Expression, outputs: Sequence[Sequence[Attribute]], times: Sequence[int | None], side: int
 ) -> int | None:
-    """A row of this side can no longer match once its time is at or below the watermark plus this; None for never."""
+    """Derive from a stream-stream join's condition how long one side's rows are kept, as a watermark offset in ms.
+
+    A row can no longer match once its event time is at or below the watermark plus this offset. None means no limit.
+    """
     own, other = times[side], times[1 - side]
     if own is None or other is None:
         return None

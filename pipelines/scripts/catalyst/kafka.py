@@ -1,4 +1,4 @@
-"""The two ends of a query: Kafka sources, and the Kafka sink or the rows for a delivery stage."""
+"""Translates the sources and sink of a PySpark streaming query: Kafka in, and Kafka or an external sink out."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ def kafka_sources(frame: DataFrame) -> list[dict[str, str]]:
 
 
 def with_source_option(frame: DataFrame, name: str, value_of: Callable[[dict[str, str]], str | None]) -> DataFrame:
-    """The frame with this option set on each Kafka source for whose options `value_of` returns a value."""
+    """Return the DataFrame with the option `name` set to `value_of(options)` on each of its Kafka sources.
+
+    A source for which that is None is left unchanged.
+    """
     plan, changed = frame._jdf.queryExecution().analyzed(), {}
     for leaf in jvm.items(plan.collectLeaves()):
         if (options := _kafka_options(leaf)) is not None and (value := value_of(options)) is not None:
@@ -96,7 +99,10 @@ def kafka_sink(plan: Plan, names: Sequence[str], writer: Writer, cutter: Cutter)
 
 
 def delivered_sink(plan: Plan, names: Sequence[str], cutter: Cutter) -> Node:
-    """Build the node that passes the plan's columns to a delivery stage, under `names` and as nullable Arrow types."""
+    """Build a query's last node, which hands its output to the stage that writes to an external sink.
+
+    The columns are renamed to `names` and have nullable Arrow types.
+    """
     output = jvm.items(plan.output())
     if not output:
         raise Unsupported("its result has no columns")

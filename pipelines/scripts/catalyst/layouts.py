@@ -23,10 +23,10 @@ _MATCHES = (("source", "name"), ("source",), ("name",))
 
 
 def after(deployed: Described | None, aggregate: Described, calls: Sequence[Expression]) -> Described:
-    """Add to a new aggregate's description the stored buffers and earlier buffer layouts that it inherits from the
-    `deployed` one.
+    """Return the JSON description of a redeployed aggregation, extended so that it can read the `deployed` one's state.
 
-    Whether it may drop a slot is checked later.
+    Each aggregate call gets the id (slot) of the stored buffer that it continues, or a new id, and the earlier buffer
+    layouts are listed. Whether the new version may drop a stored buffer is checked later.
     """
     if deployed is None:
         return aggregate
@@ -58,8 +58,9 @@ def layout_of(aggregate: Described) -> list[dict[str, Any]]:
 
 
 def buffer_layouts(aggregate: Described) -> BufferLayouts | None:
-    """The converter for aggregation buffers that earlier versions of the script stored; None if their layout never
-    changed.
+    """Build the converter for aggregation buffers that earlier versions of a PySpark script stored.
+
+    Returns None if the buffers' layout never changed.
     """
     if "layouts" not in aggregate:
         return None
@@ -72,7 +73,7 @@ def buffer_layouts(aggregate: Described) -> BufferLayouts | None:
 
 
 def _matched(deployed: Described, aggregate: Described) -> list[str]:
-    """For each aggregate call, the stored buffer of the deployed version that it continues; empty for a new call."""
+    """For each aggregate call of a new script version, the id of the matching deployed call's buffer; empty if none."""
     free, wanted = (
         [{**call, **stored} for call, stored in zip(each["calls"], layout_of(each), strict=True)]
         for each in (deployed, aggregate)

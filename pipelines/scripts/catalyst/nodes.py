@@ -1,4 +1,6 @@
-"""The pieces that a streaming plan is cut into, and the registry of the Catalyst nodes at which it is cut.
+"""The parts into which a Catalyst streaming plan is split at its stateful operators, and a registry of those.
+
+A `Strand` is a chain of stateless nodes, a `Feed` is one input of an operator, and a `Node` is an operator or the sink.
 
     Source ─► Strand ─┐
     Source ─► Strand ─┴─► Feed ─► Node ─► Strand ─► Feed ─► Node (the sink)
@@ -40,8 +42,8 @@ class Strand:
 
     A union has one such chain per child.
 
-    head: from the wire columns that a node yields to the columns of the leaf. None after a source.
-    watermarks: where its watermark comes from, as in `TimedOperator.sources`; empty if it has none.
+    head: converts the Arrow output of the preceding stateful operator to the leaf's columns. None after a source.
+    watermarks: names its watermark's origins, a `withWatermark` or upstream operators; empty if it has none.
     """
 
     origin: Source | Node
@@ -54,12 +56,12 @@ class Strand:
 
 @dataclass(frozen=True)
 class Feed:
-    """One input of a stateful operator, such as one side of a join: the stateless steps that produce it, and its
-    columns and keys.
+    """One input of a stateful operator, such as one side of a join: its stateless steps, columns and keys.
 
-    maxima: event-time columns that follow `columns`, by `maximum_name`. They are measured and removed before the operator.
+    maxima: event-time columns after `columns`, keyed by `maximum_name`. Their largest values are recorded for the
+        watermark, and they are removed before the operator.
     keys: the positions of the columns that choose a row's task. Their encoding is appended as a last column.
-    tail: from a strand's output to `columns` and `maxima`, if those are not the same.
+    tail: converts the output of the stateless steps to `columns` and `maxima`, if it differs from them.
     """
 
     strands: tuple[Strand, ...]
@@ -70,19 +72,18 @@ class Feed:
 
     @property
     def schema(self) -> pa.Schema:
-        """The Arrow schema in which this input's columns pass from Spark to the stateful operator."""
+        """The Arrow schema in which the rows of this operator input pass from Spark to the stateful operator."""
         return wire.schema_of(self.columns)
 
     @property
     def watermarks(self) -> frozenset[str]:
-        """The names of the watermarks that apply to this input; empty if it has none."""
+        """The names of the watermarks that apply to this input of a stateful operator; empty if it has none."""
         return frozenset().union(*(strand.watermarks for strand in self.strands))
 
 
 @dataclass(frozen=True, eq=False)
 class Node:
-    """A stateful operator, or the sink, of a script's query: its inputs, the steps that it runs, its stores and its
-    watermarks.
+    """A stateful operator, or the sink, of a PySpark script's query, with its inputs, steps, stores and watermarks.
 
     label: its display name. It must hold no literal of the script, which may be a secret.
     shuffles: whether rows go to the task of their key. Otherwise they stay where they are.
@@ -91,8 +92,8 @@ class Node:
     details: JSON for the stage's definition.
     every_task: run it in tasks without rows too.
     watermarks: set if it uses them, or passes one on. With `evicts`, it needs a batch when they advance.
-    static: branches that read no topic. Each is one more side, whose rows begin with the first feed's keys.
-    delayed: its output watermark from its eviction watermark, in ms. None if its output has no watermark.
+    static: non-streaming branches of the plan. Each is one more input, whose rows begin with the first input's keys.
+    delayed: maps its eviction watermark to its output watermark, in ms. None if its output has no watermark.
     """
 
     label: str

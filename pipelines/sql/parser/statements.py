@@ -30,7 +30,7 @@ VARIABLE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
 class Parsed:
     """A parsed statement, its text with variables replaced, and the line of the script on which it begins.
 
-    `start` is the offset, as the tree counts them, of the first character of `text`.
+    `start` is the character offset at which `text` begins, on the same scale as the offsets in the syntax tree.
     """
 
     statement: Statement

@@ -50,12 +50,12 @@ def formats_of(source: Source) -> Formats:
 
 
 def schema_options(of: Formats | Source) -> dict[str, Any]:
-    """The fields of a `Source` or `Query` that shape the schemas of its keys and values."""
+    """The key and value schema names and nullability options, as keyword arguments for a `Source` or `Query`."""
     return {name: getattr(of, name) for name in SCHEMA_OPTIONS}
 
 
 def read_formats(properties: Properties, inherited: Formats) -> Formats:
-    """The formats that a WITH clause sets. Those that it omits are `inherited`, for a query from its source."""
+    """Read the key and value formats from a WITH clause. Omitted ones come from `inherited`, such as the source's."""
     both = properties.get("FORMAT")
     for name in ("KEY_FORMAT", "VALUE_FORMAT"):
         if both is not None and name in properties:
@@ -152,7 +152,7 @@ def _check_wrapping(formats: Formats, values: Sequence[Column], wrapping: Given)
 
 
 def _check(form: str, columns: Sequence[Column], at: int, side: str) -> None:
-    """Reject the `side` columns, key or value, if the format cannot hold them."""
+    """Raise a SQL error if the serialization format `form` cannot hold the columns. `side` is "key" or "value"."""
     what, hint = f"{side} format {form.upper()}", f"use {side}_format='json' in WITH"
     for column in columns if side == "key" else ():
         if "map<" in column.type:

@@ -85,9 +85,9 @@ class Latest(Aggregator):
         return state[0]
 
     def _candidates(self, state: State, rows: Rows) -> tuple[State, Bools, Bools]:
-        """Append the input rows to the groups' states, as candidates for the earliest or latest value.
+        """Concatenate the groups' stored values and the input rows: the candidates for the earliest or latest value.
 
-        Also returns two masks: the states, and the rows, that hold an eligible value.
+        Also returns two masks: the states, and the rows, whose value may be chosen. A skipped null may not.
         """
         counts = np.ones(len(rows.values), np.bool_) if self.call.nulls else valid(rows.values)
         if self._sequenced:
