@@ -190,7 +190,7 @@ def _without_run() -> Select[Any]:
 
 
 def _seen(connection: Connection, alert: Alert, now: float) -> bool:
-    """Update `seen_at` of the alert's open incident. Returns whether there is one."""
+    """Update `seen_at` and the annotations of the alert's open incident. Returns whether there is one."""
     mine = update(_TABLE).where(_TABLE.c.open_fingerprint == alert.fingerprint)
     return bool(connection.execute(mine.values(seen_at=now, annotations=dict(alert.annotations))).rowcount)
 

@@ -97,9 +97,9 @@ def _expressions(query: Query) -> Iterator[tuple[str, int]]:
 
 @dataclass
 class _Level:
-    """One nesting level, an open parenthesis or CASE, while the terms of a Spark SQL expression are counted.
+    """An open parenthesis or CASE, while the names, keywords and literals (terms) of a Spark SQL expression are counted.
 
-    It holds how often Spark copies the level, its terms so far, and the terms of its latest operand.
+    It holds how often Spark's optimizer duplicates this part, its terms so far, and the terms of its latest operand.
     """
 
     copies: int = 1

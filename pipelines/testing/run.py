@@ -100,7 +100,8 @@ def _error_difference(error: Exception, expected: str) -> str | None:
 def _contains(message: str, wanted: str) -> bool:
     """Whether an error message contains the expected text.
 
-    White space, a final period and positions such as `line 2:55` are ignored.
+    Runs of white space count as one space. A final period and positions such as `line 2:55` in the expected text are
+    ignored.
     """
     parts = (part.strip() for part in _PLACE.split(_squeezed(wanted)))
     return all(part in _squeezed(message) for part in parts)

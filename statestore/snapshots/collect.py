@@ -199,7 +199,7 @@ def _delete(repository: Repository, mark: Lease, keys: list[str], point: str) ->
 
 
 def _abort_uploads(repository: Repository, config: SnapshotConfig, mark: DatedLease, *, dry_run: bool) -> int:
-    """Abort the multipart uploads that crashed writers have left, and return their number.
+    """Abort the multipart uploads that crashed writers have left for `minimum_age_s`, and return their number.
 
     The storage may not support or permit listing uploads. That is logged, and does not fail the collection.
     """

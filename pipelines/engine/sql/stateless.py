@@ -44,7 +44,8 @@ _EXPLODES = "the query has a table function"
 def stateless_program(query: Query, on_error: str) -> Described:
     """Build the program of a SQL query without aggregates, with a description of each step for EXPLAIN.
 
-    A source tombstone stays a tombstone unless a stream's WHERE tests for it. In a table, WHERE deletes rows.
+    A source tombstone stays a tombstone, except that a stream with a WHERE drops it. In a table, a row that fails WHERE
+    is deleted.
     """
     keys, stored_keys = key_columns(query)
     deletes = query.changelog and query.where is not None
