@@ -23,17 +23,19 @@ class OffsetsGone(RollforwardError):
 
 
 class LogBounds(AdminRequester):
-    """Looks up the start and end offsets of partitions."""
+    """Looks up the start and end offsets of partitions. The ends include open transactions, except in `StableReader`."""
+
+    _ends_are_stable = False
 
     def begin_and_end(self, topic: str, partition: int) -> tuple[int, int]:
-        """The partition's log start offset and end offset, including open transactions."""
+        """The partition's log start offset and end offset."""
         return self.begins_and_ends(topic, [partition])[partition]
 
     def begins_and_ends(self, topic: str, partitions: Sequence[int]) -> dict[int, tuple[int, int]]:
-        """Each partition's log start offset and end offset, including open transactions."""
+        """Each partition's log start offset and end offset."""
         where = [ck.TopicPartition(topic, partition) for partition in partitions]
         wanted = [dict.fromkeys(where, spec()) for spec in (OffsetSpec.earliest, OffsetSpec.latest)]
-        first, last = list_all_offsets(self._admin, self._config, wanted)
+        first, last = list_all_offsets(self._admin, self._config, wanted, committed=self._ends_are_stable)
         return {partition: (first[topic, partition], last[topic, partition]) for partition in partitions}
 
 

@@ -32,7 +32,7 @@ from statestore.kafka.connection import (
     reader_settings,
     unavailable,
 )
-from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone, list_all_offsets, list_offsets
+from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone, list_offsets
 
 _REPLAY_CHUNK = 10_000
 
@@ -343,11 +343,7 @@ class StableReader(Reader):
     with a single writer, where no committed record can follow an open transaction.
     """
 
-    def begins_and_ends(self, topic: str, partitions: Sequence[int]) -> dict[int, tuple[int, int]]:
-        where = [ck.TopicPartition(topic, partition) for partition in partitions]
-        wanted = [dict.fromkeys(where, spec()) for spec in (OffsetSpec.earliest, OffsetSpec.latest)]
-        first, last = list_all_offsets(self._admin, self._config, wanted, committed=True)
-        return {partition: (first[topic, partition], last[topic, partition]) for partition in partitions}
+    _ends_are_stable = True
 
 
 def _record(message: ck.Message, headers: tuple[Any, ...]) -> Record:
