@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
 from itertools import groupby
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark.sql.conversion import ArrowBatchTransformer, PandasToArrowConversion
 from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.types import Row, StructType
@@ -16,6 +19,7 @@ from pipelines.operators.row_codec import flat
 
 # Returns the rows between two positions, in the form that the processor gets them.
 Slices = Callable[[int, int], Iterator[Any]]
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True)
@@ -31,7 +35,7 @@ class RowForm:
 
     def keys(self, rows: pa.RecordBatch) -> list[tuple[Any, ...]]:
         """Convert a record batch of grouping keys to one Python tuple per row."""
-        return list(zip(*(column.to_pylist() for column in rows.columns), strict=True))
+        return list(zip(*(_python_values(column) for column in rows.columns), strict=True))
 
     def slices(self, rows: pa.RecordBatch) -> Slices:
         """Convert the batch to PySpark `Row` objects, and return a function that iterates over a range of them."""
@@ -84,3 +88,29 @@ class PandasForm(RowForm):
             yield PandasToArrowConversion.convert(
                 frame, schema, timezone=self.zone, arrow_cast=True, assign_cols_by_name=True
             )
+
+
+def _python_values(column: pa.Array) -> list[Any]:
+    """The same as `column.to_pylist()`, but several times as fast for decimals, dates and timestamps."""
+    kind = column.type
+    if pa.types.is_decimal(kind):
+        return [None if text is None else Decimal(text) for text in column.cast(pa.string()).to_pylist()]
+    values: list[Any]
+    if pa.types.is_date32(kind) and _is_ordinary(column, pa.int32(), 1):
+        values = column.to_numpy(zero_copy_only=False).tolist()
+    elif pa.types.is_timestamp(kind) and kind.unit == "us" and _is_ordinary(column, pa.int64(), 86_400_000_000):
+        if kind.tz is None:
+            values = column.to_numpy(zero_copy_only=False).tolist()
+        else:
+            zone = pa.scalar(0, kind).as_py().tzinfo
+            spans = column.view(pa.duration("us")).to_numpy(zero_copy_only=False).tolist()
+            values = [None if span is None else (_EPOCH + span).astimezone(zone) for span in spans]
+    else:
+        values = column.to_pylist()
+    return values
+
+
+def _is_ordinary(times: pa.Array, stored_as: pa.DataType, per_day: int) -> bool:
+    """Whether all times are well within Python's years 1 to 9999. NumPy would convert others to integers."""
+    first, last = pc.min_max(times.view(stored_as)).as_py().values()
+    return first is not None and -700_000 * per_day < first <= last < 2_900_000 * per_day
