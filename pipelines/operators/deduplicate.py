@@ -15,7 +15,8 @@ import pyarrow.compute as pc
 from pipelines.operators.base import PENDING, Inputs, TaskContext
 from pipelines.operators.event_time import EVICTED_MAX, Watermarks, event_times, evict, timed_keys
 from pipelines.operators.expiry import ExpiryIndex
-from pipelines.operators.keys import sortable
+from pipelines.operators.keys import codes_of, sortable
+from pipelines.operators.row_codec import flat
 
 _NOTHING = pa.scalar(b"", pa.binary())
 
@@ -33,13 +34,13 @@ class Deduplicate:
     watermarks: Watermarks
     time: int | None = None
     expires: bool = False
-    evicted_max: int = EVICTED_MAX
+    evicted_max: int | None = None
 
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
         store = context.store(self.store)
-        if self.expires:
-            evict(store, self.watermarks, context, self.evicted_max)
         rows, keys = _first_rows(inputs, self.watermarks, self.time, context)
+        if self.expires:
+            evict(store, self.watermarks, context, self.evicted_max or _evicted_max(keys))
         if rows is None:
             return
         if self.expires:
@@ -48,7 +49,7 @@ class Deduplicate:
         new = store.get(keys).is_null()
         kept = keys.filter(pc.and_(new, pc.greater(times, self.watermarks.evict_us(context))) if self.expires else new)
         store.put(kept, pa.repeat(_NOTHING, len(kept)))
-        yield from _output(rows.filter(new), self.schema)
+        yield from _output(rows, new, self.schema)
 
 
 @dataclass(frozen=True)
@@ -64,17 +65,17 @@ class DeduplicateWithinWatermark:
     watermarks: Watermarks
     time: int
     delay_ms: int
-    evicted_max: int = EVICTED_MAX
+    evicted_max: int | None = None
 
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
         store, index = context.store(self.store), ExpiryIndex(context, self.index)
         evict_us = self.watermarks.evict_us(context)
-        deadlines, due, more = index.pop(evict_us + 1, self.evicted_max)
+        rows, keys = _first_rows(inputs, self.watermarks, self.time, context)
+        deadlines, due, more = index.pop(evict_us + 1, self.evicted_max or _evicted_max(keys))
         # A key that came again after it had expired has a later deadline now.
         store.delete(due.filter(pc.equal(store.get(due), sortable(deadlines))))
         if more or context.notes.get(PENDING):
             context.notes[PENDING] = int(more)
-        rows, keys = _first_rows(inputs, self.watermarks, self.time, context)
         if rows is None:
             return
         # A key that expired before this batch counts as gone, even if the limit on evictions has left it in the store.
@@ -85,7 +86,12 @@ class DeduplicateWithinWatermark:
         keys, deadlines = keys.filter(kept), expiry.filter(kept).to_numpy()
         store.put(keys, sortable(deadlines))
         index.add(deadlines, keys)
-        yield from _output(rows.filter(new), self.schema)
+        yield from _output(rows, new, self.schema)
+
+
+def _evicted_max(keys: pa.BinaryArray) -> int:
+    """The default limit on a batch's evictions. It grows with the batch's keys, so that eviction keeps up."""
+    return max(EVICTED_MAX, 2 * len(keys))
 
 
 def _first_rows(
@@ -101,10 +107,13 @@ def _first_rows(
     rows = pa.Table.from_batches(batches)
     if time is not None:
         rows = watermarks.on_time(rows, time, context)
-    every = rows.columns[-1].combine_chunks()
-    keys = pc.unique(every)
-    return rows.take(pc.index_in(keys, value_set=every)), keys
+    codes, keys = codes_of(flat(rows.columns[-1]))
+    if len(keys) == len(rows):
+        return rows, keys
+    # Keys are numbered in the order of their first rows.
+    return rows.take(np.flatnonzero(np.diff(np.maximum.accumulate(codes), prepend=-1))), keys
 
 
-def _output(rows: pa.Table, schema: pa.Schema) -> list[pa.RecordBatch]:
-    return list(pa.table(rows.columns[: len(schema)], schema=schema).to_batches())
+def _output(rows: pa.Table, new: pa.BooleanArray, schema: pa.Schema) -> list[pa.RecordBatch]:
+    shown = pa.table(rows.columns[: len(schema)], schema=schema)
+    return list((shown.filter(new) if new.false_count else shown).to_batches())
