@@ -43,7 +43,8 @@ def warm_up(settings: Settings) -> None:
     """
     from pipelines.engine import jit_warmup
     from statestore.checksums import column_hashes
-    from statestore.columnar import search
+    from statestore.columnar import radix, search
+    from statestore.server import key_filter
 
     if settings.java_home is None:
         settings = settings.model_copy(update={"java_home": find_java(default_cache()).home})
@@ -52,6 +53,8 @@ def warm_up(settings: Settings) -> None:
         jit_warmup.ready()
         column_hashes.ready()
         search.ready()
+        radix.ready()
+        key_filter.ready()
         if lacks_archive(settings):
             make_archive(settings, archive)
 

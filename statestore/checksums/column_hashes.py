@@ -11,8 +11,8 @@ import pyarrow as pa
 import xxhash._xxhash as library  # type: ignore[import-not-found]
 from numba import types
 
-from statestore.columnar.buffers import Field, as_field
-from statestore.columnar.jit import compiled, external, memcmp, memcpy
+from statestore.columnar.buffers import Ends, Field, as_field
+from statestore.columnar.jit import compiled, external, inlined, memcmp, memcpy
 
 Hashes = npt.NDArray[np.uint64]
 Rows = npt.NDArray[np.int64]
@@ -25,11 +25,15 @@ def column_hashes(keys: pa.BinaryArray, values: pa.BinaryArray) -> Hashes:
     return _hashes(as_field(keys), as_field(values))
 
 
-def rows_of(keys: pa.BinaryArray, known: pa.BinaryArray) -> Rows:
-    """For each of `keys`, its index in the Arrow column `known`, found in one forward pass over both.
+def key_hashes(keys: pa.BinaryArray) -> Hashes:
+    """The 64-bit hash of each key, for hash tables and filters in memory."""
+    return _key_hashes(as_field(keys))
 
-    This assumes that the keys are in the order of `known`. From the first key that is not found, all results are -1,
-    even for keys that `known` has.
+
+def rows_of(keys: pa.BinaryArray, known: pa.BinaryArray) -> Rows:
+    """For each of `keys`, the index of an equal key in the Arrow column `known`, or -1 if there is none.
+
+    Keys that follow each other as in `known` are matched directly, and the others through a hash table.
     """
     return _rows_of(as_field(keys), as_field(known))
 
@@ -57,27 +61,62 @@ def _hashes(keys: Field, values: Field) -> Hashes:
 
 
 @compiled
+def _key_hashes(keys: Field) -> Hashes:
+    (data, ends, nulls) = keys
+    found = np.empty(len(nulls), np.uint64)
+    for row in range(len(found)):
+        found[row] = _xxh3(data + ends[row], ends[row + 1] - ends[row], np.uint64(0))
+    return found
+
+
+@inlined
+def _is_at(data: int, ends: Ends, row: int, key: int, size: int) -> bool:
+    return ends[row + 1] - ends[row] == size and not memcmp(key, data + ends[row], size)
+
+
+@compiled
 def _rows_of(keys: Field, known: Field) -> Rows:
     (key_bytes, key_ends, key_nulls), (known_bytes, known_ends, known_nulls) = keys, known
-    found = np.full(len(key_nulls), -1, np.int64)
-    next_row = 0
+    found, count = np.empty(len(key_nulls), np.int64), len(known_nulls)
+    # Rows of `known` by hash, with linear probing; -1 is a free slot. It is filled when it is first needed.
+    slots, mask = np.empty(0, np.int32), 0
+    following = 0
     for row in range(len(found)):
-        size, at = key_ends[row + 1] - key_ends[row], key_bytes + key_ends[row]
-        for candidate in range(next_row, len(known_nulls)):
-            if known_ends[candidate + 1] - known_ends[candidate] == size and not memcmp(
-                at, known_bytes + known_ends[candidate], size
-            ):
-                found[row] = candidate
-                next_row = candidate + 1
-                break
-        else:
-            # Stop, because each further miss would scan all of `known`.
-            break
+        key, size = key_bytes + key_ends[row], key_ends[row + 1] - key_ends[row]
+        if following < count and _is_at(known_bytes, known_ends, following, key, size):
+            found[row] = following
+            following += 1
+            continue
+        if not len(slots):
+            slots = _hash_table(known)
+            mask = len(slots) - 1
+        slot = np.int64(_xxh3(key, size, np.uint64(0))) & mask
+        while slots[slot] >= 0 and not _is_at(known_bytes, known_ends, slots[slot], key, size):
+            slot = (slot + 1) & mask
+        found[row] = slots[slot]
+        if slots[slot] >= 0:
+            following = slots[slot] + 1
     return found
+
+
+@compiled
+def _hash_table(known: Field) -> npt.NDArray[np.int32]:
+    (data, ends, nulls) = known
+    capacity = 1
+    while capacity <= 2 * len(nulls):
+        capacity *= 2
+    slots, hashes = np.full(capacity, -1, np.int32), _key_hashes(known)
+    for row in range(len(nulls)):
+        slot = np.int64(hashes[row]) & (capacity - 1)
+        while slots[slot] >= 0 and not _is_at(data, ends, slots[slot], data + ends[row], ends[row + 1] - ends[row]):
+            slot = (slot + 1) & (capacity - 1)
+        slots[slot] = row
+    return slots
 
 
 def ready() -> None:
     """Compile the Numba functions, or load them from the cache, ahead of their first use."""
     nothing = pa.array([], pa.binary())
     column_hashes(nothing, nothing)
+    key_hashes(nothing)
     rows_of(nothing, nothing)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import Any
 
 import numpy as np
@@ -39,6 +39,22 @@ class Entries:
         """Yield (keys, values) as Python lists that are small enough for the CPU cache."""
         for start in range(0, len(self.keys), _SLICE):
             yield self.keys.slice(start, _SLICE).to_pylist(), self.values.slice(start, _SLICE).to_pylist()
+
+
+@dataclass(frozen=True)
+class SortedEntries(Entries):
+    """Changes of distinct keys in key order. A transaction buffers them in this form, without an object per entry."""
+
+    @property
+    def size_bytes(self) -> int:
+        """Bytes of all keys and values."""
+        return sum(pc.sum(pc.binary_length(each)).as_py() or 0 for each in (self.keys, self.values))
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes | None]]:
+        return chain.from_iterable(zip(keys, values, strict=True) for keys, values in self.slices())
 
 
 @dataclass(frozen=True)

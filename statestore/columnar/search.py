@@ -50,6 +50,11 @@ def find(keys: pa.BinaryArray, known: pa.BinaryArray, wanted: Bools) -> Rows:
     return _find(as_field(keys), as_field(known), read_only(wanted))
 
 
+def insertion_rows(keys: pa.BinaryArray, known: pa.BinaryArray) -> Rows:
+    """For each key, the index of the first key in the sorted array `known` that is not less than it."""
+    return _insertion_rows(as_field(keys), as_field(known))
+
+
 def merged(
     newer: tuple[pa.BinaryArray, pa.BinaryArray], older: tuple[pa.BinaryArray, pa.BinaryArray]
 ) -> tuple[pa.BinaryArray, pa.BinaryArray]:
@@ -148,6 +153,23 @@ def _find(keys: Field, known: Field, wanted: Bools) -> Rows:
     return found
 
 
+@compiled
+def _insertion_rows(keys: Field, known: Field) -> Rows:
+    (key_data, key_ends, key_nulls), (known_data, known_ends, known_nulls) = keys, known
+    found = np.empty(len(key_nulls), np.int64)
+    for row in range(len(found)):
+        key, size = key_data + key_ends[row], key_ends[row + 1] - key_ends[row]
+        low, high = 0, len(known_nulls)
+        while low < high:
+            middle = (low + high) // 2
+            if _before(known_data + known_ends[middle], known_ends[middle + 1] - known_ends[middle], key, size):
+                low = middle + 1
+            else:
+                high = middle
+        found[row] = low
+    return found
+
+
 @compiled_in_place
 def _merged(
     new_keys: Field,
@@ -196,5 +218,6 @@ def ready() -> None:
     """Compile the Numba functions, or load them from the cache, ahead of their first use."""
     one = pa.array([b""], pa.binary())
     ascending(one)
+    insertion_rows(one, one)
     gathered([(one, find(one, one, np.ones(1, np.bool_)))])
     merged((one, one), (one, one))

@@ -30,7 +30,7 @@ from statestore.transactions.base import Transaction
 
 _START, _SEQUENCE = 8, 4
 WINDOW_SUFFIX_BYTES = _SUFFIX = _START + _SEQUENCE
-# From this many keys on, sorting them in Arrow is faster than leaving it to `Database.get_many`.
+# From this many keys on, sorting them as a column is faster than leaving it to `Database.get_many`.
 _SORTED_MIN = 1_000
 
 
@@ -159,7 +159,10 @@ class Placement:
         def of(space: str, keys: pa.BinaryArray) -> pa.BinaryArray:
             if len(keys) < _SORTED_MIN:
                 return pa.array(source.get_many(space, keys.to_pylist()), pa.binary())
-            order = pc.sort_indices(keys).to_numpy()
+            # Imported late because it loads Numba, which callers that read a few keys do not need.
+            from statestore.columnar.radix import sorted_rows
+
+            order = sorted_rows(keys)
             found = pa.array(source.get_many(space, keys.take(pa.array(order)).to_pylist()), pa.binary())
             inverse = np.empty_like(order)
             inverse[order] = np.arange(len(order))

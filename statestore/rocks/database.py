@@ -26,7 +26,7 @@ from weakref import WeakSet
 
 import rocksdict as rd
 
-from statestore.columnar.columns import Entries
+from statestore.columnar.columns import Entries, SortedEntries
 from statestore.columnar.sort import last_in_order
 from statestore.config import RocksConfig
 from statestore.errors import InvalidStateStore, RollforwardError, TaskCorrupted, Unavailable
@@ -503,6 +503,10 @@ class Database(Backend):
 
 
 def _add(batch: rd.WriteBatch, handle: rd.ColumnFamily, changes: Changes) -> None:
+    if isinstance(changes, SortedEntries):
+        for keys, values in changes.slices():
+            _add(batch, handle, ChangeColumns(keys, values))
+        return
     batch.set_default_column_family(handle)
     if isinstance(changes, ChangeColumns) and None not in changes.values:
         # Loop in C: a Python loop would add a quarter to the cost.

@@ -6,17 +6,18 @@ store, the other stores' writes of that batch go with them.
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 
+import pyarrow as pa
 import pyarrow.compute as pc
 
 from statestore.config import StoreSpec, UncommittedConfig
 from statestore.errors import InvalidConfig
 from statestore.layouts.named import store_prefix
 from statestore.server.attempts import StagedAttempt
-from statestore.server.spool import footprint
 from statestore.store import TransactionalMechanism
-from statestore.transactions.indexed_batch import ENTRY_OVERHEAD_BYTES
+from statestore.transactions.indexed_batch import ARROW_OVERHEAD_BYTES
 
 
 class Mechanisms:
@@ -36,22 +37,27 @@ class Mechanisms:
         sizes = self._sizes(staged)
         if sizes[TransactionalMechanism.SECONDARY_STORE] or sizes[TransactionalMechanism.AUTO] > self._bytes_max:
             return None
-        return self._bytes_max + sizes[TransactionalMechanism.INDEXED_BATCH]
+        return sys.maxsize if sizes[TransactionalMechanism.INDEXED_BATCH] else self._bytes_max
 
     def _sizes(self, staged: StagedAttempt) -> Counter[TransactionalMechanism]:
         if not self._others:
-            return Counter({self._default: staged.changes.bytes + ENTRY_OVERHEAD_BYTES * staged.changes.rows})
+            return Counter({self._default: staged.changes.bytes + ARROW_OVERHEAD_BYTES * staged.changes.rows})
         sizes = Counter[TransactionalMechanism]()
         for rows in staged.changes:
             rest = rows
             for prefix, mechanism in self._others.items():
                 matches = pc.starts_with(rest.column(0), prefix)
                 if matches.true_count:
-                    sizes[mechanism] += footprint(rest.filter(matches))
+                    sizes[mechanism] += _size(rest.filter(matches))
                     rest = rest.filter(pc.invert(matches))
             if len(rest):
-                sizes[self._default] += footprint(rest)
+                sizes[self._default] += _size(rest)
         return sizes
+
+
+def _size(changes: pa.RecordBatch) -> int:
+    size: int = changes.nbytes + ARROW_OVERHEAD_BYTES * len(changes)
+    return size
 
 
 def _mechanism(store: str, value: str) -> TransactionalMechanism:

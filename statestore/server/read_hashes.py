@@ -1,8 +1,8 @@
 """Remembers the hashes of the committed entries that a batch has read, in read order.
 
 Updating the store's checksum needs the old hash of each entry that the batch changes. A batch usually writes the keys
-that it read, in the same order, so the two lists are matched in one pass. From the first key that is out of order, as
-when records are processed one by one, the rest are looked up in a hash table.
+that it read, in the same order, so the two lists are matched in one pass. Keys that are out of order, as when
+records are processed one by one, are looked up in a hash table.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from collections.abc import Callable
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from statestore.checksums.column_hashes import Hashes, column_hashes, rows_of
 
@@ -48,10 +47,6 @@ class CommittedHashes:
         if not self._keys:
             return column_hashes(keys, read(keys))
         rows = rows_of(keys, pa.concat_arrays(self._keys))
-        rest = np.count_nonzero(rows >= 0)
-        if rest < len(rows):
-            found = pc.index_in(keys.slice(rest), value_set=pa.chunked_array(self._keys))
-            rows[rest:] = found.fill_null(-1).to_numpy(zero_copy_only=False)
         known = rows >= 0
         hashes = np.zeros(len(keys), np.uint64)
         hashes[known] = np.concatenate(self._hashes)[rows[known]]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import sys
-from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from statestore.columnar.search import insertion_rows
 from statestore.rocks.cursor import Cursor
 from statestore.server.staging import SCANNED
 
@@ -37,12 +37,16 @@ class EmptyRanges:
         older = [gap for gap in self.ends.items() if gap[0] not in found]
         self.ends = dict([*older, *found.items()][-_GAPS_MAX:])
 
-    def write(self, space: str, keys: list[bytes]) -> None:
+    def write(self, space: str, keys: pa.BinaryArray) -> None:
         """Shorten each cached empty key range to end at the first new key written into it. `keys` must be sorted."""
-        for (its_space, lower), end in self.ends.items():
-            at = bisect_left(keys, lower) if its_space == space else len(keys)
-            if at < len(keys) and (end is None or keys[at] < end):
-                self.ends[space, lower] = keys[at]
+        lowers = [lower for its_space, lower in self.ends if its_space == space]
+        if not lowers:
+            return
+        rows = insertion_rows(pa.array(lowers, pa.binary()), keys)
+        for lower, first in zip(lowers, keys.take(pa.array(rows, mask=rows == len(keys))).to_pylist(), strict=True):
+            end = self.ends[space, lower]
+            if first is not None and (end is None or first < end):
+                self.ends[space, lower] = first
 
 
 class RangeScan:

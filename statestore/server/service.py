@@ -31,7 +31,7 @@ import pyarrow.flight as flight
 import structlog
 
 from statestore.checksums import column_hashes
-from statestore.columnar import murmur3, search
+from statestore.columnar import murmur3, radix, search
 from statestore.config import (
     KafkaConfig,
     ObjectsConfig,
@@ -49,7 +49,7 @@ from statestore.log.batch_log import BatchesLog
 from statestore.runtime import allocator, logs
 from statestore.runtime.no_pandas import keep_pandas_out
 from statestore.runtime.open_files import raise_open_files_limit
-from statestore.server import folders, protocol, transport
+from statestore.server import folders, key_filter, protocol, transport
 from statestore.server.fencing import require_newest
 from statestore.server.snapshotter import Snapshotter
 from statestore.server.staging import SCANNED
@@ -453,6 +453,8 @@ def main() -> None:
     column_hashes.ready()
     murmur3.ready()
     search.ready()
+    radix.ready()
+    key_filter.ready()
     line = sys.stdin.buffer.readline()
     # No line means that the parent has exited or does not need this server.
     if line:

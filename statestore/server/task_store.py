@@ -15,20 +15,21 @@ import structlog
 
 from statestore.checksums.checksum import hashed, updated_checksum
 from statestore.checksums.column_hashes import column_hashes
+from statestore.columnar.columns import SortedEntries
+from statestore.columnar.radix import last_sorted_rows
 from statestore.columnar.search import ascending
-from statestore.columnar.sort import last_in_order
 from statestore.config import RocksConfig, TaskSpec, UncommittedConfig
 from statestore.errors import TaskCorrupted
 from statestore.failpoints import reach
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
 from statestore.local.placement import Placement, TransactionView
 from statestore.server.attempts import StagedAttempt
+from statestore.server.key_filter import KeyFilter
 from statestore.server.mechanisms import Mechanisms
 from statestore.server.read_cache import EntryCache
 from statestore.server.read_hashes import CommittedHashes
 from statestore.server.scans import EmptyRanges, RangeScan
 from statestore.server.spool import regrouped
-from statestore.spaces.base import ChangeColumns
 from statestore.store import Entry, Isolation
 from statestore.transactions.auto import AutoTransaction
 from statestore.transactions.secondary_store import COPY_BYTES_MAX
@@ -40,6 +41,8 @@ EXPIRED_PER_BATCH = 100_000
 COUNTED_KEYS_MAX = 100_000
 # Arrow's binary columns hold less than 2 GiB.
 _PIECE_BYTES_MAX = 1 << 30
+# A store whose files are larger is not scanned for a `KeyFilter`.
+_FILTERED_BYTES_MAX = 256 * 1024 * 1024
 
 
 @dataclass
@@ -87,6 +90,7 @@ class TaskStore:
         self._stream_times = {_batch_of(database.checkpoint()): stream_time_ms}
         self._hashes = CommittedHashes(uncommitted.bytes_max)
         self._cache = EntryCache(rocks.entry_cache_bytes)
+        self._filter = KeyFilter()
         self.gaps = EmptyRanges()
         self._keys = self._count_keys(spec) if with_digest else None
 
@@ -128,7 +132,8 @@ class TaskStore:
         return states
 
     def _states(self, keys: pa.BinaryArray) -> pa.BinaryArray:
-        return self._cache.states(keys, partial(self._placement.states, self._committed))
+        stored = partial(self._placement.states, self._committed)
+        return self._filter.states(keys, partial(self._cache.states, read=stored))
 
     def scan(self, ranges: pa.Table, limit: int | None) -> RangeScan:
         """A scan of the version that is committed now, without expired segments. It can be read without the lock."""
@@ -177,6 +182,7 @@ class TaskStore:
         with self._writing, ExitStack() as undo:
             self.transaction.rollback()
             undo.callback(self.transaction.rollback)
+            self._build_filter()
             if self._placement.windowed:
                 # A window that has expired by the end of the batch is not written at all.
                 staged.keep(partial(self._placement.live, stream_time_ms=stream_time_ms))
@@ -185,7 +191,7 @@ class TaskStore:
             if limit is None:
                 self.transaction.spill()
             written, count = PendingWrites(digest), 0
-            for piece in regrouped(staged.live_changes(), min(limit or self._bytes_max // 4, _PIECE_BYTES_MAX)):
+            for piece in regrouped(staged.live_changes(), _PIECE_BYTES_MAX if limit else self._bytes_max // 4):
                 self._write_piece(piece.column(0), piece.column(1), written, is_first=not count)
                 count += len(piece)
                 if limit is None:
@@ -194,11 +200,21 @@ class TaskStore:
             undo.pop_all()
         return written
 
+    def _build_filter(self) -> None:
+        """Build the filter of absent keys if that pays. There must be no uncommitted writes, which it would miss."""
+        if self._keys is None or self._placement.windowed or not self._filter.is_due(self._keys):
+            return
+        database = self._database.database
+        (space,) = self._placement.spaces(database.spaces())
+        if database.property(space, "live-sst-files-size") <= _FILTERED_BYTES_MAX:
+            stored = (pa.array(keys, pa.binary()) for keys, _ in database.columns(space, 1 << 20))
+            self._filter.build(stored, self._keys)
+
     def _write_piece(
         self, keys: pa.BinaryArray, states: pa.BinaryArray, written: PendingWrites, *, is_first: bool
     ) -> None:
         """Write the last change of each key, in key order: RocksDB and the write buffer are fastest that way."""
-        order = None if ascending(keys) else last_in_order(keys.cast(pa.large_binary()))
+        order = None if ascending(keys) else last_sorted_rows(keys)
         if written.digest is not None:
             # In the order of arrival, which is mostly the order in which the keys were read.
             last = None if order is None or len(order) == len(keys) else pa.array(np.sort(order))
@@ -206,10 +222,10 @@ class TaskStore:
             self._hash(last_keys, last_states, written, is_first=is_first)
         if order is not None:
             keys, states = keys.take(pa.array(order)), states.take(pa.array(order))
+        self._filter.add(keys)
         for space, (its_keys, its_states) in self._placement.placed_arrays(keys, states).items():
-            changes = ChangeColumns(its_keys.to_pylist(), its_states.to_pylist())
-            self.gaps.write(space, changes.keys)
-            self.transaction.put_all(space, changes)
+            self.gaps.write(space, its_keys)
+            self.transaction.put_all(space, SortedEntries(its_keys, its_states))
         written.cached = [(keys, states)] if is_first else None
 
     def _hash(self, keys: pa.BinaryArray, states: pa.BinaryArray, written: PendingWrites, *, is_first: bool) -> None:
@@ -278,7 +294,7 @@ class TaskStore:
         return {
             "keys": sum(map(database.estimate, spaces)) if self._keys is None else self._keys,
             "bytes": sum(database.property(space, name) for space in spaces for name in sizes),
-            "memory": database.memory() | {"entry_cache": self._cache.bytes},
+            "memory": database.memory() | {"entry_cache": self._cache.bytes + self._filter.bytes},
         }
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
+from statestore.columnar.columns import SortedEntries
 from statestore.failpoints import reach
 from statestore.spaces.base import Change, ChangeColumns, Changes
 from statestore.store import Entry, Isolation
@@ -66,7 +67,9 @@ class AutoTransaction(Transaction):
 
     def put_all(self, space: str, changes: Changes) -> None:
         """Write many changes in chunks, so that they can spill to disk once they exceed the memory limit."""
-        if isinstance(changes, ChangeColumns) and len(changes) * ENTRY_OVERHEAD_BYTES <= self.bytes_max:
+        if isinstance(changes, SortedEntries) or (
+            isinstance(changes, ChangeColumns) and len(changes) * ENTRY_OVERHEAD_BYTES <= self.bytes_max
+        ):
             self._active.put_all(space, changes)
             self._spill_if_full()
             return

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
+from statestore.columnar.columns import SortedEntries
 from statestore.failpoints import reach
 from statestore.spaces.base import Backend, ChangeColumns, Changes
 from statestore.store import Entry, Isolation
@@ -21,6 +22,8 @@ Copied = TypeVar("Copied")
 Read = TypeVar("Read")
 # CPython's memory overhead per entry: two bytes objects and a dict slot. Measured, and rounded up.
 ENTRY_OVERHEAD_BYTES = 200
+# The same for entries in Arrow columns: their offsets, and the indexes that sort them.
+ARROW_OVERHEAD_BYTES = 32
 
 
 class IndexedBatchTransaction(Transaction):
@@ -50,7 +53,10 @@ class IndexedBatchTransaction(Transaction):
 
     @property
     def memory_bytes(self) -> int:
-        return self._bytes + ENTRY_OVERHEAD_BYTES * self.changes
+        total = self._bytes
+        for overlay in self.overlays.values():
+            total += len(overlay) * (ARROW_OVERHEAD_BYTES if overlay.is_arrow else ENTRY_OVERHEAD_BYTES)
+        return total
 
     def _overlay(self, space: str) -> WriteBuffer:
         overlay = self.overlays.get(space)
@@ -87,7 +93,7 @@ class IndexedBatchTransaction(Transaction):
         self._bytes += len(key) + (0 if value is None else len(value))
 
     def put_all(self, space: str, changes: Changes) -> None:
-        columns = ChangeColumns.of(changes)
+        columns = changes if isinstance(changes, SortedEntries) else ChangeColumns.of(changes)
         self._overlay(space).put_all(columns)
         self._bytes += columns.size_bytes
 

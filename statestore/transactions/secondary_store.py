@@ -30,6 +30,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
+import pyarrow.compute as pc
+
+from statestore.columnar.columns import SortedEntries
 from statestore.config import RocksConfig
 from statestore.errors import TaskCorrupted
 from statestore.failpoints import reach
@@ -106,6 +109,11 @@ class SecondaryStoreTransaction(Transaction):
 
     @noting_failure
     def put_all(self, space: str, changes: Changes) -> None:
+        if isinstance(changes, SortedEntries):
+            values = pc.binary_replace_slice(changes.values, 0, 0, _PUT).fill_null(_DELETE)
+            self._opened().write({space: SortedEntries(changes.keys, values)})
+            self._bytes += changes.size_bytes
+            return
         columns = ChangeColumns.of(changes)
         # Sorting first is faster overall, because RocksDB inserts sorted keys more cheaply.
         last = dict(iter(columns))

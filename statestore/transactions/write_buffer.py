@@ -14,6 +14,7 @@ from itertools import islice
 from operator import lt
 from threading import Lock
 
+from statestore.columnar.columns import SortedEntries
 from statestore.spaces.base import Change, ChangeColumns
 from statestore.store import Entry
 from statestore.transactions.range_tombstones import RangeTombstones
@@ -27,7 +28,7 @@ class WriteBuffer:
     def __init__(self) -> None:
         self._changes: dict[bytes, bytes | None] = {}
         # If set, this holds all changes in key order, and the dict is empty.
-        self._columns: ChangeColumns | None = None
+        self._columns: ChangeColumns | SortedEntries | None = None
         self._sorted: list[bytes] | None = None
         self._unsorted: list[bytes] = []
         self._ranges = RangeTombstones()
@@ -41,6 +42,11 @@ class WriteBuffer:
         """Whether the write buffer holds any write, delete or range delete."""
         return bool(self._columns or self._changes or self._ranges)
 
+    @property
+    def is_arrow(self) -> bool:
+        """Whether the changes are held as Arrow columns, without a Python object per entry."""
+        return isinstance(self._columns, SortedEntries)
+
     def put(self, key: bytes, value: bytes | None) -> None:
         """Write a key. A value of None deletes it."""
         with self._lock:
@@ -52,7 +58,7 @@ class WriteBuffer:
     def put_all(self, changes: Iterable[Change]) -> None:
         """Write or delete many keys. For a repeated key the last value wins."""
         with self._lock:
-            if not self and isinstance(changes, ChangeColumns) and _ascending(changes.keys):
+            if not self and isinstance(changes, ChangeColumns | SortedEntries) and _ascending(changes):
                 self._columns = changes
                 self._forget_order()
                 return
@@ -62,9 +68,9 @@ class WriteBuffer:
             self._forget_order()
 
     def _materialize(self) -> None:
-        """Convert buffered changes that are held as parallel key and value lists into a dict.
+        """Convert buffered changes that are held as columns of keys and values into a dict.
 
-        The dict is filled before the lists are dropped, so lock-free readers always find the changes in one form.
+        The dict is filled before the columns are dropped, so lock-free readers always find the changes in one form.
         """
         if self._columns is not None:
             self._changes = dict(iter(self._columns))
@@ -95,7 +101,7 @@ class WriteBuffer:
         columns = self._columns
         return self._changes.items() if columns is None else columns
 
-    def in_order(self) -> ChangeColumns:
+    def in_order(self) -> ChangeColumns | SortedEntries:
         """The changes in key order.
 
         Sorting first is faster overall, because RocksDB inserts sorted keys more cheaply.
@@ -153,8 +159,8 @@ class WriteBuffer:
         self._unsorted = []
 
 
-def _ascending(keys: list[bytes]) -> bool:
-    return all(map(lt, keys, islice(keys, 1, None)))
+def _ascending(changes: ChangeColumns | SortedEntries) -> bool:
+    return isinstance(changes, SortedEntries) or all(map(lt, changes.keys, islice(changes.keys, 1, None)))
 
 
 def merge(

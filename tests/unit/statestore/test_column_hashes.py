@@ -1,4 +1,4 @@
-"""Column hashes equal the hashes of single entries, and written keys are matched with read keys in order."""
+"""Column hashes equal the hashes of single entries, and written keys are matched with read keys."""
 
 from __future__ import annotations
 
@@ -41,13 +41,10 @@ def test_a_slice_hashes_its_own_rows() -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(known=st.lists(KEYS), keys=st.lists(KEYS), cut=st.integers(0, 3))
-def test_each_key_matches_the_next_equal_key(known: list[bytes], keys: list[bytes], cut: int) -> None:
-    expected, start = [], 0
-    for key in keys[cut:]:
-        # A missing key ends the search.
-        start = known.index(key, start) + 1 if start >= 0 and key in known[start:] else -1
-        expected.append(start - 1 if start > 0 else -1)
-    assert expected == rows_of(binary(keys).slice(cut), binary(known)).tolist()
+def test_each_key_matches_an_equal_key(known: list[bytes], keys: list[bytes], cut: int) -> None:
+    keys = [*keys, *known[::2], *known[::-1]]
+    rows = rows_of(binary(keys).slice(cut), binary(known)).tolist()
+    assert [key if key in known else None for key in keys[cut:]] == [known[row] if row >= 0 else None for row in rows]
 
 
 @settings(max_examples=300, deadline=None)
