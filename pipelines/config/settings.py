@@ -201,6 +201,11 @@ class Settings(BaseSettings):
     spark_start: Literal["at-once", "when-needed"] = Field(
         AT_ONCE, description="Whether Spark starts with the driver, or when a batch first needs it."
     )
+    script_arrow: bool = Field(
+        True,
+        description="Whether a script's supported steps run in Arrow instead of in Spark's JVM. Results and state are "
+        "the same either way.",
+    )
     small_batch_records: _Count = Field(
         30_000,
         description="The driver computes a batch of up to this many records itself, without a Spark job, if the query "

@@ -27,7 +27,7 @@ from pipelines.engine.backfill_job import ComparisonCounts, run_backfill
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.isolation import Isolation, NotIsolated
 from pipelines.engine.job import StagedBatch
-from pipelines.engine.local import ATTEMPT, NotComputed, TooLarge
+from pipelines.engine.local import ATTEMPT, NeedsSpark, NotComputed
 from pipelines.engine.record_size import ANY, ResultLimit
 from pipelines.engine.runners import ProgramRunner, Runner
 from pipelines.engine.sink_runner import SinkRunner
@@ -188,7 +188,7 @@ class BatchRunner:
         return self.may_be_small and count_offsets(planned.ranges) <= self._small_records
 
     def small(self, planned: Planned, tried: int) -> StagedBatch | None:
-        """Stage the batch in the driver. Returns None if its records are too large for the driver's memory limit.
+        """Stage the batch in the driver. Returns None if it is too large for that, or has rows that need Spark.
 
         `tried` is the number of earlier attempts. Raises `Fenced`, `Unavailable`, or `NotComputed` for any other
         failure, after which the batch should run in Spark.
@@ -196,8 +196,8 @@ class BatchRunner:
         reach("driver.small")
         try:
             staged = self._locally(planned, tried)
-        except TooLarge as error:
-            self._log.info("batch is too large for the driver; using Spark", batch=planned.batch, error=str(error))
+        except NeedsSpark as error:
+            self._log.info("the driver cannot compute the batch; using Spark", batch=planned.batch, reason=str(error))
             return None
         except (Fenced, Unavailable):
             raise

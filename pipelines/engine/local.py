@@ -32,8 +32,8 @@ ATTEMPT = -1
 At = Callable[[str, Callable[[], list[TaskResult]]], list[TaskResult]]
 
 
-class TooLarge(Exception):
-    """The batch has few enough records to run in the driver, but too many bytes."""
+class NeedsSpark(Exception):
+    """The batch has few enough records to run in the driver, but too many bytes, or rows that Spark must evaluate."""
 
 
 class NotComputed(Unavailable):

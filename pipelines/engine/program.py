@@ -73,12 +73,17 @@ class SparkSegment:
     """A stateless step that Spark evaluates, as a function from DataFrame to DataFrame. It must not shuffle.
 
     The DataFrame is built once and reused for every batch, unless `uses_time` says that it depends on the batch's time.
+
+    faster: sequences of segments that give the same rows, fastest first. `variants` chooses among them.
+    needs_spark: what keeps the segment, or a part of it, out of Arrow. It must hold no literal of a script.
     """
 
     function: Callable[[DataFrame, BatchTime], DataFrame]
     uses_time: bool = False
     label: str = "Spark"
     user_code: UserCode | None = None
+    faster: tuple[tuple[ArrowSegment | SparkSegment, ...], ...] = ()
+    needs_spark: str = ""
 
 
 Segment = ArrowSegment | SparkSegment
@@ -139,6 +144,7 @@ class Program:
     every_task: run the operators in tasks without rows too, as timers and watermarks need.
     internal: whether the output topic is internal.
     fallback: computes a batch in which a step raises `NeedsFallback`. It must give every record the same task.
+    runs_user_code: an operator calls a script's Python code, so the driver leaves even small batches to Spark's workers.
     """
 
     branches: tuple[Branch, ...]
@@ -148,6 +154,7 @@ class Program:
     internal: bool = False
     clock: Clock = field(default_factory=Clock)
     fallback: Program | None = None
+    runs_user_code: bool = False
 
     @property
     def spark_segments(self) -> list[SparkSegment]:

@@ -12,15 +12,17 @@ from importlib import import_module
 from itertools import chain
 from typing import TYPE_CHECKING, Protocol
 
+import structlog
+
 from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.clock import Clock
 from pipelines.engine.isolation import IsolatingExecutor, Isolation
 from pipelines.engine.job import StagedBatch
-from pipelines.engine.local import At, LocalExecutor, TooLarge
+from pipelines.engine.local import At, LocalExecutor, NeedsSpark
 from pipelines.engine.program import Program
 from pipelines.engine.spark_job import SparkJob
-from pipelines.operators.base import NeedsFallback
+from pipelines.engine.variants import Choice, Variants
 from pipelines.plan.flow import SQL_FLOW
 from pipelines.plan.stage import SQL_QUERY, Stage
 from pipelines.plan.table_stages import SQL_BY_ROW
@@ -36,8 +38,7 @@ _KINDS: dict[str, str] = {
     SQL_FLOW: "pipelines.engine.flow.program:flow_program",
     SQL_BY_ROW: "pipelines.engine.sql.table_stages:by_row_program",
 }
-# The need for a fallback tends to recur, and costs a failed job each time. So this many later batches use it directly.
-_FALLBACK_BATCHES = 16
+log = structlog.get_logger()
 
 
 class Runner(Protocol):
@@ -61,10 +62,19 @@ class Runner(Protocol):
     ) -> StagedBatch:
         """Compute the batch in this process, without Spark, leaving its writes uncommitted on the store servers.
 
-        Raises `TooLarge`, before writing anything, if the batch has more than `max_bytes`. `at` runs a function that
-        calls a task's store server, and abandons it if that server is lost.
+        Raises `NeedsSpark` if the batch has more than `max_bytes`, or rows that Spark must evaluate. `at` runs a function
+        that calls a task's store server, and abandons it if that server is lost.
         """
         ...
+
+
+class _Form:
+    """One of a program's equivalent forms, ready to run as a Spark job or in this process."""
+
+    def __init__(self, stage: Stage, program: Program) -> None:
+        self.is_local = not (program.spark_segments or program.runs_user_code)
+        self.job = SparkJob(program, stage.tasks, stage.output.topic)
+        self.local = LocalExecutor(program, stage.tasks, stage.output.topic)
 
 
 class ProgramRunner:
@@ -75,24 +85,23 @@ class ProgramRunner:
 
     def __init__(self, stage: Stage, program: Program) -> None:
         self.clock = program.clock
-        self.is_local = not program.spark_segments
+        self._stage, self._variants = stage, Variants(program)
+        self._forms: dict[Choice, _Form] = {}
+        self._logged: set[str] = set()
+        self.is_local = self._form().is_local
         self.isolates = any(segment.user_code is not None for segment in program.spark_segments)
         self._isolating = partial(IsolatingExecutor, program, stage.tasks, stage.output.topic)
         self._every_task = program.every_task
-        self._job = SparkJob(program, stage.tasks, stage.output.topic)
-        self._local = LocalExecutor(program, stage.tasks, stage.output.topic)
-        self._fallback = None if program.fallback is None else ProgramRunner(stage, program.fallback)
-        self._falling_back = 0
 
     def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
         if not (batch.parts or self._every_task or attempts.trial):
             return StagedBatch(0, 0, (), by_spark=False)
-        return self._with_fallback(lambda runner: runner._job.run(session, batch, attempts))
+        return self._with_fallback(lambda form: form.job.run(session, batch, attempts))
 
     def run_locally(
         self, batch: Batch, attempts: ServerAttempts, *, attempt: int, max_bytes: int, at: At
     ) -> StagedBatch:
-        return self._with_fallback(lambda runner: runner._locally(batch, attempts, attempt, max_bytes, at))
+        return self._with_fallback(lambda form: self._locally(form, batch, attempts, attempt, max_bytes, at))
 
     def failing_records(self, batch: Batch, isolation: Isolation, max_records: int) -> list[PoisonRecord]:
         """Find up to `max_records` source records of the batch on which the script's code fails before the shuffle."""
@@ -118,30 +127,39 @@ class ProgramRunner:
         reasons = [reason for task in executor.failed for reason, _ in task.rows]
         return StagedBatch(records, bad, results, values, read_bytes), reasons
 
-    def _with_fallback(self, stage: Callable[[ProgramRunner], StagedBatch]) -> StagedBatch:
-        if self._fallback is None:
-            return stage(self)
-        if self._falling_back > 0:
-            self._falling_back -= 1
-            return stage(self._fallback)
-        try:
-            return stage(self)
-        except Exception as error:
-            # An exception in a Spark worker reaches the driver only as the text of its traceback.
-            if not isinstance(error, NeedsFallback) and f".{NeedsFallback.__name__}: " not in str(error):
-                raise
-        self._falling_back = _FALLBACK_BATCHES
-        return stage(self._fallback)
+    def _form(self) -> _Form:
+        choice = self._variants.choice
+        if choice not in self._forms:
+            self._forms[choice] = _Form(self._stage, self._variants.program(choice))
+        return self._forms[choice]
 
-    def _locally(self, batch: Batch, attempts: ServerAttempts, attempt: int, max_bytes: int, at: At) -> StagedBatch:
+    def _with_fallback(self, stage: Callable[[_Form], StagedBatch]) -> StagedBatch:
+        while True:
+            try:
+                staged = stage(self._form())
+            except Exception as error:
+                if (reason := self._variants.slow_down(error)) is None:
+                    raise
+                if reason not in self._logged:
+                    self._logged.add(reason)
+                    log.info("using a slower way to compute batches", query=self._stage.name, reason=reason)
+            else:
+                self._variants.batch_done()
+                return staged
+
+    def _locally(
+        self, form: _Form, batch: Batch, attempts: ServerAttempts, attempt: int, max_bytes: int, at: At
+    ) -> StagedBatch:
+        if not form.is_local:
+            raise NeedsSpark("a recent batch had rows that Arrow could not evaluate")
         totals = [0, 0, 0, 0]
 
         def count(*figures: int) -> None:
             totals[:] = map(sum, zip(totals, figures, strict=True))
             if totals[3] > max_bytes:
-                raise TooLarge(f"batch exceeds the in-driver limit of {max_bytes} bytes")
+                raise NeedsSpark(f"batch exceeds the in-driver limit of {max_bytes} bytes")
 
-        tasks = self._local.tasks(batch, attempts, attempt, count)
+        tasks = form.local.tasks(batch, attempts, attempt, count)
         with ThreadPoolExecutor(max_workers=len(tasks)) as staging:
             staged = [staging.submit(at, attempts.state_access.sockets[task], work) for task, work in tasks.items()]
             results = tuple(result for each in staged for result in each.result())

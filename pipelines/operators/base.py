@@ -40,6 +40,13 @@ class NeedsFallback(Exception):
     """
 
 
+class Undecided(NeedsFallback):
+    """Raised by the Arrow form of a script's step for rows on which it cannot prove Spark's result.
+
+    The batch is computed again, with more of that step in Spark. The message must hold no data.
+    """
+
+
 @dataclass(frozen=True)
 class BatchTime:
     """The time of one batch. It is part of the batch's plan record, so a retry sees the same.

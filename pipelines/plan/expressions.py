@@ -69,6 +69,7 @@ class Node:
         cast, parse_integer    the target type in Spark SQL
         struct                 the names of the fields
         opaque                 Spark SQL, the columns that it reads, and the functions that it calls
+        kernel                 an Arrow function of the operands. Only scripts have this operation, and it is never stored.
 
     The operands of `case` are pairs of condition and result, and then the default if there is one.
     """
@@ -235,6 +236,8 @@ def _rendered(node: Node, operands: list[str]) -> str:
             return _literal(node.value, node.type)
         case "opaque":
             return str(node.value[0])
+        case "kernel":
+            return "kernel"
         case "field":
             return f"{operands[0]}.{quote(node.value)}"
         case "struct":

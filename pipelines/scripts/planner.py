@@ -114,6 +114,7 @@ class Planner:
             self._is_service_kafka,
             self._script.deterministic,
             stored,
+            uses_arrow=self._settings.script_arrow,
         )
         if known is not None and not self._replaces:
             self._require_guarantee(name, known.guarantee, known.guarantee_reason)

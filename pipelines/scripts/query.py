@@ -27,6 +27,7 @@ class QueryRequest:
     deterministic: the user has declared all code deterministic, so it may precede a shuffle.
     deployed: the stages that the query has in the metastore, whose state it must be able to read.
     uses_spark_sink: Spark's sink writes the results, even to the service's Kafka.
+    uses_arrow: steps that have an Arrow equivalent may use it.
     """
 
     pipeline: str
@@ -40,6 +41,7 @@ class QueryRequest:
     deterministic: bool = False
     deployed: tuple[Stage, ...] = ()
     uses_spark_sink: bool = False
+    uses_arrow: bool = True
 
     @property
     def deployed_aggregates(self) -> dict[str, Mapping[str, Any]]:

@@ -20,6 +20,7 @@ from pipelines.engine.job import TaskResult
 from pipelines.engine.local import LocalExecutor
 from pipelines.engine.program import Program
 from pipelines.engine.record_size import ANY, ResultLimit
+from pipelines.engine.variants import Variants
 from pipelines.formats.records import GivenRecords
 from pipelines.operators.base import PLANNED_MS, BatchTime, NeedsFallback
 from pipelines.plan.stage import Stage
@@ -130,10 +131,7 @@ class MemoryStage:
         self.tasks = [MemoryTask() for _ in range(max(1, stage.tasks))]
         self.progress: dict[str, int] = {}
         self.results = ANY
-        self._executor, self._fallback = (
-            LocalExecutor(each, len(self.tasks), stage.output.topic, session)
-            for each in (program, program.fallback or program)
-        )
+        self._program, self._session = program, session
         self._log = log
         self._attempts: dict[int, _MemoryAttempt] = {}
 
@@ -143,17 +141,22 @@ class MemoryStage:
 
     def run(self, batch: Batch) -> BatchOutput:
         """Compute and commit one batch. If it raises, nothing is committed."""
-        try:
-            self._stage(self._executor, batch)
-        except NeedsFallback:
-            self._stage(self._fallback, batch)
+        variants = Variants(self._program)
+        while True:
+            try:
+                self._stage(variants.program(variants.choice), batch)
+                break
+            except NeedsFallback as error:
+                if variants.slow_down(error) is None:
+                    raise
         output = BatchOutput()
         for task, attempt in sorted(self._attempts.items()):
             self._commit(self.tasks[task], attempt, output)
         self.progress = self.clock.progress(self.progress, batch.time.marks, [task.notes for task in self.tasks])
         return output
 
-    def _stage(self, executor: LocalExecutor, batch: Batch) -> None:
+    def _stage(self, program: Program, batch: Batch) -> None:
+        executor = LocalExecutor(program, len(self.tasks), self.stage.output.topic, self._session)
         self._attempts = {}
         for work in executor.tasks(batch, self, 0, uncounted).values():
             work()

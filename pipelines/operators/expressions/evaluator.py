@@ -21,41 +21,60 @@ class Evaluator:
     """Evaluates `trees` over rows of `schema`. Raises `Unsupported` if one of them needs Spark.
 
     Evaluation does not fail on any value. `types` are the types of the results, and `columns` the names that it reads.
+    Rows for which one of the conditions `where` is not true are dropped before anything later is evaluated for them.
     """
 
-    def __init__(self, trees: Sequence[Node], schema: pa.Schema) -> None:
-        self._trees, self._schema = tuple(trees), schema
-        steps, self._results = numbered(trees)
+    def __init__(self, trees: Sequence[Node], schema: pa.Schema, where: Sequence[Node] = ()) -> None:
+        self._trees, self._schema, self._where = tuple(trees), schema, tuple(where)
+        steps, roots = numbered([*where, *trees])
+        conditions, self._results = roots[: len(where)], roots[len(where) :]
         self._constants: dict[int, pa.Scalar] = {}
-        self._steps: list[tuple[int, Node, list[int]]] = []
+        # A step without a node drops the rows that fail the condition in its only operand.
+        self._steps: list[tuple[int, Node | None, list[int]]] = []
         self._last_use = {operand: position for position, (_, operands) in enumerate(steps) for operand in operands}
-        self._last_use |= dict.fromkeys(self._results, len(steps))
+        self._last_use |= dict.fromkeys(roots, len(steps))
         no_rows = pa.RecordBatch.from_pylist([], schema)
         values: list[Values] = []
         for position, (node, operands) in enumerate(steps):
-            values.append(_tried(node, [values[operand] for operand in operands], no_rows))
+            values.append(tried(node, [values[operand] for operand in operands], no_rows))
             if isinstance(values[-1], pa.Scalar):
                 self._constants[position] = values[-1]
             else:
                 self._steps.append((position, node, operands))
+            while conditions and conditions[0] <= position:
+                self._steps.append((position, None, [conditions.pop(0)]))
         self.types = [values[position].type for position in self._results]
+        self.has_kernels = any(node is not None and node.op != "column" for _, node, _ in self._steps)
         self.columns = frozenset(node.value for node, _ in steps if node.op == "column")
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Evaluator, (self._trees, self._schema)
+        return Evaluator, (self._trees, self._schema, self._where)
 
     def __call__(self, rows: pa.RecordBatch, now_ms: int = 0) -> list[pa.Array]:
         """Evaluate the expressions over the rows, and return one array per expression."""
         values: dict[int, Values] = dict(self._constants)
-        for position, node, operands in self._steps:
+        for at, (position, node, operands) in enumerate(self._steps):
+            if node is None:
+                values, rows = self._kept(as_array(values[operands[0]], rows.num_rows), values, rows, at)
+                continue
             values[position] = _evaluated(node, [values[operand] for operand in operands], rows, now_ms)
             for operand in operands:
                 if self._last_use[operand] == position:
                     values.pop(operand, None)
         return [as_array(values[position], rows.num_rows) for position in self._results]
 
+    def _kept(
+        self, wanted: pa.Array, values: dict[int, Values], rows: pa.RecordBatch, step: int
+    ) -> tuple[dict[int, Values], pa.RecordBatch]:
+        """The `wanted` rows of the values computed so far, and of the columns that the steps after `step` read."""
+        if wanted.true_count == len(wanted):
+            return values, rows
+        unread = dict.fromkeys(node.value for _, node, _ in self._steps[step:] if node and node.op == "column")
+        kept = {at: each if isinstance(each, pa.Scalar) else each.filter(wanted) for at, each in values.items()}
+        return kept, (rows.select(list(unread)) if unread else pa.record_batch({"": wanted})).filter(wanted)
 
-def _tried(node: Node, operands: list[Values], no_rows: pa.RecordBatch) -> Values:
+
+def tried(node: Node, operands: list[Values], no_rows: pa.RecordBatch) -> Values:
     """Try an expression node on zero rows. Returns an empty array of its type, or a scalar if it is constant.
 
     Raises `Unsupported` if Arrow cannot evaluate it.
@@ -90,6 +109,8 @@ def _evaluated(node: Node, operands: list[Values], rows: pa.RecordBatch, now_ms:
             return rows.column(position)
         case "literal":
             return _literal(node)
+        case "kernel":
+            return node.value(*operands)
         case "now":
             return pa.repeat(pa.scalar(now_ms, pa.int64()), rows.num_rows)
         case "cast":
@@ -101,8 +122,8 @@ def _evaluated(node: Node, operands: list[Values], rows: pa.RecordBatch, now_ms:
             return pc.struct_field(operands[0], [operands[0].type.get_field_index(node.value)])
         case "struct":
             return pc.make_struct(*operands, field_names=node.value)
-    require(node.op in _KERNELS)
-    return _KERNELS[node.op](*operands)
+    require(node.op in KERNELS)
+    return KERNELS[node.op](*operands)
 
 
 def _literal(node: Node) -> pa.Scalar:
@@ -153,7 +174,7 @@ def _element_at(collections: Values, index: Values) -> Values:
     return collections.values.take(null_unless(exists, pc.add(before, index)))
 
 
-_KERNELS: dict[str, Callable[..., Values]] = {
+KERNELS: dict[str, Callable[..., Values]] = {
     **{operator: partial(numbers.calculate, operator) for operator in "+-*/%"},
     **{operator: partial(compare, operator) for operator in ("=", "<>", "<", "<=", ">", ">=")},
     "<=>": _not_distinct,

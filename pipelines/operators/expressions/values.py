@@ -37,4 +37,7 @@ def null_unless(wanted: Values, values: Values) -> Values:
 
 def as_array(values: Values, rows: int) -> pa.Array:
     """Repeat a scalar into an array of `rows` entries. An array is returned unchanged."""
-    return pa.repeat(values, rows) if isinstance(values, pa.Scalar) else values
+    if not isinstance(values, pa.Scalar):
+        return values
+    # Arrow cannot repeat a list zero times.
+    return pa.repeat(values, rows) if rows else pa.nulls(0, values.type)

@@ -3,6 +3,7 @@
     prepare     runs Spark's checks, and its rules for filter push-down and column pruning
     cutter      cuts the plan into chains of stateless operators ("strands") and the nodes between them (`nodes`)
     stages      arranges those into stages; `segments` runs a chain on batch DataFrames
+    lowering    gives those chains, and aggregates, equivalents in Arrow
 
 `tests/integration/pipelines/scripts/test_catalyst.py` tests what we rely on in Catalyst. Run it first with a new
 version of Spark.
@@ -40,7 +41,8 @@ def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> Comp
         to_kafka = writer.format.lower() == "kafka" and request.is_service_kafka(writer.options.get(SERVERS, ""))
         to_kafka &= not request.uses_spark_sink
         source_of = partial(kafka.kafka_source, is_service_kafka=request.is_service_kafka)
-        cutter = Cutter(session, writer.output_mode.lower(), source_of, request.deployed_aggregates)
+        mode = writer.output_mode.lower()
+        cutter = Cutter(session, mode, source_of, request.deployed_aggregates, uses_arrow=request.uses_arrow)
         try:
             plan = prepare.prepared(session, plan)
             sink = (

@@ -15,6 +15,8 @@ from pipelines.scripts.catalyst.aggregation import Aggregation, arguments_of, ov
 from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.jvm import Expression, Plan, Unsupported
 from pipelines.scripts.catalyst.keys import grouping_key, sql_fingerprint
+from pipelines.scripts.catalyst.lowering.aggregates import ArrowAggregation
+from pipelines.scripts.catalyst.lowering.scope import StaysInSpark
 from pipelines.scripts.catalyst.nodes import Node, Strand, cuts_at
 from pipelines.scripts.catalyst.segments import physical_segment, row_view
 from pipelines.scripts.catalyst.stored_aggregate import described
@@ -68,10 +70,20 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
         "merge buffers",
         UserCode(cache(view), row_wise=False, merges=True),
     )
+    summed = replace(feed, columns=columns, keys=range(buffers.keys - sessions), tail=aggregation.partial)
+    row_head = None
+    if cutter.uses_arrow:
+        try:
+            arrow = ArrowAggregation(aggregation, [*feed.columns, *feed.maxima.values()], len(feed.maxima))
+        except StaysInSpark as reason:
+            merge = replace(merge, needs_spark=str(reason))
+        else:
+            merge = replace(merge, faster=((arrow.merged(buffers.schema),),))
+            summed, row_head = replace(summed, arrow_tail=arrow.partial), partial(arrow.evaluated, groups=groups)
     functions = [call.aggregateFunction().prettyName() for call in calls]
     node = Node(
         f"aggregate{' sessions' if sessions else ''} ({', '.join(functions)})",
-        (replace(feed, columns=columns, keys=range(buffers.keys - sessions), tail=aggregation.partial),),
+        (summed,),
         (restore, merge, (SaveSessions if sessions else SaveBuffers)(buffers)),
         single=not keys,
         stores=stores,
@@ -89,7 +101,7 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
         evicts=mode != "complete",
     )
     strand = cutter.after(node, output, evaluated)
-    return replace(strand, plan=jvm.project(results, strand.plan))
+    return replace(strand, plan=jvm.project(results, strand.plan), row_head=row_head)
 
 
 def _is_session(column: Expression) -> bool:

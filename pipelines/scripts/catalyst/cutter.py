@@ -37,6 +37,7 @@ class Cutter:
 
     `nodes` are those operators, in an order in which they can run. `delays_ms` has the delay of each `withWatermark`,
     by the name of its largest event time. `deployed_aggregates` describes the aggregates of the deployed version.
+    With `uses_arrow`, Spark segments get their Arrow equivalents.
     """
 
     def __init__(
@@ -45,7 +46,10 @@ class Cutter:
         output_mode: str,
         source_of: Callable[[Plan], Source],
         deployed_aggregates: Mapping[str, Mapping[str, Any]],
+        *,
+        uses_arrow: bool,
     ) -> None:
+        self.uses_arrow = uses_arrow
         self.session, self.output_mode, self.deployed_aggregates = session, output_mode, deployed_aggregates
         self.nodes: list[Node] = []
         self.delays_ms: dict[str, int] = {}

@@ -19,6 +19,7 @@ from pipelines.scripts.catalyst import jvm, wire
 from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.jvm import Attribute, Expression, Plan, Unsupported
 from pipelines.scripts.catalyst.keys import grouping_key
+from pipelines.scripts.catalyst.lowering.segments import Ends, with_equivalents
 from pipelines.scripts.catalyst.nodes import Node, Strand, cuts_at
 from pipelines.scripts.catalyst.segments import Replay, placeholder
 
@@ -154,7 +155,9 @@ def _matching(cutter: Cutter, join: StreamJoin, condition: Expression, payload: 
     leaf = placeholder(cutter.session, attributes)
     plan = jvm.project([match if each is own["__match"] else each for each in attributes], leaf)
     head = partial(wire.received, attributes=attributes)
-    return Replay(cutter.session, leaf, plan, head, lambda below: below, schema.names).segment("join condition")
+    replay = Replay(cutter.session, leaf, plan, head, None, schema.names)
+    segment = replay.segment("join condition")
+    return with_equivalents(segment, replay, (schema, schema), Ends()) if cutter.uses_arrow else segment
 
 
 def _spark_type(kind: pa.DataType) -> Expression:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
-from pipelines.engine.program import Branch, Step
+from pipelines.engine.program import ArrowSegment, Branch, Step
 from pipelines.operators.event_time import Watermarks
 from pipelines.scripts.catalyst import wire
 from pipelines.scripts.catalyst.jvm import Attribute, Plan
@@ -43,6 +43,7 @@ class Strand:
     A union has one such chain per child.
 
     head: converts the Arrow output of the preceding stateful operator to the leaf's columns. None after a source.
+    row_head: does the same as `head` with projections alone, if `head` has other steps.
     watermarks: names its watermark's origins, a `withWatermark` or upstream operators; empty if it has none.
     """
 
@@ -52,6 +53,7 @@ class Strand:
     head: Physical | None = None
     watermarks: frozenset[str] = frozenset()
     steps: tuple[str, ...] = ()
+    row_head: Physical | None = None
 
 
 @dataclass(frozen=True)
@@ -62,13 +64,15 @@ class Feed:
         watermark, and they are removed before the operator.
     keys: the positions of the columns that choose a row's task. Their encoding is appended as a last column.
     tail: converts the output of the stateless steps to `columns` and `maxima`, if it differs from them.
+    arrow_tail: does the same as `tail` in Arrow, given the schema of its output.
     """
 
     strands: tuple[Strand, ...]
     columns: Sequence[Attribute]
     maxima: Mapping[str, Attribute]
     keys: Sequence[int] = ()
-    tail: Physical = lambda plan: plan
+    tail: Physical | None = None
+    arrow_tail: Callable[[pa.Schema], ArrowSegment] | None = None
 
     @property
     def schema(self) -> pa.Schema:
@@ -93,6 +97,7 @@ class Node:
     every_task: run it in tasks without rows too.
     watermarks: set if it uses them, or passes one on. With `evicts`, it needs a batch when they advance.
     static: non-streaming branches of the plan. Each is one more input, whose rows begin with the first input's keys.
+    runs_user_code: its operator calls the script's Python code.
     delayed: maps its eviction watermark to its output watermark, in ms. None if its output has no watermark.
     """
 
@@ -109,6 +114,7 @@ class Node:
     evicts: bool = False
     delayed: Callable[[int], int] | None = lambda watermark_ms: watermark_ms
     static: tuple[Branch, ...] = ()
+    runs_user_code: bool = False
 
 
 # Returns the strand that begins with the node's output, or None to leave the node to the next function.

@@ -126,6 +126,11 @@ def is_deterministic(plan: Plan) -> bool:
     return bool(at_time(plan, 0).transformAllExpressions(jvm.substitution({_barrier(): always})).deterministic())
 
 
+def is_barrier(condition: Expression) -> bool:
+    """Whether this is the condition that `behind_barrier` adds, which is always true."""
+    return jvm.kind(condition) == "GreaterThan" and bool(condition.equals(_barrier()))
+
+
 def _barrier() -> Expression:
     """An expression that is always true, but that Spark considers non-deterministic."""
     lowest = jvm.literal(-(2**31), jvm.sql_object("types.IntegerType"))

@@ -167,6 +167,7 @@ def _cut(child: Plan, cutter: Cutter, call: _Call, output: list[Attribute]) -> S
         evicts=call.time_mode == EVENT_TIME,
         delayed=None if operator.output_time is None else lambda watermark_ms: watermark_ms,
         static=tuple(static),
+        runs_user_code=True,
     )
     return cutter.after(node, output)
 

@@ -60,7 +60,7 @@ def _as_dataset(session: SparkSession, physical: Plan) -> Plan:
 
 def physical_segment(session: SparkSession, build: Physical, label: str, code: UserCode | None = None) -> SparkSegment:
     """Build a processing step that Spark runs: `build` adds physical plan nodes on top of the input's plan."""
-    return SparkSegment(lambda frame, _: _applied(session, frame, build), label=label, user_code=code)
+    return SparkSegment(lambda frame, _: applied(session, frame, build), label=label, user_code=code)
 
 
 def row_view(session: SparkSession, head: Physical, columns: Sequence[Attribute]) -> RowView | None:
@@ -81,7 +81,8 @@ def row_view(session: SparkSession, head: Physical, columns: Sequence[Attribute]
     return RowView(physical_segment(session, lambda below: wire.sent(head(below), sent), "show a row"), named)
 
 
-def _applied(session: SparkSession, frame: DataFrame, build: Physical) -> DataFrame:
+def applied(session: SparkSession, frame: DataFrame, build: Physical) -> DataFrame:
+    """The DataFrame whose physical plan is `build` of the frame's."""
     with jvm.active(session):
         below = planned(session, frame._jdf.queryExecution().analyzed())
         return DataFrame(_as_dataset(session, build(below)), session)
@@ -93,14 +94,14 @@ class Replay:
 
     plan: that part's logical plan. It reads from `leaf`, an empty relation that stands in for the batch.
     head: converts the input columns from the plain types that our operators use to the leaf's types.
-    tail: converts the plan's result to the output columns, which are named `names`.
+    tail: converts the plan's result to the output columns, if it differs from them. They are named `names`.
     """
 
     session: SparkSession
     leaf: Plan
     plan: Plan
     head: Physical
-    tail: Physical
+    tail: Physical | None
     names: Sequence[str]
 
     def segment(self, label: str, *, row_wise: bool = True) -> SparkSegment:
@@ -109,9 +110,9 @@ class Replay:
         Raises `Unsupported` if Spark would move the stream's rows between partitions.
         `row_wise` means that the input may be split, and the outputs concatenated, to isolate a failing row.
         """
-        physical, scan = self._template
+        physical, _ = self._template
         executed = _as_dataset(self.session, physical).queryExecution().executedPlan()
-        path = _path(executed, scan.rdd().id())
+        path = path_to(executed, self.leaf)
         moving = [name for name in map(jvm.kind, path) if any(part in name for part in _REPARTITIONING)]
         if moving:
             raise Unsupported(f"a stateless step needs to repartition the stream ({moving[0]})")
@@ -130,20 +131,24 @@ class Replay:
 
     def _planned(self, processing_ms: int) -> tuple[Plan, Plan]:
         physical = planned(self.session, at_time(self.plan, processing_ms))
-        scan = _path(physical, self.leaf.rdd().id())[-1]
-        return wire.sent(self.tail(physical), self.names), scan
+        scan = path_to(physical, self.leaf)[-1]
+        return wire.sent(physical if self.tail is None else self.tail(physical), self.names), scan
+
+    def planned(self, processing_ms: int) -> tuple[Plan, Plan]:
+        """The physical plan for a batch at this time, and its scan of the leaf."""
+        return self._planned(processing_ms) if self._uses_time else self._template
 
     def _run(self, frame: DataFrame, time: BatchTime) -> DataFrame:
         def build(below: Plan) -> Plan:
-            physical, scan = self._planned(time.processing_ms) if self._uses_time else self._template
+            physical, scan = self.planned(time.processing_ms)
             return physical.transformUp(jvm.substitution({scan: self.head(below)}))
 
-        return _applied(self.session, frame, build)
+        return applied(self.session, frame, build)
 
 
-def _path(root: Plan, rdd: int) -> list[Plan]:
-    """The nodes from a Spark physical plan's root down to its only scan of the RDD with the id `rdd`."""
-    paths, found = [[root]], []
+def path_to(root: Plan, leaf: Plan) -> list[Plan]:
+    """The nodes from a Spark physical plan's root down to its only scan of the placeholder `leaf`."""
+    paths, found, rdd = [[root]], [], leaf.rdd().id()
     while paths:
         path = paths.pop()
         children = jvm.items(path[-1].children())

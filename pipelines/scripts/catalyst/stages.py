@@ -25,6 +25,7 @@ from pipelines.plan.stage import SCRIPT, NamedStore, Stage, StageInput, StageOut
 from pipelines.scripts.catalyst import jvm, wire
 from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.keys import keys_fingerprint
+from pipelines.scripts.catalyst.lowering.segments import Ends, with_equivalents
 from pipelines.scripts.catalyst.nodes import Feed, Node, Source, Strand
 from pipelines.scripts.catalyst.prepare import is_deterministic
 from pipelines.scripts.catalyst.segments import Physical, Replay
@@ -85,7 +86,7 @@ class Layout:
         _, feed, strand = strands[0]
         follows = len(strands) == 1 and strand.origin in draft.nodes[-1:]
         if follows and (not node.shuffles or (node.single and draft.tasks == 1 and not node.stores)):
-            draft.steps.append(self._segment(draft, feed, strand, strand.head))
+            draft.steps.append(self._after_node(draft, feed, strand))
             sides = {0: 0}
         else:
             tasks = 1 if node.single else self._request.tasks
@@ -124,7 +125,7 @@ class Layout:
             port = drafts[0].forward(replace(branch, observe=partial(note_maxima, tuple(feed.maxima))))
         else:
             start, port = next(at for at, each in enumerate(drafts) if strand.origin in each.nodes), 0
-            drafts[start].steps.append(self._segment(drafts[start], feed, strand, strand.head))
+            drafts[start].steps.append(self._after_node(drafts[start], feed, strand))
         for draft in drafts[start + 1 : -1]:
             port = draft.forward(internal_branch(schema, port=port))
         return internal_branch(schema, port=port)
@@ -137,18 +138,26 @@ class Layout:
         decode = SourceColumns(tuple(each.name() for each in columns), wire.schema_of(columns))
         head = partial(wire.received, attributes=attributes, present=present)
         self._drafts[0].labels.append(f"read {', '.join(source.topics)}")
-        segments: tuple[Segment, ...] = (self._segment(self._drafts[0], feed, strand, head),)
+        segments: tuple[Segment, ...] = (self._segment(self._drafts[0], feed, strand, head, decode.schema),)
         return Branch(
             tuple(self.inputs.index((each, source)) for each in source.topics), decode, decode.schema, segments
         )
 
-    def _segment(self, draft: _Draft, feed: Feed, strand: Strand, head: Physical | None) -> SparkSegment:
-        assert head is not None
+    def _after_node(self, draft: _Draft, feed: Feed, strand: Strand) -> SparkSegment:
+        assert isinstance(strand.origin, Node) and strand.head is not None
+        last = strand.origin.steps[-1]
+        assert not isinstance(last, SparkSegment)
+        return self._segment(draft, feed, strand, strand.head, last.schema)
+
+    def _segment(self, draft: _Draft, feed: Feed, strand: Strand, head: Physical, given: pa.Schema) -> SparkSegment:
         label = ", ".join(dict.fromkeys(strand.steps)) or "Project"
         draft.labels.append(f"Spark ({label})")
-        names = _sent_schema(feed).names
-        replay = Replay(self._cutter.session, strand.leaf, strand.plan, head, feed.tail, names)
-        return replay.segment(label, row_wise="Sort" not in strand.steps)
+        result = _sent_schema(feed)
+        replay = Replay(self._cutter.session, strand.leaf, strand.plan, head, feed.tail, result.names)
+        segment = replay.segment(label, row_wise="Sort" not in strand.steps)
+        if not self._cutter.uses_arrow:
+            return segment
+        return with_equivalents(segment, replay, (given, result), Ends(strand.row_head, feed.arrow_tail))
 
     def stages(self, output: StageOutput | None) -> tuple[tuple[Stage, Program], ...]:
         """Build each stage's definition with its executable steps.
@@ -185,7 +194,7 @@ class Layout:
             program = Program(
                 tuple(draft.branches), draft.routing, tuple(draft.steps), every_task, written.internal, clock
             )
-            found.append((stage, program))
+            found.append((stage, replace(program, runs_user_code=any(node.runs_user_code for node in draft.nodes))))
             inputs, upstream = (StageInput(written.topic),), name
         return tuple(found)
 

@@ -154,7 +154,7 @@ def routed(query, values, *, text_routing):
         1, pa.nulls(count, pa.binary()), pa.array(values), pa.array(range(count)), pa.array([9] * count)
     )
     parts = (SourcePart(0, 1, InMemoryPart((records,))),)
-    reader, rest = BranchReader.of(runner_of(stage_of(query))._job._program, 0)
+    reader, rest = BranchReader.of(runner_of(stage_of(query))._form().job._program, 0)
     assert not rest
     (rows,) = reader.rows(Batch((query.source.topic,), parts, text_routing=text_routing), parts, uncounted)
     return records, rows["__task"].to_pylist()

@@ -1,0 +1,95 @@
+"""Chooses, for each Spark segment of a program, the fastest equivalent that has recently worked.
+
+A script's segment lists Arrow equivalents in `SparkSegment.faster`. If one raises `Undecided`, the batch runs again with the
+next, and in the end with the segment itself. All give the same rows, so a retry may use any of them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import count
+
+import pyarrow as pa
+
+from pipelines.engine.program import ArrowSegment, Program, SparkSegment, Step
+from pipelines.operators.base import BatchTime, NeedsFallback, Undecided
+
+# The need for a fallback tends to recur, and costs a failed job each time. So this many later batches use it directly.
+FALLBACK_BATCHES = 16
+# An exception in a Spark worker reaches the driver only as the text of its traceback.
+_UNDECIDED = re.compile(rf"\.{Undecided.__name__}: segment (\d+): (.*)")
+# For each Spark segment that does not use its fastest equivalent: its number, and that of the equivalent. The number -1
+# stands for `Program.fallback`.
+Choice = frozenset[tuple[int, int]]
+_WHOLE = -1
+
+
+class Variants:
+    """The equivalent forms of a program, and the choice among them for the next batch."""
+
+    def __init__(self, program: Program) -> None:
+        self._program = program
+        # By segment: the equivalent in use, and for how many more batches.
+        self._slowed: dict[int, tuple[int, int]] = {}
+
+    @property
+    def choice(self) -> Choice:
+        """Identifies the form of the program that the next attempt should use. It is empty for the fastest."""
+        return frozenset((number, level) for number, (level, _) in self._slowed.items())
+
+    def program(self, choice: Choice) -> Program:
+        """Build the chosen form of the program."""
+        levels, numbers = dict(choice), count()
+        program = self._program.fallback if _WHOLE in levels and self._program.fallback else self._program
+
+        def chosen(steps: Sequence[Step]) -> Iterator[Step]:
+            for step in steps:
+                if not isinstance(step, SparkSegment):
+                    yield step
+                    continue
+                number = next(numbers)
+                for each in [*step.faster, (step,)][levels.get(number, 0)]:
+                    is_arrow = isinstance(each, ArrowSegment)
+                    yield replace(each, function=partial(_numbered, number, each.function)) if is_arrow else each
+
+        branches = tuple(replace(each, segments=tuple(chosen(each.segments))) for each in program.branches)  # type: ignore[arg-type]
+        return replace(program, branches=branches, steps=tuple(chosen(program.steps)))
+
+    def slow_down(self, error: Exception) -> str | None:
+        """If the error asks for a slower form of the program, choose that and return the reason. Otherwise None."""
+        text = f".{type(error).__name__}: {error}" if isinstance(error, NeedsFallback) else str(error)
+        if found := _UNDECIDED.search(text):
+            number, reason = int(found[1]), found[2]
+            segments = self._program.spark_segments
+            levels = len(segments[number].faster) if number < len(segments) else 0
+        elif f".{NeedsFallback.__name__}: " in text:
+            number, reason, levels = _WHOLE, "an operator needs single records", int(self._program.fallback is not None)
+        else:
+            return None
+        level = self._slowed.get(number, (0, 0))[0] + 1
+        if level > levels:
+            return None
+        self._slowed = {**self._slowed, number: (level, FALLBACK_BATCHES + 1)}
+        return reason
+
+    def batch_done(self) -> None:
+        """Count a computed batch. A segment that has been slow for long enough gets its fastest equivalent again."""
+        self._slowed = {number: (level, left - 1) for number, (level, left) in self._slowed.items() if left > 1}
+
+
+def _numbered(
+    number: int,
+    function: Callable[[Iterable[pa.RecordBatch], BatchTime], Iterator[pa.RecordBatch]],
+    batches: Iterable[pa.RecordBatch],
+    time: BatchTime,
+) -> Iterator[pa.RecordBatch]:
+    try:
+        yield from function(batches, time)
+    except Undecided as error:
+        # An error of an earlier segment passes through the later ones.
+        if str(error).startswith("segment "):
+            raise
+        raise Undecided(f"segment {number}: {error}") from None

@@ -1,0 +1,148 @@
+"""Combines Spark's aggregation buffers in Arrow, with the values that Spark's own aggregates would store.
+
+A record is the buffer of a group with one row, so one reduction serves before the shuffle and after it. It raises
+`Undecided` where the result would depend on Spark's order of evaluation, as for a sum that may overflow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.operators.aggregate.groups import Groups
+from pipelines.operators.base import BatchTime, Undecided
+from pipelines.operators.canonical import encode_keys
+from pipelines.operators.expressions.evaluator import Evaluator
+
+# Takes the groups and one function's buffer columns, and returns those columns with one row per group.
+Reducer = Callable[..., list[pa.Array]]
+# Input is reduced whenever this much has gathered.
+_ROWS, _BYTES = 500_000, 32 * 1024 * 1024
+# Covers the rounding in a bound that is computed in doubles.
+_MARGIN = 0.999
+
+
+def totals(groups: Groups, *columns: pa.Array) -> list[pa.Array]:
+    """Sum each column. A group without a value gets null."""
+    return [_total(groups, each) for each in columns]
+
+
+def checked_totals(groups: Groups, sums: pa.Array, other: pa.Array) -> list[pa.Array]:
+    """Reduce a sum in which null marks an overflow, with its count or its flag that says that it is empty."""
+    if sums.null_count:
+        raise Undecided("a sum has overflowed")
+    is_flag = other.type == pa.bool_()
+    return [_total(groups, sums), groups.aggregate("all", other) if is_flag else _total(groups, other)]
+
+
+def _total(groups: Groups, values: pa.Array) -> pa.Array:
+    if values.type != pa.float64():
+        _require_room(groups, values)
+    if pa.types.is_decimal(values.type):
+        return groups.aggregate("sum", values).cast(values.type)
+    return pa.array(groups.reduce(np.add, values.fill_null(0).to_numpy(), 0), mask=~groups.have(values))
+
+
+def _require_room(groups: Groups, values: pa.Array) -> None:
+    """Raise `Undecided` unless every group's sum fits its type, in whatever order it is added."""
+    type_ = values.type
+    limit = _MARGIN * (10.0 ** (type_.precision - type_.scale) if pa.types.is_decimal(type_) else 2.0**63)
+    largest = max(abs(float(each or 0)) for each in pc.min_max(values).as_py().values())
+    if largest * len(values) < limit:
+        return
+    sizes = np.abs(pc.cast(values, pa.float64(), safe=False).fill_null(0).to_numpy())
+    if groups.reduce(np.add, sizes, 0).max() >= limit:
+        raise Undecided("a sum may overflow")
+
+
+def extreme(function: str, groups: Groups, values: pa.Array) -> list[pa.Array]:
+    """Find each group's `min` or `max`."""
+    if pa.types.is_floating(values.type):
+        numbers = values.drop_null().to_numpy()
+        # Arrow skips NaN. Of the two zeros, Spark keeps the one that it sees first.
+        if np.isnan(numbers).any() or np.signbit(numbers[numbers == 0]).any():
+            raise Undecided(f"{function} has NaN or a negative zero")
+    return [groups.aggregate(function, values)]
+
+
+def first_or_last(is_last: bool, groups: Groups, values: pa.Array, is_set: pa.Array) -> list[pa.Array]:
+    """Find each group's first or last value among the rows that are set, and whether it has one."""
+    nowhere = -1 if is_last else len(values)
+    places = np.where(is_set.to_numpy(zero_copy_only=False), np.arange(len(values)), nowhere)
+    found = groups.reduce(np.maximum if is_last else np.minimum, places, nowhere)
+    return [values.take(pa.array(found, mask=found == nowhere)), pa.array(found != nowhere)]
+
+
+@dataclass(frozen=True)
+class Reduction:
+    """Reduces rows of `keys` grouping columns and buffer columns to one row of `schema` per group.
+
+    reducers: each aggregate function's reducer and its number of columns.
+    buffers: if set, the input is records, and this gives each record's keys and buffers.
+    initial: the row to yield if there is no input, for an aggregate without grouping columns.
+    """
+
+    schema: pa.Schema
+    keys: int
+    reducers: tuple[tuple[Reducer, int], ...]
+    buffers: Evaluator | None = None
+    initial: pa.RecordBatch | None = None
+
+    def __call__(self, batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
+        held: list[pa.RecordBatch] = []
+        count = size = 0
+        is_empty = True
+        for rows in batches:
+            if not len(rows):
+                continue
+            held.append(
+                pa.record_batch(rows.columns if self.buffers is None else self.buffers(rows), schema=self.schema)
+            )
+            count, size, is_empty = count + len(rows), size + rows.nbytes, False
+            # Only partial results may have several rows for a group.
+            if self.buffers is not None and (count >= _ROWS or size >= _BYTES):
+                yield self._reduced(held)
+                held, count, size = [], 0, 0
+        if held:
+            yield self._reduced(held)
+        if is_empty and self.initial is not None:
+            yield self.initial
+
+    def _reduced(self, batches: list[pa.RecordBatch]) -> pa.RecordBatch:
+        try:
+            columns = pa.concat_batches(batches).columns
+        except (pa.ArrowInvalid, pa.ArrowCapacityError):
+            raise Undecided("a column is too large for one Arrow array") from None
+        groups, at = _grouped(columns[: self.keys]), self.keys
+        found = [each.take(groups.lasts) for each in columns[:at]]
+        for reducer, width in self.reducers:
+            found += reducer(groups, *columns[at : at + width])
+            at += width
+        return pa.record_batch(found, schema=self.schema)
+
+
+def _grouped(keys: Sequence[pa.Array]) -> Groups:
+    groups = Groups(np.zeros(len(keys[0]), np.int64), 1)
+    for column in (leaf for key in keys for leaf in _leaves(key)):
+        encoded = column.dictionary_encode(null_encoding="encode")
+        if len(encoded.dictionary) > 1:
+            numbers = encoded.indices.to_numpy().astype(np.int64)
+            groups = groups.split(numbers) if groups.count > 1 else Groups(numbers, len(encoded.dictionary))
+    return groups
+
+
+def _leaves(column: pa.Array) -> Iterator[pa.Array]:
+    """Flat columns that are all equal in exactly the rows in which a key column is."""
+    if pa.types.is_struct(column.type):
+        if column.null_count:
+            yield column.is_valid()
+        for field in column.flatten():
+            yield from _leaves(field)
+    elif pa.types.is_nested(column.type):
+        yield encode_keys([column], len(column))
+    elif not pa.types.is_null(column.type):
+        yield column

@@ -1,0 +1,149 @@
+"""Runs a script's projections and filters in Arrow, and hands the rows that Arrow cannot decide to Spark.
+
+    no undecided rows      `all_decided`
+    some undecided rows    `split` ─► Spark evaluates those ─► `rejoined`
+
+Between `split` and `rejoined`, each block's decided results pass through Spark as one opaque row that follows the block's
+undecided rows. Both forms yield the rows in Spark's order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from pipelines.formats.internal import to_ipc
+from pipelines.operators.base import BatchTime, Undecided
+from pipelines.operators.expressions.evaluator import Evaluator
+
+# The number of the input row within its block, and the block's decided results.
+POSITION, DECIDED = pa.field("__position", pa.int32()), pa.field("__decided", pa.binary())
+
+
+@dataclass(frozen=True)
+class Explode:
+    """Gives a row for each element of the last column, an array. It replaces that column with the element.
+
+    outer: a row without elements is kept, with a null.
+    numbered: the element's position from 0 comes before it.
+    """
+
+    outer: bool
+    numbered: bool
+
+    def __call__(self, columns: list[pa.Array]) -> list[pa.Array]:
+        *others, lists = columns
+        sizes = pc.list_value_length(lists).fill_null(0).to_numpy()
+        counts = np.maximum(sizes, 1) if self.outer else sizes
+        parents = np.repeat(np.arange(len(sizes)), counts)
+        numbers = np.arange(len(parents)) - (np.cumsum(counts) - counts)[parents]
+        missing = sizes[parents] == 0
+        elements = lists.values.take(pa.array(lists.offsets.to_numpy()[parents] + numbers, mask=missing))
+        numbering = [pa.array(numbers.astype(np.int32), mask=missing)] if self.numbered else []
+        return [*(each.take(parents) for each in others), *numbering, elements]
+
+
+@dataclass(frozen=True)
+class Expand:
+    """Gives `copies` rows for each row. The first column is kept, and the others are those of each copy in turn."""
+
+    copies: int
+
+    def __call__(self, columns: list[pa.Array]) -> list[pa.Array]:
+        first, *rest = columns
+        count, width = len(first), len(rest) // self.copies
+        order = pa.array(np.arange(count * self.copies).reshape(self.copies, count).T.ravel())
+        every = [[first] * self.copies, *(rest[at::width] for at in range(width))]
+        return [pa.concat_arrays(each).take(order) for each in every]
+
+
+@dataclass(frozen=True)
+class Run:
+    """Consecutive projections and filters, and then a step that multiplies rows, if there is one.
+
+    The evaluator gives each row's undecided flag, its position and its columns. `schema` describes the run's output: the
+    position and the columns.
+    """
+
+    evaluator: Evaluator
+    schema: pa.Schema
+    multiply: Explode | Expand | None = None
+
+
+@dataclass(frozen=True)
+class RowSteps:
+    """Stateless steps of a script in Arrow, from rows of `input` to rows of `schema`.
+
+    `texts` are the positions of the input columns whose strings a kernel may read. Spark allows invalid UTF-8 in them.
+    """
+
+    input: pa.Schema
+    runs: tuple[Run, ...]
+    schema: pa.Schema
+    texts: tuple[int, ...] = ()
+
+    def evaluate(self, rows: pa.RecordBatch, time: BatchTime) -> tuple[pa.RecordBatch, pa.Array]:
+        """Return the results of the decided rows, with a last column of their positions, and the others' positions."""
+        columns = [pa.array(np.arange(len(rows), dtype=np.int32)), *rows.columns]
+        schema, undecided = self.input.insert(0, POSITION), []
+        try:
+            for at in self.texts:
+                rows.column(at).validate(full=True)
+            for run in self.runs:
+                flags, *columns = run.evaluator(pa.record_batch(columns, schema=schema), time.processing_ms)
+                undecided.append(columns[0].filter(flags))
+                columns, schema = columns if run.multiply is None else run.multiply(columns), run.schema
+        except (pa.ArrowInvalid, pa.ArrowCapacityError) as error:
+            # The message may quote a record, so it stays out of the log.
+            raise Undecided(f"a block of rows caused {type(error).__name__}") from None
+        results = pa.record_batch([*columns[1:], columns[0]], schema=self.schema.append(POSITION))
+        positions = pc.unique(pa.concat_arrays(undecided))
+        return results.filter(pc.invert(pc.is_in(columns[0], positions))) if len(positions) else results, positions
+
+    def all_decided(self, batches: Iterable[pa.RecordBatch], time: BatchTime) -> Iterator[pa.RecordBatch]:
+        """Yield the results. Raises `Undecided` if Spark must evaluate a row."""
+        for rows in batches:
+            results, undecided = self.evaluate(rows, time)
+            if len(undecided):
+                raise Undecided("some rows need Spark")
+            if len(results):
+                yield results.drop_columns(POSITION.name)
+
+    @property
+    def split_schema(self) -> pa.Schema:
+        """The schema of the rows that `split` yields."""
+        return pa.schema([*self.input, POSITION, DECIDED])
+
+    def split(self, batches: Iterable[pa.RecordBatch], time: BatchTime) -> Iterator[pa.RecordBatch]:
+        """Yield each block's undecided rows with their positions, and then one row that holds the decided results."""
+        for rows in batches:
+            results, undecided = self.evaluate(rows, time)
+            positions = pa.concat_arrays([undecided, pa.nulls(1, POSITION.type)])
+            block = pa.array([*[None] * len(undecided), memoryview(to_ipc(results))], DECIDED.type)
+            yield pa.record_batch([*rows.take(positions).columns, positions, block], schema=self.split_schema)
+
+    def rejoined(self, batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
+        """Merge Spark's results for the undecided rows with the decided results, in the order of their input rows."""
+        schema, held = self.schema.append(POSITION), []
+        for rows in batches:
+            *columns, blocks = rows.columns
+            evaluated, start = pa.record_batch(columns, schema=schema), 0
+            for end in pc.indices_nonzero(blocks.is_valid()).to_pylist():
+                decided = pa.ipc.open_stream(blocks[end].as_buffer()).read_all().to_batches()
+                yield from _in_order([*held, evaluated[start:end]], decided)
+                held, start = [], end + 1
+            held.append(evaluated[start:])
+
+
+def _in_order(evaluated: list[pa.RecordBatch], decided: list[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    # Spark's copies of the opaque row have no position.
+    own = [rows.filter(rows.column(POSITION.name).is_valid()) for rows in evaluated]
+    rows = pa.concat_batches([*decided, *own])
+    if any(map(len, own)):
+        rows = rows.take(np.argsort(rows.column(POSITION.name).to_numpy(), kind="stable"))
+    if len(rows):
+        yield rows.drop_columns(POSITION.name)

@@ -1,0 +1,12 @@
+"""Translates Catalyst's physical plans to the Arrow kernels that SQL queries use.
+
+    scope        the registry of translations, by Catalyst class; the other modules fill it
+    plans        projections, filters and the steps that multiply rows
+    aggregates   partial and merging aggregates
+    segments     the equivalents of a whole Spark segment
+
+To add an expression, write a function under `@lowers`, import its module here, and compare it with Spark through
+`tests/support/lowering.py`.
+"""
+
+from pipelines.scripts.catalyst.lowering import logic  # noqa: F401
