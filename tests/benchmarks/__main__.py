@@ -1,35 +1,36 @@
-"""`make bench`: ours beside its peers on one machine, in one go.
+"""`make bench`: Rollforward beside its peers on one machine.
 
-    make bench                                                    the default workloads beside Kafka Streams, one round
-    make bench BENCH='--workload key-totals-10000 --records 500000 --rounds 1'
-    make bench BENCH='--workload latency --system rollforward --rate 100000'
-    make bench BENCH='--workload soak --minutes 30'
-    make bench BENCH='--tables'                                   tables and plots again from the figures that are there
+    make bench                                                     the groups `scripts` and `sql`, one round
+    make bench BENCH='--workload scripts --rounds 3 --data /tmp/backlogs --resume'
+    make bench BENCH='--workload script-window --system rollforward-script --run-seconds 20 --docs /tmp/trial'
+    make bench BENCH='--workload tumbling --system rollforward --set tasks=8'
+    make bench BENCH='--workload latency restart'
+    make bench BENCH='--workload soak --minutes 60'
+    make bench BENCH='--tables'                                    tables and charts again from the saved results
 
-Figures go to docs/reference/benchmarks.json, and from it tables and plots to docs/reference/benchmarks.md and its images.
+Results go to docs/reference/benchmarks.json after every run, and from there to docs/reference/benchmarks.md.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import shlex
 import signal
 import sys
-import tempfile
-import time
+import traceback
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from infra.jars import read_lock
-from infra.stack import Stack
-from ops.machine.environment import cache_folder, with_spark
 from pipelines.config.settings import Settings
-from tests.benchmarks import document, report
-from tests.benchmarks.rounds import Found, failures
+from tests.benchmarks import document, report, throughput
+from tests.benchmarks.rounds import Figures, interleaved, open_broker, tell
 from tests.benchmarks.scenarios import SCENARIOS, Options
-from tests.benchmarks.systems import SYSTEMS, Broker
-from tests.benchmarks.throughput import UNITS, run_workload
-from tests.benchmarks.workloads import DEFAULT, WORKLOADS
+from tests.benchmarks.systems import SYSTEMS, Broker, NotPossible
+from tests.benchmarks.systems.rollforward import Rollforward
+from tests.benchmarks.workloads import ALL, GROUPS, SCRIPTS
 
 DOCS = Path("docs/reference")
 
@@ -39,101 +40,129 @@ def parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="make bench", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    names = [*WORKLOADS, *SCENARIOS]
+    names = [*GROUPS, *ALL, *SCENARIOS]
     parser.add_argument("--workload", nargs="+", choices=names, metavar="NAME", help=f"of {', '.join(names)}")
     parser.add_argument("--system", nargs="+", choices=list(SYSTEMS), metavar="NAME", help=f"of {', '.join(SYSTEMS)}")
+    parser.add_argument("--records", type=int, help="length of every backlog; default: each topic's own")
     parser.add_argument(
-        "--records", type=int, help="of each throughput workload, fewer for slow systems; default: each workload's own"
-    )
-    parser.add_argument(
-        "--batch", type=int, help="max_records_per_batch of ours; Spark's batches hold an eighth of that"
+        "--set",
+        nargs="+",
+        type=setting,
+        default=[],
+        metavar="NAME=VALUE",
+        help="Rollforward settings to change; the results are saved beside those with default settings",
     )
     parser.add_argument("--rounds", type=int, default=1)
+    parser.add_argument(
+        "--resume", action="store_true", help="keep the saved rounds, and run only those that are missing"
+    )
     parser.add_argument("--run-seconds", type=float, default=60, help="after which a throughput run is stopped")
-    parser.add_argument("--rate", type=int, help="records/s for latency and soak; default: half of the peak, 20,000")
-    parser.add_argument("--seconds", type=int, default=30, help="of measuring in latency and idle")
+    parser.add_argument("--rate", type=int, help="records/s for latency and soak; default: 200 and 20,000")
+    parser.add_argument("--seconds", type=int, default=60, help="of input in latency, and of measuring in idle")
     parser.add_argument("--state-keys", type=int, default=10_000_000, help="keys of state in restart")
-    parser.add_argument("--minutes", type=float, default=30, help="of the soak")
-    parser.add_argument("--docs", type=Path, default=DOCS, help="folder of benchmarks.json, benchmarks.md and images")
-    parser.add_argument("--tables", action="store_true", help="measure nothing: make tables and plots again")
+    parser.add_argument("--minutes", type=float, default=60, help="of the soak")
+    parser.add_argument("--data", type=Path, help="folder in which the broker keeps the backlogs for later")
+    parser.add_argument(
+        "--docs", type=Path, default=DOCS, help="folder of benchmarks.json, and of the page if it has one"
+    )
+    parser.add_argument("--logs", type=Path, help="folder that gets a copy of each run's log")
+    parser.add_argument("--load", action="store_true", help="measure nothing: fill the backlogs in --data")
+    parser.add_argument("--tables", action="store_true", help="measure nothing: make tables and charts again")
     return parser
 
 
+def setting(text: str) -> tuple[str, object]:
+    """Parse NAME=VALUE, where the value is JSON or plain text."""
+    name, _, value = text.partition("=")
+    if name not in Settings.model_fields:
+        raise argparse.ArgumentTypeError(f"Rollforward has no setting {name}")
+    try:
+        return name, json.loads(value)
+    except ValueError:
+        return name, value
+
+
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, save the rows after each workload, and write the tables."""
+    """Measure, save the results after each run, and write the tables. Exits with an error if a run failed."""
     options = parser().parse_args(arguments)
+    typed = shlex.join(sys.argv[1:] if arguments is None else arguments)
     failed: list[str] = []
-    if not options.tables:
-        with tempfile.TemporaryDirectory(prefix="rollforward-bench-") as folder:
-            failed = measure(options, Path(folder), shlex.join(sys.argv[1:] if arguments is None else arguments))
-    document.update(options.docs)
+    try:
+        if not options.tables:
+            with open_broker(options.data) as (broker, folder):
+                broker = replace(broker, changed=dict(options.set), logs=options.logs)
+                failed = measure(options, broker, folder, f"make bench BENCH='{typed}'" if typed else "make bench")
+    finally:
+        print(document.update(options.docs))
     if failed:
         sys.exit("\n".join(failed))
 
 
-def measure(options: argparse.Namespace, folder: Path, arguments: str) -> list[str]:
-    """Run each workload on a broker in `folder`, saving its rows when it completes. Returns the failures."""
-    failed: list[str] = []
-    command = f"make bench BENCH='{arguments}'" if arguments else "make bench"
-    path = options.docs / "benchmarks.json"
-    stack = Stack(folder / "stack")
-    try:
-        bootstrap = stack.up(components=["kafka"]).bootstrap_servers or ""
-        broker = Broker(with_spark(Settings(bootstrap_servers=bootstrap)), cache_folder(), options.batch)
-        for name in options.workload or DEFAULT:
-            found, units = run_one(name, broker, options, folder)
-            failed += [f"{name}: {failure}" for failure in failures(found)]
-            versions = {system: {system: SYSTEMS[system].version(), **shared_versions()} for system in found}
-            rows = report.rows_of(name, found, units=units, command=command, versions=versions)
-            report.write(path, report.merged(report.read(path), rows))
-    finally:
-        stack.down(wipe=True)
+def measure(options: argparse.Namespace, broker: Broker, folder: Path, command: str) -> list[str]:
+    """Do the runs round by round, and return the failures. A failure ends only that system's rounds of that workload."""
+    workloads = [name for asked in options.workload or GROUPS for name in GROUPS.get(asked, [asked])]
+    if options.load:
+        for name in filter(ALL.__contains__, workloads):
+            throughput.load(broker, ALL[name], options.records)
+        return []
+    systems = {name: options.system or default_systems(name) for name in workloads}
+    failed, ended = [], set()
+    for number, name, system in interleaved(systems, options.rounds):
+        versions = {system: SYSTEMS[system].version(), **shared_versions()}
+        results = report.Results(options.docs / "benchmarks.json", name, label(system, broker), command, versions)
+        if (name, system) in ended or (options.resume and results.rounds() > number):
+            continue
+        if number == 0:
+            results.clear()
+        try:
+            figures, units = run_one(name, system, broker, folder, options)
+        except Exception as error:
+            ended.add((name, system))
+            reason = str(error).splitlines()[0] if str(error) else type(error).__name__
+            if not isinstance(error, NotPossible):
+                reason = f"round {number + 1} failed: {reason}"
+                failed.append(f"{name} {system}: {reason}")
+                tell(traceback.format_exc())
+            results.add_note(reason)
+            tell(f"{name} {system}: {reason}")
+        else:
+            results.add(figures, units)
+            shown = ", ".join(f"{metric} {value:,.2f}" for metric, value in figures.items())
+            tell(f"{name} {system} round {number + 1}: {shown}")
     return failed
 
 
-def run_one(name: str, broker: Broker, options: argparse.Namespace, folder: Path) -> tuple[Found, Mapping[str, str]]:
-    """The metrics of one workload, and their units."""
-    systems = [SYSTEMS[system] for system in options.system or default_systems(name)]
-    if name in WORKLOADS:
-        workload = WORKLOADS[name]
-        sizes = {"records": options.records or workload.size, "rounds": options.rounds, "run_s": options.run_seconds}
-        return run_workload(broker, workload, systems, **sizes, folder=folder, tell=tell), UNITS
-    scenario = SCENARIOS[name]
-    asked = Options(
-        rounds=options.rounds,
-        rate=options.rate,
-        seconds=options.seconds,
-        state_keys=options.state_keys,
-        minutes=options.minutes,
-        peaks=peaks(options.docs),
-    )
-    chosen = [system for system in systems if system.name in scenario.systems]
-    return scenario.run(broker, chosen, asked, folder, tell), scenario.units
+def run_one(
+    name: str, system: str, broker: Broker, folder: Path, options: argparse.Namespace
+) -> tuple[Figures, Mapping[str, str]]:
+    """The metrics of one run of a workload or scenario, and their units."""
+    kind = SYSTEMS[system]
+    if name in SCENARIOS:
+        asked = Options(options.rate, options.seconds, options.state_keys, options.minutes)
+        return SCENARIOS[name].run(broker, kind, folder, asked), SCENARIOS[name].units
+    found = throughput.run_workload(broker, ALL[name], kind, folder, records=options.records, run_s=options.run_seconds)
+    return found, throughput.UNITS
 
 
-def default_systems(workload: str) -> list[str]:
-    """Ours and both variants of Kafka Streams; one workload also runs with half of the CPU taken."""
-    stateless = workload in ("stateless", "orders-strings")
-    systems = ["rollforward", "kafka-streams", *([] if stateless else ["kafka-streams-transactional"])]
-    return [*systems, "rollforward-half-cpu"] if workload == "tumbling" else systems
+def default_systems(name: str) -> tuple[str, ...]:
+    """The systems that run a workload or scenario unless the command names some."""
+    if name in SCENARIOS:
+        return SCENARIOS[name].systems
+    if name in SCRIPTS:
+        return ("rollforward-script", "spark") if name in GROUPS["scripts"] else ("rollforward-script",)
+    return ("rollforward", "kafka-streams")
 
 
-def peaks(docs: Path) -> dict[str, float]:
-    """Records per second that each system has reached with 10,000 keys."""
-    rows = report.read(docs / "benchmarks.json")
-    wanted = ("key-totals-10000", "records_per_s")
-    return {row["system"]: row["value"] for row in rows if wanted == (row["workload"], row["metric"])}
+def label(system: str, broker: Broker) -> str:
+    """The name under which a system's results are saved. Rollforward's includes the settings that were changed."""
+    changed = broker.changed if issubclass(SYSTEMS[system], Rollforward) else {}
+    return " ".join([system, *(f"{name}={json.dumps(value)}" for name, value in changed.items())])
 
 
 def shared_versions() -> dict[str, str]:
     """The broker's version and the machine."""
     kafka = next(jar.coordinate for jar in read_lock("kafka") if ":kafka_2.13:" in jar.coordinate)
     return {"kafka": kafka.split(":")[2], **report.machine()}
-
-
-def tell(line: str) -> None:
-    """Print one line of progress."""
-    print(f"{time.strftime('%H:%M:%S')} {line}", file=sys.stderr, flush=True)
 
 
 if __name__ == "__main__":

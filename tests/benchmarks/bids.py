@@ -1,13 +1,14 @@
-"""The seeded bids that most workloads read, and their expected results, computed with pandas.
+"""The seeded bids that most SQL workloads read, and their expected results.
 
 A value is `{"auction","price","bidder","dateTime"}`. The key is the workload's grouping columns, joined by colons. That
-keeps a key in one partition, so Kafka Streams and Quix need no repartition topic; ours and Spark shuffle anyway. The
+keeps a key in one partition, so Kafka Streams and Quix need no repartition topic; Rollforward shuffles anyway. The
 record timestamp is `dateTime`, which is unique per bid.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
 
 import numpy as np
 import pandas as pd
@@ -15,7 +16,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from statestore.columnar.columns import RECORDS
-from tests.benchmarks.outputs import Rows
+from tests.benchmarks.backlogs import Ends, Numbers, Source, dealt, generated, is_read, rows_reached, times_read
+from tests.benchmarks.models import Rows, Stream
 from tests.benchmarks.topics import CHUNK, produce
 
 FIRST_MS = 1_700_000_000_000
@@ -24,27 +26,46 @@ DAY_MS = 86_400_000
 
 @dataclass(frozen=True)
 class Draw:
-    """The number of distinct auctions, bidders and prices, drawn uniformly. `days` spreads the bids over that many
-    days.
+    """Bids with so many distinct auctions, bidders and prices, drawn uniformly.
+
+    `key` names the columns of the record key. Bids are `step_ms` apart, and their other fields repeat after `cycle`.
     """
 
     auctions: int
     bidders: int = 100_000
     prices: int = 10_000
-    days: int = 0
+    key: tuple[str, ...] = ("auction",)
+    step_ms: int = 1
+    cycle: int = 1_000_000
 
-    def frame(self, records: int) -> pd.DataFrame:
-        """The bids, in their order."""
-        random = np.random.default_rng(1)
-        step = max(1, self.days * DAY_MS // records)
-        return pd.DataFrame(
-            {
-                "auction": random.integers(0, self.auctions, records),
-                "price": random.integers(0, self.prices, records),
-                "bidder": random.integers(0, self.bidders, records),
-                "dateTime": FIRST_MS + np.arange(records) * step,
-            }
-        )
+    def source(self, name: str, size: int) -> Source:
+        """The topic of these bids."""
+        return generated(name, size, lambda rows: records(self.frame(rows), list(self.key)))
+
+    def frame(self, rows: Numbers) -> pd.DataFrame:
+        """The bids with these row numbers."""
+        at = rows % self.cycle
+        columns = {name: column.to_numpy()[at] for name, column in _cycle(self).items()}
+        return pd.DataFrame({**columns, "dateTime": FIRST_MS + rows * self.step_ms}, copy=False)
+
+    def read(self, ends: Ends) -> pd.DataFrame:
+        """All bids before these offsets."""
+        return self.frame(np.flatnonzero(is_read(ends, rows_reached(ends))))
+
+    def newest(self, ends: Ends) -> pd.DataFrame:
+        """The last occurrence before these offsets of each bid of the cycle, in order, with its number of `times`."""
+        times = times_read(ends, self.cycle)
+        rows = np.sort((np.arange(self.cycle) + (times - 1) * self.cycle)[times > 0])
+        return self.frame(rows).assign(times=times[rows % self.cycle])
+
+
+@lru_cache(maxsize=2)
+def _cycle(draw: Draw) -> pd.DataFrame:
+    random = np.random.default_rng(1)
+    bounds = {"auction": draw.auctions, "price": draw.prices, "bidder": draw.bidders}
+    drawn = pd.DataFrame({name: random.integers(0, most, draw.cycle * 5 // 4) for name, most in bounds.items()})
+    # A bid's day differs in each cycle, so it cannot choose the partition.
+    return dealt(drawn, keys(drawn, [name for name in draw.key if name != "day"]), draw.cycle)
 
 
 def keys(bids: pd.DataFrame, key: list[str]) -> pa.Array:
@@ -69,37 +90,51 @@ def records(bids: pd.DataFrame, key: list[str]) -> pa.RecordBatch:
     return pa.RecordBatch.from_arrays([keys(bids, key), values.cast(pa.binary()), columns["dateTime"]], schema=RECORDS)
 
 
-def key_totals(bids: pd.DataFrame) -> Rows:
+def key_totals(draw: Draw, ends: Ends) -> Rows:
     """Count, sum and maximum of price per auction."""
-    found = bids.groupby("auction")["price"].agg(["size", "sum", "max"])
-    return rows(found.set_axis(["N", "TOTAL", "TOP"], axis=1))
+    bids = draw.newest(ends)
+    by = bids.assign(total=bids["price"] * bids["times"]).groupby("auction")
+    return rows(by.agg(N=("times", "sum"), TOTAL=("total", "sum"), TOP=("price", "max")))
 
 
-def window_totals(bids: pd.DataFrame, *, minutes: int, advance: int) -> Rows:
-    """`key_totals` per window; a key ends with its window's start."""
-    step = advance * 60_000
-    panes = bids.groupby([bids["auction"], bids["dateTime"] // step * step])["price"].agg(
-        N="size", TOTAL="sum", TOP="max"
-    )
-    panes = panes.reset_index()
-    copies = pd.concat(panes.assign(dateTime=panes["dateTime"] - back * step) for back in range(minutes // advance))
-    return rows(copies.groupby(["auction", "dateTime"]).agg({"N": "sum", "TOTAL": "sum", "TOP": "max"}))
+def window_totals(draw: Draw, ends: Ends, *, minutes: int, advance: int) -> Rows:
+    """`key_totals` per window, of bids that are a millisecond apart. A key ends with its window's start."""
+    step, overlap = advance * 60_000, minutes // advance
+    read = is_read(ends, rows_reached(ends))
+    panes = range(-(FIRST_MS % step), len(read), step)
+    count, total, top = np.zeros((3, len(panes) + overlap - 1, draw.auctions), np.int64)
+    for number, start in enumerate(panes):
+        bids = draw.frame(max(start, 0) + np.flatnonzero(read[max(start, 0) : start + step]))
+        auction, price, windows = bids["auction"].to_numpy(), bids["price"].to_numpy(), slice(number, number + overlap)
+        count[windows] += np.bincount(auction, minlength=draw.auctions)
+        total[windows] += np.bincount(auction, price, draw.auctions).astype(np.int64)
+        highest = np.zeros(draw.auctions, np.int64)
+        np.maximum.at(highest, auction, price)
+        top[windows] = np.maximum(top[windows], highest)
+    window, auction = np.nonzero(count)
+    starts = FIRST_MS + panes[0] + (window - overlap + 1) * step
+    columns = (each.tolist() for each in (auction, starts, count[count > 0], total[count > 0], top[count > 0]))
+    return {
+        f"{key}:{at}": {"N": n, "TOTAL": sum_, "TOP": most} for key, at, n, sum_, most in zip(*columns, strict=True)
+    }
 
 
-def standing_bids(bids: pd.DataFrame) -> Rows:
+def standing_bids(draw: Draw, ends: Ends) -> Rows:
     """Count and sum per auction of each bidder's newest bid. An auction that all have left has zeros."""
+    bids = draw.newest(ends)
     found = bids.drop_duplicates("bidder", keep="last").groupby("auction")["price"].agg(N="size", TOTAL="sum")
     return rows(found.reindex(np.unique(bids["auction"]), fill_value=0))
 
 
-def last_per_key(bids: pd.DataFrame) -> Rows:
+def last_per_key(draw: Draw, ends: Ends) -> Rows:
     """The newest bid of every bidder on every auction."""
-    found = bids.groupby(["auction", "bidder"])[["price", "dateTime"]].last()
+    found = draw.newest(ends).groupby(["auction", "bidder"])[["price", "dateTime"]].last()
     return rows(found.set_axis(["PRICE", "AT"], axis=1))
 
 
-def auction_days(bids: pd.DataFrame) -> Rows:
+def auction_days(draw: Draw, ends: Ends) -> Rows:
     """Ten aggregates of price per auction and day, five of them filtered by price."""
+    bids = draw.read(ends)
     price = bids["price"]
     two, three = (price >= 10_000) & (price < 1_000_000), price >= 1_000_000
     marked = bids.assign(
@@ -116,11 +151,16 @@ def auction_days(bids: pd.DataFrame) -> Rows:
     return rows(found.assign(MEAN=found["TOTAL"] / found["BIDS"]))
 
 
-def high_bids(bids: pd.DataFrame) -> pa.Table:
-    """Projected bids of 5,000 and more. A stream's result is an Arrow table, compared in any order."""
-    high = bids[bids["price"] >= 5_000]
-    columns = {"AUCTION": high["auction"], "AT": high["dateTime"], "DOUBLED": high["price"] * 2}
-    return pa.table(columns)
+def high_bids(draw: Draw, ends: Ends) -> Stream:
+    """Projected bids of 5,000 and more, of bids that are a millisecond apart."""
+
+    def projected(numbers: Numbers) -> pa.Table:
+        high = draw.frame(numbers)
+        return pa.table({"AUCTION": high["auction"], "AT": high["dateTime"], "DOUBLED": high["price"] * 2})
+
+    length = rows_reached(ends)
+    times = is_read(ends, length) & np.resize(_cycle(draw)["price"].to_numpy() >= 5_000, length)
+    return Stream(lambda found: found["AT"].to_numpy() - FIRST_MS, projected, times, times)
 
 
 def rows(found: pd.DataFrame) -> Rows:

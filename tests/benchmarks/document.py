@@ -1,4 +1,4 @@
-"""Generates the marked tables and plots of `docs/reference/benchmarks.md` from `benchmarks.json` next to it."""
+"""Generates the marked tables and charts of `docs/reference/benchmarks.md` from `benchmarks.json` next to it."""
 
 from __future__ import annotations
 
@@ -6,29 +6,33 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tests.benchmarks import plots, report
-from tests.benchmarks.goals import GOALS
-from tests.benchmarks.report import Row
+from tests.benchmarks.goals import GOALS, SPARK, STREAMS
+from tests.benchmarks.report import Row, ratio_of, rounds_of, value_of
 from tests.benchmarks.scenarios import SCENARIOS
-from tests.benchmarks.systems import SYSTEMS
-from tests.benchmarks.workloads import WORKLOADS
+from tests.benchmarks.workloads import SCRIPTS, WORKLOADS, Workload
 
 BEGIN = "<!-- results: written by make bench -->"
 END = "<!-- end of results -->"
-HEADS = (
-    "",
-    "guarantee",
-    "whole run (records/s)",
-    "Rollforward ÷ this",
-    "steady (records/s)",
-    "Rollforward ÷ this",
-    "CPU µs per record",
-    "duration",
-    "first commit",
-    "commit interval",
-    "memory (MiB)",
-)
+# The metrics that are shown beside the peer's, with a ratio.
+COMPARED = {
+    "whole_run_records_per_s": "whole run (records/s)",
+    "records_per_s": "steady (records/s)",
+    "memory_mb": "peak memory (MiB)",
+}
+# The metrics in the table of all runs.
+DETAILS = {
+    "first_minute_records": "records in the first 60 s",
+    "records_per_s": "steady (records/s)",
+    "cpu_us_per_record": "CPU per record (µs)",
+    "first_commit_s": "first commit (s)",
+    "whole_run_s": "last commit (s)",
+    "commit_interval_s": "commit interval (s)",
+    "memory_mb": "peak memory (MiB)",
+}
 # Column headings of the scenarios' metrics, where the metric's name does not say enough.
 HEADINGS = {
+    "p50_ms": "median",
+    "p99_ms": "99th percentile",
     "cpu_percent_of_a_core": "CPU, share of one core",
     "driver_first_s": "restart to first result",
     "driver_all_s": "restart to all results",
@@ -43,122 +47,110 @@ HEADINGS = {
 }
 
 
-def update(docs: Path) -> None:
-    """Regenerate tables and plots. Raises ValueError if the document has no markers."""
-    rows = report.read(docs / "benchmarks.json")
-    images = plots.draw(rows, docs / "images")
-    document = docs / "benchmarks.md"
-    text = document.read_text()
-    before, begin, rest = text.partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not begin or not end:
-        raise ValueError(f"{document} needs the lines {BEGIN} and {END}")
+def update(docs: Path) -> str:
+    """Return the tables of the results in `docs`. If the folder has the page, also write them and the charts there."""
+    rows, page = report.read(docs / "benchmarks.json"), docs / "benchmarks.md"
+    images = plots.draw(rows, docs / "images") if page.exists() else []
     parts = [
-        *(f"![{title}](images/{file})" for title, file in images),
-        *sections(rows),
-        "### Targets",
-        goals_table(rows),
+        *throughput_section(rows, "The same script on Spark and here", SCRIPTS, SPARK, "Spark"),
+        *throughput_section(rows, "SQL beside Kafka Streams", WORKLOADS, STREAMS, "Kafka Streams"),
+        *(["## Charts", *(f"![{title}](images/{file})" for title, file in images)] if images else []),
+        *scenario_sections(rows),
+        *goals_section(rows),
     ]
-    document.write_text(before + begin + "\n\n" + "\n\n".join(parts) + "\n\n" + end + after)
+    text = "\n\n".join(parts)
+    if page.exists():
+        replace_between(page, BEGIN, END, text)
+    return text
 
 
-def goals_table(rows: Sequence[Row]) -> str:
-    """The goals that have been measured, and how many have not."""
-    lines = []
-    for goal in GOALS:
-        if (found := goal.found(rows)) is not None:
-            bound = f"{'≥' if goal.at_least else '≤'} {goal.bound:,g}{' ×' if goal.at_least else ''}"
-            met = "yes" if goal.met(found) else "**no**"
-            lines.append([goal.text, bound, f"{found:,g}", met, str(goal.rounds(rows))])
-    missing = len(GOALS) - len(lines)
-    remark = f"\n\nNot measured: {missing} further targets in `tests/benchmarks/goals.py`." if missing else ""
-    return table(("measurement", "target", "result", "met", "rounds"), lines) + remark
+def replace_between(page: Path, first: str, last: str, text: str) -> None:
+    """Replace the text between two marker lines. Raises ValueError if the page lacks one."""
+    before, begin, rest = page.read_text().partition(first)
+    _, end, after = rest.partition(last)
+    if not begin or not end:
+        raise ValueError(f"{page} needs the lines {first} and {last}")
+    page.write_text(before + "\n\n".join(filter(None, [begin, text, end])) + after)
 
 
-def sections(rows: Sequence[Row]) -> list[str]:
-    """One section per measured workload, in definition order."""
+def throughput_section(
+    rows: Sequence[Row], title: str, workloads: Mapping[str, Workload], pair: tuple[str, str], peer: str
+) -> list[str]:
+    """A table of Rollforward beside its peer, and one of all systems that ran these workloads. Empty if none did."""
+    rows = [row for row in rows if row["workload"] in workloads]
+    compared, details = [], []
+    for name, workload in workloads.items():
+        measured = systems(rows, name)
+        if set(pair) <= set(measured):
+            cells = [f"`{name}`: {workload.what}"]
+            for metric in COMPARED:
+                cells += [shown(value_of(rows, name, system, metric)) for system in pair]
+                cells += ["–" if (ratio := ratio_of(rows, name, pair, metric)) is None else f"**{ratio:.2f}**"]
+            compared.append(cells)
+        for system in measured:
+            values = (shown(value_of(rows, name, system, metric)) for metric in DETAILS)
+            details.append([f"`{name}`", system, str(rounds_of(rows, name, system)), *values])
+    heads = [head for text in COMPARED.values() for head in (f"Rollforward, {text}", peer, "ratio")]
+    tables = [table(["", *heads], compared), table(["", "system", "rounds", *DETAILS.values()], details)]
+    return [f"## {title}", *filter(None, tables), *remarks(rows)] if rows else []
+
+
+def scenario_sections(rows: Sequence[Row]) -> list[str]:
+    """One section for each scenario that has results. Those of `make bench-recovery` have the keys in their names."""
+    restores = (row["workload"] for row in rows if row["workload"].startswith("recover-"))
+    titles = {name: scenario.what for name, scenario in SCENARIOS.items()}
+    titles |= dict.fromkeys(restores, "restore a query's stores to an empty disk")
     found = []
-    for name, workload in WORKLOADS.items():
+    for name, what in titles.items():
         if of := [row for row in rows if row["workload"] == name]:
-            found += [f"### {name}: {workload.what}", throughput_table(of), *remarks(of)]
-    for name, scenario in SCENARIOS.items():
-        if of := [row for row in rows if row["workload"] == name]:
-            found += [f"### {name}: {scenario.what}", scenario_table(of), *remarks(of)]
-    return found + recovery_sections(rows)
-
-
-def recovery_sections(rows: Sequence[Row]) -> list[str]:
-    """The sections for `make bench-recovery`, whose workloads have the number of keys in their names."""
-    found = []
-    for name in dict.fromkeys(row["workload"] for row in rows if row["workload"].startswith("recover-")):
-        of = [row for row in rows if row["workload"] == name]
-        order = list(dict.fromkeys(row["system"] for row in of))
-        found += [f"### {name}: restore a query's stores to an empty disk", scenario_table(of, order), *remarks(of)]
+            units = {row["metric"]: row["unit"] for row in of if row["value"] is not None}
+            heads = ["", "rounds", *(f"{heading(metric)} ({unit})" for metric, unit in units.items())]
+            lines = [
+                [system, str(rounds_of(of, name, system)), *(shown(value_of(of, name, system, each)) for each in units)]
+                for system in systems(of, name)
+            ]
+            found += [f"## `{name}`: {what}", *filter(None, [table(heads, lines)]), *remarks(of)]
     return found
 
 
-def throughput_table(rows: Sequence[Row]) -> str:
-    """One row per system and one column per metric."""
+def goals_section(rows: Sequence[Row]) -> list[str]:
+    """The targets that have been measured, and how many have not. Empty if none has."""
     lines = []
-    for system in systems(rows):
-        value = {row["metric"]: row for row in rows if row["system"] == system}
-        cells = [
-            system,
-            SYSTEMS[system].guarantee,
-            shown(value, "whole_run_records_per_s"),
-            f"{ratio(value, 'whole_run_records_per_s')} ×",
-            shown(value, "records_per_s"),
-            f"{ratio(value, 'records_per_s')} ×",
-            shown(value, "cpu_us_per_record"),
-            shown(value, "whole_run_s", " s"),
-            shown(value, "first_commit_s", " s"),
-            shown(value, "commit_interval_s", " s"),
-            shown(value, "memory_mb"),
-        ]
-        lines.append(cells)
-    return table(HEADS, lines)
-
-
-def scenario_table(rows: Sequence[Row], order: Sequence[str] = ()) -> str:
-    """One row per system and one column per metric of the scenario."""
-    metrics = list(dict.fromkeys(row["metric"] for row in rows if row["value"] is not None))
-    units = {row["metric"]: row["unit"] for row in rows}
-    lines = []
-    for system in order or systems(rows):
-        value = {row["metric"]: row for row in rows if row["system"] == system}
-        lines.append([system, *(shown(value, metric) for metric in metrics)])
-    return table(["", *(f"{heading(metric)} ({units[metric]})" for metric in metrics)], lines)
+    for goal in GOALS:
+        if (found := goal.found(rows)) is not None:
+            count, wanted = len(goal.measured(rows)), len(goal.workloads)
+            met = "**no**" if not goal.is_met(found) else "yes" if count == wanted else "incomplete"
+            text = goal.text if count == wanted else f"{goal.text} ({count} of {wanted} workloads)"
+            bound = f"{'≥' if goal.at_least else '≤'} {shown(goal.bound)}"
+            lines.append([text, bound, shown(found), met, str(goal.rounds(rows))])
+    missing = len(GOALS) - len(lines)
+    remark = [f"Not measured: {missing} further targets in `tests/benchmarks/goals.py`."] if missing else []
+    return ["## Targets", table(("measurement", "target", "result", "met", "rounds"), lines), *remark] if lines else []
 
 
 def remarks(rows: Sequence[Row]) -> list[str]:
-    """Notes on systems that could not run, and on how the results were measured."""
-    cannot = [f"{row['system']}: {row['note']}." for row in rows if row["value"] is None]
+    """Notes on runs without a result, and on how the results were measured."""
+    notes = [f"`{row['workload']}` on {row['system']}: `{row['note'][:200]}`" for row in rows if row["value"] is None]
     how = dict.fromkeys(f"`{row['command']}`, {_when(row['versions'])}" for row in rows)
-    return [*cannot, f"Measured on {rows[0]['versions']['cores']} cores with {'; '.join(how)}."]
+    return [*notes, f"Measured on {rows[0]['versions']['cores']} cores with {'; '.join(how)}."]
 
 
 def _when(versions: Mapping[str, str]) -> str:
     return versions["date"] + (f", commit {versions['commit']}" if "commit" in versions else "")
 
 
-def systems(rows: Sequence[Row]) -> list[str]:
-    """The measured systems, in definition order."""
-    measured = {row["system"] for row in rows if row["value"] is not None}
-    return [system for system in SYSTEMS if system in measured]
+def systems(rows: Sequence[Row], workload: str) -> list[str]:
+    """The systems that have results for a workload, in the order in which they first ran."""
+    return list(
+        dict.fromkeys(row["system"] for row in rows if row["workload"] == workload and row["value"] is not None)
+    )
 
 
-def shown(value: dict[str, Row], metric: str, unit: str = "") -> str:
-    """A metric formatted for display."""
-    if metric not in value:
+def shown(number: float | None) -> str:
+    """A value formatted for display."""
+    if number is None:
         return "–"
-    number = value[metric]["value"]
-    return (f"{number:,.0f}" if abs(number) >= 100 else f"{number:.3g}") + unit
-
-
-def ratio(value: dict[str, Row], metric: str) -> str:
-    """Our value divided by this system's."""
-    found = value.get(metric, {}).get("ratio_ours_to_this")
-    return "–" if found is None else f"{found:.2f}"
+    return f"{number:,.0f}" if abs(number) >= 100 else f"{number:.3g}"
 
 
 def heading(metric: str) -> str:
@@ -171,6 +163,6 @@ def heading(metric: str) -> str:
 
 
 def table(heads: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
-    """A Markdown table."""
+    """A Markdown table, or nothing if it has no lines."""
     rule = ["---", *("---:" for _ in heads[1:])]
-    return "\n".join("| " + " | ".join(cells) + " |" for cells in (heads, rule, *lines))
+    return "\n".join("| " + " | ".join(cells) + " |" for cells in (heads, rule, *lines)) if lines else ""

@@ -1,4 +1,4 @@
-"""The performance goals, each a bound on one metric in `docs/reference/benchmarks.json`."""
+"""The performance targets, each a bound on results in `docs/reference/benchmarks.json`."""
 
 from __future__ import annotations
 
@@ -6,133 +6,145 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from statistics import geometric_mean
 
-from tests.benchmarks.report import OURS, Row
-from tests.benchmarks.workloads import DEFAULT
+from tests.benchmarks.report import OUR_SCRIPT, OURS, Row, ratio_of, rounds_of, value_of
+from tests.benchmarks.workloads import ALL, BUILT_IN_SCRIPTS, GROUPS
+
+SPARK, STREAMS = (OUR_SCRIPT, "spark"), (OURS, "kafka-streams")
+Measure = Callable[[Sequence[Row], str], float | None]
 
 
 @dataclass(frozen=True)
 class Goal:
-    """A bound on the row's `value` or `ratio_ours_to_this` (`field`): inclusive, and a lower bound if `at_least`.
-
-    `needs` names another metric of the same workload and system, and the minimum at which the result is meaningful.
-    """
+    """An inclusive bound on a `summary` of what `measure` finds for each workload. `systems` are those that it reads."""
 
     text: str
-    workload: str
-    system: str
-    metric: str
-    field: str
+    workloads: tuple[str, ...]
+    systems: tuple[str, ...]
+    measure: Measure
     bound: float
     at_least: bool
-    needs: tuple[str, float] | None = None
+    summary: Callable[[list[float]], float] = min
+
+    def measured(self, rows: Sequence[Row]) -> dict[str, float]:
+        """The value of each workload that has one."""
+        return {name: value for name in self.workloads if (value := self.measure(rows, name)) is not None}
 
     def found(self, rows: Sequence[Row]) -> float | None:
-        """The measured value, or None if it is missing or `needs` is not met."""
-        if self.needs is not None:
-            metric, least = self.needs
-            there = self._row(rows, metric)
-            if there is None or there["value"] < least:
-                return None
-        row = self._row(rows, self.metric)
-        return None if row is None else row.get(self.field)
+        """The summary over the workloads that were measured, or None if there are none."""
+        values = list(self.measured(rows).values())
+        return self.summary(values) if values else None
 
     def rounds(self, rows: Sequence[Row]) -> int:
-        """The number of rounds that the value is the median of."""
-        row = self._row(rows, self.metric)
-        return 0 if row is None else len(row.get("rounds", ()))
+        """The fewest rounds behind any of the values."""
+        return min(rounds_of(rows, name, system) for name in self.measured(rows) for system in self.systems)
 
-    def _row(self, rows: Sequence[Row], metric: str) -> Row | None:
-        wanted = (self.workload, self.system, metric)
-        return next((row for row in rows if wanted == (row["workload"], row["system"], row["metric"])), None)
-
-    def met(self, found: float) -> bool:
+    def is_met(self, found: float) -> bool:
         """Whether the value is within the bound."""
         return found >= self.bound if self.at_least else found <= self.bound
 
 
-def peer_ratio(rows: Sequence[Row], workload: str) -> float | None:
-    """Our steady rate divided by that of the faster variant of Kafka Streams."""
-    of_peer = (row for row in rows if row["workload"] == workload and row["system"].startswith("kafka-streams"))
-    ratios = [row["ratio_ours_to_this"] for row in of_peer if row["metric"] == "records_per_s"]
-    return min(filter(None, ratios), default=None)
-
-
-@dataclass(frozen=True)
-class AgainstPeer:
-    """A lower bound on a summary of `peer_ratio` over several workloads."""
-
-    text: str
-    workloads: tuple[str, ...]
-    summary: Callable[[list[float]], float]
-    bound: float
-    at_least = True
-
-    def found(self, rows: Sequence[Row]) -> float | None:
-        """The summary, or None unless every workload has been measured."""
-        ratios = [ratio for workload in self.workloads if (ratio := peer_ratio(rows, workload))]
-        return round(self.summary(ratios), 2) if len(ratios) == len(self.workloads) else None
-
-    def rounds(self, rows: Sequence[Row]) -> int:
-        """The fewest rounds behind any of the ratios."""
-        return min(len(row["rounds"]) for row in rows if row["workload"] in self.workloads and "rounds" in row)
-
-    def met(self, found: float) -> bool:
-        """Whether the value is within the bound."""
-        return found >= self.bound
-
-
-def below(text: str, workload: str, metric: str, bound: float, needs: tuple[str, float] | None = None) -> Goal:
-    """An upper bound on one of our metrics."""
-    return Goal(text, workload, OURS, metric, "value", bound, at_least=False, needs=needs)
-
-
-def sooner(
-    text: str, workload: str, system: str, metric: str, times: float, needs: tuple[str, float] | None = None
+def ahead(
+    text: str,
+    workloads: tuple[str, ...],
+    systems: tuple[str, str],
+    metric: str,
+    bound: float,
+    summary: Callable[[list[float]], float] = min,
 ) -> Goal:
-    """A goal that we are `times` as fast as another system."""
-    bound = round(1 / times, 3)
-    return Goal(text, workload, system, metric, "ratio_ours_to_this", bound, at_least=False, needs=needs)
+    """A lower bound on the first system's metric divided by the second's."""
+    return Goal(
+        text, workloads, systems, lambda rows, name: ratio_of(rows, name, systems, metric), bound, True, summary
+    )
+
+
+def below(
+    text: str,
+    workloads: tuple[str, ...],
+    systems: tuple[str, ...],
+    metric: str,
+    bound: float,
+    needs: tuple[str, float] | None = None,
+) -> Goal:
+    """An upper bound on a system's metric, or with two systems on the ratio of theirs.
+
+    `needs` names another metric of the first system, and the minimum at which the result is meaningful.
+    """
+
+    def measure(rows: Sequence[Row], name: str) -> float | None:
+        if needs is not None and (value_of(rows, name, systems[0], needs[0]) or 0) < needs[1]:
+            return None
+        if len(systems) == 1:
+            return value_of(rows, name, systems[0], metric)
+        return ratio_of(rows, name, (systems[0], systems[1]), metric)
+
+    return Goal(text, workloads, systems, measure, bound, False, max)
+
+
+def share_of_clean_rate(rows: Sequence[Row], name: str) -> float | None:
+    """A workload's steady rate divided by that of `script-window`."""
+    rate, clean = (value_of(rows, each, OUR_SCRIPT, "records_per_s") for each in (name, "script-window"))
+    return rate / clean if rate and clean else None
 
 
 def recovered(keys: int) -> tuple[Goal, ...]:
     """The goals for restoring `keys` keys to an empty disk."""
-    size, folder, s3 = f"{keys // 1_000_000} M keys", *(f"recover-empty-disk-{keys}-{at}" for at in ("local", "s3"))
+    size, replay = f"{keys // 1_000_000} M keys", (OURS, "full-replay")
+    folder, s3 = ((f"recover-empty-disk-{keys}-{at}",) for at in ("local", "s3"))
     return (
-        sooner(f"restore time ÷ Kafka Streams', {size}, folder", folder, "kafka-streams", "seconds", 10),
-        sooner(f"restore time ÷ full replay, {size}, folder", folder, "full-replay", "seconds", 3),
-        sooner(f"restore time ÷ Kafka Streams', {size}, S3", s3, "kafka-streams", "seconds", 4),
-        sooner(f"restore time ÷ full replay, {size}, S3", s3, "full-replay", "seconds", 3),
-        below(f"upload after 1% of {size} changed (% of the store)", folder, "uploaded_percent", 10),
-        below(f"throughput loss during a snapshot, {size} (%)", folder, "loss_percent", 5),
+        below(f"restore time ÷ Kafka Streams', {size}, folder", folder, STREAMS, "seconds", 1 / 10),
+        below(f"restore time ÷ full replay, {size}, folder", folder, replay, "seconds", 1 / 3),
+        below(f"restore time ÷ Kafka Streams', {size}, S3", s3, STREAMS, "seconds", 1 / 4),
+        below(f"restore time ÷ full replay, {size}, S3", s3, replay, "seconds", 1 / 3),
+        below(f"upload after 1% of {size} changed (% of the store)", folder, (OURS,), "uploaded_percent", 10),
+        below(f"throughput loss during a snapshot, {size} (%)", folder, (OURS,), "loss_percent", 5),
     )
 
 
-_LARGE = ("state_keys", 10_000_000)
+_SCRIPTS, _SQL, _STEADY, _EARLY = GROUPS["scripts"], GROUPS["sql"], "records_per_s", "first_minute_records"
+_TIMED_SQL = tuple(name for name in _SQL if ALL[name].can_stop)
+_LATENCY, _RESTART, _LARGE = ("latency",), ("restart",), ("state_keys", 10_000_000)
 GOALS = (
-    AgainstPeer("steady rate ÷ Kafka Streams', lowest of the workloads", DEFAULT, min, 1.0),
-    AgainstPeer("steady rate ÷ Kafka Streams', geometric mean", DEFAULT, geometric_mean, 1.5),
-    AgainstPeer("steady rate ÷ Kafka Streams', flat integers", ("key-totals-10000",), min, 2.0),
-    Goal(
-        "steady rate ÷ the rate with half of the CPU taken",
-        "tumbling",
-        "rollforward-half-cpu",
-        "records_per_s",
-        "ratio_ours_to_this",
-        3,
-        at_least=False,
+    ahead(
+        "built-in operators: steady rate ÷ Spark's, geometric mean", BUILT_IN_SCRIPTS, SPARK, _STEADY, 3, geometric_mean
     ),
-    below("memory with 100,000 keys (MiB)", "key-totals-100000", "memory_mb", 3_072),
-    below("latency, median (ms)", "latency", "p50_ms", 700),
-    below("latency, 99th percentile (ms)", "latency", "p99_ms", 2_000),
-    below("duration of a batch without results (ms)", "nothing-to-do", "batch_ms", 50),
-    below("CPU when idle (% of one core)", "idle", "cpu_percent_of_a_core", 2),
-    below("records written when idle", "idle", "records_written", 0),
-    below("driver restart to first result (s)", "restart", "driver_first_s", 10, _LARGE),
-    sooner("driver restart time ÷ Kafka Streams'", "restart", "kafka-streams", "driver_first_s", 1, _LARGE),
-    below("state recovery in a driver restart (s)", "restart", "driver_recovery_s", 1, _LARGE),
-    below("store server kill to first result (s)", "restart", "server_first_s", 2, _LARGE),
+    ahead("built-in operators: steady rate ÷ Spark's, lowest", BUILT_IN_SCRIPTS, SPARK, _STEADY, 1.5),
+    ahead("`transformWithState`: steady rate ÷ Spark's", ("script-processor",), SPARK, _STEADY, 8),
+    below("scripts: memory ÷ Spark's, highest", _SCRIPTS, SPARK, "memory_mb", 1.4),
+    ahead("scripts: records in the first 60 s ÷ Spark's, lowest", _SCRIPTS, SPARK, _EARLY, 1),
+    Goal(
+        "1% malformed records: steady rate ÷ the clean rate",
+        ("script-malformed",),
+        (OUR_SCRIPT,),
+        share_of_clean_rate,
+        2 / 3,
+        True,
+    ),
+    ahead("SQL: steady rate ÷ Kafka Streams', lowest", _SQL, STREAMS, _STEADY, 2),
+    ahead("SQL: records in the first 60 s ÷ Kafka Streams', lowest", _TIMED_SQL, STREAMS, _EARLY, 1),
+    below("SQL: memory with 100,000 keys (MiB)", ("key-totals-100000",), (OURS,), "memory_mb", 3_072),
+    below(
+        "SQL: steady rate ÷ the rate with half of the CPU taken",
+        ("tumbling",),
+        (OURS, "rollforward-half-cpu"),
+        _STEADY,
+        3,
+    ),
+    below("SQL: median latency (ms)", _LATENCY, (OURS,), "p50_ms", 150),
+    below("SQL: median latency ÷ Kafka Streams'", _LATENCY, STREAMS, "p50_ms", 1),
+    below("script: median latency (ms)", _LATENCY, (OUR_SCRIPT,), "p50_ms", 400),
+    below("script: median latency ÷ Spark's", _LATENCY, SPARK, "p50_ms", 1),
+    below("duration of a batch without results (ms)", ("nothing-to-do",), (OURS,), "batch_ms", 50),
+    below("CPU when idle (% of one core)", ("idle",), (OURS,), "cpu_percent_of_a_core", 2),
+    below("records written when idle", ("idle",), (OURS,), "records_written", 0),
+    below("driver restart to first result (s)", _RESTART, (OURS,), "driver_first_s", 10, _LARGE),
+    below("driver restart time ÷ Kafka Streams'", _RESTART, STREAMS, "driver_first_s", 1, _LARGE),
+    below("state recovery in a driver restart (s)", _RESTART, (OURS,), "driver_recovery_s", 1, _LARGE),
+    below("store server kill to first result (s)", _RESTART, (OURS,), "server_first_s", 2, _LARGE),
     *recovered(1_000_000),
     *recovered(10_000_000),
-    # 15 MB is about 1% of the processes' memory. Less than that per hour counts as flat.
-    below("memory growth in the soak test (MB per hour)", "soak", "growth_mb_per_hour", 15, ("minutes", 30)),
+    # 15 MB is about 1% of the processes' memory. Less than that per hour counts as flat. The last sample of a soak
+    # precedes its end by a few seconds.
+    below(
+        "script: memory growth over an hour (MB)", ("soak",), (OUR_SCRIPT,), "growth_mb_per_hour", 15, ("minutes", 59)
+    ),
 )

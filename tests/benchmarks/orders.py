@@ -1,6 +1,14 @@
-"""Orders of about 170 bytes of JSON, with a decimal, a double, a nested object, an array, an optional field and escapes."""
+"""The seeded orders and their payments.
+
+An order is about 170 bytes of JSON, with a decimal, a double, a nested object, an array, an optional field and escapes.
+Its key is the customer. Orders are a millisecond apart, and about one record in fifty repeats an order of the last four
+seconds. Payment n is made at the time of order n, for an order that is up to 40 seconds older.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
 
 import numpy as np
 import pandas as pd
@@ -8,80 +16,130 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from statestore.columnar.columns import RECORDS
-from tests.benchmarks.bids import FIRST_MS, rows
-from tests.benchmarks.outputs import Rows
+from tests.benchmarks.backlogs import Numbers, dealt, generated
+from tests.benchmarks.bids import FIRST_MS
+from tests.benchmarks.topics import PARTITIONS
 
+CYCLE = 1_000_000
+CUSTOMERS = 10_000
+# Ids count from here, so that all have nine digits.
+FIRST_ID = 100_000_000
 COUNTRIES = ("de", "fr", "us", "Us", "jp", "br", "in", "gb")
 METHODS = ("express", "standard_post", "pickup_point")
 TAGS = ("[]", '["gift"]', '["sale","new"]', '["sale","bulk","eco"]')
 NOTES = (',"note":"ring \\"twice\\"\\nthen wait"', ',"note":"caf\\u00e9 next door"', ',"note":null', *[""] * 7)
+PROVIDERS = ("card", "invoice", "wallet")
+# A repeated order is in the same block of rows as its first delivery. No block spans two ten-minute windows.
+_BLOCK = 10_000
+_CUT_BYTES = 90
 
 
-def frame(records: int) -> pd.DataFrame:
-    """The orders, with their texts as positions in the lists above. Weights are eighths, so any order of adding is exact."""
+@cache
+def cycle() -> pd.DataFrame:
+    """The fields that repeat after `CYCLE` orders, with texts as positions in the lists above.
+
+    Weights are eighths, so any order of adding is exact. `back` is how many rows earlier the order was first delivered.
+    `is_cut` marks the one record in a hundred that is truncated in the topic `MALFORMED`.
+    """
     random = np.random.default_rng(2)
-    bounds = {"customer": 10_000, "cents": 50_000, "eighths": 400, "zip": 90_000}
+    bounds = {"customer": CUSTOMERS, "cents": 50_000, "eighths": 400, "zip": 90_000}
     bounds |= {"country": len(COUNTRIES), "method": len(METHODS), "tags": len(TAGS), "note": len(NOTES)}
-    return pd.DataFrame({name: random.integers(0, most, records, np.int32) for name, most in bounds.items()})
+    drawn = pd.DataFrame({name: random.integers(0, most, CYCLE * 5 // 4) for name, most in bounds.items()})
+    orders = dealt(drawn, text(drawn["customer"]).cast(pa.binary()), CYCLE)
+    rows = np.arange(CYCLE)
+    back = PARTITIONS * random.integers(1, 1_000, CYCLE) * (random.random(CYCLE) < 0.025)
+    back[back > rows % _BLOCK] = 0
+    back[back[rows - back] > 0] = 0
+    return orders.take(rows - back).reset_index(drop=True).assign(back=back, is_cut=random.random(CYCLE) < 0.01)
 
 
-def keys(orders: pd.DataFrame) -> pa.Array:
-    """The record keys."""
-    return _text(orders["customer"]).cast(pa.binary())
+@cache
+def payment_cycle() -> pd.DataFrame:
+    """The fields that repeat after `CYCLE` payments. `wait_ms` is the age of the order that is paid."""
+    random = np.random.default_rng(3)
+    bounds = {"wait_ms": 40_000, "provider": len(PROVIDERS), "fee_cents": 300}
+    return pd.DataFrame({name: random.integers(0, most, CYCLE) for name, most in bounds.items()})
 
 
-def records(orders: pd.DataFrame) -> pa.RecordBatch:
-    """The orders as records (`columns.RECORDS`)."""
-    times = pa.array(FIRST_MS + orders.index.to_numpy())
-    cents, eighths = orders["cents"], orders["eighths"]
+def field(name: str, rows: Numbers) -> Numbers:
+    """A column of `cycle` or `payment_cycle` for these row numbers."""
+    return (cycle() if name in cycle() else payment_cycle())[name].to_numpy()[rows % CYCLE]
+
+
+def records(rows: Numbers) -> pa.RecordBatch:
+    """The orders with these row numbers, as records (`columns.RECORDS`)."""
+    first = rows - field("back", rows)
+    pieces = ('{"id":"o-', text(FIRST_ID + first), _middles().take(rows % CYCLE), text(FIRST_MS + first), "}")
+    return _records(text(field("customer", rows)), joined(*pieces), rows)
+
+
+def malformed_records(rows: Numbers) -> pa.RecordBatch:
+    """The same as `records`, with one value in a hundred cut off before its event time."""
+    whole = records(rows)
+    values = pc.if_else(pa.array(field("is_cut", rows)), pc.binary_slice(whole["value"], 0, _CUT_BYTES), whole["value"])
+    return _records(whole["key"], values, rows)
+
+
+def payment_records(rows: Numbers) -> pa.RecordBatch:
+    """The payments with these row numbers, as records keyed by their own id."""
+    payment = ids("p-", rows)
     pieces = [
-        *('{"id":"o-', _number(orders), '","customer":', _text(orders["customer"])),
-        *(',"country":"', _one_of(COUNTRIES, orders["country"])),
-        *('","amount":', _text(cents // 100), ".", pc.utf8_lpad(_text(cents % 100), 2, "0")),
-        *(',"weight":', _text(eighths // 8), ".", _text(eighths % 8 * 125)),
-        *(',"shipping":{"method":"', _one_of(METHODS, orders["method"]), '","zip":"', _zip(orders), '"}'),
-        *(',"tags":', _one_of(TAGS, orders["tags"]), _one_of(NOTES, orders["note"])),
-        *(',"placed":', times.cast(pa.string()), "}"),
+        *('{"payment":"', payment, '","order_id":"', ids("o-", rows - field("wait_ms", rows))),
+        *('","provider":"', one_of(PROVIDERS, field("provider", rows)), '","fee":', money(field("fee_cents", rows))),
+        *(',"paid":', text(FIRST_MS + rows), "}"),
     ]
-    values = pc.binary_join_element_wise(*pieces, "").cast(pa.binary())
-    return pa.RecordBatch.from_arrays([keys(orders), values, times], schema=RECORDS)
+    return _records(payment, joined(*pieces), rows)
 
 
-def weights(orders: pd.DataFrame) -> Rows:
-    """Count and total weight per customer, outside the US."""
-    abroad = orders[~orders["country"].isin([COUNTRIES.index("us"), COUNTRIES.index("Us")])]
-    found = abroad.groupby("customer")["eighths"].agg(N="size", TOTAL="sum")
-    return rows(found.assign(TOTAL=found["TOTAL"] / 8))
+# At the highest rates so far, these outlast a run of 60 seconds.
+ORDERS = generated("orders", 56_000_000, records)
+MALFORMED = generated("malformed-orders", 48_000_000, malformed_records)
+PAYMENTS = generated("payments", 12_000_000, payment_records)
 
 
-def amounts(orders: pd.DataFrame) -> Rows:
-    """Count and total amount per customer, except for pickups."""
-    shipped = orders[orders["method"] != METHODS.index("pickup_point")]
-    found = shipped.groupby("customer")["cents"].agg(N="size", TOTAL="sum")
-    return rows(found.assign(TOTAL=found["TOTAL"] / 100))
-
-
-def labels(orders: pd.DataFrame) -> pa.Table:
-    """Shipping labels of the orders that weigh at least 25."""
-    heavy = orders[orders["eighths"] >= 200]
-    region = pc.binary_join_element_wise(
-        _one_of([each.upper() for each in COUNTRIES], heavy["country"]), _zip(heavy), "-"
+@cache
+def _middles() -> pa.Array:
+    """The JSON text between the id and the time of each order of the cycle."""
+    orders = cycle()
+    eighths = orders["eighths"]
+    return joined(
+        *('","customer":', text(orders["customer"]), ',"country":"', one_of(COUNTRIES, orders["country"])),
+        *('","amount":', money(orders["cents"]), ',"weight":', text(eighths // 8), ".", text(eighths % 8 * 125)),
+        *(',"shipping":{"method":"', one_of(METHODS, orders["method"]), '","zip":"', zips(orders["zip"]), '"}'),
+        *(',"tags":', one_of(TAGS, orders["tags"]), one_of(NOTES, orders["note"]), ',"placed":'),
     )
-    method = _one_of([each.replace("_", " ") for each in METHODS], heavy["method"])
-    return pa.table({"SERIAL": _number(heavy), "REGION": region, "METHOD": method})
 
 
-def _text(column: pd.Series | np.ndarray) -> pa.Array:
-    return pa.array(np.asarray(column)).cast(pa.string())
+def _records(keys: pa.Array, values: pa.Array, rows: Numbers) -> pa.RecordBatch:
+    columns = [keys.cast(pa.binary()), values.cast(pa.binary()), pa.array(FIRST_MS + rows)]
+    return pa.RecordBatch.from_arrays(columns, schema=RECORDS)
 
 
-def _one_of(texts: tuple[str, ...] | list[str], column: pd.Series) -> pa.Array:
-    return pa.array(texts).take(pa.array(column.to_numpy()))
+def text(numbers: pd.Series | Numbers) -> pa.Array:
+    """Integers as strings."""
+    return pa.array(np.asarray(numbers)).cast(pa.string())
 
 
-def _number(orders: pd.DataFrame) -> pa.Array:
-    return _text(100_000_000 + orders.index.to_numpy())
+def joined(*pieces: pa.Array | str) -> pa.Array:
+    """Concatenate strings row by row."""
+    return pc.binary_join_element_wise(*pieces, "")
 
 
-def _zip(orders: pd.DataFrame) -> pa.Array:
-    return _text(10_000 + orders["zip"])
+def one_of(values: Sequence[object], positions: pd.Series | Numbers) -> pa.Array:
+    """The values at these positions."""
+    return pa.array(values).take(np.asarray(positions))
+
+
+def money(cents: pd.Series | Numbers) -> pa.Array:
+    """Amounts as strings with two decimals."""
+    return joined(text(cents // 100), ".", pc.utf8_lpad(text(cents % 100), 2, "0"))
+
+
+def ids(prefix: str, rows: Numbers) -> pa.Array:
+    """The ids of the orders or payments with these row numbers."""
+    return joined(prefix, text(FIRST_ID + rows))
+
+
+def zips(numbers: pd.Series | Numbers) -> pa.Array:
+    """The postal codes for a column `zip`."""
+    return text(10_000 + numbers)

@@ -1,96 +1,84 @@
-"""Reads a system's output with `read_committed` and compares it with the expected result.
-
-For a table, the newest record of each key counts. For a stream, all rows count in any order; they are held in an Arrow
-table because there are millions. Values are compared whole, so a missing, extra or wrong column is a difference too.
-"""
+"""Reads a run's committed output from a Kafka topic, Parquet files or a PostgreSQL table."""
 
 from __future__ import annotations
 
+import io
+import json
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from itertools import islice
-from typing import Any, TypeAlias
+from pathlib import Path
 
-import confluent_kafka as ck
 import orjson
+import psycopg2
 import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.csv as csv
 import pyarrow.json as pj
+import pyarrow.parquet as pq
 
-from tests.support.feed import to_the_ends
-from tests.support.present import present
+from statestore.config import KafkaConfig
+from statestore.kafka.admin import Admin
+from statestore.kafka.blocks import BlockReader
+from tests.benchmarks import topics
+from tests.benchmarks.models import Parts, Rows, WrongResult
 
-Row = dict[str, Any]
-Rows = dict[str, Row]
-Expected: TypeAlias = "Rows | pa.Table"
-SHOWN = 5
-
-
-class WrongResult(AssertionError):
-    """A system's output differs from the model, so its timings are invalid."""
+_BLOCKS_PER_TABLE = 10
 
 
-def messages(bootstrap: str, topic: str) -> Iterator[ck.Message]:
-    """Every committed record of a topic up to its end."""
-    settings = {
-        "bootstrap.servers": bootstrap,
-        "group.id": "benchmark-reader",
-        "enable.auto.commit": False,
-        "enable.partition.eof": True,
-        "isolation.level": "read_committed",
-        "auto.offset.reset": "earliest",
-    }
-    consumer = ck.Consumer(settings)
-    try:
-        partitions = list(consumer.list_topics(topic, timeout=20).topics[topic].partitions)
-        consumer.assign([ck.TopicPartition(topic, number, ck.OFFSET_BEGINNING) for number in partitions])
-        for message in to_the_ends(consumer, len(partitions)):
-            if message.error() is not None:
-                raise ck.KafkaException(message.error())
-            yield message
-    finally:
-        consumer.close()
+def records(bootstrap: str, topic: str) -> Parts:
+    """The `key` and `value` of each partition's committed records, up to its first open transaction."""
+    config = KafkaConfig(bootstrap)
+
+    def read(partition: int, end: int) -> Iterator[pa.Table]:
+        blocks = BlockReader(config).read_once(topic, partition, start=0, end=end)
+        while some := list(islice(blocks, _BLOCKS_PER_TABLE)):
+            yield pa.concat_tables(pa.table({"key": block.keys, "value": block.values}) for block in some)
+
+    ends = Admin(config).stable_ends(topic, partitions=topics.partition_count(bootstrap, topic))
+    return [read(partition, end) for partition, end in ends.items()]
 
 
 def table(bootstrap: str, topic: str, key_text: Callable[[bytes], str]) -> Rows:
-    """The newest row of every key."""
-    newest = {present(message.key()): message.value() for message in messages(bootstrap, topic)}
-    return {key_text(key): orjson.loads(present(value)) for key, value in newest.items()}
+    """The newest row of every key of a topic."""
+    found: Rows = {}
+    for part in records(bootstrap, topic):
+        if tables := list(part):
+            by_key = pa.concat_tables(tables).group_by("key", use_threads=False)
+            newest = by_key.aggregate([("value", "last", pc.ScalarAggregateOptions(skip_nulls=False))])
+            keys, values = newest["key"].to_pylist(), newest["value_last"].to_pylist()
+            found.update(zip(map(key_text, keys), map(orjson.loads, values), strict=True))
+    return found
 
 
-def stream(bootstrap: str, topic: str) -> pa.Table:
-    """All rows, with null for a missing column."""
-    values = [present(message.value()) for message in messages(bootstrap, topic)]
-    text = pa.py_buffer(b"\n".join(values))
-    table = pj.read_json(pa.BufferReader(text)) if values else pa.table({})
-    if len(table) != len(values):
-        raise WrongResult(f"{topic}: {len(values)} records have {len(table)} rows")
-    return table
+def json_rows(bootstrap: str, topic: str) -> Parts:
+    """The fields of a topic's JSON values as columns, and the record's key as the text column `key`."""
+
+    def parsed(some: pa.Table) -> pa.Table:
+        lines = pc.binary_join_element_wise(some["value"], b"", b"\n").combine_chunks()
+        text = lines.buffers()[2][: pc.sum(pc.binary_length(lines)).as_py()]
+        rows = pj.read_json(pa.BufferReader(text), pj.ReadOptions(use_threads=False, block_size=len(text) + 1))
+        if len(rows) != len(some):
+            raise WrongResult(f"{topic}: {len(some)} records have {len(rows)} rows")
+        return rows.append_column("key", pc.cast(some["key"], options=pc.CastOptions.unsafe(pa.string())))
+
+    return [map(parsed, part) for part in records(bootstrap, topic)]
 
 
-def require_equal(where: str, expected: Expected, found: Expected) -> None:
-    """Raises `WrongResult` that shows the first differences."""
-    if isinstance(expected, pa.Table):
-        assert isinstance(found, pa.Table)
-        _require_same_rows(where, expected, found)
-        return
-    assert isinstance(found, dict)
-    wrong = [key for key in {**expected, **found} if expected.get(key) != found.get(key)]
-    if wrong:
-        shown = [f"{key}: {found.get(key)} instead of {expected.get(key)}" for key in sorted(wrong)[:SHOWN]]
-        raise WrongResult(f"{where}: {len(wrong)} of {len(expected)} keys are wrong; {'; '.join(shown)}")
+def parquet_rows(folder: Path) -> Parts:
+    """The rows of the files that Spark's file sink has committed to `_spark_metadata`."""
+
+    def read(name: str) -> Iterator[pa.Table]:
+        file = pq.ParquetFile(folder / name, coerce_int96_timestamp_unit="ms")
+        return (pa.Table.from_batches([batch]) for batch in file.iter_batches(100_000, use_threads=False))
+
+    entries = (line for log in (folder / "_spark_metadata").glob("[0-9]*") for line in log.read_text().splitlines()[1:])
+    return [read(name) for name in {Path(json.loads(entry)["path"]).name for entry in entries}]
 
 
-def _require_same_rows(where: str, expected: pa.Table, found: pa.Table) -> None:
-    names = sorted(expected.column_names)
-    if names != sorted(found.column_names):
-        raise WrongResult(f"{where}: columns {sorted(found.column_names)} instead of {names}")
-    wanted, got = (table.select(names).sort_by([(name, "ascending") for name in names]) for table in (expected, found))
-    # Types are compared with the values: a number that comes as text is wrong.
-    if not wanted.equals(got):
-        pairs = zip(_rows(wanted), _rows(got), strict=False)
-        different = list(islice((pair for pair in pairs if pair[0] != pair[1]), SHOWN))
-        raise WrongResult(f"{where}: {len(got)} records instead of {len(wanted)}; {different}; {got.schema}")
-
-
-def _rows(table: pa.Table) -> Iterator[Row]:
-    for batch in table.to_batches():
-        yield from batch.to_pylist()
+def database_rows(url: str, name: str) -> Parts:
+    """The rows of a PostgreSQL table."""
+    text = io.BytesIO()
+    with closing(psycopg2.connect(url)) as connection, connection.cursor() as cursor:
+        cursor.copy_expert(f"COPY {name} TO STDOUT (FORMAT csv, HEADER)", text)
+    return [[csv.read_csv(pa.BufferReader(text.getvalue()))]]

@@ -9,7 +9,7 @@ import matplotlib
 
 from tests.benchmarks.report import Row
 from tests.benchmarks.systems import SYSTEMS
-from tests.benchmarks.workloads import WORKLOADS
+from tests.benchmarks.workloads import ALL
 
 CHARTS = (
     ("whole_run_records_per_s", "Records per second, start-up included (more is better)", "bench-throughput.svg"),
@@ -19,14 +19,17 @@ BAR_CM = 0.45
 
 
 def draw(rows: Sequence[Row], folder: Path) -> list[tuple[str, str]]:
-    """Draw the measured workloads. Returns each chart's title and file name."""
-    folder.mkdir(parents=True, exist_ok=True)
+    """Draw the measured workloads, and delete a chart that has none. Returns each chart's title and file name."""
     drawn = []
+    shown = [row for row in rows if row["system"] in SYSTEMS]
     for metric, title, file in CHARTS:
-        values = {(row["workload"], row["system"]): row["value"] for row in rows if row["metric"] == metric}
-        if any(workload in WORKLOADS for workload, _ in values):
+        values = {(row["workload"], row["system"]): row["value"] for row in shown if row["metric"] == metric}
+        if any(workload in ALL for workload, _ in values):
+            folder.mkdir(parents=True, exist_ok=True)
             _chart(values, title, folder / file)
             drawn.append((title, file))
+        else:
+            (folder / file).unlink(missing_ok=True)
     return drawn
 
 
@@ -36,7 +39,7 @@ def _chart(values: dict[tuple[str, str], float], title: str, file: Path) -> None
     matplotlib.rcParams.update({"svg.hashsalt": "rollforward", "svg.fonttype": "none", "font.size": 9})
     from matplotlib import pyplot
 
-    workloads = [workload for workload in WORKLOADS if any(name == workload for name, _ in values)]
+    workloads = [workload for workload in ALL if any(name == workload for name, _ in values)]
     systems = [system for system in SYSTEMS if any(name == system for _, name in values)]
     bars = sum(1 for workload, _ in values if workload in workloads) + len(workloads)
     figure, axes = pyplot.subplots(figsize=(8, 1 + bars * BAR_CM / 2), layout="constrained")

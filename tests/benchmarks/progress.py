@@ -18,7 +18,7 @@ import confluent_kafka as ck
 
 from tests.benchmarks.topics import PARTITIONS
 
-POLL_S = 0.05
+POLL_S = 0.1
 FIRST_S = 60.0
 # A new broker has no coordinator yet: nothing is committed.
 NOT_READY = {
@@ -98,7 +98,7 @@ class Meter(Protocol):
 class Watched:
     """One run from the start of its process to its last commit. `steady` is None if it had only one commit.
 
-    `early_records` were committed in the first `FIRST_S`; None if the run ended before that.
+    `early_records` were committed in the first `FIRST_S`; None if the run was allowed less time than that.
     """
 
     first_commit_s: float
@@ -134,7 +134,7 @@ def watch(
             alive()
             time.sleep(POLL_S)
     ended, records, _ = seen[-1]
-    early = max((at for when, at, _ in seen if when <= FIRST_S), default=0) if now >= FIRST_S else None
+    early = max((at for when, at, _ in seen if when <= FIRST_S), default=0) if stop_after_s >= FIRST_S else None
     warm = next(number for number, (_, at, _) in enumerate(seen) if at >= warm_up_share * records)
     return Watched(seen[0][0], ended, records, early, _steady(seen[min(warm, max(0, len(seen) - 2)) :]))
 

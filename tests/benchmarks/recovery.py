@@ -36,7 +36,8 @@ from pipelines.driver.servers.supervisor import StoreServers
 from statestore.config import ObjectsConfig, RocksConfig, SnapshotConfig
 from statestore.recovery.planner import Strategy
 from tests.benchmarks import document, report
-from tests.benchmarks.__main__ import DOCS, shared_versions, tell
+from tests.benchmarks.__main__ import DOCS, shared_versions
+from tests.benchmarks.rounds import tell
 from tests.benchmarks.systems import SYSTEMS
 from tests.benchmarks.systems.kafka_streams import HEAP
 from tests.support.java import programs
@@ -232,8 +233,11 @@ def main() -> None:
     streams = {"kafka-streams": SYSTEMS["kafka-streams"].version(), **shared_versions()}
     versions = {"rollforward": shared_versions(), "full-replay": shared_versions(), "kafka-streams": streams}
     for workload, systems in found.items():
-        rows = report.rows_of(workload, systems, units=UNITS, command=command, versions=versions)
-        report.write(path, report.merged(report.read(path), rows))
+        for system, rounds in systems.items():
+            results = report.Results(path, workload, system, command, versions[system])
+            results.clear()
+            for figures in rounds:
+                results.add(figures, UNITS)
     document.update(arguments.docs)
 
 

@@ -1,9 +1,8 @@
 """Reads and writes the rows of `docs/reference/benchmarks.json`.
 
-A row is {workload, system, metric, value, unit, ratio_ours_to_this, command, versions}. A value is the median of the
-rounds, which are stored with it. A system that cannot run a workload has one row with a null value and the reason. A
-new run replaces only the rows of the workloads and systems that it measured, so every row records its own command and
-versions.
+A row is {workload, system, metric, value, unit, rounds, command, versions}, and its value is the median of its rounds.
+A failed or impossible run adds a row with a null value and a `note`. Every row records its own command and versions,
+because an invocation replaces only the rows of the workloads and systems that it measures.
 """
 
 from __future__ import annotations
@@ -15,59 +14,83 @@ import statistics
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-OURS = "rollforward"
+OURS, OUR_SCRIPT = "rollforward", "rollforward-script"
 Row = dict[str, Any]
-Rounds = Mapping[str, "list[dict[str, float]] | str"]
 
 
-def rows_of(
-    workload: str, found: Rounds, *, units: Mapping[str, str], command: str, versions: Mapping[str, dict[str, str]]
-) -> list[Row]:
-    """The rows of one workload, from each system's results per round."""
-    medians = {system: _medians(rounds) for system, rounds in found.items() if not isinstance(rounds, str)}
-    rows: list[Row] = []
-    for system, rounds in found.items():
-        common: Row = {"workload": workload, "system": system, "command": command, "versions": versions[system]}
-        if isinstance(rounds, str):
-            rows.append(
-                {
-                    **common,
-                    "metric": "not-possible",
-                    "value": None,
-                    "unit": "",
-                    "ratio_ours_to_this": None,
-                    "note": rounds,
-                }
-            )
-            continue
-        for metric, value in medians[system].items():
-            rows.append(
-                {
-                    **common,
-                    "metric": metric,
-                    "value": rounded(value),
-                    "unit": unit_of(metric, units),
-                    "ratio_ours_to_this": _ratio(medians.get(OURS, {}).get(metric), value),
-                    "rounds": [rounded(figures[metric]) for figures in rounds if metric in figures],
-                }
-            )
-    return rows
+@dataclass(frozen=True)
+class Results:
+    """The saved results of one system on one workload. Each change is written to the file at once."""
+
+    path: Path
+    workload: str
+    system: str
+    command: str
+    versions: Mapping[str, str]
+
+    def rounds(self) -> int:
+        """The number of saved rounds."""
+        return rounds_of(read(self.path), self.workload, self.system)
+
+    def clear(self) -> None:
+        """Delete the saved results."""
+        write(self.path, [row for row in read(self.path) if not self._owns(row)])
+
+    def add(self, figures: Mapping[str, float], units: Mapping[str, str]) -> None:
+        """Save one more round, and update the medians."""
+        rows = read(self.path)
+        for metric, value in figures.items():
+            row = find(rows, self.workload, self.system, metric)
+            if row is None:
+                rows.append(row := self._row(metric, unit=unit_of(metric, units), rounds=[]))
+            row["rounds"].append(rounded(value))
+            row["value"] = rounded(statistics.median(row["rounds"]))
+        write(self.path, rows)
+
+    def add_note(self, note: str) -> None:
+        """Save why a run has no result."""
+        write(self.path, [*read(self.path), self._row("no-result", unit="", rounds=[], note=note)])
+
+    def _owns(self, row: Row) -> bool:
+        return (row["workload"], row["system"]) == (self.workload, self.system)
+
+    def _row(self, metric: str, **fields: object) -> Row:
+        named = {"workload": self.workload, "system": self.system, "metric": metric, "value": None}
+        return {**named, **fields, "command": self.command, "versions": dict(self.versions)}
+
+
+def find(rows: Sequence[Row], workload: str, system: str, metric: str) -> Row | None:
+    """The row of one metric."""
+    wanted = (workload, system, metric)
+    return next((row for row in rows if wanted == (row["workload"], row["system"], row["metric"])), None)
+
+
+def value_of(rows: Sequence[Row], workload: str, system: str, metric: str) -> float | None:
+    """The median of a metric, or None if it has not been measured."""
+    row = find(rows, workload, system, metric)
+    return None if row is None else row["value"]
+
+
+def ratio_of(rows: Sequence[Row], workload: str, systems: tuple[str, str], metric: str) -> float | None:
+    """The first system's median divided by the second's, or None unless both have one."""
+    ours, theirs = (value_of(rows, workload, system, metric) for system in systems)
+    return ours / theirs if ours is not None and theirs else None
+
+
+def rounds_of(rows: Sequence[Row], workload: str, system: str) -> int:
+    """The number of rounds that a system has completed on a workload."""
+    counts = (len(row["rounds"]) for row in rows if (row["workload"], row["system"]) == (workload, system))
+    return max(counts, default=0)
 
 
 def unit_of(metric: str, units: Mapping[str, str]) -> str:
     """The unit of the metric's longest known prefix: `cpu_us_per_record_jvm` has that of `cpu_us_per_record`."""
     fitting = [name for name in units if metric.startswith(name)]
     return units[max(fitting, key=len)] if fitting else ""
-
-
-def merged(old: Sequence[Row], new: Sequence[Row]) -> list[Row]:
-    """Old rows, without those of the workloads and systems that are in `new`, then the new ones; sorted by workload."""
-    measured = {(row["workload"], row["system"]) for row in new}
-    kept = [row for row in old if (row["workload"], row["system"]) not in measured]
-    return sorted([*kept, *new], key=lambda row: row["workload"])
 
 
 def read(path: Path) -> list[Row]:
@@ -78,7 +101,11 @@ def read(path: Path) -> list[Row]:
 
 def write(path: Path, rows: Sequence[Row]) -> None:
     """Replace the file."""
-    path.write_text(json.dumps(list(rows), indent=2, ensure_ascii=False) + "\n")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    # An interrupted write must not lose the results of the earlier runs.
+    partial = path.with_suffix(".partial")
+    partial.write_text(json.dumps(list(rows), indent=2, ensure_ascii=False) + "\n")
+    partial.replace(path)
 
 
 def machine() -> dict[str, str]:
@@ -95,7 +122,7 @@ def machine() -> dict[str, str]:
 def commit_of(folder: Path) -> dict[str, str]:
     """The commit of the clone that `folder` is in, with `+changes` if files have changed since; nothing outside a clone.
 
-    `docs/` does not count: a run writes its figures there after each workload.
+    `docs/` does not count: a run writes its figures there after each run.
     """
     git = ["git", "-C", str(folder)]
     found = subprocess.run([*git, "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False)
@@ -108,12 +135,3 @@ def commit_of(folder: Path) -> dict[str, str]:
 def rounded(value: float) -> float:
     """Round to four significant digits, or to an integer from 1,000 on."""
     return float(f"{value:.4g}") if abs(value) < 1_000 else float(round(value))
-
-
-def _medians(rounds: list[dict[str, float]]) -> dict[str, float]:
-    metrics = dict.fromkeys(metric for figures in rounds for metric in figures)
-    return {m: statistics.median(figures[m] for figures in rounds if m in figures) for m in metrics}
-
-
-def _ratio(ours: float | None, this: float) -> float | None:
-    return None if ours is None or not this else rounded(ours / this)

@@ -1,56 +1,59 @@
-"""Runs the systems in interleaved rounds, so that changes in the machine's load affect them all.
-
-Each round reverses the order of the previous one, because the first run after the input was produced finds the broker
-in a different state than the last.
-"""
+"""The order of the runs, their names, and the broker that they share."""
 
 from __future__ import annotations
 
+import re
+import sys
+import tempfile
 import time
-import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
-from tests.benchmarks.systems import NotPossible, System
+from infra.stack import Stack
+from ops.machine.environment import cache_folder, with_spark
+from pipelines.config.settings import Settings
+from tests.benchmarks import topics
+from tests.benchmarks.systems import Broker
 
 Figures = dict[str, float]
-# By system: the results of its rounds, or a sentence that says why there are none.
-Found = dict[str, list[Figures] | str]
-Tell = Callable[[str], None]
-FAILED = "failed: "
+_RUN_PREFIX = "benchrun_"
 
 
-def interleaved(
-    what: str, kinds: Sequence[type[System]], rounds: int, one: Callable[[type[System], str], Figures], tell: Tell
-) -> Found:
-    """Calls `one(system, run name)`. A system that is unsupported or fails gets no results and no further rounds.
+def interleaved(systems: Mapping[str, Sequence[str]], rounds: int) -> Iterator[tuple[int, str, str]]:
+    """Yield (round, workload, system) for the systems of each workload: everything once, and then again.
 
-    A failure, including a wrong result, does not stop the other systems. `failures` extracts it from the return value.
+    Each round reverses the order of the systems, so that changes in the machine's speed affect them alike.
     """
-    found: Found = {}
     for number in range(rounds):
-        for kind in kinds if number % 2 == 0 else reversed(kinds):
-            if isinstance(found.get(kind.name), str):
-                continue
-            try:
-                figures = one(kind, run_name(what, kind.name, number))
-            except NotPossible as reason:
-                found[kind.name] = str(reason)
-                tell(f"{what} {kind.name}: {reason}")
-            except Exception as error:
-                found[kind.name] = f"{FAILED}{str(error).splitlines()[0] if str(error) else type(error).__name__}"
-                tell(f"{what} {kind.name} failed:\n{traceback.format_exc()}")
-            else:
-                found.setdefault(kind.name, []).append(figures)  # type: ignore[union-attr]
-                shown = ", ".join(f"{name} {value:,.2f}" for name, value in figures.items())
-                tell(f"{what} {kind.name} round {number + 1}: {shown}")
-    return found
+        for workload, names in systems.items():
+            for name in names if number % 2 == 0 else reversed(names):
+                yield number, workload, name
 
 
-def run_name(what: str, system: str, number: int) -> str:
+def run_name(workload: str, system: str) -> str:
     """A name that fits topics, groups and folders, and that no other run on the broker has."""
-    return f"b_{what}_{system}_{number}_{time.time_ns() // 1_000_000 % 1_000_000_000}".replace("-", "_")
+    return re.sub(r"\W", "_", f"{_RUN_PREFIX}{workload}_{system}_{time.time_ns() // 1_000_000 % 1_000_000_000:09}")
 
 
-def failures(found: Found) -> list[str]:
-    """The systems that failed, with the reason."""
-    return [f"{name} {why}" for name, why in found.items() if isinstance(why, str) and why.startswith(FAILED)]
+@contextmanager
+def open_broker(data: Path | None, bootstrap: str | None = None) -> Iterator[tuple[Broker, Path]]:
+    """Start a broker unless `bootstrap` names one, and yield it with a temporary folder for the runs.
+
+    The broker keeps its topics in the folder `data`, so that a later invocation finds the backlogs. Without `data` they
+    are deleted.
+    """
+    with ExitStack() as cleanup:
+        folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="rollforward-bench-")))
+        if not bootstrap:
+            stack = Stack(data.resolve() if data else folder / "stack")
+            cleanup.callback(stack.down, wipe=data is None)
+            bootstrap = stack.up(components=["kafka"]).bootstrap_servers or ""
+            # A killed invocation leaves the topics of its last run.
+            topics.delete_all_of(bootstrap, _RUN_PREFIX)
+        yield Broker(with_spark(Settings(bootstrap_servers=bootstrap)), cache_folder()), folder
+
+
+def tell(line: str) -> None:
+    """Print one line of progress."""
+    print(f"{time.strftime('%H:%M:%S')} {line}", file=sys.stderr, flush=True)

@@ -1,4 +1,4 @@
-"""Records per second, CPU per record and cold start of each system on each workload, interleaved over rounds."""
+"""One run of one system on a backlog: records per second, CPU per record, memory and cold start."""
 
 from __future__ import annotations
 
@@ -7,14 +7,17 @@ from pathlib import Path
 
 from tests.benchmarks import cpu, topics
 from tests.benchmarks.progress import Window, watch
-from tests.benchmarks.rounds import Figures, Found, Tell, interleaved
+from tests.benchmarks.rounds import Figures, run_name, tell
 from tests.benchmarks.systems import Broker, System
+from tests.benchmarks.topics import PARTITIONS
 from tests.benchmarks.workloads import Workload
 
 # The share of each run's records that is warm-up. A fresh JVM takes three times as long for the first million as for
 # the third.
 WARM_UP_SHARE = 0.4
 RUN_TIMEOUT_S = 3_600.0
+# A run that can be stopped fails if it has not made two commits this long after its time is up.
+OVERTIME_S = 120.0
 # Longer than any commit interval here.
 SETTLED_S = 4.0
 UNITS = {
@@ -32,11 +35,12 @@ UNITS = {
 
 
 def measure(system: System, records: int, run_s: float) -> Figures:
-    """One run over the topic's `records`, for about `run_s` at most. Its output is checked first."""
+    """One run over a backlog of `records`, for about `run_s` at most. Its output is checked first."""
     workload = system.workload
-    may_stop = workload.expected_up_to is not None and system.stops_cleanly
+    can_stop = workload.can_stop and system.can_stop
     system.prepare()
     system.start()
+    tell(f"{workload.name} {system.name} started as process {system.pid}, with its log in {system.log}")
     memory = PeakMemory(system)
     watched = watch(
         system.committed,
@@ -44,19 +48,23 @@ def measure(system: System, records: int, run_s: float) -> Figures:
         memory.sample,
         warm_up_share=WARM_UP_SHARE,
         total=records,
-        stop_after_s=run_s if may_stop else RUN_TIMEOUT_S,
-        timeout_s=RUN_TIMEOUT_S,
+        stop_after_s=run_s if can_stop else RUN_TIMEOUT_S,
+        timeout_s=run_s + OVERTIME_S if can_stop else RUN_TIMEOUT_S,
     )
-    if workload.expected_up_to is not None and watched.records < records:
-        system.require_correct(workload.expected_up_to(records, system.stop()))
+    stopped = time.monotonic()
+    if can_stop:
+        ends = system.stop()
     else:
-        if workload.expected_up_to is None:
-            await_settled(system)
-        system.require_correct(workload.expected(records))
+        await_settled(system)
+        ends = [[(records + partition) // PARTITIONS for partition in range(PARTITIONS)]]
+    system.require_correct(workload.expected(*ends))
+    tell(f"stopped and checked in {time.monotonic() - stopped:.1f} s")
+    if can_stop and watched.records >= records:
+        tell(f"the backlog ended after {watched.whole_s:.0f} s; a longer run needs more --records")
     figures = steady_figures(watched.steady) if watched.steady else {}
     if (interval_s := system.partition_interval_s()) is not None:
         figures["partition_commit_interval_s"] = interval_s
-    if watched.early_records is not None:
+    if watched.early_records is not None and can_stop:
         figures["first_minute_records"] = watched.early_records
     return figures | {
         "first_commit_s": watched.first_commit_s,
@@ -104,53 +112,22 @@ def await_settled(system: System, timeout_s: float = 120) -> None:
         time.sleep(SETTLED_S)
 
 
-class Input:
-    """Topics of one workload, filled when they are first needed: a slow system gets a shorter one."""
-
-    def __init__(self, bootstrap: str, workload: Workload, asked: int, tell: Tell) -> None:
-        self._bootstrap = bootstrap
-        self._workload = workload
-        self._asked = asked
-        self._tell = tell
-        self._made: set[int] = set()
-        self.prefix = f"source-{workload.name}-"
-
-    def of(self, system: type[System]) -> tuple[str, int]:
-        """The topic for a system, and how many records it has."""
-        most = self._asked if system.most is None else min(self._asked, system.most)
-        records = self._workload.records(most)
-        topic = f"{self.prefix}{records}"
-        if records not in self._made:
-            self._tell(f"filling {topic}")
-            topics.create(self._bootstrap, topic)
-            self._workload.fill(self._bootstrap, topic, records)
-            self._made.add(records)
-        return topic, records
+def load(broker: Broker, workload: Workload, asked: int | None, most: int | None = None) -> dict[str, int]:
+    """Fill a workload's topics if necessary, and return their lengths by name. `most` is a slow system's limit."""
+    lengths = [source.fitted(min(asked or source.size, most or asked or source.size)) for source in workload.sources]
+    pairs = zip(workload.sources, lengths, strict=True)
+    return {source.load(broker.bootstrap, records, tell): records for source, records in pairs}
 
 
 def run_workload(
-    broker: Broker,
-    workload: Workload,
-    systems: list[type[System]],
-    *,
-    records: int,
-    rounds: int,
-    run_s: float,
-    folder: Path,
-    tell: Tell,
-) -> Found:
-    """Each system's results per round, or why there are none."""
-    source = Input(broker.bootstrap, workload, records, tell)
-
-    def one(kind: type[System], run: str) -> Figures:
-        topic, count = source.of(kind)
-        system = kind(broker, workload, topic, run, folder / run)
-        try:
-            return measure(system, count, run_s)
-        finally:
-            system.close()
-            system.remove()
-
-    found = interleaved(workload.name, systems, rounds, one, tell)
-    topics.delete_all_of(broker.bootstrap, source.prefix)
-    return found
+    broker: Broker, workload: Workload, kind: type[System], folder: Path, *, records: int | None, run_s: float
+) -> Figures:
+    """Measure one run, and delete its topics and files."""
+    sources, run = load(broker, workload, records, kind.most), run_name(workload.name, kind.name)
+    system = kind(broker, workload, list(sources), run, folder / run)
+    try:
+        # A join reads its sources at the same pace, so its backlog ends with the shortest one.
+        return measure(system, len(sources) * min(sources.values()), run_s)
+    finally:
+        system.close()
+        system.remove()

@@ -39,6 +39,11 @@ def delete_all_of(bootstrap: str, part: str) -> None:
         future.result()
 
 
+def partition_count(bootstrap: str, topic: str) -> int:
+    """The number of partitions of a topic."""
+    return len(AdminClient({"bootstrap.servers": bootstrap}).list_topics(topic, timeout=20).topics[topic].partitions)
+
+
 def end_offsets(bootstrap: str, part: str) -> int:
     """The sum of the end offsets of all topics whose names contain `part`, including transaction markers."""
     consumer = ck.Consumer({"bootstrap.servers": bootstrap, "group.id": "benchmark-reader"})
@@ -64,9 +69,12 @@ def produce(bootstrap: str, topic: str, records: Iterable[pa.RecordBatch], parti
         "partitioner": "murmur2_random",
         # Keeps the order of a partition's records when a request is retried.
         "enable.idempotence": True,
+        "delivery.report.only.error": True,
     }
     producer = ck.Producer(settings)
     for batch in records:
+        while len(producer) > QUEUED_MAX:
+            producer.poll(0.01)
         for key, value, time_ms, _ in queue_yielding_rejected(producer, topic, batch, partition):
             # The local queue is full: wait for the broker, and keep the records' timestamps.
             while len(producer) > QUEUED_MAX:

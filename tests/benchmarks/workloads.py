@@ -1,7 +1,4 @@
-"""What is measured: each workload's input, its statements for Rollforward, and the result it must have.
-
-`peer` is the name under which the peers' programs know it. Adding one means a row here and a branch in each of them.
-"""
+"""What is measured on a backlog: each workload's input, its SQL statements or script, and the result it must have."""
 
 from __future__ import annotations
 
@@ -10,19 +7,19 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-import numpy as np
 import pandas as pd
-import pyarrow as pa
 
 import pipelines
 from ops.demo import expected as demo_expected
 from ops.demo import flights as demo_flights
-from statestore.columnar.murmur2 import partitions_of
-from tests.benchmarks import bids, orders
+from tests.benchmarks import bids, order_results, orders
+from tests.benchmarks.backlogs import Ends, Source
 from tests.benchmarks.bids import Draw
-from tests.benchmarks.outputs import Expected
-from tests.benchmarks.topics import CHUNK, in_batches, produce
+from tests.benchmarks.models import Expected
+from tests.benchmarks.order_results import RunningTotals
+from tests.benchmarks.topics import in_batches, produce
 
+SCRIPT_FOLDER = Path(__file__).parent / "scripts"
 SOURCE = """CREATE STREAM bids (auction BIGINT, price BIGINT, bidder BIGINT, dateTime BIGINT)
   WITH (kafka_topic = '{topic}', value_format = 'json');
 """
@@ -74,81 +71,67 @@ STATELESS = """CREATE STREAM high AS
   FROM bids WHERE price >= 5000 EMIT CHANGES;
 """
 FLIGHTS_MAX = 5_100_000
+# The topics of bids, with their default lengths.
+BIDS = {
+    "bids-10000": (Draw(auctions=10_000), 100_000_000),
+    "bids-100000": (Draw(auctions=100_000), 72_000_000),
+    "bids-500000": (Draw(auctions=500_000, cycle=4_000_000), 32_000_000),
+    "bids-by-pair": (Draw(auctions=500, bidders=1_000, key=("auction", "bidder"), cycle=4_000_000), 24_000_000),
+    "bids-by-bidder": (Draw(auctions=1_000, key=("bidder",)), 8_000_000),
+    "bids-by-day": (Draw(auctions=10_000, prices=2_000_000, key=("auction", "day"), step_ms=36), 24_000_000),
+}
 
 
 @dataclass(frozen=True)
 class Workload:
-    """One workload. `fill` produces so many records to a topic; `expected` gives each result's rows for as many.
+    """One workload. `expected` takes the committed offsets of each source, and gives the result of each table.
 
-    size: the number of records by default.
-    expected_up_to: the same, for the records before an offset in each partition. None if a peer repartitions, since a
-        run that is stopped early then has results in flight.
+    peer: the name under which the programs for Kafka Streams and Quix know a SQL workload.
+    script: a file that takes the broker, the source topics, the target of its `sink` and a checkpoint folder.
+    can_stop: False if a peer repartitions, since a run that is stopped early then has results in flight.
     """
 
     name: str
-    peer: str
     what: str
-    sql: str
+    sources: tuple[Source, ...]
     tables: tuple[str, ...]
-    fill: Callable[[str, str, int], None]
-    expected: Callable[[int], dict[str, Expected]]
-    size: int
-    expected_up_to: Callable[[int, list[int]], dict[str, Expected]] | None = None
-
-    def records(self, asked: int) -> int:
-        """The number of records that it uses when `asked` are requested."""
-        return asked
+    expected: Callable[..., dict[str, Expected]]
+    sql: str = ""
+    peer: str = ""
+    script: Path | None = None
+    sink: str = "kafka"
+    can_stop: bool = True
 
 
 def on_bids(
-    name: str,
-    what: str,
-    query: str,
-    table: str,
-    draw: Draw,
-    result: Callable[[pd.DataFrame], Expected],
-    *,
-    size: int,
-    key: tuple[str, ...] = ("auction",),
-    peer: str = "",
+    name: str, what: str, query: str, table: str, source: str, result: Callable[[Draw, Ends], Expected], peer: str = ""
 ) -> Workload:
-    """A workload over bids; `key` is what its source is keyed by."""
-
-    def fill(bootstrap: str, topic: str, records: int) -> None:
-        bids.fill(bootstrap, topic, draw.frame(records), list(key))
-
-    def up_to(records: int, ends: list[int]) -> dict[str, Expected]:
-        return {table: result(before(draw.frame(records), partial(bids.keys, key=list(key)), ends))}
-
-    def whole(records: int) -> dict[str, Expected]:
-        return {table: result(draw.frame(records))}
-
-    return Workload(name, peer or name, what, SOURCE + query, (table,), fill, whole, size, up_to)
+    """A SQL workload over one of `BIDS`."""
+    draw, size = BIDS[source]
+    sources = (draw.source(source, size),)
+    return Workload(
+        name, what, sources, (table,), lambda ends: {table: result(draw, ends)}, SOURCE + query, peer or name
+    )
 
 
-def on_orders(name: str, what: str, query: str, table: str, result: Callable[[pd.DataFrame], Expected]) -> Workload:
-    """A workload over orders, which are keyed by customer."""
-
-    def fill(bootstrap: str, topic: str, records: int) -> None:
-        frame = orders.frame(records)
-        produce(bootstrap, topic, (orders.records(frame[at : at + CHUNK]) for at in range(0, records, CHUNK)))
-
-    def up_to(records: int, ends: list[int]) -> dict[str, Expected]:
-        return {table: result(before(orders.frame(records), orders.keys, ends))}
-
-    def whole(records: int) -> dict[str, Expected]:
-        return {table: result(orders.frame(records))}
-
-    return Workload(name, name, what, ORDERS + query, (table,), fill, whole, 12_000_000, up_to)
+def on_orders(name: str, what: str, query: str, table: str, result: Callable[[Ends], Expected]) -> Workload:
+    """A SQL workload over orders."""
+    return Workload(name, what, (orders.ORDERS,), (table,), lambda ends: {table: result(ends)}, ORDERS + query, name)
 
 
-def before(frame: pd.DataFrame, keys: Callable[[pd.DataFrame], pa.Array], ends: list[int]) -> pd.DataFrame:
-    """The rows whose offset is below their partition's end."""
-    partitions = partitions_of(keys(frame), len(ends))
-    kept = np.zeros(len(frame), np.bool_)
-    for partition, end in enumerate(ends):
-        kept[np.flatnonzero(partitions == partition)[:end]] = True
-    return frame[kept]
+def of_script(
+    name: str, what: str, result: Callable[..., Expected], *sources: Source, file: str = "", sink: str = "kafka"
+) -> Workload:
+    """A workload that runs a file in `scripts/`, by default that of its name, and by default over orders."""
+    return Workload(
+        f"script-{name}",
+        what,
+        sources or (orders.ORDERS,),
+        ("results",),
+        lambda *ends: {"results": result(*ends)},
+        script=SCRIPT_FOLDER / f"{file or name}.py",
+        sink=sink,
+    )
 
 
 def flights_sample(records: int) -> tuple[pd.DataFrame, int]:
@@ -164,9 +147,9 @@ def fill_flights(bootstrap: str, topic: str, records: int) -> None:
     produce(bootstrap, topic, in_batches(record for _ in range(times) for record in once))
 
 
-def flights_expected(records: int) -> dict[str, Expected]:
+def flights_expected(ends: Ends) -> dict[str, Expected]:
     """The demo's two tables; what is counted or summed grows with the repetitions, the rest is the same."""
-    flights, times = flights_sample(records)
+    flights, times = flights_sample(sum(ends))
     counted = {"FLIGHTS", "DEPARTED", "LATE", "TOTAL_DISTANCE"}
     return {
         name: {
@@ -177,13 +160,10 @@ def flights_expected(records: int) -> dict[str, Expected]:
     }
 
 
-@dataclass(frozen=True)
-class Flights(Workload):
-    """The demo's pipeline over the year's flights, repeated up to five million records or cut to a part of the year."""
-
-    def records(self, asked: int) -> int:
-        year = len(demo_flights.load_flights())
-        return asked if asked < year else min(asked, FLIGHTS_MAX) // year * year
+def flights_fitted(asked: int) -> int:
+    """A part of the year's flights, or whole years up to five million records."""
+    year = len(demo_flights.load_flights())
+    return asked if asked < year else min(asked, FLIGHTS_MAX) // year * year
 
 
 def _flights_sql() -> str:
@@ -191,6 +171,26 @@ def _flights_sql() -> str:
     return text.replace("kafka_topic = 'flights'", "kafka_topic = '{topic}'")
 
 
+_WINDOWS = partial(RunningTotals, window_ms=600_000)
+SCRIPTS: dict[str, Workload] = {
+    workload.name: workload
+    for workload in (
+        of_script("window", "windowed count and sum, to Kafka", _WINDOWS),
+        of_script("deduplicate", "deduplication, to Parquet", order_results.first_deliveries, sink="parquet"),
+        of_script("join", "join of two streams, to Kafka", order_results.paid_orders, orders.ORDERS, orders.PAYMENTS),
+        of_script("stateless", "filter and string functions, to Kafka", order_results.script_labels),
+        of_script("jdbc", "count and sum per key, to PostgreSQL", RunningTotals, sink="jdbc"),
+        of_script("processor", "`transformWithState` with rows, to Kafka", RunningTotals),
+        of_script(
+            "malformed",
+            "`script-window` with 1% of the records malformed",
+            partial(_WINDOWS, is_malformed=True),
+            orders.MALFORMED,
+            file="window",
+        ),
+    )
+}
+# The SQL workloads.
 WORKLOADS: dict[str, Workload] = {
     workload.name: workload
     for workload in (
@@ -200,109 +200,99 @@ WORKLOADS: dict[str, Workload] = {
                 f"count, sum and maximum per key, {keys:,} keys",
                 KEY_TOTALS,
                 "totals",
-                Draw(auctions=keys),
+                f"bids-{keys}",
                 bids.key_totals,
-                size=size,
                 peer="key-totals",
             )
-            for keys, size in ((10_000, 30_000_000), (100_000, 30_000_000), (500_000, 16_000_000))
+            for keys in (10_000, 100_000, 500_000)
         ),
         on_bids(
             "last-per-key",
             "LATEST_BY_OFFSET per bidder and auction, 500,000 keys",
             LAST_PER_KEY,
             "last",
-            Draw(auctions=500, bidders=1_000),
+            "bids-by-pair",
             bids.last_per_key,
-            size=12_000_000,
-            key=("auction", "bidder"),
         ),
-        *(
-            on_bids(
-                name,
-                f"count, sum and maximum per key in {what}, 10,000 keys",
-                WINDOW_TOTALS.format(window=window),
-                "totals",
-                Draw(auctions=10_000),
-                partial(bids.window_totals, minutes=minutes, advance=advance),
-                size=size,
-            )
-            for name, what, window, minutes, advance, size in (
-                (
-                    "tumbling",
-                    "10-minute windows",
-                    "TUMBLING (SIZE 10 MINUTES, GRACE PERIOD 1 MINUTE)",
-                    10,
-                    10,
-                    20_000_000,
-                ),
-                (
-                    "hopping",
-                    "20-minute windows that start every 5 minutes",
-                    "HOPPING (SIZE 20 MINUTES, ADVANCE BY 5 MINUTES, GRACE PERIOD 1 MINUTE)",
-                    *(20, 5, 12_000_000),
-                ),
-            )
+        on_bids(
+            "tumbling",
+            "count, sum and maximum per key in 10-minute windows, 10,000 keys",
+            WINDOW_TOTALS.format(window="TUMBLING (SIZE 10 MINUTES, GRACE PERIOD 1 MINUTE)"),
+            "totals",
+            "bids-10000",
+            partial(bids.window_totals, minutes=10, advance=10),
         ),
-        on_orders("orders-double", "SUM of a DOUBLE, UCASE in WHERE", WEIGHTS, "weights", orders.weights),
-        on_orders("orders-decimal", "SUM of a DECIMAL, a STRUCT field in WHERE", AMOUNTS, "amounts", orders.amounts),
-        on_orders("orders-strings", "stateless, with string functions; half pass", LABELS, "labels", orders.labels),
+        on_bids(
+            "hopping",
+            "count, sum and maximum per key in 20-minute windows that start every 5 minutes, 10,000 keys",
+            WINDOW_TOTALS.format(window="HOPPING (SIZE 20 MINUTES, ADVANCE BY 5 MINUTES, GRACE PERIOD 1 MINUTE)"),
+            "totals",
+            "bids-10000",
+            partial(bids.window_totals, minutes=20, advance=5),
+        ),
+        on_orders("orders-double", "SUM of a DOUBLE, UCASE in WHERE", WEIGHTS, "weights", order_results.weights),
+        on_orders(
+            "orders-decimal", "SUM of a DECIMAL, a STRUCT field in WHERE", AMOUNTS, "amounts", order_results.amounts
+        ),
+        on_orders(
+            "orders-strings", "stateless, with string functions; half pass", LABELS, "labels", order_results.labels
+        ),
         replace(
             on_bids(
                 "table-totals",
                 "aggregation of a table: 100,000 rows in 1,000 groups",
                 "",
                 "standing",
-                Draw(auctions=1_000),
+                "bids-by-bidder",
                 bids.standing_bids,
-                size=4_000_000,
-                key=("bidder",),
             ),
             sql=TABLE_TOTALS,
-            expected_up_to=None,
+            can_stop=False,
         ),
         on_bids(
             "auction-day",
             "ten integer aggregates per auction and day, 100,000 keys",
             AUCTION_DAY,
             "days",
-            Draw(auctions=10_000, prices=2_000_000, days=10),
+            "bids-by-day",
             bids.auction_days,
-            size=24_000_000,
-            key=("auction", "day"),
         ),
         on_bids(
             "stateless",
             "filter and projection, half of the records pass",
             STATELESS,
             "high",
-            Draw(auctions=10_000),
+            "bids-10000",
             bids.high_bids,
-            size=16_000_000,
         ),
-        Flights(
-            "flights",
+        Workload(
             "flights",
             "the demo's two tables over real flights",
-            _flights_sql(),
+            (Source("flights", FLIGHTS_MAX, fill_flights, flights_fitted),),
             ("carrier_delays", "route_days"),
-            fill_flights,
             flights_expected,
-            FLIGHTS_MAX,
+            _flights_sql(),
+            "flights",
+            can_stop=False,
         ),
     )
 }
-# What `make bench` runs. The targets are over these.
-DEFAULT = (
-    "key-totals-10000",
-    "key-totals-100000",
-    "tumbling",
-    "hopping",
-    "last-per-key",
-    "orders-double",
-    "orders-decimal",
-    "orders-strings",
-    "table-totals",
-)
-# What the programs for Quix Streams and Spark implement.
+ALL = SCRIPTS | WORKLOADS
+BUILT_IN_SCRIPTS = tuple(f"script-{name}" for name in ("window", "deduplicate", "join", "stateless", "jdbc"))
+# The workloads that are compared with a peer. `make bench` runs them, and the targets are over them.
+GROUPS = {
+    "scripts": (*BUILT_IN_SCRIPTS, "script-processor"),
+    "sql": (
+        "key-totals-10000",
+        "key-totals-100000",
+        "tumbling",
+        "hopping",
+        "last-per-key",
+        "orders-double",
+        "orders-decimal",
+        "orders-strings",
+        "table-totals",
+    ),
+}
+# What the program for Quix Streams implements.
 OF_ALL_PEERS = ("key-totals", "last-per-key", "auction-day", "stateless", "flights")

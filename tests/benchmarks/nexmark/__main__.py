@@ -15,7 +15,6 @@ import json
 import math
 import signal
 import sys
-import tempfile
 import traceback
 from contextlib import ExitStack
 from dataclasses import replace
@@ -23,18 +22,15 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from infra.stack import Stack
-from ops.machine.environment import cache_folder, with_spark
-from pipelines.config.settings import Settings
 from tests.benchmarks import report
-from tests.benchmarks.__main__ import DOCS, shared_versions, tell
+from tests.benchmarks.__main__ import DOCS, shared_versions
 from tests.benchmarks.nexmark import tables
 from tests.benchmarks.nexmark.backlog import Backlog
 from tests.benchmarks.nexmark.flink import Flink
 from tests.benchmarks.nexmark.measure import QueryRun, measure
 from tests.benchmarks.nexmark.ours import Ours
 from tests.benchmarks.nexmark.queries import JOIN_STATE, JOIN_STATE_EVENTS, QUERIES, Query
-from tests.benchmarks.rounds import run_name
+from tests.benchmarks.rounds import open_broker, run_name, tell
 from tests.benchmarks.systems import Broker
 
 RESULTS = "benchmarks-nexmark.json"
@@ -52,14 +48,17 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument("--system", nargs="+", choices=systems, default=systems)
     parser.add_argument("--events", type=int, help="length of every backlog; default: each query's own")
     parser.add_argument(
-        "--run-seconds", type=float, default=50, help=f"after which a run is stopped, except {JOIN_STATE}"
+        "--run-seconds", type=float, default=60, help=f"after which a run is stopped, except {JOIN_STATE}"
     )
     parser.add_argument("--bootstrap", help="a running broker, which keeps the backlogs for later; default: a new one")
+    parser.add_argument("--data", type=Path, help="folder in which a new broker keeps the backlogs for later")
     parser.add_argument(
         "--docs", type=Path, default=DOCS, help=f"folder of {RESULTS}, and of benchmarks.md if it has one"
     )
     parser.add_argument("--logs", type=Path, help="folder that gets a copy of each run's log")
-    parser.add_argument("--load", action="store_true", help="measure nothing: load the backlogs into --bootstrap")
+    parser.add_argument(
+        "--load", action="store_true", help="measure nothing: load the backlogs into --bootstrap or --data"
+    )
     parser.add_argument("--tables", action="store_true", help="measure nothing: make the tables again")
     return parser
 
@@ -71,18 +70,11 @@ def main(arguments: list[str] | None = None) -> None:
     results: tables.Results = json.loads(path.read_text()) if path.exists() else {}
     failed: list[str] = []
     if not options.tables:
-        with ExitStack() as cleanup:
-            folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="rollforward-bench-")))
-            if not (bootstrap := options.bootstrap):
-                stack = Stack(folder / "stack")
-                cleanup.callback(stack.down, wipe=True)
-                bootstrap = stack.up(components=["kafka"]).bootstrap_servers
-            broker = Broker(with_spark(Settings(bootstrap_servers=bootstrap)), cache_folder(), None)
-            failed = run_all(options, broker, folder, results)
-    if results:
-        print(tables.text(results))
-        if page.exists():
-            tables.update(page, results)
+        with open_broker(options.data, options.bootstrap) as (broker, folder):
+            failed = run_all(options, replace(broker, logs=options.logs), folder, results)
+    print(tables.text(results))
+    if page.exists():
+        tables.update(page, results)
     if failed:
         sys.exit(f"failed: {', '.join(failed)}")
 
@@ -94,14 +86,14 @@ def run_all(options: argparse.Namespace, broker: Broker, folder: Path, results: 
         is_state = name == JOIN_STATE
         query = replace(QUERIES["q20"], events=JOIN_STATE_EVENTS) if is_state else QUERIES[name]
         backlog = backlog_of(options.events or query.events, query.topics)
-        backlog.load(broker.bootstrap, tell)
+        backlog.load(broker.bootstrap)
         for kind in (Ours,) if is_state else (Ours, Flink):
             if options.load or kind.name not in options.system:
                 continue
             runs = results.setdefault(name, {})
             interval_s = max(SHORTEST_INTERVAL_S, runs.get(Ours.name, {}).get("commit_interval_s", 0))
             cap_s = math.inf if is_state else options.run_seconds
-            found = run_one(kind, replace(broker, interval_s=interval_s), query, backlog, cap_s, folder, options.logs)
+            found = run_one(kind, replace(broker, interval_s=interval_s), query, backlog, cap_s, folder)
             tell(f"{name} {kind.name}: {found}")
             failed += [f"{name} on {kind.name}"] if "failed" in found else []
             runs[kind.name] = found | {"versions": {kind.name: kind.version(), **shared_versions()}}
@@ -111,26 +103,19 @@ def run_all(options: argparse.Namespace, broker: Broker, folder: Path, results: 
 
 
 def run_one(
-    kind: type[QueryRun], broker: Broker, query: Query, backlog: Backlog, cap_s: float, folder: Path, logs: Path | None
+    kind: type[QueryRun], broker: Broker, query: Query, backlog: Backlog, cap_s: float, folder: Path
 ) -> dict[str, Any]:
     """A run's metrics, or why it failed. A failure does not stop the other runs."""
-    name = run_name(query.name, kind.name, 0)
+    name = run_name(query.name, kind.name)
     try:
         with ExitStack() as cleanup:
             run = kind(broker, query, backlog, name, folder / name)
             cleanup.callback(run.remove)
-            if logs:
-                cleanup.callback(_keep_log, run, logs)
             cleanup.callback(run.close)
             return {metric: report.rounded(value) for metric, value in measure(run, cap_s).items()}
     except Exception as error:
         tell(traceback.format_exc())
         return {"failed": (str(error) or type(error).__name__).splitlines()[0]}
-
-
-def _keep_log(run: QueryRun, logs: Path) -> None:
-    logs.mkdir(parents=True, exist_ok=True)
-    (logs / f"{run.query.name}-{run.name}.log").write_bytes(run.log.read_bytes())
 
 
 if __name__ == "__main__":

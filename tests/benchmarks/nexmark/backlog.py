@@ -10,7 +10,7 @@ from dataclasses import replace
 import numpy as np
 
 from tests.benchmarks import topics
-from tests.benchmarks.rounds import Tell
+from tests.benchmarks.rounds import tell
 from tests.benchmarks.topics import PARTITIONS
 from tests.support.nexmark import events
 
@@ -29,7 +29,7 @@ class Backlog:
         self.topics = {name: f"nexmark-{_GENERATOR}-{count}-{name}-input" for name in read}
         self.records = sum(len(getattr(self.events, name)) for name in read)
 
-    def load(self, bootstrap: str, tell: Tell) -> None:
+    def load(self, bootstrap: str) -> None:
         """Fill the topics, unless an earlier run has."""
         for name, topic in self.topics.items():
             rows = getattr(self.events, name)

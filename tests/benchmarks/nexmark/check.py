@@ -9,9 +9,9 @@ import pandas as pd
 import pyarrow as pa
 
 from statestore.kafka.librdkafka import Consumer, Event
+from tests.benchmarks.models import WrongResult
 from tests.benchmarks.nexmark.backlog import Backlog, Offsets
 from tests.benchmarks.nexmark.queries import Query
-from tests.benchmarks.outputs import WrongResult
 from tests.support.nexmark import model
 from tests.support.nexmark.events import FIRST_MS
 from tests.support.transactions import await_ended

@@ -19,7 +19,7 @@ from tests.benchmarks.systems.base import Broker
 from tests.benchmarks.topics import PARTITIONS
 from tests.support.nexmark import sql
 from tests.support.nexmark.events import TOPICS
-from tests.support.pipeline import PipelineUnderTest, settings_for
+from tests.support.pipeline import PipelineUnderTest
 
 
 class Ours(QueryRun):
@@ -29,8 +29,7 @@ class Ours(QueryRun):
 
     def __init__(self, broker: Broker, query: Query, backlog: Backlog, run: str, folder: Path) -> None:
         super().__init__(broker, query, backlog, run, folder)
-        found = broker.found
-        settings = settings_for(folder, broker.bootstrap, java_home=found.java_home, class_archive=found.class_archive)
+        settings = broker.settings(run, folder)
         # The script declares all three sources, and a deploy checks that their topics exist.
         unread = {name: f"{run}-{name}" for name in TOPICS if name not in backlog.topics}
         topics.create(broker.bootstrap, *unread.values())

@@ -6,7 +6,7 @@ from pathlib import Path
 from statistics import geometric_mean
 from typing import Any
 
-from tests.benchmarks.document import table
+from tests.benchmarks.document import replace_between, table
 from tests.benchmarks.nexmark.queries import JOIN_STATE, QUERIES
 
 BEGIN = "<!-- nexmark: written by make bench-nexmark -->"
@@ -20,16 +20,14 @@ _MEAN_MIN, _LOWEST_MIN, _MEMORY_MAX_MB = 1.5, 0.7, 4096
 
 def update(page: Path, results: Results) -> None:
     """Replace the text between the markers. Raises ValueError if the page has none."""
-    before, begin, rest = page.read_text().partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not begin or not end:
-        raise ValueError(f"{page} needs the lines {BEGIN} and {END}")
-    page.write_text(f"{before}{begin}\n\n{text(results)}\n\n{end}{after}")
+    replace_between(page, BEGIN, END, text(results))
 
 
 def text(results: Results) -> str:
-    """Rates, the details of each run, targets, and when it was measured."""
-    return "\n\n".join([_rates(results), _runs(results), _targets(results), *_remarks(results)])
+    """Rates, the details of each run, targets, and when it was measured. Empty without results."""
+    if not results:
+        return ""
+    return "\n\n".join(["## Nexmark results", _rates(results), _runs(results), _targets(results), *_remarks(results)])
 
 
 def ratios(results: Results, metric: str) -> dict[str, float]:
@@ -54,8 +52,8 @@ def _mean(results: Results, metric: str) -> float | None:
 
 def _rates(results: Results) -> str:
     lines = []
-    for name, query in QUERIES.items():
-        cells = [f"{name}: {query.what}"]
+    for name in filter(results.__contains__, QUERIES):
+        cells = [f"{name}: {QUERIES[name].what}"]
         for metric in _RATES:
             rates = (_run(results, name, system).get(metric) for system in _SYSTEMS)
             cells += [_shown(rate and round(rate, -3)) for rate in rates]
@@ -77,7 +75,7 @@ def _runs(results: Results) -> str:
         "memory_mb": ("peak memory (MiB)", ",.0f"),
     }
     lines = []
-    for name in QUERIES:
+    for name in filter(results.__contains__, QUERIES):
         runs = [_run(results, name, system) for system in _SYSTEMS]
         pairs = (" / ".join(_shown(run.get(metric), form) for run in runs) for metric, (_, form) in details.items())
         lines.append([name, _shown(runs[0].get("backlog_records")), *pairs])
@@ -96,8 +94,9 @@ def _targets(results: Results) -> str:
         lines.append(line(f"lowest ratio, {when}", f"≥ {_LOWEST_MIN}", lowest, ".2f", (lowest or 0) >= _LOWEST_MIN))
     state = _run(results, JOIN_STATE, "rollforward")
     memory = state.get("memory_mb")
-    what = f"peak memory of q20 after {_shown(state.get('records'))} bids and auctions (MiB)"
-    lines.append(line(what, f"< {_MEMORY_MAX_MB:,}", memory, ",.0f", (memory or 0) < _MEMORY_MAX_MB))
+    if memory is not None:
+        what = f"peak memory of q20 after {_shown(state['records'])} bids and auctions (MiB)"
+        lines.append(line(what, f"< {_MEMORY_MAX_MB:,}", memory, ",.0f", memory < _MEMORY_MAX_MB))
     return table(["measurement", "target", "result", "met"], lines)
 
 

@@ -5,14 +5,15 @@ from tests.benchmarks.scenarios.base import Options, Scenario
 
 _OURS = ("rollforward",)
 _BOTH = ("rollforward", "kafka-streams")
+_SCRIPTS = ("rollforward-script", "spark")
 
 SCENARIOS: dict[str, Scenario] = {
     scenario.name: scenario
     for scenario in (
         Scenario(
             "latency",
-            "time from input to visible result, at half of the peak rate",
-            _BOTH,
+            "time from input to visible result",
+            (*_BOTH, *_SCRIPTS),
             latency.UNITS,
             latency.measure,
             interval_s=latency.INTERVAL_S,
@@ -30,12 +31,12 @@ SCENARIOS: dict[str, Scenario] = {
         Scenario(
             "restart",
             "time from kill -9 to new committed results",
-            (*_BOTH, "kafka-streams-transactional", "spark", "rollforward-script"),
+            (*_BOTH, *_SCRIPTS),
             restart.UNITS,
             restart.measure,
             keys=lambda options: options.state_keys,
         ),
-        Scenario("soak", "memory under steady input", _BOTH, soak.UNITS, soak.measure, slow=True),
+        Scenario("soak", "memory under steady input", ("rollforward-script",), soak.UNITS, soak.measure),
     )
 }
 

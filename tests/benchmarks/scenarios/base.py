@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import confluent_kafka as ck
@@ -13,36 +13,31 @@ import orjson
 import pandas as pd
 
 from tests.benchmarks import bids, topics
-from tests.benchmarks.rounds import Figures, Found, Tell, interleaved
+from tests.benchmarks.progress import POLL_S
+from tests.benchmarks.rounds import Figures, run_name
 from tests.benchmarks.systems import Broker, System
-from tests.benchmarks.workloads import WORKLOADS, Workload
+from tests.benchmarks.workloads import SCRIPT_FOLDER, WORKLOADS, Workload
 from tests.support.present import present
 
-TOTALS = WORKLOADS["key-totals-10000"]
+TOTALS = replace(WORKLOADS["key-totals-10000"], script=SCRIPT_FOLDER / "key_totals.py")
 TIMEOUT_S = 600.0
 
 
 @dataclass(frozen=True)
 class Options:
-    """The scenario's options. `peaks` has the records per second that each system reached with 10,000 keys."""
+    """The command-line options that scenarios use."""
 
-    rounds: int = 1
-    rate: int | None = None
-    seconds: int = 30
-    state_keys: int = 1_000_000
-    minutes: float = 30
-    peaks: Mapping[str, float] = field(default_factory=dict)
-
-    def peak_of(self, system: type[System]) -> float:
-        """The system's peak, or 40,000 records/s where it is not known."""
-        return self.peaks.get(system.name, 40_000.0)
+    rate: int | None
+    seconds: int
+    state_keys: int
+    minutes: float
 
 
 @dataclass(frozen=True)
 class Scenario:
-    """One kind of measurement. `measure` does one run of one system; `slow` scenarios run only when named.
+    """One kind of measurement. `measure` does one run of one system, and `systems` are measured by default.
 
-    `interval_s` is the commit interval of every system.
+    `interval_s` is the commit interval of Kafka Streams.
     """
 
     name: str
@@ -52,26 +47,21 @@ class Scenario:
     measure: Callable[[System, Options], Figures]
     keys: Callable[[Options], int] = lambda options: 10_000
     workload: Workload = TOTALS
-    slow: bool = False
     interval_s: float = 1.0
 
-    def run(self, broker: Broker, systems: list[type[System]], options: Options, folder: Path, tell: Tell) -> Found:
-        """Each system's results per round, or why there are none."""
-        broker = replace(broker, interval_s=self.interval_s)
-
-        def one(kind: type[System], run: str) -> Figures:
-            topic = f"source-{run}"
-            topics.create(broker.bootstrap, topic)
-            bids.fill(broker.bootstrap, topic, every_key_once(self.keys(options)), ["auction"])
-            system = kind(broker, self.workload, topic, run, folder / run)
-            try:
-                system.prepare()
-                return self.measure(system, options)
-            finally:
-                system.close()
-                system.remove()
-
-        return interleaved(self.name, systems, 1 if self.slow else options.rounds, one, tell)
+    def run(self, broker: Broker, kind: type[System], folder: Path, options: Options) -> Figures:
+        """Measure one run on a source topic of its own, and delete its topics and files."""
+        run = run_name(self.name, kind.name)
+        topic = f"source-{run}"
+        topics.create(broker.bootstrap, topic)
+        bids.fill(broker.bootstrap, topic, every_key_once(self.keys(options)), ["auction"])
+        system = kind(replace(broker, interval_s=self.interval_s), self.workload, [topic], run, folder / run)
+        try:
+            system.prepare()
+            return self.measure(system, options)
+        finally:
+            system.close()
+            system.remove()
 
 
 def every_key_once(keys: int) -> pd.DataFrame:
@@ -87,7 +77,7 @@ def await_(what: str, condition: Callable[[], bool], system: System, timeout_s: 
         system.require_alive()
         if time.monotonic() > deadline:
             raise TimeoutError(f"{system.name}: {what} did not happen in {timeout_s} s\n{system.tail()}")
-        time.sleep(0.05)
+        time.sleep(POLL_S)
 
 
 def await_committed(system: System, records: int) -> None:

@@ -23,7 +23,7 @@ from tests.benchmarks.systems.rollforward import Rollforward
 MARKS = 64
 TRICKLE_PER_S = 200
 STEADY_S = 10.0
-TIMEOUT_S = 1_800.0
+TIMEOUT_S = 300.0
 UNITS = {
     "state_keys": "keys",
     "driver_first_s": "s",

@@ -15,11 +15,8 @@ SYSTEMS: dict[str, type[System]] = {
         KafkaStreams,
         KafkaStreamsTransactional,
         QuixStreams,
-        *(
-            variant
-            for engine in (Spark, RollforwardScript)
-            for variant in (engine, engine.to_parquet(), engine.with_python_state(), engine.with_large_python_batches())
-        ),
+        RollforwardScript,
+        Spark,
     )
 }
 

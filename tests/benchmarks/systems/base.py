@@ -10,37 +10,45 @@ import shutil
 import signal
 import subprocess
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import ClassVar
 
-import pyarrow as pa
-
 from pipelines.config.settings import Settings
 from tests.benchmarks import cpu, outputs, topics
-from tests.benchmarks.outputs import Expected
+from tests.benchmarks.backlogs import Ends
+from tests.benchmarks.models import Expected, Parts, require_equal
 from tests.benchmarks.progress import Groups
 from tests.benchmarks.workloads import Workload
+from tests.support.pipeline import settings_for
+from tests.support.transactions import await_ended
 
 
 @dataclass(frozen=True)
 class Broker:
     """What all runs share: the broker, Java (`found`) and the benchmark's settings.
 
-    `batch` limits a batch's records in systems that have such a limit; None is their default. `interval_s` is the
-    commit interval; None is our default, and one second for the peers.
+    `interval_s` is the commit interval of Kafka Streams, Quix and Flink. `changed` has the Rollforward settings that
+    differ from their defaults. `logs` is a folder that gets a copy of each run's log.
     """
 
     found: Settings
     cache: Path
-    batch: int | None
-    interval_s: float | None = None
+    interval_s: float = 1.0
+    changed: Mapping[str, object] = field(default_factory=dict)
+    logs: Path | None = None
 
     @property
     def bootstrap(self) -> str:
         """Its address."""
         return self.found.bootstrap_servers
+
+    def settings(self, run: str, folder: Path) -> Settings:
+        """Rollforward's settings for one run."""
+        java = {"java_home": self.found.java_home, "class_archive": self.found.class_archive}
+        return settings_for(folder, self.bootstrap, service=run, **java, **self.changed)
 
 
 class NotPossible(Exception):
@@ -93,6 +101,9 @@ class Run:
 
     def remove(self) -> None:
         """Delete what the run has left: its folder, and every topic with its name in it."""
+        if self.broker.logs and self.process is not None:
+            self.broker.logs.mkdir(parents=True, exist_ok=True)
+            shutil.copy(self.log, self.broker.logs / f"{self.run}.log")
         topics.delete_all_of(self.broker.bootstrap, self.run)
         shutil.rmtree(self.folder)
 
@@ -113,15 +124,15 @@ class Run:
 class System(Run, ABC):
     """One run of a system. `most` limits the number of records that a slow system is given."""
 
-    guarantee: ClassVar[str] = "exactly-once"
     most: ClassVar[int | None] = None
-    # Whether `stop` leaves results that match the committed offsets.
-    stops_cleanly: ClassVar[bool] = False
+    # Whether `stop` leaves results that the committed offsets account for.
+    can_stop: ClassVar[bool] = False
 
-    def __init__(self, broker: Broker, workload: Workload, topic: str, run: str, folder: Path) -> None:
+    def __init__(self, broker: Broker, workload: Workload, sources: Sequence[str], run: str, folder: Path) -> None:
         super().__init__(broker, run, folder)
         self.workload = workload
-        self.topic = topic
+        self.sources = sources
+        self.topic = sources[0]
 
     @classmethod
     @abstractmethod
@@ -176,23 +187,26 @@ class System(Run, ABC):
         """A result's key as the model has it."""
         return key.decode()
 
-    def require_correct(self, expected: dict[str, Expected]) -> None:
-        """Raises `WrongResult` unless every result equals the model's."""
-        for table, rows in expected.items():
-            topic = self.output_topics()[table]
-            found: Expected = (
-                outputs.stream(self.broker.bootstrap, topic)
-                if isinstance(rows, pa.Table)
-                else outputs.table(self.broker.bootstrap, topic, self.key_text)
-            )
-            outputs.require_equal(f"{self.name} {table}", rows, found)
+    def output(self, table: str) -> Parts:
+        """All rows that it has written to a table."""
+        return outputs.json_rows(self.broker.bootstrap, self.output_topics()[table])
 
-    def stop(self) -> list[int]:
-        """SIGTERM the system and wait for its exit. Returns its committed offsets."""
+    def require_correct(self, expected: Mapping[str, Expected]) -> None:
+        """Raises `WrongResult` unless every result equals the model's."""
+        for table, model in expected.items():
+            if isinstance(model, dict):
+                bootstrap, topic = self.broker.bootstrap, self.output_topics()[table]
+                await_ended(bootstrap, topic, partitions=topics.partition_count(bootstrap, topic))
+                require_equal(f"{self.name} {table}", model, outputs.table(bootstrap, topic, self.key_text))
+            else:
+                model.require(f"{self.name} {table}", self.output(table))
+
+    def stop(self) -> list[Ends]:
+        """SIGTERM the system and wait for its exit. Returns its committed offsets in each source."""
         assert self.process is not None
         self.process.terminate()
         self.process.wait(300)
-        return self._groups.offsets()
+        return [self._groups.offsets()]
 
     def close(self) -> None:
         """End it."""
@@ -207,7 +221,7 @@ class System(Run, ABC):
     @property
     def interval_ms(self) -> int:
         """The time between a peer's commits."""
-        return round(1000 * (self.broker.interval_s or 1.0))
+        return round(1000 * self.broker.interval_s)
 
     def spawn(self, command: list[str], environment: dict[str, str] | None = None) -> None:
         super().spawn(command, {"COMMIT_INTERVAL_MS": str(self.interval_ms), **(environment or {})})

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.benchmarks.systems.base import System
+from tests.benchmarks.systems.base import NotPossible, System
 from tests.support.java import programs
 
 HEAP = "2g"
@@ -14,7 +14,7 @@ class KafkaStreams(System):
     """Two threads with static membership, and twice our heap: one gigabyte can run out at ten million keys."""
 
     name = "kafka-streams"
-    stops_cleanly = True
+    can_stop = True
     transactional_stores = False
 
     @classmethod
@@ -22,6 +22,8 @@ class KafkaStreams(System):
         return programs.kafka_version()
 
     def prepare(self) -> None:
+        if not self.workload.peer:
+            raise NotPossible("not implemented for this workload")
         self._command = programs.command("KafkaStreamsPeer", f"-Xmx{HEAP}", cache=self.broker.cache)
         self.create_outputs()
 

@@ -15,15 +15,15 @@ from pipelines.metastore.deploy import deployed_queries
 from pipelines.sql import SqlError
 from statestore.server.client import StoreClient
 from tests.benchmarks.systems.base import NotPossible, System
-from tests.support.pipeline import PipelineUnderTest, settings_for
+from tests.support.pipeline import PipelineUnderTest
 from tests.support.present import present
 
 
 class Rollforward(System):
-    """Exactly-once, with default settings unless the run names a batch size or a commit interval."""
+    """Exactly-once, with default settings unless the command changes them."""
 
     name = "rollforward"
-    stops_cleanly = True
+    can_stop = True
 
     @classmethod
     def version(cls) -> str:
@@ -32,18 +32,12 @@ class Rollforward(System):
     @cached_property
     def pipeline(self) -> PipelineUnderTest:
         """The deployed pipeline."""
-        found = self.broker.found
-        settings = settings_for(
-            self.folder,
-            self.broker.bootstrap,
-            java_home=found.java_home,
-            class_archive=found.class_archive,
-            **({"batch_interval_s": self.broker.interval_s} if self.broker.interval_s else {}),
-            **({"max_records_per_batch": self.broker.batch} if self.broker.batch else {}),
-        )
+        settings = self.broker.settings(self.run, self.folder)
         return PipelineUnderTest(settings, self.run, self.workload.sql.format(topic=self.topic))
 
     def prepare(self) -> None:
+        if not self.workload.sql:
+            raise NotPossible("not implemented for this workload")
         try:
             assert self.pipeline
         except SqlError as error:

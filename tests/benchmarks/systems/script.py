@@ -1,70 +1,77 @@
-"""The script of the peer `spark`, unchanged, deployed on Rollforward."""
+"""A workload's PySpark script, unchanged, deployed on Rollforward."""
 
+from __future__ import annotations
+
+from contextlib import closing
 from functools import cached_property
-from importlib.metadata import version
 
 from ops.scripts.deploy import deploy_script
-from pipelines.config import names
-from pipelines.metastore.registry import Registry
+from pipelines.engine.clock import is_unfinished
+from pipelines.metastore.deploy import DeployedQuery, deployed_queries, source_positions
+from pipelines.metastore.registry import BatchRow, Registry
 from pipelines.scripts.definition import ROLLFORWARD, Request
+from statestore.kafka.reader import Reader
+from statestore.log.batch_log import BatchesLog
+from tests.benchmarks.backlogs import Ends
 from tests.benchmarks.systems.base import NotPossible
-from tests.benchmarks.systems.spark import PROGRAM, Spark
-from tests.support.pipeline import PipelineUnderTest, settings_for
+from tests.benchmarks.systems.rollforward import Rollforward
+from tests.benchmarks.systems.spark import ScriptSystem
+from tests.benchmarks.topics import PARTITIONS
+from tests.support.pipeline import PipelineUnderTest
 
 
-class RollforwardScript(Spark):
-    """It gets the same arguments, and so the same trigger and the same limit on a batch."""
+class RollforwardScript(ScriptSystem, Rollforward):
+    """Deploying precedes the clock. The driver then runs the script from the top, as Spark does."""
 
     name = "rollforward-script"
-    guarantee = "exactly-once"
-
-    @classmethod
-    def version(cls):
-        return version("rollforward")
+    # The newest batch that completed a trigger, and the id of the newest batch that is known not to.
+    _completed: BatchRow | None = None
+    _examined = 0
 
     @cached_property
-    def _settings(self):
-        found = self.broker.found
-        return settings_for(
-            self.folder, self.broker.bootstrap, java_home=found.java_home, class_archive=found.class_archive
-        )
+    def pipeline(self) -> PipelineUnderTest:
+        """The deployed script."""
+        script, arguments, needed = self.prepare_script()
+        settings = self.broker.settings(self.run, self.folder)
+        variables = {"PYSPARK_SUBMIT_ARGS": f"--jars {','.join(map(str, needed))}"} if needed else {}
+        request = Request(self.run, script, tuple(arguments), variables=variables, directory=self.folder)
+        with closing(Registry(settings.metastore)) as registry:
+            (query,) = deploy_script(request, settings, registry).script.queries
+        if query.engine != ROLLFORWARD:
+            raise NotPossible(f"it would run on Spark, because {query.reason}")
+        return PipelineUnderTest(settings, self.run, None)
 
-    def prepare(self):
-        super().prepare()
-        variables = {"CONNECTOR_JARS": self._connector, "COMMIT_INTERVAL_MS": str(self.interval_ms)}
-        request = Request(self.run, PROGRAM, tuple(self.arguments()), variables=variables)
-        registry = Registry(self._settings.metastore)
-        try:
-            queries = deploy_script(request, self._settings, registry).script.queries
-        finally:
-            registry.close()
-        for query in queries:
-            if query.engine != ROLLFORWARD:
-                raise NotPossible(f"it would run on Spark, because {query.reason}")
-        self._queries = [query.name for query in queries]
-        self.pipeline = PipelineUnderTest(self._settings, self.run, None)
+    def prepare(self) -> None:
+        assert self._logs
 
-    def start(self):
-        self.process = self.pipeline.start()
+    def key_text(self, key: bytes) -> str:
+        return key.decode()
 
-    @property
-    def log(self):
-        return self.pipeline.log
+    def offsets(self) -> dict[str, Ends]:
+        self._find_completed()
+        if self._completed is None:
+            return {}
+        positions = source_positions(self._stages[0].stage, self._completed.offsets)
+        return {topic: [ends.get(partition, 0) for partition in range(PARTITIONS)] for topic, ends in positions}
 
-    def groups(self):
-        return [names.group(self.run, query) for query in self._queries]
+    def _find_completed(self) -> None:
+        """Look for a newer batch that ended a trigger. The results of a split trigger may wait for its last batch."""
+        rows = self.pipeline.registry.batches(after=self._examined, pipeline=self.run, limit=1_000_000)
+        for row in reversed(rows):
+            records = [log.done_record(row.batch) for log in self._logs]
+            if None in records:
+                # The record's transaction is not visible yet.
+                return
+            if not any(done and is_unfinished(done.progress) for done in records):
+                self._completed = row
+                break
+        self._examined = rows[-1].id if rows else self._examined
 
-    def committed(self):
-        """A batch is reported when its last stage has finished it, which for Parquet is after the source's commit."""
-        newest = self.pipeline.registry.newest_batches(self.run)
-        done = [sum(end for _, end in batch.offsets.values()) for batch in newest]
-        return min(done) if len(done) == len(self._queries) else 0
+    @cached_property
+    def _stages(self) -> list[DeployedQuery]:
+        return list(deployed_queries(self.pipeline.registry.pipeline(self.run)))
 
-    def kill(self):
-        if self.process is not None and self.process.poll() is None:
-            self.pipeline.kill_driver()
-
-    def close(self):
-        super().close()
-        if "pipeline" in self.__dict__:
-            self.pipeline.close()
+    @cached_property
+    def _logs(self) -> list[BatchesLog]:
+        reader = Reader(self.pipeline.settings.kafka_config())
+        return [BatchesLog(reader, each.batches_topic, tasks=each.stage.tasks) for each in self._stages]

@@ -1,102 +1,119 @@
-"""Spark's own state in RocksDB, with its Kafka sink: at-least-once, since the sink has no transactions."""
+"""A workload's PySpark script on stock Spark, and what every run of a script needs."""
 
 from __future__ import annotations
 
 import json
 import os
+import shlex
 import sys
+from abc import abstractmethod
 from importlib.metadata import version
 from pathlib import Path
-from typing import ClassVar
 
-import pyarrow.parquet as pq
-
-from infra.jars import resolve
+from infra import jars, packages
 from infra.java import find_java
 from tests.benchmarks import outputs
-from tests.benchmarks.outputs import Expected
+from tests.benchmarks.backlogs import Ends
+from tests.benchmarks.models import Parts
 from tests.benchmarks.systems.base import NotPossible, System
-from tests.benchmarks.workloads import OF_ALL_PEERS
+from tests.benchmarks.topics import PARTITIONS
+from tests.support.databases import POSTGRES_DRIVER, Postgres
 
-PROGRAM = Path(__file__).parents[1] / "peers" / "spark_app.py"
+HEAP = "2g"
 
 
-class Spark(System):
-    """Aggregations inside the JVM, on the same Spark as ours."""
+class ScriptSystem(System):
+    """A system that runs a workload's script. Only the input of completed triggers counts as committed."""
+
+    can_stop = True
+    _database: Postgres | None = None
+
+    @abstractmethod
+    def offsets(self) -> dict[str, Ends]:
+        """The end offsets of the newest completed trigger, by source topic. Empty before the first."""
+
+    def prepare_script(self) -> tuple[Path, list[str], list[Path]]:
+        """Create the script's target. Returns the script, its arguments and the jars that its sink needs."""
+        if self.workload.script is None:
+            raise NotPossible("not implemented for this workload")
+        needed = []
+        if self.workload.sink == "jdbc":
+            needed = packages.resolve([POSTGRES_DRIVER], find_java(self.broker.cache), cache=self.broker.cache)
+            self._database = Postgres()
+            target = f"{self._database.jdbc['url']}?user=postgres&reWriteBatchedInserts=true"
+        elif self.workload.sink == "parquet":
+            target = str(self.folder / "files")
+        else:
+            self.create_outputs()
+            (target,) = self.output_topics().values()
+        arguments = [self.broker.bootstrap, *self.sources, target, str(self.folder / "checkpoint")]
+        return self.workload.script, arguments, needed
+
+    def output_topics(self) -> dict[str, str]:
+        return System.output_topics(self)
+
+    def output(self, table: str) -> Parts:
+        if self._database is not None:
+            return outputs.database_rows(self._database.url, table)
+        return outputs.parquet_rows(self.folder / "files") if self.workload.sink == "parquet" else super().output(table)
+
+    def committed(self) -> int:
+        return sum(map(sum, self.offsets().values()))
+
+    def partition_interval_s(self) -> None:
+        return None
+
+    def stop(self) -> list[Ends]:
+        """Kill the system. Its output may then also have rows of the trigger that was running."""
+        offsets = self.offsets()
+        self.kill()
+        return [offsets[topic] for topic in self.sources]
+
+    def close(self) -> None:
+        super().close()
+        if self._database is not None:
+            self._database.close()
+
+
+class Spark(ScriptSystem):
+    """The same version of Spark as Rollforward's, in local mode. Its jars are resolved before the clock starts."""
 
     name = "spark"
-    guarantee = "at-least-once"
-    most = 3_000_000
-    kind: ClassVar[str] = "aggregation"
-    # The share of the batch limit that Spark gets. It always fills its limit, so this keeps batches at a second or two.
-    batch_share: ClassVar[float] = 0.125
-
-    @classmethod
-    def with_python_state(cls) -> type[Spark]:
-        """State in Python: `transformWithState`, where on Spark every access is a message to the JVM."""
-        fields = {"name": f"{cls.name}-python-state", "kind": "python", "most": 120_000, "batch_share": 0.01}
-        return type("PythonState", (cls,), fields)
-
-    @classmethod
-    def with_large_python_batches(cls) -> type[Spark]:
-        """The same with batches of 300,000 records, which touch nearly all of 100,000 keys."""
-        fields = {"name": f"{cls.name}-python-large", "kind": "python", "most": 1_200_000, "batch_share": 0.075}
-        return type("LargePythonState", (cls,), fields)
-
-    @classmethod
-    def to_parquet(cls) -> type[Spark]:
-        """Updated rows are appended to Parquet by `foreachBatch`, since the file sink has no update mode."""
-        return type("ToParquet", (cls,), {"name": f"{cls.name}-parquet", "kind": "parquet"})
 
     @classmethod
     def version(cls) -> str:
         return version("pyspark")
 
     def prepare(self) -> None:
-        if self.kind == "python" and self.workload.peer != "key-totals":
-            raise NotPossible("implemented only for the key-totals workloads")
-        if self.workload.peer not in OF_ALL_PEERS or (self.kind, self.workload.peer) == ("parquet", "stateless"):
-            raise NotPossible("not implemented for this workload")
-        jars = resolve("connector", find_java(self.broker.cache), cache=self.broker.cache)
-        self._connector = os.pathsep.join(map(str, jars))
-        self.create_outputs()
+        script, arguments, needed = self.prepare_script()
+        self._command = [sys.executable, str(script), *arguments]
+        self._jars = [*jars.resolve("connector", find_java(self.broker.cache), cache=self.broker.cache), *needed]
 
     def start(self) -> None:
+        (temporary := self.folder / "tmp").mkdir(exist_ok=True)
+        options = [
+            *("--master", "local[2]", "--driver-memory", HEAP),
+            *("--driver-class-path", os.pathsep.join(map(str, self._jars))),
+            *("--driver-java-options", f"-Djava.io.tmpdir={temporary}"),
+            *("--conf", "spark.ui.enabled=false", "--conf", "spark.log.level=ERROR"),
+        ]
         environment = {
-            "CONNECTOR_JARS": self._connector,
+            "PYSPARK_SUBMIT_ARGS": shlex.join([*options, "pyspark-shell"]),
             "PYSPARK_PYTHON": sys.executable,
             "JAVA_HOME": str(self.broker.found.java_home),
             "SPARK_LOCAL_IP": "127.0.0.1",
         }
-        self.spawn([sys.executable, str(PROGRAM), *self.arguments()], environment)
+        self.spawn(self._command, environment)
 
-    def arguments(self) -> list[str]:
-        """The script's arguments."""
-        batch = max(1, int((self.broker.batch or 4_000_000) * self.batch_share))
-        return [
-            self.workload.peer,
-            self.broker.bootstrap,
-            self.run,
-            self.topic,
-            str(self.folder),
-            str(batch),
-            self.kind,
-        ]
-
-    def require_correct(self, expected: dict[str, Expected]) -> None:
-        if self.kind != "parquet":
-            super().require_correct(expected)
-            return
-        for table, rows in expected.items():
-            written = pq.read_table(self.folder / "files" / table).sort_by("batch").drop_columns("batch").to_pylist()
-            outputs.require_equal(f"{self.name} {table}", rows, {row.pop("key"): row for row in written})
-
-    def committed(self) -> int:
-        return min(self._committed(self.folder / "checkpoint" / table) for table in self.workload.tables)
-
-    def _committed(self, checkpoint: Path) -> int:
+    def offsets(self) -> dict[str, Ends]:
+        checkpoint = self.folder / "checkpoint"
         done = [int(path.name) for path in (checkpoint / "commits").glob("[0-9]*") if path.name.isdigit()]
         if not done:
-            return 0
-        offsets = (checkpoint / "offsets" / str(max(done))).read_text().splitlines()[-1]
-        return sum(json.loads(offsets)[self.topic].values())
+            return {}
+        # The version and the batch's metadata precede one line for each source.
+        sources = (checkpoint / "offsets" / str(max(done))).read_text().splitlines()[2:]
+        return {
+            topic: [ends[str(partition)] for partition in range(PARTITIONS)]
+            for line in sources
+            for topic, ends in json.loads(line).items()
+        }

@@ -12,9 +12,10 @@ import pyarrow as pa
 import pytest
 
 from statestore.columnar.murmur2 import partitions_of
-from tests.benchmarks import outputs, topics
+from statestore.config import KafkaConfig
+from statestore.kafka.reader import Reader
+from tests.benchmarks import topics
 from tests.benchmarks.paced import Paced, Supply
-from tests.support.present import present
 from tests.support.waiting import await_
 
 pytestmark = pytest.mark.full
@@ -61,8 +62,9 @@ def expected(sent: pd.DataFrame) -> dict[int, list[tuple[int, int]]]:
 def found(kafka: str, topic: str) -> dict[int, list[tuple[int, int]]]:
     """Like `expected`, but read from the topic. Also checks that key and value name the same auction."""
     records = defaultdict(list)
-    for message in outputs.messages(kafka, topic):
-        auction = int(present(message.key()))
-        assert auction == orjson.loads(present(message.value()))["auction"]
-        records[present(message.partition())].append((auction, message.timestamp()[1]))
+    for partition in range(topics.PARTITIONS):
+        for chunk in Reader(KafkaConfig(kafka)).read(topic, partition, start=0):
+            for record in chunk:
+                assert int(record.key) == orjson.loads(record.value)["auction"]
+                records[partition].append((int(record.key), record.timestamp_ms))
     return dict(records)

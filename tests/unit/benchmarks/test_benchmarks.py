@@ -2,32 +2,27 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
-import pyarrow as pa
 import pytest
 
+from tests.benchmarks import __main__ as command
 from tests.benchmarks import document, report
-from tests.benchmarks.__main__ import main
 from tests.benchmarks.cpu import CpuMeter
-from tests.benchmarks.outputs import WrongResult, require_equal
+from tests.benchmarks.models import WrongResult
 from tests.benchmarks.progress import watch
-from tests.benchmarks.rounds import failures, interleaved
 from tests.benchmarks.scenarios.latency import latencies_ms
 from tests.benchmarks.scenarios.soak import growth
-from tests.benchmarks.systems import SYSTEMS, System
+from tests.benchmarks.systems import Broker
 from tests.benchmarks.workloads import WORKLOADS
 
 RECORDS = 20_000
-RUN = f"--workload key-totals-10000 --system rollforward kafka-streams --records {RECORDS} --batch 4000 --rounds 1"
 
 
 @pytest.fixture
@@ -38,43 +33,24 @@ def docs(tmp_path: Path) -> Path:
 
 
 @pytest.mark.full
-def test_ours_and_kafka_streams_give_right_results_and_metrics(docs: Path) -> None:
-    main([*RUN.split(), "--docs", str(docs)])
+@pytest.mark.parametrize(
+    ("workload", "systems"),
+    [("key-totals-10000", ("rollforward", "kafka-streams")), ("script-window", ("rollforward-script", "spark"))],
+)
+def test_ours_and_the_peer_give_right_results_and_metrics(docs: Path, workload: str, systems: tuple[str, str]) -> None:
+    arguments = f"--workload {workload} --records {RECORDS} --docs {docs}"
+    command.main(arguments.split())
     rows = report.read(docs / "benchmarks.json")
     assert all(row["value"] is not None for row in rows), rows
-    for system in ("rollforward", "kafka-streams"):
+    for system in systems:
         mine = {row["metric"]: row for row in rows if row["system"] == system}
-        assert RECORDS > mine["whole_run_records_per_s"]["value"] > 0
-        assert mine["first_commit_s"]["ratio_ours_to_this"] > 0
-        assert f"make bench BENCH='{RUN} --docs {docs}'" == mine["first_commit_s"]["command"]
+        assert RECORDS == mine["first_minute_records"]["value"] > mine["whole_run_records_per_s"]["value"] > 0
+        assert f"make bench BENCH='{arguments}'" == mine["first_commit_s"]["command"]
         assert {system, "kafka", "cores"} <= set(mine["first_commit_s"]["versions"])
     text = (docs / "benchmarks.md").read_text()
     assert text.startswith("prose\n\n")
     assert text.endswith("\n\nmore prose\n")
-    assert "| kafka-streams | exactly-once |" in text
-
-
-def test_a_wrong_missing_or_extra_row_is_refused() -> None:
-    right = {"1": {"N": 2}, "2": {"N": 1}}
-    require_equal("t", right, dict(right))
-    for wrong in ({"1": {"N": 2}}, {**right, "3": {"N": 1}}, {**right, "2": {"N": 2}}):
-        with pytest.raises(WrongResult):
-            require_equal("t", right, wrong)
-
-
-def test_a_doubled_record_of_a_stream_is_refused() -> None:
-    right = pa.table({"A": [1, 2]})
-    require_equal("s", right, pa.table({"A": [2, 1]}))
-    with pytest.raises(WrongResult, match="3 records instead of 2"):
-        require_equal("s", right, pa.table({"A": [1, 1, 2]}))
-
-
-def test_a_wrong_column_or_value_of_a_stream_is_refused() -> None:
-    right = pa.table({"A": [1, 2]})
-    wrong_values = ([1, 3], [1, None], ["1", "2"], [1.0, 2.0])
-    for wrong in (*(pa.table({"A": values}) for values in wrong_values), pa.table({"B": [1, 2]}), pa.table({})):
-        with pytest.raises(WrongResult):
-            require_equal("s", right, wrong)
+    assert f"| `{workload}` | {systems[1]} | 1 |" in text
 
 
 BUSY = """
@@ -134,40 +110,73 @@ def test_growth_is_measured_on_the_minima_after_the_first_third() -> None:
     assert pytest.approx(0.0, abs=1e-6) == growth(flat)["growth_mb_per_hour"]
 
 
-def test_a_failure_ends_a_systems_rounds_and_no_others() -> None:
-    runs: list[str] = []
+@pytest.fixture
+def measured(docs, monkeypatch):
+    """Runs the command's rounds with the given rates in place of runs. Returns the runs and the failures."""
 
-    def one(kind: type[System], run: str) -> dict[str, float]:
-        runs.append(kind.name)
-        if kind.name == "spark":
-            raise WrongResult("1 of 2 keys are wrong")
-        return {"records_per_s": float(len(runs))}
+    def run(arguments, *rates):
+        runs, left = [], iter(rates)
 
-    found = interleaved("w", [SYSTEMS["spark"], SYSTEMS["rollforward"]], 2, one, lambda line: None)
-    assert ["spark", "rollforward", "rollforward"] == runs
-    assert ["spark failed: 1 of 2 keys are wrong"] == failures(found)
-    assert [{"records_per_s": 2.0}, {"records_per_s": 3.0}] == found["rollforward"]
+        def run_one(name, system, *_):
+            runs.append(f"{name} {system}")
+            if isinstance(rate := next(left), Exception):
+                raise rate
+            return {"records_per_s": rate, "whole_run_records_per_s": rate / 2}, {}
 
+        monkeypatch.setattr(command, "run_one", run_one)
+        options = command.parser().parse_args([*arguments.split(), "--docs", str(docs)])
+        return runs, command.measure(options, Broker(None, docs, changed=dict(options.set)), docs, "make bench")
 
-def test_the_order_of_systems_reverses_each_round() -> None:
-    runs: list[str] = []
-
-    def one(kind: type[System], run: str) -> dict[str, float]:
-        runs.append(kind.name)
-        return {"records_per_s": 1.0}
-
-    interleaved("w", [SYSTEMS["spark"], SYSTEMS["rollforward"]], 3, one, lambda line: None)
-    assert ["spark", "rollforward", "rollforward", "spark", "spark", "rollforward"] == runs
+    return run
 
 
-def test_rows_hold_the_median_and_our_ratio_to_it() -> None:
-    found = {"rollforward": [{"records_per_s": v} for v in (90.0, 300.0, 200.0)], "spark": [{"records_per_s": 50.0}]}
-    versions = {"rollforward": {"v": "1"}, "spark": {"v": "2"}}
-    ours, spark = report.rows_of("w", found, units={"records_per_s": "records/s"}, command="c", versions=versions)
-    assert (200.0, 1.0, [90.0, 300.0, 200.0]) == (ours["value"], ours["ratio_ours_to_this"], ours["rounds"])
-    assert (50.0, 4.0, "records/s", {"v": "2"}) == (
-        *(spark[name] for name in ("value", "ratio_ours_to_this", "unit", "versions")),
+def saved_rates(docs):
+    rows = report.read(docs / "benchmarks.json")
+    return {row["system"]: (row["value"], row["rounds"]) for row in rows if row["metric"] == "records_per_s"}
+
+
+def test_every_workload_runs_once_before_the_next_round_reverses_the_systems(measured):
+    runs, _ = measured("--workload script-window script-malformed --rounds 2", *[1.0] * 6)
+    ours, spark, malformed = (
+        "script-window rollforward-script",
+        "script-window spark",
+        "script-malformed rollforward-script",
     )
+    assert [ours, spark, malformed, spark, ours, malformed] == runs
+
+
+def test_a_failure_ends_a_systems_rounds_and_no_others(measured, docs):
+    runs, failed = measured("--workload script-window --rounds 2", 1.0, WrongResult("a row is wrong"), 3.0)
+    assert 3 == len(runs)
+    assert ["script-window spark: round 1 failed: a row is wrong"] == failed
+    assert {"rollforward-script": (2.0, [1.0, 3.0])} == saved_rates(docs)
+    assert "`script-window` on spark: `round 1 failed: a row is wrong`" in document.update(docs)
+
+
+def test_resuming_adds_the_missing_rounds_and_a_new_start_replaces_only_its_own(measured, docs):
+    measured("--workload script-window", 90.0, 50.0)
+    measured("--workload script-window --rounds 3 --resume", 40.0, 300.0, 200.0, 45.0)
+    spark = {"spark": (45.0, [50.0, 40.0, 45.0])}
+    assert {"rollforward-script": (200.0, [90.0, 300.0, 200.0]), **spark} == saved_rates(docs)
+    measured("--workload script-window --system rollforward-script", 7.0)
+    measured("--workload script-window --system rollforward-script --set tasks=8", 5.0)
+    assert {"rollforward-script": (7.0, [7.0]), "rollforward-script tasks=8": (5.0, [5.0]), **spark} == saved_rates(
+        docs
+    )
+
+
+def test_the_page_opens_with_the_scripts_and_has_only_what_was_measured(measured, docs):
+    assert "" == document.update(docs)
+    measured("--workload tumbling script-window", 100.0, 100.0, 400.0, 100.0)
+    text = document.update(docs)
+    assert text.startswith("## The same script on Spark and here")
+    assert "| 200 | 50 | **4.00** | 400 | 100 | **4.00** | – | – | – |" in text
+    assert "geometric mean (1 of 5 workloads) | ≥ 3 | 4 | incomplete | 1 |" in text
+    assert "lowest (1 of 9 workloads) | ≥ 2 | 1 | **no** | 1 |" in text
+    assert "latency" not in text
+    chart = (docs / "images" / "bench-throughput.svg").read_bytes()
+    document.update(docs)
+    assert chart == (docs / "images" / "bench-throughput.svg").read_bytes()
 
 
 def test_the_commit_is_marked_as_changed_for_code_but_not_for_docs(tmp_path: Path) -> None:
@@ -175,43 +184,13 @@ def test_the_commit_is_marked_as_changed_for_code_but_not_for_docs(tmp_path: Pat
         (tmp_path / name).mkdir()
         (tmp_path / name / "file").write_text("old")
     git = ["git", "-C", str(tmp_path), "-c", "user.name=a", "-c", "user.email=a@example.org"]
-    for command in ("init", "add .", "commit --no-gpg-sign --message first"):
-        subprocess.run([*git, *command.split()], check=True)
+    for step in ("init", "add .", "commit --no-gpg-sign --message first"):
+        subprocess.run([*git, *step.split()], check=True)
     clean = report.commit_of(tmp_path / "tests")["commit"]
     (tmp_path / "docs" / "file").write_text("new")
     assert {"commit": clean} == report.commit_of(tmp_path / "tests")
     (tmp_path / "pipelines" / "file").write_text("new")
     assert {"commit": f"{clean}+changes"} == report.commit_of(tmp_path / "tests")
-
-
-def test_a_new_run_replaces_only_what_it_has_measured() -> None:
-    old = [{"workload": w, "system": s, "value": 1} for w in ("a", "b") for s in ("x", "y")]
-    new = [{"workload": "a", "system": "x", "value": 2}]
-    assert {("a", "x", 2), ("a", "y", 1), ("b", "x", 1), ("b", "y", 1)} == {
-        (row["workload"], row["system"], row["value"]) for row in report.merged(old, new)
-    }
-
-
-def test_plots_are_the_same_bytes_for_the_same_results(docs: Path) -> None:
-    rows = list(some_rows())
-    (docs / "benchmarks.json").write_text(json.dumps(rows))
-    document.update(docs)
-    first = {file.name: file.read_bytes() for file in (docs / "images").iterdir()}
-    document.update(docs)
-    assert first == {file.name: file.read_bytes() for file in (docs / "images").iterdir()}
-    assert 2 == len(first)
-
-
-def some_rows() -> Iterator[report.Row]:
-    """Rows as a run writes them."""
-    units = {"records_per_s": "records/s", "cpu_us_per_record": "µs"}
-    for workload in WORKLOADS:
-        found = {
-            system: [{"records_per_s": 1000.0 + number, "whole_run_records_per_s": 800.0, "cpu_us_per_record": 5.0}]
-            for number, system in enumerate(SYSTEMS)
-        }
-        versions = {system: {"date": "2026-01-01", "cores": "2"} for system in SYSTEMS}
-        yield from report.rows_of(workload, found, units=units, command="make bench", versions=versions)
 
 
 def test_the_model_of_every_workload_counts_every_record_once() -> None:
@@ -220,6 +199,6 @@ def test_the_model_of_every_workload_counts_every_record_once() -> None:
         ("auction-day", "days", "BIDS"),
         ("flights", "carrier_delays", "FLIGHTS"),
     ):
-        rows = WORKLOADS[name].expected(1_000)[table]
+        rows = WORKLOADS[name].expected([250] * 4)[table]
         assert isinstance(rows, dict)
         assert 1_000 == np.sum([row[column] for row in rows.values()]), name

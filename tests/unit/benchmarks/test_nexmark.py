@@ -5,13 +5,13 @@ import json
 import pandas as pd
 import pytest
 
+from tests.benchmarks.models import WrongResult
 from tests.benchmarks.nexmark import tables
 from tests.benchmarks.nexmark.__main__ import RESULTS, main
 from tests.benchmarks.nexmark.backlog import Backlog
 from tests.benchmarks.nexmark.check import require_correct
 from tests.benchmarks.nexmark.measure import Commit, rates
 from tests.benchmarks.nexmark.queries import QUERIES
-from tests.benchmarks.outputs import WrongResult
 from tests.support.nexmark import model
 
 VERSIONS = {"cores": "2", "date": "2026-01-01"}

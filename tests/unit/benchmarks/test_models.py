@@ -1,0 +1,96 @@
+"""The benchmark's models agree with plain computations on the produced JSON, and reject a single wrong row."""
+
+import json
+from collections import Counter, defaultdict
+from datetime import UTC, datetime
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from statestore.columnar.murmur2 import partitions_of
+from tests.benchmarks import bids, order_results, orders
+from tests.benchmarks.backlogs import is_read, rows_reached, times_read
+from tests.benchmarks.models import Stream, WrongResult, require_equal
+from tests.benchmarks.order_results import RunningTotals
+
+ENDS = [1_500, 1_700, 1_600, 1_550]
+
+
+def parsed(records_of, ends):
+    values = records_of(np.flatnonzero(is_read(ends, rows_reached(ends))))["value"].to_pylist()
+    return [json.loads(value) for value in values if value.endswith(b"}") and b'"p' in value[-24:]]
+
+
+def check(model, rows):
+    model.require("output", [[pa.Table.from_pylist(rows)]])
+
+
+def assert_only_these_rows_pass(model, rows, column):
+    check(model, rows)
+    for wrong in (rows[:-1], [*rows, rows[0]], [*rows[:-1], {**rows[-1], column: rows[-1][column] + 0.01}]):
+        with pytest.raises(WrongResult):
+            check(model, wrong)
+
+
+def test_a_wrong_missing_or_extra_key_is_rejected():
+    right = {"1": {"N": 2}, "2": {"N": 1}}
+    require_equal("t", right, dict(right))
+    for wrong in ({"1": {"N": 2}}, {**right, "3": {"N": 1}}, {**right, "2": {"N": 2}}):
+        with pytest.raises(WrongResult):
+            require_equal("t", right, wrong)
+
+
+def test_a_stream_may_have_a_tail_but_no_other_type_or_column():
+    model = Stream(lambda found: found["n"].to_numpy(), lambda n: pa.table({"n": n, "a": n}), np.ones(1), np.ones(2))
+    check(model, [{"n": 0, "a": 0}])
+    check(model, [{"n": 1, "a": 1}, {"n": 0, "a": 0}])
+    wrong_rows = ({"n": 0, "a": "0"}, {"n": 0, "a": 0.0}, {"n": 0}, {"n": 0, "a": 0, "b": 0}, {"n": 2, "a": 2})
+    for wrong in wrong_rows:
+        with pytest.raises(WrongResult):
+            check(model, [wrong])
+
+
+def test_an_order_is_in_the_partition_of_its_key_and_some_are_repeated():
+    rows = np.arange(orders.CYCLE, orders.CYCLE + 10_000)
+    records = orders.records(rows)
+    assert (partitions_of(records["key"], 4) == rows % 4).all()
+    assert 100 < len(rows) - len(records["value"].unique()) < 300
+
+
+@pytest.mark.parametrize("is_malformed", [False, True])
+def test_running_totals_are_those_of_each_customers_first_orders(is_malformed):
+    totals, updates = defaultdict(lambda: (0, 0)), []
+    for order in parsed(orders.malformed_records if is_malformed else orders.records, ENDS):
+        start = datetime.fromtimestamp(order["placed"] // 600_000 * 600, UTC)
+        count, cents = totals[start, order["customer"]]
+        count, cents = totals[start, order["customer"]] = count + 1, cents + round(order["amount"] * 100)
+        updates.append({"start": start, "customer": order["customer"], "orders": count, "revenue": cents / 100})
+    assert_only_these_rows_pass(RunningTotals(ENDS, 600_000, is_malformed), updates, "revenue")
+
+
+def test_the_join_has_a_row_for_each_delivery_of_an_order_that_is_paid_in_time():
+    ends, deliveries, rows = [9_000] * 4, defaultdict(list), []
+    for order in parsed(orders.records, ends):
+        deliveries[order["id"]].append(order)
+    for payment in parsed(orders.payment_records, ends):
+        for order in deliveries[payment["order_id"]]:
+            if payment["paid"] - order["placed"] <= 30_000:
+                row = {"key": order["id"], **order, **payment}
+                rows.append(
+                    {name: row[name] for name in ("key", "payment", "id", "customer", "amount", "provider", "fee")}
+                )
+    assert_only_these_rows_pass(order_results.paid_orders(ends, ends), rows, "fee")
+
+
+def test_totals_of_bids_count_each_cycle_that_was_read():
+    draw, ends = bids.Draw(auctions=1_000, cycle=4_000), [100_100, 2_500, 999, 0]
+    read = draw.read(ends)
+    assert sum(ends) == len(read) == times_read(ends, draw.cycle).sum()
+    totals = read.groupby("auction")["price"].agg(N="size", TOTAL="sum", TOP="max")
+    assert bids.rows(totals) == bids.key_totals(draw, ends)
+    starts = read["dateTime"] // 300_000 * 300_000
+    counts = Counter(
+        f"{key}:{at - back}" for key, at in zip(read["auction"], starts, strict=True) for back in (0, 300_000)
+    )
+    assert counts == {key: row["N"] for key, row in bids.window_totals(draw, ends, minutes=10, advance=5).items()}
