@@ -41,11 +41,15 @@ _sharing_spark: set[Path] = set()
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the modules that use the `spark` fixture first and one after the other."""
+    """Run the modules that use the `spark` fixture first and one after the other.
+
+    The end-to-end test of `make test` comes next. It takes a minute, for which the other process would be idle if it
+    ran last.
+    """
     for item in items:
         if isinstance(item, pytest.Function) and "spark" in item.fixturenames and not hasattr(item.module, "spark"):
             _sharing_spark.add(item.path)
-    items.sort(key=lambda item: item.path not in _sharing_spark)
+    items.sort(key=lambda item: (item.path not in _sharing_spark, item.path.name != "test_end_to_end.py"))
 
 
 def pytest_configure() -> None:

@@ -16,6 +16,7 @@ import psutil
 import pytest
 from dagster._core.loader import LoadingContextForTest
 
+from ops.dagster.reconcile import reconcile
 from ops.machine.environment import settings_now
 from pipelines.metastore.embedded import metastore
 from pipelines.metastore.registry import RUNNING, STOPPED, Registry
@@ -161,3 +162,10 @@ def shown_check(instance, asset, name):
     if record is None or not asyncio.run(record.targets_latest_materialization(LoadingContextForTest(instance))):
         return None
     return record.evaluation
+
+
+def tick(instance: dg.DagsterInstance, cursor: str | None = None) -> dg.SensorResult:
+    """Evaluate the reconcile sensor once."""
+    result = reconcile(dg.build_sensor_context(instance=instance, cursor=cursor))
+    assert isinstance(result, dg.SensorResult)
+    return result

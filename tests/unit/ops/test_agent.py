@@ -19,9 +19,8 @@ from ops.mailbox.tables import DELETE, END, LAUNCH, AgentRow, Mailbox
 from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow
 from statestore.errors import FormatUnsupported, InvalidInput, Unavailable, Unrecoverable
 from tests.integration.ops.test_dagster_jobs import failure, run
-from tests.support.ops.dagster_world import instance, living_driver, world
+from tests.support.ops.dagster_world import instance, living_driver, tick, world
 from tests.support.waiting import await_
-from tests.unit.ops.test_dagster_reconcile import tick
 
 __all__ = ["instance", "living_driver", "world"]
 

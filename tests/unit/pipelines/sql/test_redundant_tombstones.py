@@ -11,8 +11,8 @@ from pipelines.metastore.results import plans_to_deploy
 from pipelines.plan.replacement import by_query
 from pipelines.plan.stage import stage_of
 from pipelines.sql import parse_pipeline
+from tests.support.flow_world import World
 from tests.support.flows import SOURCES, FlowRun
-from tests.unit.pipelines.sql.test_flows import World
 
 RANKED = "(SELECT *, ROW_NUMBER() OVER (PARTITION BY k ORDER BY v DESC) AS place FROM s)"
 

@@ -2,9 +2,9 @@
 
 import pytest
 
+from tests.support.flow_world import World
 from tests.support.flows import SOURCES, FlowRun, message
 from tests.support.replacing import replace_sql
-from tests.unit.pipelines.sql.test_flows import World
 
 JOINED = "CREATE TABLE r AS SELECT a.id, x FROM a JOIN b ON a.id = b.id {};"
 

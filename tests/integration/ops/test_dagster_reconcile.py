@@ -24,21 +24,14 @@ from ops.dagster.incidents import (
     decide,
 )
 from ops.dagster.jobs import recover_pipeline
-from ops.dagster.reconcile import reconcile
 from ops.dagster.runs import PIPELINE_TAG, WORKER_TAG
 from ops.drivers.control import PipelineStatus
 from pipelines.metastore.command import put
 from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow
 from pipelines.metastore.validate import PIPELINE
-from tests.support.ops.dagster_world import World, instance, living_driver, world
+from tests.support.ops.dagster_world import World, instance, living_driver, tick, world
 
 __all__ = ["instance", "living_driver", "world"]
-
-
-def tick(instance: dg.DagsterInstance, cursor: str | None = None) -> dg.SensorResult:
-    result = reconcile(dg.build_sensor_context(instance=instance, cursor=cursor))
-    assert isinstance(result, dg.SensorResult)
-    return result
 
 
 def long_ago(cursor: str | None) -> str:

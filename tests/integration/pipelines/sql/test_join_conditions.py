@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from pipelines.sql import parse_pipeline
+from tests.support.flow_world import END, WITHIN, World
 from tests.support.flows import SOURCES, FlowRun, message
-from tests.unit.pipelines.sql.test_flows import END, WITHIN, World
 
 KEEPS = {"INNER": (False, False), "LEFT": (True, False), "RIGHT": (False, True), "FULL": (True, True)}
 # The same condition in Arrow and in Spark.
