@@ -116,7 +116,7 @@ def test_a_store_server_trims_its_memory_periodically(tmp_path: Path, monkeypatc
 
 MAPPED = """
 import ctypes
-from statestore import allocator
+from statestore.runtime import allocator
 
 allocator.trim_periodically()
 libc = ctypes.CDLL(None)

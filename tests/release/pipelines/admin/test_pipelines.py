@@ -206,7 +206,7 @@ def test_a_query_with_several_tasks_is_read_cloned_and_rewound(written: Written,
 
 def test_a_table_aggregation_is_cloned_with_its_rows_contributions(kafka: str, unique: str, tmp_path: Path) -> None:
     # As an earlier release deployed it, with one stage. Its clone has one too.
-    with patch("pipelines.metastore.validate.in_stages", lambda plans, *_: list(plans)):
+    with patch("pipelines.metastore.results.in_stages", lambda plans, *_: list(plans)):
         written = Written(kafka, unique, tmp_path / "home", TABLE_SQL)
     row_of, order = PREFIX + b"row", StreamProgress(7, 0)
     group = next(key for key in (b"g%d" % n for n in range(9)) if task_of(key, 2) == 1)
