@@ -36,6 +36,8 @@ class StageTasks:
         """The longest expected commit time of the batch's tasks, divided by what the transaction timeout allows."""
         loads = (
             self._servers.commit_load(f"{self._name}-{each.task}", batch=planned.batch, attempt=each.attempt)
+            if each.load is None
+            else each.load
             for each in staged.results
         )
         return max(loads, default=0.0)

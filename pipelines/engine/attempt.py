@@ -7,7 +7,7 @@ failure upstream from the end of its input, so only the driver commits.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -99,8 +99,7 @@ class ServerAttempts:
 
     @contextmanager
     def open(self, task: int, attempt: int, part: int, parts: int) -> Iterator[Attempt]:
-        with ExitStack() as connected:
-            client = connected.enter_context(self.state_access.client(task))
+        with self.state_access.client(task) as client:
             yield _ServerAttempt(self, client, task, attempt, (part, parts))
 
 
@@ -181,7 +180,9 @@ class _ServerAttempt:
         if not staged.get("is_staged"):
             return None
         reach("worker.staged")
-        return TaskResult(self._task, self._attempt, staged["changed"], staged["late"], staged["dead"])
+        return TaskResult(
+            self._task, self._attempt, staged["changed"], staged["late"], staged["dead"], staged.get("load")
+        )
 
 
 def _runs(offsets: list[int]) -> Iterator[list[int]]:

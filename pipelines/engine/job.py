@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True)
@@ -10,7 +10,7 @@ class TaskResult:
     """Counts of the writes that one attempt at a batch has buffered in one task, which the driver may commit.
 
     `rows` counts the buffered rows other than dead letters, and `dead` the dead letters. `dropped` counts each late
-    record once for every window that it missed.
+    record once for every window that it missed. `load` is the store server's `commit_load`, if that is known.
     """
 
     task: int
@@ -18,6 +18,7 @@ class TaskResult:
     rows: int
     dropped: int
     dead: int = 0
+    load: float | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)

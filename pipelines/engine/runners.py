@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from importlib import import_module
 from itertools import chain
@@ -32,6 +32,9 @@ from statestore.log.batch_log import PoisonRecord
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
+# Runs the tasks of batches in the driver. A thread is started only when none is idle, and is then kept: in new threads a
+# small batch takes almost twice the CPU time.
+_STAGING = ThreadPoolExecutor(max_workers=2**16, thread_name_prefix="staging")
 # By stage kind, the "module:function" that builds its `Program`. Scripts are not listed: they build their own programs.
 _KINDS: dict[str, str] = {
     SQL_QUERY: "pipelines.engine.sql.program:sql_program",
@@ -160,9 +163,10 @@ class ProgramRunner:
                 raise NeedsSpark(f"batch exceeds the in-driver limit of {max_bytes} bytes")
 
         tasks = form.local.tasks(batch, attempts, attempt, count)
-        with ThreadPoolExecutor(max_workers=len(tasks)) as staging:
-            staged = [staging.submit(at, attempts.state_access.sockets[task], work) for task, work in tasks.items()]
-            results = tuple(result for each in staged for result in each.result())
+        staged = [_STAGING.submit(at, attempts.state_access.sockets[task], work) for task, work in tasks.items()]
+        # Even after a failure: no task of this attempt may still be writing when the next one starts.
+        wait(staged)
+        results = tuple(result for each in staged for result in each.result())
         records, bad, values, read_bytes = totals
         return StagedBatch(records, bad, results, values, read_bytes, by_spark=False)
 

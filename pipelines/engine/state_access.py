@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from pipelines.engine.record_size import ANY, ResultLimit
 from statestore.server.client import ReadStream, StoreClient
+from statestore.server.client_pool import ClientPool
+
+_CLIENTS = ClientPool()
 
 
 @dataclass(frozen=True)
@@ -28,9 +32,9 @@ class StateAccess:
     pipeline: str = ""
     states: ResultLimit = ANY
 
-    def client(self, task: int) -> StoreClient:
-        """Connect to the store server that holds this task's state."""
-        return StoreClient(self.sockets[task], pipeline=self.pipeline)
+    def client(self, task: int) -> AbstractContextManager[StoreClient]:
+        """Borrow a connection to the store server that holds this task's state."""
+        return _CLIENTS.borrow(self.sockets[task], self.pipeline)
 
     def task_name(self, task: int) -> str:
         """Return the task's id: the query's name, a hyphen and the task number."""

@@ -321,10 +321,10 @@ class Task:
         with self._lock:
             self._unfinished.remove(staged)
 
-    def close_stage(self, staged: StagedAttempt) -> None:
+    def close_stage(self, staged: StagedAttempt) -> float:
         """Put the fully received writes of an attempt at a batch into the store, uncommitted.
 
-        They replace the writes of any earlier attempt.
+        They replace the writes of any earlier attempt. Returns their `commit_load`.
         """
         with self._lock:
             self._require_token(staged.token, "store version changed during staging")
@@ -338,6 +338,7 @@ class Task:
                 self._written = self._running.write(staged, (staged.order or self.order).stream_time_ms, self.digest)
             self._staged = staged
             reach("stage.closed")
+            return self._commit_time.load(staged)
 
     def commit_load(self, *, batch: int, attempt: int) -> float:
         """The expected time to commit a batch's buffered writes, divided by what the Kafka transaction timeout allows.

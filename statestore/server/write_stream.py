@@ -44,11 +44,12 @@ def stage_part(task: Task, command: dict[str, Any], chunks: Iterator[Any]) -> di
     if part < parts - 1:
         reach("stage.part-closed")
         return {"rows": staged.rows}
-    task.close_stage(staged)
+    load = task.close_stage(staged)
     counts = {
         "changed": staged.changed_rows,
         "dead": staged.dead.rows,
         "late": (staged.order or StreamProgress()).dropped,
+        "load": load,
     }
     return {"rows": staged.rows, "is_staged": not staged.is_empty, **counts}
 
