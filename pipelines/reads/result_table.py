@@ -7,8 +7,9 @@ the topic is known to lie between two batches.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -137,6 +138,18 @@ def newest_records(blocks: Iterable[Records], source: Source) -> Iterator[Record
     yield from newest.records()
 
 
+class _ReaderUntil(Reader):
+    """Reads the partitions of one topic as if they ended at the offsets `ends`."""
+
+    def __init__(self, admin: Admin, ends: Mapping[int, int]) -> None:
+        super().__init__(admin.config, admin)
+        self._ends = ends
+
+    def begins_and_ends(self, topic: str, partitions: Sequence[int]) -> dict[int, tuple[int, int]]:
+        found = super().begins_and_ends(topic, partitions)
+        return {number: (begin, min(end, self._ends[number])) for number, (begin, end) in found.items()}
+
+
 class TableRead:
     """A consistent snapshot of a SQL table, read from its result topic.
 
@@ -167,15 +180,25 @@ class TableRead:
         self._ends = ends
 
     def _between_batches(self, timeout_s: float) -> tuple[int, dict[int, int]]:
-        """Wait until no batch is partly committed. Returns the last finished batch and the topic's end offsets."""
-        stage, topic, count = self._table.writer.stage, self._table.source.topic, len(self._ends)
-        log = BatchesLog(Reader(self._kafka), self._table.writer.batches_topic, tasks=stage.tasks)
+        """Wait until no batch is partly committed. Returns the last finished batch and the topic's end offsets.
+
+        Reading the batch log may take longer than the pause between two batches. So its end offsets are noted just
+        before and after the topic's, and it is read up to those.
+        """
+        writer, topic, count = self._table.writer, self._table.source.topic, len(self._ends)
+        tasks = writer.stage.tasks
+        log_ends = partial(self._admin.ends, writer.batches_topic, partitions=tasks + 1)
+        current = BatchesLog(Reader(self._kafka, self._admin), writer.batches_topic, tasks=tasks)
         deadline = time.monotonic() + timeout_s
         while True:
-            done = log.driver_log().done
+            before = log_ends()
             ends = self._admin.ends(topic, partitions=count)
             if ends == self._admin.stable_ends(topic, partitions=count):
-                positions = (log.position(task) for task in range(stage.tasks))
+                noted = _ReaderUntil(self._admin, log_ends() | {tasks: before[tasks]})
+                log = BatchesLog(noted, writer.batches_topic, tasks=tasks)
+                done = log.driver_log().done
+                # Compaction may since have replaced a task's commit record by a newer one.
+                positions = (log.position(task) or current.position(task) for task in range(tasks))
                 if all(position is None or position.batch <= done for position in positions):
                     return done, ends
             if time.monotonic() > deadline:
