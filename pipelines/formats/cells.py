@@ -112,9 +112,22 @@ class Cells:
         layout = self.tree.layout
         numbers = self.tree.nodes[ROOT].children if layout.wrapped else [ROOT]
         return [
-            self._column(number, kind, count) if layout.uses(column) else pa.nulls(count, kind)
+            self.column(number, kind, count) if layout.uses(column) else pa.nulls(count, kind)
             for column, number, kind in zip(layout.columns, numbers, self.tree.types, strict=True)
         ]
+
+    def slice_of(self, number: int, size: int) -> tuple[Ints, Bytes]:
+        """The scanned values of one column or nested field, and their states."""
+        base = self.table[number, scanner.BASE]
+        return self.values[base : base + size], self.states[base : base + size]
+
+    def rows_of(self, number: int, records: int) -> Ints:
+        """For each scanned value of the column or nested field `number`, the index of the record it is in."""
+        within = self.tree.nodes[number].within
+        if not within:
+            return np.arange(records)
+        rows = self.rows_of(within, records)
+        return np.repeat(rows, self.slice_of(within, len(rows))[0])
 
     def special(self, kind: pa.DataType, cells: Ints, valid: pa.Buffer | None) -> pa.Array:
         """Build a column of doubles, bytes or long decimals. Each format encodes those differently, and overrides this."""
@@ -127,12 +140,13 @@ class Cells:
         scanner.copy_texts(self.data, cells, ends, text)
         return pa.Array.from_buffers(kind, len(cells), [valid, pa.py_buffer(ends), pa.py_buffer(text)])
 
-    def _column(self, number: int, kind: pa.DataType, count: int) -> pa.Array:
-        node, base = self.tree.nodes[number], self.table[number, scanner.BASE]
-        values, present = self.values[base : base + count], self.states[base : base + count] == scanner.PRESENT
+    def column(self, number: int, kind: pa.DataType, count: int) -> pa.Array:
+        """Build the first `count` values of the column or nested field `number`."""
+        node, (values, states) = self.tree.nodes[number], self.slice_of(number, count)
+        present = states >= scanner.PRESENT
         valid = None if present.all() else pa.py_buffer(np.packbits(present, bitorder="little"))
         if pa.types.is_struct(kind):
-            fields = [self._column(child, each.type, count) for child, each in zip(node.children, kind, strict=True)]
+            fields = [self.column(child, each.type, count) for child, each in zip(node.children, kind, strict=True)]
             return pa.Array.from_buffers(kind, count, [valid], children=fields)
         if pa.types.is_nested(kind):
             return self._collections(node, kind, values, valid)
@@ -155,8 +169,8 @@ class Cells:
         total = int(ends[-1])
         if pa.types.is_map(kind):
             fields = [kind.key_field, kind.item_field]
-            parts = [self._column(child, each.type, total) for child, each in zip(node.children, fields, strict=True)]
+            parts = [self.column(child, each.type, total) for child, each in zip(node.children, fields, strict=True)]
             items = pa.StructArray.from_arrays(parts, fields=fields)
         else:
-            items = self._column(node.children[0], kind.value_type, total)
+            items = self.column(node.children[0], kind.value_type, total)
         return pa.Array.from_buffers(kind, len(sizes), [valid, pa.py_buffer(ends)], children=[items])

@@ -7,6 +7,7 @@ from decimal import Context
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 
 from pipelines.formats.avro import scanner
@@ -63,6 +64,11 @@ class BlockReader:
 
     def read(self, raws: pa.BinaryArray) -> Block:
         """Decode a block of Avro records. Returns the columns, and the positions of records to decode one by one."""
+        cells, undecided = self.scan(raws)
+        return cells.columns(len(raws)), np.flatnonzero(undecided)
+
+    def scan(self, raws: pa.BinaryArray) -> tuple[AvroCells, npt.NDArray[np.bool_]]:
+        """Scan a block of Avro records. Returns the values found, and a mask of the records to decode one by one."""
         data, ends = bytes_of(raws)
         # Cells point into the data, so enum symbols and defaults are appended to it.
         sizes = np.array([len(symbol) for symbol in self._symbols], np.int64)
@@ -77,7 +83,7 @@ class BlockReader:
 
         # A damaged record can open one element more than it has bytes for.
         found = self._tree.filled(len(raws), len(data) + len(raws), scan)
-        return _AvroCells(self._tree, data, *found).columns(len(raws)), np.flatnonzero(undecided)
+        return AvroCells(self._tree, data, *found), undecided
 
     def _emit(self, operation: int, node: int = 0, first: int = 0, second: int = 0, third: int = 0) -> list[int]:
         self._steps.append([operation, node, first, second, third])
@@ -228,7 +234,9 @@ class BlockReader:
             self._emit(scanner.UNSURE)
 
 
-class _AvroCells(Cells):
+class AvroCells(Cells):
+    """The values scanned from Avro records."""
+
     def special(self, kind: pa.DataType, cells: Ints, valid: pa.Buffer | None) -> pa.Array:
         if pa.types.is_binary(kind):
             return self.texts(cells, valid, kind)

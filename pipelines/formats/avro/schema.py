@@ -19,17 +19,17 @@ from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import AVRO, Schema
 
 # Logical types get this prefix, so that fastavro leaves times as integers and rounds no decimal.
-_OURS = "rollforward-"
+OURS = "rollforward-"
 # The SQL type of each logical type of time, and its ticks per millisecond.
 TIMES = {
-    f"{_OURS}{name}-{unit}": (type_, ticks)
+    f"{OURS}{name}-{unit}": (type_, ticks)
     for name, type_ in (("timestamp", t.TIMESTAMP), ("local-timestamp", t.TIMESTAMP), ("time", t.TIME))
     for unit, ticks in (("millis", 1), ("micros", 1_000), ("nanos", 1_000_000))
-} | {f"{_OURS}date": (t.DATE, 1)}
-DECIMAL = f"{_OURS}decimal"
+} | {f"{OURS}date": (t.DATE, 1)}
+DECIMAL = f"{OURS}decimal"
 # The attribute that holds a field's default. It is renamed because fastavro rejects a schema with an invalid `default`.
-DEFAULT = f"{_OURS}default"
-RAW = f"{_OURS}raw"
+DEFAULT = f"{OURS}default"
+RAW = f"{OURS}raw"
 _WRITTEN = {
     "bigint": "long",
     "timestamp": {"type": "long", "logicalType": "timestamp-millis"},
@@ -101,7 +101,7 @@ def _prepared(schema: Any) -> Any:
     found = {name: _prepared(part) if name in nested else part for name, part in schema.items()}
     if "default" in found:
         found[DEFAULT] = found.pop("default")
-    return found | ({"logicalType": f"{_OURS}{found['logicalType']}"} if "logicalType" in found else {})
+    return found | ({"logicalType": f"{OURS}{found['logicalType']}"} if "logicalType" in found else {})
 
 
 def schema_of(root: SqlType, name: str = "", *, raw: bool = False) -> Schema:

@@ -33,6 +33,7 @@ _KINDS = {
     "bytes": scanner.BASE64,
 }
 _VERSION1_KINDS = _KINDS | {"timestamp": scanner.INTEGER, "string": scanner.TEXT}
+_BITS = {"tinyint": 7, "smallint": 15, "bigint": 63, "timestamp": 63}
 # Limits on names that only Python can match to a column: per scan, per struct, and scans per block.
 _UNKNOWN_MAX, _LEARNED_MAX, _SCANS_MAX = 1024, 256, 3
 
@@ -43,14 +44,16 @@ class BlockReader:
     What it learns about field names and list sizes changes its speed, never its results.
     """
 
+    ignores_case = True
+
     def __init__(self, layout: Layout, root: SqlType) -> None:
         self._tree = Tree(layout, root)
         # For each struct node: the node of each field by its bytes in a record, 0 for an undeclared field.
         self._fields = [
             {
-                _folded(json.dumps(spelling, ensure_ascii=False)[1:-1].encode()): child
+                self._folded(json.dumps(spelling, ensure_ascii=False)[1:-1].encode()): child
                 for name, child in zip(node.type.names, node.children, strict=False)
-                for spelling in usual_spellings(name)
+                for spelling in (usual_spellings(name) if self.ignores_case else [name])
             }
             for node in self._tree.nodes
         ]
@@ -59,23 +62,27 @@ class BlockReader:
     def _compile(self) -> None:
         """Build the tables of column types and field names that the JSON scanner reads."""
         tree = self._tree
-        kinds = _VERSION1_KINDS if tree.layout.version1 else _KINDS
         names: list[tuple[int, int, int]] = []
         letters, folds = bytearray(), bytearray()
         for row, node, fields in zip(tree.table[ROOT:], tree.nodes[ROOT:], self._fields[ROOT:], strict=True):
             type_ = node.type
-            bits = 63 if type_.kind in ("bigint", "timestamp") else 31
+            bits = _BITS.get(type_.kind, 31)
             limits = {
                 "struct": (len(names), len(names) + len(fields)),
                 "decimal": (type_.precision - type_.scale, type_.scale),
             }
-            row[scanner.KIND] = kinds.get(type_.kind, scanner.INTEGER)
+            row[scanner.KIND] = self._kind(type_)
             row[scanner.LOW], row[scanner.HIGH] = limits.get(type_.kind, (-(2**bits), 2**bits - 1))
             for name, child in fields.items():
                 names.append((child, len(letters), len(name)))
                 letters += name
-                folds += bytes(0x20 * (0x61 <= byte <= 0x7A and b"\\" not in name) for byte in name)
+                is_folded = self.ignores_case and b"\\" not in name
+                folds += bytes(0x20 * (is_folded and 0x61 <= byte <= 0x7A) for byte in name)
         self._names = np.array(names, np.int64).reshape(-1, 3), np.array(letters, np.uint8), np.array(folds, np.uint8)
+
+    def _kind(self, type_: SqlType) -> int:
+        """The scanner's kind of node for a type."""
+        return (_VERSION1_KINDS if self._tree.layout.version1 else _KINDS).get(type_.kind, scanner.INTEGER)
 
     def read(self, raws: pa.BinaryArray) -> Block:
         """Decode a block of JSON records. Returns the columns, and the positions of records to decode one by one."""
@@ -99,25 +106,25 @@ class BlockReader:
         return JsonCells(self._tree, data, *found), undecided
 
     def _learn(self, data: Bytes, unknown: Ints) -> bool:
-        """Match field names that the scanner did not know to declared fields, ignoring case, and remember the result.
+        """Match field names that the scanner did not know to declared fields, and remember the result.
 
         Returns whether any name was added.
         """
-        added = False
+        added, matched = False, str.upper if self.ignores_case else str
         for number, start, stop in unknown.tolist():
-            node, known, written = self._tree.nodes[number], self._fields[number], _folded(data[start:stop].tobytes())
+            node, known = self._tree.nodes[number], self._fields[number]
+            written = self._folded(data[start:stop].tobytes())
             if written not in known and len(known) < len(node.children) + _LEARNED_MAX:
-                fields = {name.upper(): child for name, child in zip(node.type.names, node.children, strict=True)}
-                known[written] = fields.get(json.loads(b'"%b"' % written).upper(), 0)
+                fields = {matched(name): child for name, child in zip(node.type.names, node.children, strict=True)}
+                known[written] = fields.get(matched(json.loads(b'"%b"' % written)), 0)
                 added = True
         if added:
             self._compile()
         return added
 
-
-def _folded(name: bytes) -> bytes:
-    """Normalize a JSON field name for the scanner: ASCII letters become lower case, unless the name has escapes."""
-    return name if b"\\" in name else name.lower()
+    def _folded(self, name: bytes) -> bytes:
+        """Normalize a JSON field name for the scanner: if case is ignored, a name without escapes becomes lower case."""
+        return name.lower() if self.ignores_case and b"\\" not in name else name
 
 
 class JsonCells(Cells):

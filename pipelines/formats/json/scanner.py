@@ -1,7 +1,8 @@
 """The compiled loop that checks JSON records against a tree of column types and notes where their values are.
 
-It accepts a record only if the row decoder would accept it with the same values, and leaves any other undecided. The
-Avro scanner calls two of these functions; Numba's cache notices a change to them only when that file changes too.
+It accepts a record only if the row decoder, or Spark for the kinds of `from_json`, would accept it with the same values,
+and leaves any other undecided. The Avro scanner calls two of these functions; Numba's cache notices a change to them
+only when that file changes too.
 """
 
 from __future__ import annotations
@@ -20,13 +21,17 @@ Ends = npt.NDArray[np.int32]
 # Kinds of nodes. Node 0 is SKIP, for undeclared fields, and node 1 is the record. The elements of a LIST are the next
 # node; the keys and values of a MAP are the next two. SCALAR_TEXT is a TEXT that also takes numbers and booleans.
 SKIP, STRUCT, LIST, MAP, BOOLEAN, INTEGER, TIMESTAMP, DOUBLE, DECIMAL, TEXT, SCALAR_TEXT, BASE64 = range(12)
+# Kinds for Spark's `from_json`. The first two take no quoted number, and BARE_INTEGER no fraction of zeros either.
+# ROUNDED is a DECIMAL that rounds extra digits half up. ANY takes every value, and tells them apart by its state.
+BARE_INTEGER, BARE_DOUBLE, ROUNDED, ANY = range(12, 16)
 # Columns of `nodes`. A node's cells start at BASE. LOW and HIGH are an integer's range, a decimal's digits before and
 # after the point, or a struct's rows in `names`. A list or map has ROOM for so many elements, of which it has USED some.
 KIND, BASE, LOW, HIGH, ROOM, USED = range(6)
 # Columns of `names`: the field's node, and where its name lies in `letters` and `folds`.
 NODE, START, SIZE = range(3)
 # The state of a cell. Its value is an integer, a count of elements, or `start << 32 | size << 1 | has escapes`.
-ABSENT, NULL, PRESENT = range(3)
+# Only ANY has the last two: a number, and an object or array, whose size is not recorded.
+ABSENT, NULL, PRESENT, NUMBER, NESTED = range(5)
 DEPTH_MAX = 64
 # Columns of the stack of open objects and arrays. CURSOR is a struct's expected name, or a map's first key.
 _OPEN_NODE, _SLOT, _CLOSER, _CURSOR = range(4)
@@ -38,6 +43,8 @@ _OBJECT, _OBJECT_END, _ARRAY, _E, _U, _N, _T, _F, _TIME, _UTC = b"{}[euntfTZ"
 _NULL, _TRUE, _FALSE = (np.frombuffer(word, np.uint8) for word in (b"null", b"true", b"false"))
 _ESCAPED, _WIDE = 1, 2
 _MAP_KEYS_MAX, _NUMBER_BYTES_MAX = 256, 38
+# Spark's parser rejects a longer name.
+_NAME_BYTES_MAX = 50_000
 _BYTES = np.arange(256)
 _IS_SPACE = np.isin(_BYTES, list(b" \t\n\r"))
 _IS_PLAIN = (_BYTES >= _SPACE) & (_BYTES < 0x80) & (_BYTES != _QUOTE) & (_BYTES != _BACKSLASH)
@@ -165,22 +172,31 @@ def _number(data: Bytes, at: int, end: int, kind: int, low: int, high: int, quot
             return -1, 0
     if stop - at > _NUMBER_BYTES_MAX:
         return -1, 0
-    if kind in (INTEGER, TIMESTAMP):
+    if quoted and kind in (BARE_INTEGER, BARE_DOUBLE):
+        return -1, 0
+    if kind in (INTEGER, TIMESTAMP, BARE_INTEGER):
         # Nineteen digits fit 64 bits, so a number that is too large has become negative.
         if scientific or whole + fraction > 19 or number < 0 or fraction > 18:
             return -1, 0
         if fraction:
-            if quoted or number % _TENS[fraction]:
+            if quoted or kind == BARE_INTEGER or number % _TENS[fraction]:
                 return -1, 0
             number //= _TENS[fraction]
         number = -number if negative else number
         return stop if low <= number <= high else -1, number
-    if kind == DECIMAL:
+    if kind == ROUNDED and fraction > high and not scientific and max(low + high, whole + fraction) <= SHORT_DECIMAL:
+        number = (number + _TENS[fraction - high] // 2) // _TENS[fraction - high]
+        return stop if number < _TENS[low + high] else -1, -number if negative else number
+    if kind in (DECIMAL, ROUNDED):
         if scientific or whole > low or fraction > high:
             return -1, 0
         if low + high <= SHORT_DECIMAL:
             return stop, (-number if negative else number) * _TENS[high - fraction]
-    return stop if kind in (SKIP, DOUBLE, DECIMAL, SCALAR_TEXT) else -1, at << 32 | (stop - at) << 1
+    # The integer -0 has no sign, but its text as a double has.
+    if kind == BARE_DOUBLE and negative and whole + fraction == 0:
+        return -1, 0
+    is_text = kind in (SKIP, DOUBLE, DECIMAL, SCALAR_TEXT) or kind >= BARE_DOUBLE
+    return stop if is_text else -1, at << 32 | (stop - at) << 1
 
 
 @compiled_in_place
@@ -230,14 +246,14 @@ def _is_base64(data: Bytes, at: int, end: int) -> bool:
 def _scalar(data: Bytes, at: int, end: int, kind: int, low: int, high: int) -> tuple[int, int, int]:
     """Parse the JSON scalar at `at` for a column of this kind.
 
-    Returns the offset after it, or -1 if it is invalid or does not fit; the 64-bit value to store; and NULL or PRESENT.
+    Returns the offset after it, or -1 if it is invalid or does not fit; the 64-bit value to store; and the state.
     """
     byte = _byte(data, at, end)
     if byte == _QUOTE:
         start = at + 1
         stop, flags = _string(data, start, end)
         value, good = start << 32 | (stop - start) << 1 | flags & _ESCAPED, stop >= 0
-        if good and kind not in (SKIP, TEXT, SCALAR_TEXT):
+        if good and kind not in (SKIP, TEXT, SCALAR_TEXT, ANY):
             if kind == BASE64:
                 good = _is_base64(data, start, stop)
             else:
@@ -254,9 +270,9 @@ def _scalar(data: Bytes, at: int, end: int, kind: int, low: int, high: int) -> t
         if byte == _N:
             return at + len(word), 0, NULL
         value = _long(byte == _T) if kind == BOOLEAN else at << 32 | len(word) << 1
-        return at + len(word) if kind in (SKIP, BOOLEAN, SCALAR_TEXT) else -1, value, PRESENT
+        return at + len(word) if kind in (SKIP, BOOLEAN, SCALAR_TEXT, ANY) else -1, value, PRESENT
     stop, value = _number(data, at, end, kind, low, high, byte == _QUOTE)
-    return stop, value, PRESENT
+    return stop, value, NUMBER if kind == ANY else PRESENT
 
 
 @compiled_in_place
@@ -307,11 +323,13 @@ def scan(
             byte, kind, cell = _byte(data, at, end), nodes[_index(node), KIND], _index(nodes[_index(node), BASE] + slot)
             if byte in (_OBJECT, _ARRAY):
                 fits = kind == LIST if byte == _ARRAY else kind in (STRUCT, MAP)
-                if depth == DEPTH_MAX or not (fits or kind == SKIP):
+                if depth == DEPTH_MAX or not (fits or kind in (SKIP, ANY)):
                     at = -1
                     break
                 depth += 1
                 states[cell] = PRESENT
+                if kind == ANY:
+                    values[cell], states[cell], node = at << 32, NESTED, 0
                 stack[depth, _OPEN_NODE], stack[depth, _SLOT], stack[depth, _CLOSER] = node, slot, byte + 2
                 stack[depth, _CURSOR] = nodes[node, LOW if kind == STRUCT else USED]
                 at = _after_space(data, at + 1, end)
@@ -362,7 +380,7 @@ def scan(
                 if stop < 0:
                     stop, flags = _string(data, start, end)
                 at = _after_space(data, stop + 1, end)
-                if stop < 0 or _byte(data, at, end) != _COLON:
+                if not 0 <= stop - start <= _NAME_BYTES_MAX or _byte(data, at, end) != _COLON:
                     at = -1
                     break
                 at += 1

@@ -102,21 +102,8 @@ class TypedBlockReader:
 class _Cells(JsonCells):
     converted: dict[int, pa.Array] = field(default_factory=dict)
 
-    def _column(self, number: int, kind: pa.DataType, count: int) -> pa.Array:
-        return self.converted[number] if number in self.converted else super()._column(number, kind, count)
-
-    def slice_of(self, number: int, size: int) -> tuple[scanner.Ints, scanner.Bytes]:
-        """The scanned values of one column or nested field, and their states: absent, null or present."""
-        base = self.table[number, scanner.BASE]
-        return self.values[base : base + size], self.states[base : base + size]
-
-    def rows_of(self, number: int, records: int) -> scanner.Ints:
-        """For each parsed value of the column or nested field `number`, the index of the JSON record it is in."""
-        within = self.tree.nodes[number].within
-        if not within:
-            return np.arange(records)
-        rows = self.rows_of(within, records)
-        return np.repeat(rows, self.slice_of(within, len(rows))[0])
+    def column(self, number: int, kind: pa.DataType, count: int) -> pa.Array:
+        return self.converted[number] if number in self.converted else super().column(number, kind, count)
 
     def times(self, number: int, size: int, shape: Shape, type_: SqlType) -> tuple[pa.Array, _Mask]:
         """Convert a field's scanned integers to a time column. Also returns a mask of those that are out of range."""
@@ -127,7 +114,7 @@ class _Cells(JsonCells):
 
     def decimals(self, number: int, size: int, shape: Shape, type_: SqlType) -> tuple[pa.Array, _Mask]:
         """Convert a field's scanned strings to a decimal column. Also returns a mask of those that do not convert."""
-        texts, kind = super()._column(number, pa.string(), size), arrow_type(type_.spark)
+        texts, kind = super().column(number, pa.string(), size), arrow_type(type_.spark)
         is_quoted = self.data.take((self.slice_of(number, size)[0] >> 32) - 1, mode="clip") == ord('"')
         bad, whole = np.zeros(size, np.bool_), type_.precision - type_.scale
         if type_.kind == "decimal" and not (is_quoted & texts.is_valid().to_numpy(False)).any():

@@ -26,30 +26,29 @@ _MINUS, _ZERO, _NULL, _BACKSLASH = ord("-"), np.uint64(ord("0")), b"null", ord("
 # The most digits of a 64-bit integer.
 _DIGITS_MAX = 19
 _ONE, _TEN = np.uint64(1), np.uint64(10)
-_SPECIAL = r'["\\\x00-\x1f]'
 # For each byte, its escaped length, and the letter that follows the backslash if it is escaped.
 _SIZES = np.array([len(_ESCAPES.get(byte, ".")) for byte in range(256)], np.int64)
 _LETTERS = np.array([ord(_ESCAPES.get(byte, "..")[1]) for byte in range(256)], np.uint8)
 _HEX = np.frombuffer(b"0123456789ABCDEF", np.uint8)
 
 
-def json_objects(fields: Sequence[tuple[str, pa.Array]]) -> pa.BinaryArray:
+def json_objects(fields: Sequence[tuple[str, pa.Array]], *, omit_nulls: bool = False) -> pa.BinaryArray:
     """One JSON object per row, with these fields in this order.
 
-    There must be at least one. A null is written as `null`.
+    There must be at least one. A null field, at any depth, is written as `null` unless `omit_nulls` is set.
     """
     count = len(fields[0][1])
-    columns = [_column(f'{"," if at else "{"}"{name.translate(_ESCAPES)}":', c) for at, (name, c) in enumerate(fields)]
+    columns = [_column(f',"{name.translate(_ESCAPES)}":', column, omit_nulls) for name, column in fields]
     ends = np.zeros(count + 1, np.int64)
-    # Each row's closing brace.
-    ends[1:] = 1
     for column in columns:
         column.measure(ends[1:])
+    # The opening brace takes the place of the first field's comma, if there is a field.
+    ends[1:] = np.maximum(ends[1:], 1) + 1
     ends = ends.cumsum()
     text, places = np.empty(_size(ends), np.uint8), ends[:-1].copy()
     for column in columns:
         column.write(places, text)
-    text[places] = ord("}")
+    text[ends[:-1]], text[ends[1:] - 1] = ord("{"), ord("}")
     return column_of(pa.py_buffer(text), ends.astype(np.int32), np.zeros(count, np.bool_))
 
 
@@ -86,10 +85,13 @@ class _Texts:
         _write_texts(self.before, as_field(self.texts), places, text)
 
 
-def _column(before: str, column: pa.Array) -> _Integers | _Texts:
+def _column(before: str, column: pa.Array, omit_nulls: bool) -> _Integers | _Texts:
     piece = read_only(np.frombuffer(before.encode(), np.uint8))
+    if omit_nulls and column.null_count:
+        members = _between(before, json_texts(column, omit_nulls=True), "")
+        return _Texts(piece[:0], members.fill_null("").cast(pa.binary()))
     if not pa.types.is_integer(column.type):
-        return _Texts(piece, pc.coalesce(json_texts(column), "null").cast(pa.binary()))
+        return _Texts(piece, pc.coalesce(json_texts(column, omit_nulls=omit_nulls), "null").cast(pa.binary()))
     numbers = column.fill_null(0).cast(pa.int64()).to_numpy()
     return _Integers(piece, read_only(numbers), read_only(nulls_of(column)))
 
@@ -161,12 +163,11 @@ def _write_texts(before: Bytes, texts: Field, places: Places, text: Bytes) -> No
         places[row] = at + size
 
 
-def json_texts(column: pa.Array) -> pa.StringArray:
-    """The JSON text of every value. Nulls stay null."""
+def json_texts(column: pa.Array, *, omit_nulls: bool = False) -> pa.StringArray:
+    """The JSON text of every value. Nulls stay null. With `omit_nulls`, the null fields of structs are left out."""
     kind = column.type
     if pa.types.is_string(kind) or pa.types.is_large_string(kind):
-        column = column.cast(pa.string())
-        return _between('"', _escaped(column) if pc.match_substring_regex(column, _SPECIAL).true_count else column, '"')
+        return _between('"', _escaped(column.cast(pa.string())), '"')
     if pa.types.is_binary(kind) or pa.types.is_large_binary(kind):
         return _between('"', base64_texts(column), '"')
     if pa.types.is_floating(kind):
@@ -174,7 +175,7 @@ def json_texts(column: pa.Array) -> pa.StringArray:
         return pc.if_else(finite, texts, _between('"', texts, '"')) if finite.false_count else texts
     if not pa.types.is_nested(kind):
         return column.cast(pa.string())
-    texts = _objects(column) if pa.types.is_struct(kind) else _collections(column)
+    texts = _objects(column, omit_nulls) if pa.types.is_struct(kind) else _collections(column, omit_nulls)
     return pc.if_else(column.is_valid(), texts, pa.scalar(None, pa.string())) if column.null_count else texts
 
 
@@ -182,18 +183,19 @@ def _between(before: str, texts: pa.StringArray, after: str) -> pa.StringArray:
     return pc.binary_join_element_wise(before, texts, after, "")
 
 
-def _objects(column: pa.StructArray) -> pa.StringArray:
+def _objects(column: pa.StructArray, omit_nulls: bool) -> pa.StringArray:
     fields = [(field.name, child) for field, child in zip(column.type, column.flatten(), strict=True)]
-    return json_objects(fields).view(pa.string()) if fields else pa.repeat("{}", len(column))
+    return json_objects(fields, omit_nulls=omit_nulls).view(pa.string()) if fields else pa.repeat("{}", len(column))
 
 
-def _collections(column: pa.ListArray) -> pa.StringArray:
+def _collections(column: pa.ListArray, omit_nulls: bool) -> pa.StringArray:
     """The JSON texts of arrays or maps."""
     if not len(column):
         return pa.array([], pa.string())
     ends = column.offsets.to_numpy()
     items, is_map = column.values.slice(ends[0], ends[-1] - ends[0]), pa.types.is_map(column.type)
-    parts = [json_texts(part).fill_null("null") for part in (items.flatten() if is_map else [items])]
+    children = items.flatten() if is_map else [items]
+    parts = [json_texts(child, omit_nulls=omit_nulls).fill_null("null") for child in children]
     texts = pc.binary_join_element_wise(*parts, ":") if is_map else parts[0]
     joined = pc.binary_join(pa.ListArray.from_arrays(pa.array(ends - ends[0], pa.int32()), texts), ",")
     return _between("{", joined, "}") if is_map else _between("[", joined, "]")
@@ -202,11 +204,15 @@ def _collections(column: pa.ListArray) -> pa.StringArray:
 def _escaped(column: pa.StringArray) -> pa.StringArray:
     """Escape the strings for JSON, without adding the quotation marks."""
     _, raw, written = column.buffers()
+    if not (len(column) and written):
+        return column
     ends = read_only(np.frombuffer(raw, np.int32)[column.offset : column.offset + len(column) + 1])
     data = read_only(np.frombuffer(written, np.uint8))
     places = np.zeros(len(column) + 1, np.int64)
     _measure_escaped(data, ends, places[1:])
     places = places.cumsum()
+    if places[-1] == ends[-1] - ends[0]:
+        return column
     text = np.empty(_size(places), np.uint8)
     _write_escaped(data, ends, text)
     return column_of(pa.py_buffer(text), places.astype(np.int32), nulls_of(column)).view(pa.string())

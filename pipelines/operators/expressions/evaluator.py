@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.operators.expressions import numbers, strings
+from pipelines.operators.expressions.decoders import pruned
 from pipelines.operators.expressions.numbers import compare, unified
 from pipelines.operators.expressions.values import Unsupported, Values, as_array, constant, null_unless, require
 from pipelines.plan.expressions import Node, numbered
@@ -27,6 +28,7 @@ class Evaluator:
     def __init__(self, trees: Sequence[Node], schema: pa.Schema, where: Sequence[Node] = ()) -> None:
         self._trees, self._schema, self._where = tuple(trees), schema, tuple(where)
         steps, roots = numbered([*where, *trees])
+        steps = pruned(steps, roots)
         conditions, self._results = roots[: len(where)], roots[len(where) :]
         self._constants: dict[int, pa.Scalar] = {}
         # A step without a node drops the rows that fail the condition in its only operand.

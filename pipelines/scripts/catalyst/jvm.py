@@ -131,6 +131,12 @@ def contains(tree: Any, *patterns: str) -> bool:
 def expressions_of(plan: Plan, name: str) -> Iterator[Expression]:
     """The expressions anywhere in a plan that are themselves of the Catalyst `TreePattern` called `name`."""
     wanted = pattern(name)
+    return (each for each in expressions_above(plan, name) if each.nodePatterns().contains(wanted))
+
+
+def expressions_above(plan: Plan, name: str) -> Iterator[Expression]:
+    """The expressions anywhere in a plan that are or contain one of the Catalyst `TreePattern` called `name`."""
+    wanted = pattern(name)
     pending = [(plan, True)]
     while pending:
         node, is_plan = pending.pop()
@@ -139,7 +145,7 @@ def expressions_of(plan: Plan, name: str) -> Iterator[Expression]:
         pending += [(child, is_plan) for child in items(node.children())]
         if is_plan:
             pending += [(each, False) for each in items(node.expressions())]
-        elif node.nodePatterns().contains(wanted):
+        else:
             yield node
 
 

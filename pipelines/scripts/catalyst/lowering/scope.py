@@ -80,6 +80,10 @@ class Scope:
         """The expressions of this Catalyst `TreePattern` in the whole plan, not only in this node."""
         return jvm.expressions_of(self._plan, pattern)
 
+    def calls(self, kind: str) -> Iterator[Expression]:
+        """The expressions of this Catalyst class in the whole plan that have a literal below them."""
+        return (each for each in jvm.expressions_above(self._plan, "LITERAL") if jvm.kind(each) == kind)
+
     def _translated(self, expression: Expression) -> Term:
         name = class_of(expression)
         for lower in _LOWERS.get(name, ()):
