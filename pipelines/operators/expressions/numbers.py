@@ -14,7 +14,7 @@ from pipelines.operators.expressions.values import Values, constant, null_unless
 from pipelines.plan.types import PRECISION_MAX, SqlType, arithmetic
 
 INT, BIGINT, DOUBLE, STRING = pa.int32(), pa.int64(), pa.float64(), pa.string()
-_WIDE_PRECISION_MAX = 76
+WIDE_PRECISION_MAX = 76
 # Beyond this scale Spark may write a decimal with an exponent.
 _PLAIN_SCALE_MAX = 6
 _KERNELS = {"+": "add", "-": "subtract", "*": "multiply", "/": "divide"}
@@ -33,8 +33,9 @@ def _digits(type_: pa.DataType) -> tuple[int, int]:
     return (10 if type_ == INT else 19), 0
 
 
-def _decimal(whole: int, scale: int) -> pa.DataType:
-    require(whole + scale <= _WIDE_PRECISION_MAX)
+def decimal_of(whole: int, scale: int) -> pa.DataType:
+    """The decimal type with these digits before and after the point. It may have twice as many as Spark's."""
+    require(whole + scale <= WIDE_PRECISION_MAX)
     return (pa.decimal128 if whole + scale <= PRECISION_MAX else pa.decimal256)(whole + scale, scale)
 
 
@@ -54,7 +55,7 @@ def _wider(a: pa.DataType, b: pa.DataType) -> pa.DataType:
         return BIGINT
     whole, scale = map(max, zip(_digits(a), _digits(b), strict=True))
     require(whole + scale <= PRECISION_MAX)
-    return _decimal(whole, scale)
+    return decimal_of(whole, scale)
 
 
 def cast(values: Values, target: pa.DataType) -> Values:
@@ -74,7 +75,7 @@ def cast(values: Values, target: pa.DataType) -> Values:
     require(is_number(source) and is_number(target))
     if is_decimal(target):
         require(source != DOUBLE)
-        return _rescaled(pc.cast(values, _decimal(*_digits(source))), target)
+        return _rescaled(pc.cast(values, decimal_of(*_digits(source))), target)
     if is_decimal(source) and target == DOUBLE:
         # Arrow's direct cast is not always the nearest double; its parser's result is.
         return pc.cast(pc.cast(values, STRING), DOUBLE)
@@ -100,7 +101,7 @@ def _rescaled(decimals: Values, target: pa.DataType) -> Values:
     (whole, scale), (wanted_whole, wanted_scale) = _digits(decimals.type), _digits(target)
     if scale > wanted_scale:
         whole += 1
-        roomy = pc.cast(decimals, _decimal(whole, scale))
+        roomy = pc.cast(decimals, decimal_of(whole, scale))
         decimals = pc.round(roomy, wanted_scale, round_mode="half_towards_infinity")
     if whole > wanted_whole:
         bound = pa.scalar(Decimal(10**wanted_whole), decimals.type)
@@ -130,11 +131,12 @@ def calculate(operator: str, left: Values, right: Values) -> Values:
     require(DOUBLE in (left.type, right.type) or (is_integer(left.type) and is_integer(right.type)))
     left, right = (cast(left, DOUBLE), cast(right, DOUBLE)) if operator == "/" else unified((left, right))
     if operator in "/%":
-        right = _nonzero(right)
+        right = nonzero(right)
     return pc.call_function(_KERNELS.get(operator, "remainder"), [left, right])
 
 
-def _nonzero(divisor: Values) -> Values:
+def nonzero(divisor: Values) -> Values:
+    """The numbers with null in place of zero."""
     return null_unless(pc.not_equal(divisor, pa.scalar(0, divisor.type)), divisor)
 
 
@@ -145,9 +147,9 @@ def _calculate_decimals(operator: str, left: Values, right: Values) -> Values:
     result = arithmetic(operator, a, b)
     # Arrow truncates a quotient. One more digit than the result has decides the rounding.
     extra = max(result.scale + 1 - (a.scale + b.precision - b.scale + 1), 0) if operator == "/" else 0
-    right = _nonzero(right) if operator == "/" else right
+    right = nonzero(right) if operator == "/" else right
     if operator == "/" or result.precision == PRECISION_MAX:
-        require(a.precision + extra <= _WIDE_PRECISION_MAX)
+        require(a.precision + extra <= WIDE_PRECISION_MAX)
         left = pc.cast(left, pa.decimal256(a.precision + extra, a.scale + extra))
         right = pc.cast(right, pa.decimal256(b.precision, b.scale))
     exact = pc.call_function(_KERNELS[operator], [left, right])
@@ -157,7 +159,7 @@ def _calculate_decimals(operator: str, left: Values, right: Values) -> Values:
 def divide_integers(left: Values, right: Values) -> Values:
     """Divide integers as Spark's `div` does: the result is a BIGINT, rounded towards zero."""
     require(is_integer(left.type) and is_integer(right.type))
-    left, right = cast(left, BIGINT), _nonzero(cast(right, BIGINT))
+    left, right = cast(left, BIGINT), nonzero(cast(right, BIGINT))
     # The smallest BIGINT divided by -1 wraps in Java, and is 0 in Arrow.
     return pc.if_else(pc.equal(right, -1), pc.negate(left), pc.divide(left, right))
 

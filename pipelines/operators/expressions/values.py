@@ -41,3 +41,8 @@ def as_array(values: Values, rows: int) -> pa.Array:
         return values
     # Arrow cannot repeat a list zero times.
     return pa.repeat(values, rows) if rows else pa.nulls(0, values.type)
+
+
+def row_count(*operands: Values) -> int:
+    """The number of rows of a kernel's operands, of which at least one is an array."""
+    return next(len(each) for each in operands if isinstance(each, pa.Array))

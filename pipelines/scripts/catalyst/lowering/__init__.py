@@ -9,4 +9,13 @@ To add an expression, write a function under `@lowers`, import its module here, 
 `tests/support/lowering.py`.
 """
 
-from pipelines.scripts.catalyst.lowering import avro_functions, json_functions, logic, times  # noqa: F401
+from pipelines.scripts.catalyst.lowering import (  # noqa: F401
+    arithmetic,
+    arrays,
+    avro_functions,
+    casts,
+    json_functions,
+    logic,
+    strings,
+    times,
+)

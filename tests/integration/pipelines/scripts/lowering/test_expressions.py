@@ -1,0 +1,80 @@
+"""Casts, arithmetic, and string and array functions have Spark's values in Arrow, and Arrow decides ordinary rows."""
+
+from random import Random
+
+import pytest
+
+from tests.support.expression_forms import DDL, FORMS, ORDINARY, columns, over_columns, tree
+from tests.support.lowering import compare, settings
+
+LEGACY_FLAGS = {
+    "spark.sql.decimalOperations.allowPrecisionLoss": False,
+    "spark.sql.icu.caseMappings.enabled": False,
+    "spark.sql.legacy.sizeOfNull": False,
+    "spark.sql.legacy.decimal.retainFractionDigitsOnTruncate": True,
+    "spark.sql.legacy.codingErrorAction": True,
+}
+
+
+def compared(spark, random, expressions, edge_rows=300):
+    rows, outcomes = columns(random, edge_rows), {}
+    for start in range(0, len(expressions), 40):
+        outcomes |= compare(spark, DDL, rows, expressions[start : start + 40])
+    return outcomes
+
+
+def with_undecided_ordinary_rows(outcomes):
+    return {name: each.reason for name, each in outcomes.items() if min(each.undecided, default=ORDINARY) < ORDINARY}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("ansi", [True, False])
+@pytest.mark.parametrize("family", FORMS)
+def test_every_form_agrees_with_spark_and_decides_ordinary_rows(script_spark, family, ansi):
+    with settings(script_spark, ansi=ansi):
+        expressions = [over_columns(form) for _, form in FORMS[family]]
+        outcomes = compared(script_spark, Random(f"{family} {ansi}"), expressions, 1000)
+    assert with_undecided_ordinary_rows(outcomes) == {}
+
+
+@pytest.mark.parametrize("ansi", [True, False])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 6))])
+def test_generated_trees_agree_with_spark(script_spark, seed, ansi):
+    random = Random(f"{seed} {ansi}")
+    with settings(script_spark, ansi=ansi):
+        outcomes = compared(script_spark, random, [tree(random, 3) for _ in range(40 if seed else 12)])
+    # Nested operations overflow or divide by zero even on some ordinary rows.
+    undecided = sum(at < ORDINARY for each in outcomes.values() for at in each.undecided)
+    assert undecided < 0.25 * ORDINARY * len(outcomes), with_undecided_ordinary_rows(outcomes)
+
+
+@pytest.mark.full
+def test_settings_that_change_results_are_followed(script_spark):
+    expressions = ["wide0 * money0", "wide0 + whole0", "money0 / money1", "whole0 / money0", "size(texts0)"]
+    expressions += ["upper(text0)", "lower(text0)", "cast(wide0 as int)", "money0 div wide0", "decode(raw0, 'UTF-8')"]
+    with settings(script_spark, ansi=False, **LEGACY_FLAGS):
+        outcomes = compared(script_spark, Random(0), expressions)
+    assert with_undecided_ordinary_rows(outcomes) == {"upper(text0)": "", "lower(text0)": ""}
+
+
+@pytest.mark.full
+def test_without_ansi_mode_arrow_decides_the_usual_nulls_and_wrapping(script_spark):
+    expressions = ["n / z", "n % z", "n div z", "n + n", "cast(s as int)", "cast(s as double)", "array(s, s)[n]"]
+    rows = [[2**31 - 1, 5], [0, 0], ["", "N/A"]]
+    for ansi, undecided in ((False, [0] * 7), (True, [2, 2, 2, 1, 2, 2, 2])):
+        with settings(script_spark, ansi=ansi):
+            outcomes = compare(script_spark, "n int, z int, s string", rows, expressions)
+        assert [len(outcomes[each].undecided) for each in expressions] == undecided
+
+
+@pytest.mark.full
+def test_null_operands_that_spark_does_not_check_are_undecided(script_spark):
+    expressions = ["array('x', 'y')[n]", "element_at(array('x', 'y'), n)"]
+    with settings(script_spark, ansi=True):
+        outcomes = compare(script_spark, "n int", [[1, None]], expressions)
+    assert [each.undecided for each in outcomes.values()] == [{1}, {1}]
+
+
+def test_patterns_that_may_differ_in_re2_stay_in_spark(script_spark):
+    expressions = [r"a rlike r'\bx'", "regexp_replace(a, 'x*', '-')", "split(a, '')", "regexp_extract(a, '(x)', 2)"]
+    assert all(each.reason for each in compare(script_spark, "a string", [["a"]], expressions).values())
