@@ -7,7 +7,7 @@ import pytest
 from infra import jars, tools
 from tests.support.ops.dagster_world import instance, world
 
-__all__ = ["instance", "world"]
+__all__ = ["fetched", "instance", "world"]
 
 
 @pytest.fixture(scope="session")
