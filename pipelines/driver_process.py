@@ -1,6 +1,6 @@
 """Entry point of the detached driver process.
 
-It launches the JVM first, and imports the driver while the JVM starts.
+It launches the JVM and the store servers first, and imports the driver while they start.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ import structlog
 
 from pipelines.config.names import require_name, spark_folder
 from pipelines.config.settings import AT_ONCE, load_settings
+from pipelines.driver.servers.warm_pool import launch_early
 from pipelines.spark import jvm
 from statestore.errors import EXIT_FENCED, Fenced, RollforwardError, text_of
 from statestore.runtime import allocator, logs
+from statestore.runtime.imports import permanent_imports
 
 log = structlog.get_logger()
 EXIT_FAILED = 4
@@ -65,8 +67,14 @@ def run(name: str, *, until_end: bool, is_script: bool = False) -> None:
     if settings.spark_start == AT_ONCE and not is_script:
         jvm.launch(settings, work)
     try:
-        # This import takes about as long as the JVM's startup, so the two overlap.
-        from pipelines.run import run_pipeline
+        launch_early(settings, name)
+        # These imports take about as long as the JVM's startup, so the two overlap.
+        with permanent_imports():
+            from statestore.runtime.no_pandas import keep_pandas_out
+
+            if not is_script:
+                keep_pandas_out()
+            from pipelines.run import run_pipeline
 
         print(json.dumps(run_pipeline(name, settings, until_end=until_end)), flush=True)
     finally:

@@ -105,8 +105,12 @@ def _events(row: BatchRow, keys: Mapping[str, PipelineKeys]) -> Iterable[dg.Asse
 
 
 def result_metrics(row: BatchRow) -> dict[str, Any]:
-    """A finished batch's record counts, durations and lag, as Dagster metadata for its result table or stream."""
-    return {
+    """A finished batch's record counts, durations and lag, as Dagster metadata for its result table or stream.
+
+    If the row sums up several batches, `batches` is their number.
+    """
+    merged: dict[str, Any] = {"batches": row.batches} if (row.batches or 1) > 1 else {}
+    return merged | {
         "records": row.records,
         "dead letters": row.dead_letters,
         "late records": row.late_records,

@@ -80,7 +80,8 @@ def _rows_written(registry: Registry, pipeline: Deployed, batch: BatchRow, last:
     It is the total last reported to Dagster, plus the rows of the later batches that the database still lists.
     """
     after = last.values.get("batch", -1)
-    totals = select(func.count(), func.coalesce(func.sum(BatchRow.changed_keys), 0)).where(
+    batches, changed = (func.coalesce(func.sum(each), 0) for each in (BatchRow.batches, BatchRow.changed_keys))
+    totals = select(batches, changed).where(
         BatchRow.pipeline == pipeline.name,
         BatchRow.query == batch.query,
         BatchRow.finished_at >= pipeline.deployed_at,

@@ -110,7 +110,7 @@ def _query(registry: Registry, driver: DriverRow | None, newest: BatchRow, sampl
         query=newest.query,
         batch=newest.batch,
         records_per_s=0.0 if driver is None else _rate(registry, driver, newest.query, now),
-        batch_seconds=round(newest.seconds, 3),
+        batch_seconds=round(newest.seconds / newest.batches, 3),
         lag=int(sum(lags.values())) if lags else newest.lag,
         age_s=round(now - newest.finished_at, 1),
         tasks=tasks,

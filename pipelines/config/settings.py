@@ -191,7 +191,11 @@ class Settings(BaseSettings):
     replication_factor: Annotated[int, Field(ge=-1, le=32_767)] = Field(
         -1, description="Replication factor of the topics that Rollforward creates. -1 uses the broker's default."
     )
-    batch_interval_s: _Wait = Field(0.5, description="Minimum time between the starts of two batches.")
+    batch_interval_s: _Wait | None = Field(
+        None,
+        description="Minimum time between the starts of two batches of a query that has caught up. Default: 0.1, or 0.5 "
+        "for a query that writes to an external sink.",
+    )
     max_records_per_batch: _Positive = Field(4_000_000, description="Maximum number of input records in a batch.")
     max_bytes_per_batch: _Positive = Field(
         512 * 1024 * 1024,
@@ -207,7 +211,7 @@ class Settings(BaseSettings):
         "the same either way.",
     )
     small_batch_records: _Count = Field(
-        30_000,
+        200_000,
         description="The driver computes a batch of up to this many records itself, without a Spark job, if the query "
         "allows it. 0 sends every batch to Spark.",
     )

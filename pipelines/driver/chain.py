@@ -6,8 +6,9 @@
     chain.stop(); chain.join(); chain.close()
 
 Each batch takes the available records, up to the batch size limit. The next one begins at once while there is a
-backlog, and otherwise after the batch interval. Without input, a batch is planned only if a stage's clock asks for one.
-Scripts, and SQL sinks with an interval, group their batches into triggers (`driver/triggers.py`).
+backlog, and otherwise after the batch interval (`driver/pacing.py`). Without input, a batch is planned only if a stage's
+clock asks for one. Scripts, and SQL sinks with an interval, group their batches into triggers
+(`driver/triggers.py`).
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 import structlog
 
 from pipelines.driver.backfill_turns import BackfillTurns
 from pipelines.driver.backfills import BackfillRequests
+from pipelines.driver.batch_reports import BatchDone, MergedReports, report_window_s
 from pipelines.driver.lockstep import Lockstep
+from pipelines.driver.pacing import Pacing
 from pipelines.driver.rounds import GroupMember, Turn
 from pipelines.driver.services import Services
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
@@ -41,27 +42,6 @@ from statestore.runtime.clock import now_ms
 log = structlog.get_logger()
 # How often the sources are checked for new partitions, stopped tasks are reopened and internal topics are trimmed.
 _UPKEEP_S = 30.0
-
-
-@dataclass(frozen=True)
-class BatchDone:
-    """Metrics of one batch that all stages of a query have finished.
-
-    `late_records` counts a record once for each window that it came too late for. `offsets` are keyed by `slot_label`.
-    """
-
-    query: str
-    batch: int
-    records: int
-    dead_letters: int
-    late_records: int
-    changed_keys: int
-    seconds: float
-    commit_seconds: float
-    lag: int
-    state_keys: int
-    state_bytes: int
-    offsets: dict[str, Any]
 
 
 class Chain:
@@ -93,6 +73,9 @@ class Chain:
         self._services, self._settings, self._on_done = services, services.settings, on_done
         self._admin = Admin(self._settings.kafka_config())
         self._lockstep = Lockstep(self.stages, self._admin)
+        has_sink = any(driver.batch_runner.is_sink for driver in self.stages)
+        self._pacing = Pacing(self._settings.batch_interval_s, has_sink=has_sink)
+        self._logged = MergedReports(self._log_done, report_window_s(self._settings))
         self._backfills: BackfillTurns | None = None
         if requests is not None and len(self.stages) == 1 and first.deployed.sql is not None:
             self._backfills = BackfillTurns(first, requests, limit=self._settings.max_records_per_batch)
@@ -205,6 +188,7 @@ class Chain:
                 self.error = error
                 self.stopping.set()
         finally:
+            self._logged.flush()
             with self._changed:
                 self._has_ended = True
                 self._changed.notify_all()
@@ -275,11 +259,11 @@ class Chain:
 
         The sources are polled between triggers too, so that `await_available` can return.
         """
-        poll_s = started + self._settings.batch_interval_s - time.monotonic()
-        if schedule.wait_s and (ran or schedule.interval_s >= self._settings.batch_interval_s):
-            self.stopping.wait(min(schedule.wait_s, self._settings.batch_interval_s))
+        pacing = self._pacing
+        if schedule.wait_s and (ran or schedule.interval_s >= pacing.poll_s):
+            self.stopping.wait(min(schedule.wait_s, pacing.idle_poll_s))
         elif not behind and not (ran and schedule.interval_s):
-            self.stopping.wait(max(0.0, poll_s))
+            self.stopping.wait(max(0.0, started + pacing.poll_s - time.monotonic()))
 
     def _misses_partitions(self, ends: dict[int, int], due_ms: int) -> bool:
         """Before a trigger runs, look for new source partitions, and return whether any were found.
@@ -364,10 +348,13 @@ class Chain:
             state_bytes=sum(task.get("bytes", 0) for run in runs for task in run.task_metrics),
             offsets={slot_label(r.slot): [r.start, r.end] for r in planned.ranges},
         )
-        self._first.log.info(
-            "batch done", batch=done.batch, records=done.records, bad=done.dead_letters, seconds=round(seconds, 3)
-        )
+        self._pacing.record_batch()
+        self._logged.add(done)
         self._on_done(done)
+
+    def _log_done(self, done: BatchDone) -> None:
+        figures = {"records": done.records, "bad": done.dead_letters, "seconds": round(done.seconds, 3)}
+        self._first.log.info("batch done", batch=done.batch, batches=done.batches, **figures)
 
     # Status.
 

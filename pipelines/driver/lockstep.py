@@ -89,9 +89,7 @@ class Lockstep:
         if planned is None:
             first.batch_runner.expect(first.offset_tracker.left(ends))
             ranges = (
-                first.offset_tracker.up_to(ends)
-                if whole
-                else first.offset_tracker.next(ends, first.batch_runner.cold_start_limit)
+                first.offset_tracker.up_to(ends) if whole else first.offset_tracker.next(ends, first.cold_start_limit)
             )
             if ranges is None and not self.is_due(due_ms):
                 return []
@@ -175,7 +173,7 @@ class Lockstep:
         """
         first = self._first
         try:
-            ranges = None if first.batch_runner.cold_start_limit else first.offset_tracker.next_full(ends)
+            ranges = None if first.cold_start_limit else first.offset_tracker.next_full(ends)
         except Unavailable as error:
             # The current batch does not depend on this lookup.
             first.log.warning("could not prefetch the next batch", batch=first.batch, error=str(error))

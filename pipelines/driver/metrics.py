@@ -19,7 +19,8 @@ import structlog
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
 
 from pipelines.config.settings import Settings
-from pipelines.driver.chain import BatchDone, Chain
+from pipelines.driver.batch_reports import BatchDone
+from pipelines.driver.chain import Chain
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.metrics import catalogue as names
 from pipelines.metrics.catalogue import METRICS, Metric

@@ -23,14 +23,15 @@ import structlog
 from pyspark.sql import SparkSession
 
 from pipelines.config import names
-from pipelines.config.home import in_home
 from pipelines.config.settings import AT_ONCE, Settings
 from pipelines.driver.backfills import BackfillRequests
-from pipelines.driver.chain import BatchDone, Chain
+from pipelines.driver.batch_reports import BatchDone, MergedReports, report_window_s
+from pipelines.driver.chain import Chain
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.layers import GroupCoordinator
 from pipelines.driver.metrics import DriverMetrics
 from pipelines.driver.servers.supervisor import StoreServers
+from pipelines.driver.servers.warm_pool import servers_log
 from pipelines.driver.services import Services
 from pipelines.driver.signals import StopSignals
 from pipelines.driver.sink_wait import SinkWait
@@ -112,6 +113,7 @@ class PipelineDriver:
             revision=pipeline.revision,
             trouble=self._trouble,
         )
+        self._batch_rows = MergedReports(self._write_batch_row, report_window_s(settings))
         self._drivers: list[Chain] = []
         # In a run to the end of the input, sinks start when all results are written.
         self._last: list[Chain] = []
@@ -125,7 +127,7 @@ class PipelineDriver:
             settings.states,
             settings.kafka_config(),
             transactions=settings.transactions,
-            log_file=in_home(settings.home, "logs") / f"{pipeline.name}-servers.log",
+            log_file=servers_log(settings, pipeline.name),
             snapshots=settings.snapshot_config(),
             uncommitted=settings.uncommitted_config(),
             answer_timeout_s=settings.answer_timeout_s,
@@ -332,6 +334,7 @@ class PipelineDriver:
         if self._layers is not None:
             self._layers.wake()
         self._await_batches(math.inf if failed is None else _DRAIN_TIMEOUT_S)
+        self._batch_rows.flush()
         if failed is None and not self._aborted.is_set():
             failed = self._error()
         if failed is not None:
@@ -476,6 +479,9 @@ class PipelineDriver:
         self.totals.late_records += done.late_records
         self.totals.batches += 1
         self._metrics.batch_done(done)
+        self._batch_rows.add(done)
+
+    def _write_batch_row(self, done: BatchDone) -> None:
         row = BatchRow(pipeline=self.name, finished_at=time.time(), **vars(done))
         self._heartbeat.report(lambda registry: registry.add_batch(row, deployed_at=self._row.deployed_at))
 

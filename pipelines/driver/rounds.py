@@ -18,12 +18,13 @@ from dataclasses import dataclass
 
 from pipelines.config.settings import Settings
 from pipelines.driver.input_gate import InputGate, shifted
+from pipelines.driver.pacing import Pacing
 from pipelines.driver.query_graph import QueryGraph, QueryNode
 from pipelines.driver.stage import StageDriver
 from pipelines.sources.time_order import TimeOrder
 from statestore.log.batch_log import slot_of, split_slot
 
-# The first pause while brokers write the markers of an upstream's commit. It doubles up to the batch interval.
+# The first pause while brokers write the markers of an upstream's commit. It doubles up to the poll interval.
 _MARKERS_S = 0.005
 
 
@@ -63,6 +64,7 @@ class Rounds:
         self, group: Sequence[QueryNode], graph: Callable[[], QueryGraph], settings: Settings, *, until_end: bool
     ) -> None:
         self.group, self.settings, self.until_end = group, settings, until_end
+        self.pacing = Pacing(settings.batch_interval_s)
         self._current_graph = graph
         self.gate = InputGate(group, graph(), settings, until_end=until_end)
         self.members = [GroupMember(self, node, sum(len(q.inputs) for q in group[:n])) for n, node in enumerate(group)]
@@ -114,8 +116,8 @@ class Rounds:
         return self._has_more or (has_work and time.monotonic() >= self.next_at)
 
     def _plan(self) -> None:
-        gate, size = self.gate, self._size()
-        self.next_at = time.monotonic() + self.settings.batch_interval_s
+        gate, size, started = self.gate, self._size(), time.monotonic()
+        self.next_at = started + self.pacing.poll_s
         at = {slot: end for each in self.members for slot, end in shifted(each.at or {}, each.first_input).items()}
         ends = gate.ends(at)
         released = gate.released(at, ends, size)
@@ -124,6 +126,8 @@ class Rounds:
         self._is_last = gate.is_final and not self._has_more
         if cut == at and not self._is_last:
             return
+        self.pacing.record_batch()
+        self.next_at = started + self.pacing.interval_s
         self._planned, self._taken = sum(cut.values()) - sum(at.values()), {}
         for member in self.members:
             base = slot_of(member.first_input, 0)
@@ -186,7 +190,7 @@ class GroupMember:
 
     def note(self, first: StageDriver, ends: Mapping[int, int]) -> None:
         self.at, self.has_input = first.offset_tracker.ends, first.offset_tracker.left(ends) > 0
-        self.size = min(first.sizer.offsets, first.batch_runner.cold_start_limit or first.sizer.offsets)
+        self.size = min(first.sizer.offsets, first.cold_start_limit or first.sizer.offsets)
 
     def turn(self, first: StageDriver, ends: Mapping[int, int]) -> Turn:
         """Return the end offsets up to which the query may read now, without getting ahead of its related queries.
@@ -254,12 +258,12 @@ class GroupMember:
 
         Returns False at once for a query that runs alone, and so keeps its own batch interval.
         """
-        share, rounds, interval_s = self._share, self._rounds, self._settings.batch_interval_s
+        share, rounds, poll_s = self._share, self._rounds, self._rounds.pacing.poll_s
         if share is None and rounds.is_single:
             return False
         if share is not None and share.growing:
             first.stopping.wait(self._markers_s)
-            self._markers_s = min(2 * self._markers_s, interval_s)
+            self._markers_s = min(2 * self._markers_s, poll_s)
             return True
         if share is not None and (is_due or first.offset_tracker.left(share.ends)):
             return True
@@ -267,5 +271,5 @@ class GroupMember:
             self.is_finished = True
         elif not first.stopping.is_set():
             wait_s = rounds.next_at - time.monotonic()
-            self.woken.wait(max(wait_s, 0.0) if wait_s > 0 or share is not None else interval_s)
+            self.woken.wait(max(wait_s, 0.0) if wait_s > 0 or share is not None else poll_s)
         return True

@@ -60,6 +60,9 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 30.0
 # Above this commit load, a batch of twice the size would be close to the transaction timeout.
 _NEAR_LIMIT = 0.35
 _DETAILS_MAX = 4_000
+# While Spark starts, a batch is planned to fill this share of `small_batch_bytes`, since record sizes are estimates.
+# It is not cut below this many records for that reason: such large records are left to Spark.
+_COLD_BYTES_SHARE, _COLD_RECORDS = 0.8, 30_000
 
 
 class BatchAborted(Exception):
@@ -130,6 +133,13 @@ class StageDriver:
         A sink may not. Nor may any stage but the first, because it must read all that the stage before it committed.
         """
         return not self.stage.upstream and not self.batch_runner.is_sink
+
+    @property
+    def cold_start_limit(self) -> int | None:
+        """The offset limit that keeps a batch small enough for the driver while Spark warms up, or else None."""
+        limit, record_bytes = self.batch_runner.cold_start_limit, self.sizer.bytes_of(1)
+        fit = _COLD_BYTES_SHARE * self._settings.small_batch_bytes / record_bytes if record_bytes else 0
+        return None if limit is None else min(limit, max(int(fit), _COLD_RECORDS))
 
     def own(self) -> None:
         """Take ownership of the stage by fencing earlier drivers, and assign its tasks to the store servers."""

@@ -89,7 +89,7 @@ class DriverRow(Base):
 
 
 class BatchRow(Base):
-    """The metrics of one finished batch.
+    """The metrics of one finished batch, or the sums of `batches` consecutive ones, of which `batch` is the last.
 
     `lag` is in offsets. `state_bytes` and `state_keys` are summed over all tasks.
     """
@@ -99,6 +99,7 @@ class BatchRow(Base):
     pipeline: Mapped[str] = mapped_column(String(100), index=True)
     query: Mapped[str] = mapped_column(String(100))
     batch: Mapped[int] = mapped_column(BigInteger)
+    batches: Mapped[int] = mapped_column(Integer, default=1, server_default="1")
     records: Mapped[int] = mapped_column(BigInteger)
     # The column keeps its original name.
     dead_letters: Mapped[int] = mapped_column("bad_records", BigInteger)

@@ -18,7 +18,8 @@ from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import DeliveryRunner
 from pipelines.delivery.stock_query import stream_writer
 from pipelines.delivery.writer import Writer
-from pipelines.driver.chain import BatchDone, Chain
+from pipelines.driver.batch_reports import BatchDone
+from pipelines.driver.chain import Chain
 from pipelines.driver.services import Services
 from pipelines.engine.runners import ProgramRunner, Runner
 from pipelines.metastore.deploy import DeployedQuery, deployed_chains

@@ -6,7 +6,6 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
@@ -15,7 +14,8 @@ from pyspark.errors import StreamingQueryException
 from pyspark.sql.streaming.listener import StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
 
-from pipelines.driver.chain import BatchDone, Chain
+from pipelines.driver.batch_reports import BatchDone, summed
+from pipelines.driver.chain import Chain
 from pipelines.operators.base import TRIGGER
 from pipelines.scripts.definition import QueryRecord
 from pipelines.scripts.live import LiveQuery, Queries, timestamp
@@ -71,7 +71,7 @@ class EngineQuery(LiveQuery):
         """Report a batch to the driver. The script gets one report per trigger, in Spark's form."""
         self.records += done.records
         self._on_batch(done)
-        self._so_far = done if self._so_far is None else _summed(self._so_far, done)
+        self._so_far = done if self._so_far is None else summed(self._so_far, done)
         if not self.chain.is_in_trigger:
             whole, self._so_far = self._so_far, None
             self._report_trigger(whole)
@@ -267,13 +267,6 @@ class SparkQuery(LiveQuery):
 
     def exception(self) -> StreamingQueryException | None:
         return self.failure if isinstance(self.failure, StreamingQueryException) else super().exception()
-
-
-def _summed(earlier: BatchDone, later: BatchDone) -> BatchDone:
-    """Combine the reports of two consecutive batches into one."""
-    names = ("records", "dead_letters", "late_records", "changed_keys", "seconds", "commit_seconds")
-    offsets = {slot: [earlier.offsets.get(slot, both)[0], both[1]] for slot, both in later.offsets.items()}
-    return replace(later, offsets=offsets, **{name: getattr(earlier, name) + getattr(later, name) for name in names})
 
 
 def _is_bounded(progress: dict[str, Any]) -> bool:

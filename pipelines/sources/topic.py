@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import closing
 from dataclasses import asdict, replace
-from itertools import chain, islice
+from itertools import islice
 from statistics import fmean
 from typing import TYPE_CHECKING
 
+import pyarrow.compute as pc
 import structlog
 
 from pipelines.formats.records import Records
@@ -25,7 +25,7 @@ from pipelines.sources.timestamp_search import Timed, TimesAhead
 from statestore.config import KafkaConfig, ObjectsConfig
 from statestore.errors import InvalidConfig, Unrecoverable
 from statestore.kafka.admin import Admin, Topic, is_same_id
-from statestore.kafka.reader import Reader
+from statestore.kafka.blocks import BlockReader
 from statestore.log.batch_log import Planned, Range
 
 if TYPE_CHECKING:
@@ -194,12 +194,11 @@ class SourceTopic:
         Samples the beginning and the end of the longest ranges that hold a record, and returns the largest average.
         Returns None if Kafka has deleted all the offsets, so that only the topic's archive has them.
         """
-        begins, reader = self.begins(), Reader(self._kafka)
+        begins, reader = self.begins(), BlockReader(self._kafka)
         in_kafka = (replace(r, start=min(max(r.start, begins[r.partition]), r.end)) for r in ranges)
         wanted = sorted((r for r in in_kafka if r.offsets), key=lambda r: -r.offsets)
-        with reader.reusing_consumers():
-            sampled = (_sampled_bytes(reader, r) for r in wanted)
-            sizes = list(islice((size for size in sampled if size is not None), _SAMPLED_PARTITIONS))
+        sampled = (_sampled_bytes(reader, r) for r in wanted)
+        sizes = list(islice((size for size in sampled if size is not None), _SAMPLED_PARTITIONS))
         return max(sizes, default=0.0 if wanted else None)
 
     def deleted(self, starts: dict[int, int], begins: dict[int, int]) -> tuple[Range, ...]:
@@ -280,12 +279,21 @@ class SourceTopic:
         return ConcatenatedPart((archived, KafkaPart(self._kafka, replace(wanted, start=gone.end), self._headers)))
 
 
-def _sampled_bytes(reader: Reader, wanted: Range) -> float | None:
+def _sampled_bytes(reader: BlockReader, wanted: Range) -> float | None:
     """Estimate an offset range's value bytes per offset from its first and last records; None if it has no record."""
 
     def sizes(start: int) -> list[int]:
-        with closing(reader.read(wanted.topic, wanted.partition, start=start, end=wanted.end)) as chunks:
-            return [len(record.value or b"") for record in islice(chain.from_iterable(chunks), _SAMPLED_RECORDS)]
+        # Offsets may hold no record, so ever longer ranges are read until there are enough.
+        found: list[int] = []
+        span = _SAMPLED_RECORDS
+        while start < wanted.end and len(found) < _SAMPLED_RECORDS:
+            end = min(start + span, wanted.end)
+            for block in reader.read(wanted.topic, wanted.partition, start=start, end=end):
+                found += pc.binary_length(block.values).fill_null(0).to_pylist()
+                if len(found) > _SAMPLED_RECORDS:
+                    break
+            start, span = end, 8 * span
+        return found[:_SAMPLED_RECORDS]
 
     first = sizes(wanted.start)
     if len(first) < _SAMPLED_RECORDS:

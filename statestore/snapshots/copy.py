@@ -11,9 +11,9 @@ from statestore.log.batch_log import CommitRecord
 from statestore.runtime.clock import now_ms
 from statestore.snapshots.manifest import HistoryEntry, Manifest
 
-# The limit on the offsets and notes in the history: five hours at one batch per second with ten source partitions.
+# The limit on the offsets and notes in the history: ten minutes at ten batches per second with 160 partitions.
 # Older batches are dropped, and are then not available for point-in-time reads.
-_NUMBERS_MAX = 200_000
+_NUMBERS_MAX = 1_000_000
 
 
 class _EncodedStep(NamedTuple):

@@ -10,7 +10,26 @@ import sys
 from collections import deque
 from pathlib import Path
 
+from pipelines.config.home import in_home
+from pipelines.config.settings import Settings
 from pipelines.host.child_environment import child_environment
+from statestore.objects.open import modules_of
+
+# The processes of `launch_early`, which the next pool takes over.
+_early: list[subprocess.Popen[bytes]] = []
+
+
+def servers_log(settings: Settings, pipeline: str) -> Path:
+    """The log file of a pipeline's local store servers."""
+    return in_home(settings.home, "logs") / f"{pipeline}-servers.log"
+
+
+def launch_early(settings: Settings, pipeline: str) -> None:
+    """Start a driver's local store server processes before its own imports, so that the two overlap."""
+    if not settings.store_server_addresses:
+        snapshots = settings.snapshot_config()
+        modules = () if snapshots is None else modules_of(snapshots.objects)
+        _early.extend(_launch(servers_log(settings, pipeline), modules) for _ in range(settings.store_servers))
 
 
 class WarmPool:
@@ -22,12 +41,13 @@ class WarmPool:
     def __init__(self, log_file: Path, modules: tuple[str, ...] = ()) -> None:
         self._log_file = log_file
         self._modules = modules
-        self._waiting: deque[subprocess.Popen[bytes]] = deque()
+        self._waiting: deque[subprocess.Popen[bytes]] = deque(_early)
+        _early.clear()
 
     def keep(self, count: int) -> None:
         """Start processes until the pool has at least `count`."""
         living = [process for process in self._waiting if process.poll() is None]
-        self._waiting = deque([*living, *(self._launch() for _ in range(count - len(living)))])
+        self._waiting = deque([*living, *(_launch(self._log_file, self._modules) for _ in range(count - len(living)))])
 
     def take(self, config: bytes) -> subprocess.Popen[bytes]:
         """Send `config` to the oldest idle store server process, or to a new one if none is idle; return it."""
@@ -36,7 +56,7 @@ class WarmPool:
             if process.poll() is None and _send_config(process, config):
                 return process
             process.wait()
-        process = self._launch()
+        process = _launch(self._log_file, self._modules)
         _send_config(process, config)
         return process
 
@@ -50,17 +70,18 @@ class WarmPool:
                 process.stdin.close()
         self._waiting.clear()
 
-    def _launch(self) -> subprocess.Popen[bytes]:
-        with self._log_file.open("ab") as output:
-            return subprocess.Popen(
-                [sys.executable, "-m", "statestore.server", *self._modules],
-                stdin=subprocess.PIPE,
-                stdout=output,
-                stderr=output,
-                env=child_environment(),
-                # Ctrl-C must reach only the driver, which then shuts the servers down cleanly.
-                process_group=0,
-            )
+
+def _launch(log_file: Path, modules: tuple[str, ...]) -> subprocess.Popen[bytes]:
+    with log_file.open("ab") as output:
+        return subprocess.Popen(
+            [sys.executable, "-m", "statestore.server", *modules],
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
+            env=child_environment(),
+            # Ctrl-C must reach only the driver, which then shuts the servers down cleanly.
+            process_group=0,
+        )
 
 
 def _send_config(process: subprocess.Popen[bytes], config: bytes) -> bool:

@@ -22,6 +22,7 @@ from pipelines.metastore.registry import STOPPED, BatchRow
 from pipelines.plan import query_to_json
 from pipelines.sql import parse_pipeline
 from statestore.kafka.admin import Admin
+from tests.support.batches import batch_row
 from tests.support.feed import Feed, create_topic
 from tests.support.ops.dagster_world import SQL, instance, living_driver, report, shown_check, world
 
@@ -148,6 +149,16 @@ def test_a_stream_counts_the_rows_written_and_says_when_batches_are_missing(worl
         with world.registry.engine.begin() as connection:
             connection.execute(delete(BatchRow))
     assert counts == [(20, None), (40, None), (60, "a lower bound"), (80, "a lower bound")]
+
+
+def test_a_row_that_sums_up_several_batches_keeps_the_count_exact(world, instance):
+    sql = SQL.format(topic="events", table="t").split(";")[0] + "; CREATE STREAM cities AS SELECT * FROM events;"
+    plans = [{"plan": query_to_json(query)} for query in parse_pipeline(sql, pipeline="sales").queries]
+    world.log.define("sales", sql=sql, queries=plans)
+    world.registry.add_batch(batch_row("sales", "cities", 4, batches=5, changed_keys=50, finished_at=time.time()))
+    tick(instance)
+    shown = values(instance, TABLE)
+    assert (shown["dagster/row_count"], shown.get("row count is"), shown["batches"]) == (50, None, 5)
 
 
 @pytest.mark.parametrize(

@@ -61,6 +61,7 @@ def test_tables_from_before_migrations_existed_are_upgraded(url: str) -> None:
         connection.execute(text("ALTER TABLE drivers DROP COLUMN agent"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN revision"))
         connection.execute(text("ALTER TABLE batches DROP COLUMN late_records"))
+        connection.execute(text("ALTER TABLE batches DROP COLUMN batches"))
         connection.execute(text("CREATE TABLE pipelines (name VARCHAR(100) PRIMARY KEY)"))
         connection.execute(
             text("INSERT INTO recoveries (pipeline, cause, plan, finished_at) VALUES ('p', 'c', '{}', 1)")

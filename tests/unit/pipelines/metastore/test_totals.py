@@ -67,6 +67,7 @@ def test_the_migration_counts_neither_a_backfill_nor_a_dropped_pipeline(registry
             connection.execute(text(f"DROP TABLE {table}"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN agent"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN revision"))
+        connection.execute(text("ALTER TABLE batches DROP COLUMN batches"))
         connection.execute(text("UPDATE alembic_version SET version_num = '0006'"))
     with closing(Registry(url)) as migrated:
         assert (1502, 0, {"q": 1}) == shown(migrated)

@@ -1,0 +1,35 @@
+"""How soon a query that has caught up starts its next batch, and how often it polls for input."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+# The defaults, which `batch_interval_s` replaces. An external sink may write a file for every batch.
+_INTERVAL_S, _SINK_INTERVAL_S, _IDLE_POLL_S = 0.1, 0.5, 0.5
+# The pause between polls is this fraction of the time since the last batch, so it is longest after ten seconds.
+_BACK_OFF = 0.05
+
+
+class Pacing:
+    """The minimum time between the starts of a query's batches, and the pause between its polls for input.
+
+    `configured_s` is the setting `batch_interval_s`, which fixes both. If it is None, a query polls less often while
+    it has nothing to do, down to once per `idle_poll_s`.
+    """
+
+    def __init__(
+        self, configured_s: float | None, *, has_sink: bool = False, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.interval_s = configured_s or (_SINK_INTERVAL_S if has_sink else _INTERVAL_S)
+        self.idle_poll_s = configured_s or _IDLE_POLL_S
+        self._clock, self._ran_at = clock, clock()
+
+    def record_batch(self) -> None:
+        """Note that the query has had work, so that it polls at the batch interval again."""
+        self._ran_at = self._clock()
+
+    @property
+    def poll_s(self) -> float:
+        """The time from the start of a batch, or of a poll that found nothing, to the next poll."""
+        return min(max(self.interval_s, _BACK_OFF * (self._clock() - self._ran_at)), self.idle_poll_s)
