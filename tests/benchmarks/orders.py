@@ -1,6 +1,6 @@
 """The seeded orders and their payments.
 
-An order is about 170 bytes of JSON, with a decimal, a double, a nested object, an array, an optional field and escapes.
+An order is about 180 bytes of JSON, with a decimal, a double, a nested object, an array, an optional field and escapes.
 Its key is the customer. Orders are a millisecond apart, and about one record in fifty repeats an order of the last four
 seconds. Payment n is made at the time of order n, for an order that is up to 40 seconds older.
 """

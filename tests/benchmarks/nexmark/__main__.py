@@ -57,7 +57,9 @@ def parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--logs", type=Path, help="folder that gets a copy of each run's log")
     parser.add_argument(
-        "--load", action="store_true", help="measure nothing: load the backlogs into --bootstrap or --data"
+        "--load",
+        action="store_true",
+        help="measure nothing: build Flink, and load the backlogs into --bootstrap or --data",
     )
     parser.add_argument("--tables", action="store_true", help="measure nothing: make the tables again")
     return parser
@@ -82,6 +84,8 @@ def main(arguments: list[str] | None = None) -> None:
 def run_all(options: argparse.Namespace, broker: Broker, folder: Path, results: tables.Results) -> list[str]:
     """Add each run to `results` and save them. Returns the runs that failed."""
     failed, backlog_of = [], lru_cache(maxsize=1)(Backlog)
+    if Flink.name in options.system:
+        Flink.build(broker.cache)
     for name in options.query:
         is_state = name == JOIN_STATE
         query = replace(QUERIES["q20"], events=JOIN_STATE_EVENTS) if is_state else QUERIES[name]

@@ -94,3 +94,19 @@ def test_totals_of_bids_count_each_cycle_that_was_read():
         f"{key}:{at - back}" for key, at in zip(read["auction"], starts, strict=True) for back in (0, 300_000)
     )
     assert counts == {key: row["N"] for key, row in bids.window_totals(draw, ends, minutes=10, advance=5).items()}
+
+
+def test_the_sql_results_over_orders_count_a_repeated_order_twice():
+    weights, labels = defaultdict(lambda: {"N": 0, "TOTAL": 0}), []
+    for order in parsed(orders.records, ENDS):
+        country, shipping = order["country"].upper(), order["shipping"]
+        if country != "US":
+            weights[str(order["customer"])]["N"] += 1
+            weights[str(order["customer"])]["TOTAL"] += order["weight"]
+        if order["weight"] >= 25:
+            region, method = f"{country}-{shipping['zip']}", shipping["method"].replace("_", " ")
+            labels.append({"SERIAL": order["id"][2:], "REGION": region, "METHOD": method})
+    assert weights == order_results.weights(ENDS)
+    check(order_results.labels(ENDS), labels)
+    with pytest.raises(WrongResult, match="1 rows are missing"):
+        check(order_results.labels(ENDS), labels[1:])
