@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -19,7 +20,7 @@ Step = tuple[Node, list[int]]
 
 
 @dataclass(frozen=True)
-class Decoder:
+class Decoder(ABC):
     """A kernel that parses each record to a value of `type`, or gives null to leave it undecided.
 
     If `type` is a struct and `read` is set, the fields at other positions are not built and have Arrow's null type.
@@ -27,6 +28,10 @@ class Decoder:
 
     type: pa.DataType
     read: frozenset[int] | None
+
+    @abstractmethod
+    def __call__(self, records: pa.Array) -> pa.Array:
+        """Parse the records."""
 
     def is_read(self, position: int) -> bool:
         """Whether the struct's field at this position must be built."""

@@ -55,7 +55,7 @@ def _from_avro(expression: Expression, scope: Scope) -> Term:
 def _scanned(schema: Parsed, written: Any, declared: SqlType) -> SqlType:
     """The scanner's type for a part of the Avro schema to which Spark gives the type `declared`."""
     part = schema.resolved(written)
-    kind, logical = part["type"], part.get("logicalType")
+    kind, logical = part["type"], part.get("logicalType", "")
     if kind == "union":
         branches = [each for each in part["branches"] if schema.resolved(each)["type"] != "null"]
         require(len(branches) == 1)

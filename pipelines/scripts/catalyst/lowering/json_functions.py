@@ -10,7 +10,7 @@ from functools import partial
 
 import pyarrow as pa
 
-from pipelines.operators.expressions import times_formatting, times_parsing
+from pipelines.operators.expressions import casts, times_formatting, times_parsing
 from pipelines.operators.expressions.decoders import fields_of
 from pipelines.operators.expressions.float_texts import java_texts
 from pipelines.operators.expressions.from_json import TIMES, FromJson, kinds_in
@@ -110,7 +110,11 @@ def _is_cast_of_bytes(records: Expression) -> bool:
 
 def _records(argument: Expression, scope: Scope) -> Term:
     """The strings to parse, or the bytes that they are cast from. The scanner checks that those are UTF-8."""
-    return scope.term(argument.child() if _is_cast_of_bytes(argument) else argument)
+    term = scope.term(argument.child() if _is_cast_of_bytes(argument) else argument)
+    if term.node.value is not casts.as_text:
+        return term
+    # An earlier projection made the cast.
+    return Term(term.node.operands[0], term.sample.cast(pa.binary()), term.doubts)
 
 
 def _has_distinct_names(type_: SqlType) -> bool:

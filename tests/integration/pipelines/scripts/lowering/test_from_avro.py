@@ -6,6 +6,7 @@ from itertools import count
 from random import Random
 
 import pytest
+from pyspark.sql import functions as F
 from pyspark.sql.avro.functions import from_avro
 
 from tests.support.json_records import any_text
@@ -128,3 +129,11 @@ def test_maps_unions_and_other_options_stay_in_spark(script_spark):
         call({"type": "int", "logicalType": "date"}, {"datetimeRebaseMode": "LEGACY"}),
     ]
     assert all(each.reason for each in compare(script_spark, "v binary", [[b"\0"]], enumerate(calls)).values())
+
+
+def test_the_header_of_a_schema_registry_can_be_cut_off(script_spark):
+    schema = json.dumps(record_of(["string", "long"], count()))
+    bodies = ["substring(v, 6)", "substring(v, 6, length(v) - 5)"]
+    values = [b"\0\0\0\0\x07\x04\xc3\xa9\x03", None, b"\0"]
+    outcomes = compare(script_spark, "v binary", [values], [(each, from_avro(F.expr(each), schema)) for each in bodies])
+    assert [each.undecided for each in outcomes.values()] == [{2}, {2}]

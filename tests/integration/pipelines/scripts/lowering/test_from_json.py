@@ -114,18 +114,26 @@ def test_time_options_apply_and_other_options_stay_in_spark(script_spark):
         assert isinstance(undecided(script_spark, ["{}"], t=parsed("t timestamp"))["t"], str)
 
 
-def test_a_record_is_parsed_once_and_only_the_fields_that_are_read_are_built(script_spark):
-    source = script_spark.createDataFrame([], "v binary")
-    frame = source.select(parsed("a int, b string, c string, d int").alias("e")).select("e.*")
-    frame = frame.where("a > 1 and d is not null").select("b", "a")
+@pytest.mark.parametrize(
+    "fields",
+    [
+        "from_json(v, 'a int, b string, c string, d int') as e",
+        "struct(int(get_json_object(v, '$.a')) a, get_json_object(v, '$.b') b, get_json_object(v, '$.d') d) as e",
+    ],
+)
+@pytest.mark.parametrize("kept", [[], ["v"]])
+def test_a_record_is_parsed_once_and_only_the_fields_that_are_read_are_built(script_spark, fields, kept):
+    source = script_spark.createDataFrame([], "v binary").selectExpr("cast(v as string) as v")
+    frame = source.selectExpr(fields, *kept).select("e.*", *kept)
+    frame = frame.where("a > 1 and d is not null").select("b", "a", *kept)
     with jvm.active(script_spark):
         plan = frame._jdf.queryExecution().sparkPlan()
         schema = wire.schema_of(jvm.items(plan.collectLeaves().head().output()))
-        (run,) = row_steps(plan, schema, ["b", "a"]).runs
+        (run,) = row_steps(plan, schema, frame.columns).runs
     (kernel,) = [node.value for _, node, _ in run.evaluator._steps if node and isinstance(node.value, FromJson)]
     assert {kernel.root.names[at] for at in kernel.read} == {"a", "b", "d"}
     rows = pa.record_batch([[0, 1], [b'{"a":1,"d":1}', b'{"a":2,"b":"x","c":"y","d":1}']], schema=run.evaluator._schema)
-    assert [each.to_pylist() for each in run.evaluator(rows)] == [[False], [1], ["x"], [2]]
+    assert [each.to_pylist() for each in run.evaluator(rows)[:4]] == [[False], [1], ["x"], [2]]
 
 
 @pytest.mark.parametrize("seed", SEEDS[:4])

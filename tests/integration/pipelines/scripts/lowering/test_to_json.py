@@ -86,3 +86,9 @@ def test_doubles_and_floats_have_javas_text(script_spark, count):
         columns = [pa.array(doubles), pa.array(doubles.astype(np.float32))]
     outcomes = compare(script_spark, "d double, f float", columns, ["cast(d as string)", "cast(f as string)"])
     assert all(min(each.undecided) >= count for each in outcomes.values())
+
+
+def test_a_window_is_written_in_the_sessions_zone(script_spark):
+    with settings(script_spark, zone="Europe/Paris"):
+        written = "to_json(struct(window(t, '1 hour') as w, t))"
+        assert not compare(script_spark, "t timestamp", [[1_711_845_000_123_456]], [written])[written].undecided
