@@ -35,6 +35,9 @@ def substring(values: Values, position: Values, count: Values) -> Values:
 
     The result is null for a position below -2**30, or a negative count with a negative position, where Spark may overflow.
     """
+    is_fixed = all(isinstance(each, pa.Scalar) and each.is_valid for each in (position, count))
+    if is_fixed and values.type == pa.string() and constant(position) >= 0:
+        return strings.substring(values, position, count)
     rows = row_count(values, position, count)
     values = as_array(values, rows)
     if not rows:

@@ -23,6 +23,9 @@ _ROUNDING = {
     "BRound": HALF_EVEN,
     "Floor": "down",
     "Ceil": "up",
+    # The forms with a number of places.
+    "floor": "down",
+    "ceil": "up",
 }
 
 
