@@ -144,9 +144,16 @@ def from_seconds(seconds: pa.Array) -> pa.Array:
     if pa.types.is_floating(seconds.type):
         return pc.cast(pc.multiply(null_unless(fits, doubles), float(SECOND)), pa.int64(), safe=False)
     # With more digits, Spark's interpreter rounds the product and its generated code does not.
-    require(seconds.type.scale <= 18)
+    require(0 <= seconds.type.scale <= 18)
     micros = pc.cast(null_unless(fits, seconds), pa.decimal128(18, 6), safe=False)
     return pc.cast(micros.view(pa.decimal128(18, 0)), pa.int64())
+
+
+def from_exact_seconds(seconds: pa.Array) -> pa.Array:
+    """Convert seconds to microseconds as `from_seconds` does, but give null for a decimal that would lose digits."""
+    if pa.types.is_decimal(seconds.type) and seconds.type.scale > 6:
+        seconds = null_unless(pc.equal(pc.round(seconds, 6, round_mode="towards_zero"), seconds), seconds)
+    return from_seconds(seconds)
 
 
 def to_seconds(target: pa.DataType, instants: pa.Array) -> pa.Array:
@@ -248,6 +255,13 @@ def add_months(dates: Values, months: Values) -> pa.Array:
     wanted = np.clip(own + filled(months), 0, len(starts) - 2)
     found = np.minimum(starts[wanted] + days - starts[own], starts[wanted + 1] - 1)
     return _as_date(null_unless(pc.and_(dates.is_valid(), months.is_valid()), pa.array(found)))
+
+
+def multiply_intervals(intervals: Values, factors: Values) -> Values:
+    """Multiply day-time intervals by integers. The result is null if it exceeds about 8,000 years."""
+    require(pa.types.is_integer(factors.type))
+    rough = pc.multiply(*(pc.cast(each, pa.float64(), safe=False) for each in (intervals, factors)))
+    return null_unless(pc.less(pc.abs(rough), float(LAST)), pc.multiply(intervals, factors))
 
 
 def shift_months(zone: Zone, instants: Values, months: Values) -> pa.Array:

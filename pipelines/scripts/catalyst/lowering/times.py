@@ -56,7 +56,8 @@ _PLAIN = {
     "DateDiff": times.days_between,
     "AddMonths": times.add_months,
     "DateAddYMInterval": times.add_months,
-    "SecondsToTimestamp": times.from_seconds,
+    "MultiplyDTInterval": times.multiply_intervals,
+    "SecondsToTimestamp": times.from_exact_seconds,
     "MillisToTimestamp": partial(times.from_units, 1000),
     "UnixSeconds": partial(times.in_units, SECOND),
     "UnixMillis": partial(times.in_units, 1000),
@@ -220,6 +221,14 @@ def _calendar_interval(expression: Expression) -> tuple[int, int, int]:
     return months, days, micros
 
 
+@lowers("Add", "Subtract", "UnaryMinus", "Abs")
+def _of_intervals(expression: Expression, scope: Scope) -> Term:
+    require(jvm.is_instance(expression.dataType(), "types.DayTimeIntervalType"))
+    kernel = {"Add": pc.add, "Subtract": pc.subtract, "UnaryMinus": pc.negate, "Abs": pc.abs}[jvm.kind(expression)]
+    short = partial(times.within, -times.LAST, times.LAST)
+    return call(kernel, *(checked(short, each) for each in scope.operands(expression)))
+
+
 @lowers("TimestampAddYMInterval")
 def _plus_months(expression: Expression, scope: Scope) -> Term:
     return checked(partial(times.shift_months, _zone(expression, expression.left())), *scope.operands(expression))
@@ -340,4 +349,6 @@ def _written(pattern: str, zone: Zone, instants: Term) -> Term:
 def _require_legacy_agrees(pattern: str, zone: Zone) -> None:
     # The old classes take some spellings of an offset, such as UTC+3, for UTC.
     require("/" in zone.name or zone.name in ("Z", "UTC", "GMT"))
+    # Their parser takes a literal E after a number for an exponent.
+    require("E" not in pattern)
     require(all(token in _LEGACY_FIELDS or not (token.isalpha() or token in "[]") for token in tokens(pattern)))

@@ -9,9 +9,12 @@ from zoneinfo import ZoneInfo
 import pyarrow as pa
 import pytest
 
+from pipelines.operators.base import BatchTime
 from pipelines.operators.expressions.evaluator import Evaluator
 from pipelines.scripts.catalyst import jvm
+from pipelines.scripts.catalyst.lowering.plans import row_steps
 from pipelines.scripts.catalyst.lowering.scope import Scope
+from pipelines.scripts.catalyst.segments import placeholder
 from tests.support.lowering import compare, settings
 
 SECOND = 10**6
@@ -24,7 +27,7 @@ ODD_ZONES = ["Pacific/Apia", "Africa/Monrovia", "Africa/Casablanca"]
 ORDINARY = 30
 DDL = (
     "t timestamp, u timestamp, n timestamp_ntz, d date, e date, s string, l long, ms long, i int, x double, "
-    "m decimal(16,3), w decimal(30,9), v interval day to second"
+    "m decimal(16,3), w decimal(30,9), v interval day to second, f float"
 )
 # The common expressions are in the quick run. The others run with the zones and seeds that are marked `full`.
 COMMON = [
@@ -38,7 +41,10 @@ OTHERS = [
     *(f"cast(t as {kind})" for kind in ("timestamp_ntz", "int", "float", "decimal(16,6)", "decimal(12,2)")),
     *("cast(t as decimal(10,0))", "cast(n as string)", "cast(n as date)", "cast(d as timestamp_ntz)"),
     *("cast(w as timestamp)", "cast(i as timestamp)", "try_cast(s as timestamp)", "try_cast(x as timestamp)"),
-    *(f"timestamp_seconds({each})" for each in "lixm"),
+    *(f"timestamp_seconds({each})" for each in "lixmwf"),
+    *(f"timestampadd({unit}, i, t)" for unit in ("millisecond", "second", "minute", "hour", "day", "week")),
+    *("timestampadd(hour, i, n)", "cast(f as timestamp)", "t - v", "t + i * interval 1 hour", "v * i", "v + v"),
+    *("abs(v) - interval 1 day", "(ms / 1000)::timestamp", "to_timestamp(from_unixtime(ms / 1000))"),
     *("timestamp_micros(ms)", "timestamp_micros(i)", "timestamp_millis(i)", "unix_date(d)", "date_from_unix_date(i)"),
     *(f"{name}(t)" for name in ("unix_seconds", "unix_millis", "unix_micros", "minute", "second", "dayofweek")),
     *(f"{name}(d)" for name in ("year", "quarter", "month", "day", "dayofyear", "weekday", "weekofyear", "last_day")),
@@ -174,8 +180,12 @@ def columns_of(rng, zone, count):
         ],
         some(lambda each: each // 1000 / 1000, [None, -0.0, float("nan"), float("-inf"), 1e300, -1.9e-6, 1e13]),
         some(lambda each: Decimal(each // 1000).scaleb(-3), [None, Decimal("9999999999999.999"), Decimal("-0.001")]),
-        some(lambda each: Decimal(each * 1000 + 999).scaleb(-9), [None, Decimal(10**20), Decimal("-0.0000019")]),
+        some(
+            lambda each: Decimal(each * 1000).scaleb(-9),
+            [None, Decimal(10**20), *map(Decimal, ("-19e-7", "1.9999999"))],
+        ),
         some(lambda _: rng.choice(spans)),
+        some(lambda each: each / SECOND, [None, 0.1, -1.7, float("nan"), 1e30]),
     ]
 
 
@@ -192,6 +202,47 @@ def test_casts_and_functions_agree_with_spark(script_spark, zone, ansi, count):
     columns = columns_of(random.Random(f"{zone} {count}"), zone, count)
     with settings(script_spark, zone=zone, ansi=ansi):
         assert_ordinary_rows_decided(compare(script_spark, DDL, columns, COMMON + (OTHERS if count > 300 else [])))
+
+
+@pytest.mark.full
+def test_casts_and_functions_agree_with_sparks_interpreter(script_spark):
+    columns = columns_of(random.Random(0), ZONES[4], 2000)
+    with settings(script_spark, zone=ZONES[4], **{"spark.sql.codegen.factoryMode": "NO_CODEGEN"}):
+        assert_ordinary_rows_decided(compare(script_spark, DDL, columns, COMMON + OTHERS))
+
+
+WINDOWS = [
+    "window(t, '10 minutes', '4 minutes', '-1 minute')",
+    "session_window(t, case when i = 1 then '5 seconds' when i = 2 then '1 day 1 hour' when i = 3 then '0 seconds' end)",
+    "window(t, '1 minute')",
+    "window(cast(t as timestamp_ntz), '1 day', '1 day', '2 hours')",
+    "session_window(t, '30 minutes')",
+    "session_window(t, if(i = 1, '2 days', '1 minute'))",
+]
+
+
+@pytest.mark.parametrize(("windows", "ansi"), [(WINDOWS[:2], True), full(WINDOWS, True), full(WINDOWS, False)])
+def test_windows_are_those_of_spark(script_spark, windows, ansi):
+    rng = random.Random(len(windows))
+    micros = with_extremes(rng, instants(rng, ZONES[0], 400), EXTREMES[:5])
+    rows = pa.record_batch({"c0": micros, "c1": pa.array([at % 4 for at in range(400)], pa.int32()), "c2": range(400)})
+    with settings(script_spark, zone=ZONES[0], ansi=ansi), jvm.active(script_spark):
+        given = script_spark.createDataFrame(pa.table(rows)).selectExpr("timestamp_micros(c0) t", "c1 i", "c2 row")
+        leaf = placeholder(script_spark, jvm.items(given._jdf.queryExecution().analyzed().output()))
+        empty = type(given)(jvm.sql_class("classic.Dataset").ofRows(script_spark._jsparkSession, leaf), script_spark)
+        for window in windows:
+            ours, theirs = (
+                each.selectExpr(f"{window} w", "row").selectExpr("w.start", "w.end", "window_time(w)", "row")
+                for each in (empty, given)
+            )
+            steps = row_steps(ours._jdf.queryExecution().sparkPlan(), rows.schema, list("abcd"))
+            found, undecided = steps.evaluate(rows, BatchTime())
+            left = set(undecided.to_pylist())
+            expected = zip(*(each.cast(pa.int64()).to_pylist() for each in theirs.toArrow().columns), strict=True)
+            assert [tuple(each.values())[:4] for each in found.to_pylist()] == [
+                each for each in expected if each[3] not in left
+            ], window
+            assert len(found) > 100 and min(left, default=ORDINARY) >= ORDINARY, window
 
 
 def compare_patterns(spark, zone, patterns, count, *, local=False):
