@@ -245,7 +245,7 @@ def _date_plus_interval(expression: Expression, scope: Scope) -> Term:
 @lowers("TimestampAdd")
 def _plus_units(expression: Expression, scope: Scope) -> Term:
     unit, zone = expression.unit().lower(), _zone(expression, expression.right())
-    require(unit in _UNITS)
+    require(unit in _UNITS and (zone.fixed or _UNITS[unit] >= DAY))
     counts, instants = scope.operands(expression)
     counts = checked(partial(times.narrowed, pa.int32()), counts)
     return checked(partial(times.shift, zone), instants, checked(partial(times.from_units, _UNITS[unit]), counts))
