@@ -121,6 +121,7 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False) -> None:
     if json:
         shown = script.to_json()
         queries = [{"query": query.pop("name"), **query} for query in shown.pop("queries")]
+        queries = [{**query, "steps": done.evaluation.get(query["query"])} for query in queries]
         about = {"queries": queries, "script": shown, "warnings": list(done.notices), "dagster": dagster or None}
         version = {"revision": done.row.revision, "changes": [each.to_json() for each in done.changes]}
         answer({"pipeline": pipeline, "changed": done.changed, **about, **version})
@@ -134,7 +135,7 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False) -> None:
     if script.variables:
         say(f"Variables, saved on this machine only: {', '.join(script.variables)}")
     for query in script.queries:
-        say("\n" + describe(query))
+        say("\n" + describe(query, done.evaluation.get(query.name, "")))
     say()
     for notice in done.notices:
         say(f"Notice: {notice}.")
@@ -144,7 +145,8 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False) -> None:
         say(f"Next: rollforward start {pipeline}")
 
 
-def describe(query: QueryRecord) -> str:
-    """Format the deploy report of a PySpark query: where it runs, where its state is, its sink and its guarantee."""
+def describe(query: QueryRecord, steps: str = "") -> str:
+    """Format the deploy report of a PySpark query: where it and its `steps` run, its state, sink and guarantee."""
     lines = {"runs on": query.runs_on, "state": query.state, "sink": query.sink, "guarantee": query.guarantees}
+    lines |= {"steps": steps} if steps else {}
     return "\n".join([f"Query {query.name}", *(f"  {label:<11}{text}" for label, text in lines.items())])

@@ -8,8 +8,8 @@ import pickle
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from ops.actions.replace import current_body
@@ -35,13 +35,17 @@ _SUBMIT_ARGS = "PYSPARK_SUBMIT_ARGS"
 
 @dataclass(frozen=True)
 class Deployment:
-    """The pipeline after a deploy. `notices` tell the user what was overridden or needs attention."""
+    """The pipeline after a deploy. `notices` tell the user what was overridden or needs attention.
+
+    `evaluation` says, for each query on the engine, which steps run in Arrow and which in Spark.
+    """
 
     row: PipelineDefinition
     script: Script
     changed: bool
     notices: tuple[str, ...]
     changes: tuple[QueryChange, ...] = ()
+    evaluation: Mapping[str, str] = field(default_factory=dict)
 
 
 def deploy_script(
@@ -66,7 +70,7 @@ def deploy_script(
     row = registry.pipeline(pipeline)
     assert row.script is not None
     notices = dict.fromkeys((*found.notices, *_environment_notices(found, settings)))
-    return Deployment(row, Script.from_json(row.script), outcome.changed, tuple(notices), changes)
+    return Deployment(row, Script.from_json(row.script), outcome.changed, tuple(notices), changes, found.evaluation)
 
 
 def _environment_notices(found: Inspection, settings: Settings) -> Iterator[str]:

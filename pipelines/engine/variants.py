@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import count
+from typing import TypeVar
 
 import pyarrow as pa
 
-from pipelines.engine.program import ArrowSegment, Program, SparkSegment, Step
+from pipelines.engine.program import ArrowSegment, Program, Segment, SparkSegment, Step
 from pipelines.operators.base import BatchTime, NeedsFallback, Undecided
 
 # The need for a fallback tends to recur, and costs a failed job each time. So this many later batches use it directly.
@@ -25,6 +26,7 @@ _UNDECIDED = re.compile(rf"\.{Undecided.__name__}: segment (\d+): (.*)")
 # stands for `Program.fallback`.
 Choice = frozenset[tuple[int, int]]
 _WHOLE = -1
+_Step = TypeVar("_Step", bound=Step)
 
 
 class Variants:
@@ -45,17 +47,15 @@ class Variants:
         levels, numbers = dict(choice), count()
         program = self._program.fallback if _WHOLE in levels and self._program.fallback else self._program
 
-        def chosen(steps: Sequence[Step]) -> Iterator[Step]:
+        def chosen(steps: Sequence[_Step]) -> Iterator[_Step | Segment]:
             for step in steps:
-                if not isinstance(step, SparkSegment):
+                if isinstance(step, SparkSegment):
+                    number = next(numbers)
+                    yield from (_naming(number, each) for each in [*step.faster, (step,)][levels.get(number, 0)])
+                else:
                     yield step
-                    continue
-                number = next(numbers)
-                for each in [*step.faster, (step,)][levels.get(number, 0)]:
-                    is_arrow = isinstance(each, ArrowSegment)
-                    yield replace(each, function=partial(_numbered, number, each.function)) if is_arrow else each
 
-        branches = tuple(replace(each, segments=tuple(chosen(each.segments))) for each in program.branches)  # type: ignore[arg-type]
+        branches = tuple(replace(each, segments=tuple(chosen(each.segments))) for each in program.branches)
         return replace(program, branches=branches, steps=tuple(chosen(program.steps)))
 
     def slow_down(self, error: Exception) -> str | None:
@@ -78,6 +78,13 @@ class Variants:
     def batch_done(self) -> None:
         """Count a computed batch. A segment that has been slow for long enough gets its fastest equivalent again."""
         self._slowed = {number: (level, left - 1) for number, (level, left) in self._slowed.items() if left > 1}
+
+
+def _naming(number: int, segment: Segment) -> Segment:
+    """The segment, changed so that its `Undecided` has the number of the Spark segment that it stands in for."""
+    if isinstance(segment, SparkSegment):
+        return segment
+    return replace(segment, function=partial(_numbered, number, segment.function))
 
 
 def _numbered(

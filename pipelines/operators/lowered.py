@@ -128,7 +128,7 @@ class RowSteps:
 
     def rejoined(self, batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
         """Merge Spark's results for the undecided rows with the decided results, in the order of their input rows."""
-        schema, held = self.schema.append(POSITION), []
+        schema, held = self.schema.append(POSITION), list[pa.RecordBatch]()
         for rows in batches:
             *columns, blocks = rows.columns
             evaluated, start = pa.record_batch(columns, schema=schema), 0

@@ -133,13 +133,17 @@ class Request:
 
 @dataclass(frozen=True)
 class Inspection:
-    """What a deploy learned from running a script, and stores: its queries, their stages, its files and its variables."""
+    """What a deploy learned from running a script, and stores: its queries, their stages, its files and its variables.
+
+    `evaluation`, which is not stored, says by query which steps run in Arrow and which in Spark.
+    """
 
     script: Script
     stages: tuple[Stage, ...]
     archive: bytes = field(repr=False)
     variables: Mapping[str, str] = field(repr=False)
     notices: tuple[str, ...]
+    evaluation: Mapping[str, str] = field(default_factory=dict)
 
 
 def _tupled(value: Any) -> Any:

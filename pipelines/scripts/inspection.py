@@ -113,7 +113,8 @@ class Inspector:
         notices += [
             f"the libraries in {each} are not stored; other machines need them too" for each in bundle.libraries
         ]
-        return Inspection(script, stages, bundle.packed(), values, tuple(notices))
+        evaluation = {each.record.name: each.compiled.evaluation for each in self._planned if each.compiled is not None}
+        return Inspection(script, stages, bundle.packed(), values, tuple(notices), evaluation)
 
     def _main(self) -> None:
         request = self._request

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from pipelines.delivery.writer import Writer
-from pipelines.engine.program import Program
+from pipelines.engine.program import ArrowSegment, Program, SparkSegment
 from pipelines.plan.stage import Stage
 
 if TYPE_CHECKING:
@@ -62,6 +62,19 @@ class CompiledQuery:
     stages: tuple[tuple[Stage, Program], ...]
     source_options: tuple[Mapping[str, str], ...] = field(repr=False)
     delivered: StructType | None = None
+
+    @property
+    def evaluation(self) -> str:
+        """Says in words which of the query's steps run in Arrow, and what keeps the others in Spark."""
+        segments = [segment for _, program in self.stages for segment in program.spark_segments]
+        reasons = ", ".join(dict.fromkeys(each.needs_spark for each in segments if each.needs_spark))
+        fastest = [step for each in segments for step in (each.faster[0] if each.faster else (each,))]
+        in_arrow = ", ".join(dict.fromkeys(each.label for each in fastest if isinstance(each, ArrowSegment)))
+        in_spark = ", ".join(dict.fromkeys(each.label for each in fastest if isinstance(each, SparkSegment)))
+        if not in_spark:
+            return "all in Arrow"
+        because = f", because of {reasons}" if reasons else ""
+        return f"in Arrow: {in_arrow}; in Spark{because}: {in_spark}" if in_arrow else f"all in Spark{because}"
 
 
 @dataclass(frozen=True)
