@@ -31,6 +31,10 @@ _OPTIONS = {
 }
 
 
+# By default the driver computes small batches itself. So that kills hit Spark's jobs too, every second seed changes that.
+_WAYS = [{}, {"small_batch_records": 0}, {}, {"script_arrow": False}]
+
+
 def seeds():
     spans = [span.split("-") for span in os.environ.get("ROLLFORWARD_SEEDS", USUAL).split(",")]
     return [seed for span in spans for seed in range(int(span[0]), int(span[-1]) + 1)]
@@ -80,6 +84,7 @@ def send(producer, admin, topics, records):
 @pytest.mark.parametrize("seed", seeds())
 def test_every_row_of_spark_and_no_more_duplicates(seed, defaults, unique, tmp_path, postgres):
     case, topics = case_of(seed), [f"{unique}-a", f"{unique}-b"]
+    defaults = defaults.model_copy(update=_WAYS[seed % len(_WAYS)])
     print(case, case.script, sep="\n")
     admin = Admin(defaults.kafka_config())
     admin.create_all(dict.fromkeys(topics, (PARTITIONS, {"retention.ms": "-1"})))

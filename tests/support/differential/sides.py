@@ -118,7 +118,7 @@ class StockSpark:
 
 
 class Rollforward(StockSpark):
-    """The driver's own launcher starts the query, with default settings."""
+    """The driver's own launcher starts the query."""
 
     def __init__(self, case, name, topics, settings, folder, postgres):
         super().__init__(case, name, topics, settings, folder, postgres)
