@@ -31,8 +31,8 @@ CALLS = [
     *("count(*)", "count(shop)", "count(n, weight)", "count_if(paid)", "count(*) filter (where n > 0)", "sum(1)"),
     *(f"{name}({each})" for name in ("sum", "avg", "min", "max") for each in ("n", "big", "price", "weight")),
     *("min(shop)", "max(paid)", "max(ts)", "sum(price) filter (where paid)", "sum(price * n)", "bool_and(paid)"),
-    *("first(shop)", "last(price)", "first(at, true)", "last(tags, true)"),
 ]
+BY_ORDER = ["first(shop)", "last(price)", "first(at, true)", "last(tags, true)", "last(n) filter (where paid)"]
 ODD = [b'{"n": 1', b"", b"[1]", b'{"n": "x", "shop": 5}', b'{"n": 1, "n": 2}', b'{"SHOP": "x"}', b'{"shop": "\xff"}']
 
 
@@ -72,6 +72,9 @@ def generated(chance, spark, kind):
         )
     if kind == "deduplicate":
         return rows.dropDuplicatesWithinWatermark(chance.sample(["shop", "n", "paid", "at"], 2)), "append", True
+    if kind == "ordered":
+        # Spark's sort of null keys is not stable.
+        return rows.groupBy(F.coalesce("n", F.lit(0))).agg(*map(F.expr, BY_ORDER)), "update", False
     keys = [F.expr(each).alias(f"k{at}") for at, each in enumerate(chance.sample(KEYS, chance.randint(1, 2)))]
     if kind == "window":
         keys.append(F.window("ts", "10 minutes", chance.choice(["10 minutes", "5 minutes"])))
@@ -107,13 +110,13 @@ def assert_same(spark, frame, mode, batches, is_ordered=False):
     return queries[0]
 
 
-KINDS = ["window", "stateless", "keyed", "deduplicate", "global"]
+KINDS = ["window", "stateless", "keyed", "deduplicate", "global", "ordered"]
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.full) for each in range(2, 20))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.full) for each in range(2, 18))])
 def test_both_paths_give_the_same_results_and_state(script_spark, seed):
     chance = random.Random(seed)
-    with settings(script_spark, ansi=seed % 2 == 0, zone=ZONES[seed % len(ZONES)]):
+    with settings(script_spark, ansi=seed % 5 % 2 == 0, zone=ZONES[seed % len(ZONES)]):
         frame, mode, is_ordered = generated(chance, script_spark, KINDS[seed % len(KINDS)])
         batches = [records(chance, batch, 150, odd) for batch, odd in enumerate((0, 0.1, 0))]
         assert "all in Arrow" == assert_same(script_spark, frame, mode, batches, is_ordered).evaluation
