@@ -46,9 +46,14 @@ def packed(routed: Iterable[tuple[int, pa.RecordBatch]], branch: int) -> Iterato
             yield pa.record_batch([pa.array([task], pa.int32()), pa.array([branch], pa.int32()), block], schema=PACKED)
 
 
+def empty_blocks(tasks: int) -> pa.RecordBatch:
+    """One block without rows for each task."""
+    return pa.record_batch([range(tasks), [0] * tasks, [None] * tasks], schema=PACKED)
+
+
 def unpacked(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Deserialize the Arrow blocks that came through the shuffle. Yields (input branch number, rows)."""
     for batch in batches:
         for branch, block in zip(batch.column(1).to_pylist(), batch.column(2), strict=True):
-            for rows in pa.ipc.open_stream(block.as_buffer()):
+            for rows in pa.ipc.open_stream(block.as_buffer()) if block.is_valid else ():
                 yield branch, rows

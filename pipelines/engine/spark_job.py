@@ -24,7 +24,7 @@ from pipelines.engine.batch_input import Batch, BranchReader, distribute_parts, 
 from pipelines.engine.job import StagedBatch, TaskResult
 from pipelines.engine.program import ArrowSegment, Program, Routing, Segment, SparkSegment
 from pipelines.engine.record_size import ResultLimit
-from pipelines.engine.routing import PACKED, by_key, packed, unpacked
+from pipelines.engine.routing import PACKED, by_key, empty_blocks, packed, unpacked
 from pipelines.engine.state_access import StateAccess
 from pipelines.engine.task_steps import StepGroup, step_groups
 from pipelines.formats.decode import Count
@@ -94,6 +94,13 @@ class SparkJob:
             return True
         return len(program.branches) > 1 and any(BranchReader.of(program, n)[1] for n in range(len(program.branches)))
 
+    @property
+    def _calls(self) -> ArrowFunction:
+        """Adds an empty block for each task that must run without rows: a coalesced partition knows only its blocks."""
+        first = self._groups[0]
+        assert isinstance(first, StepGroup)
+        return partial(_with_empty_blocks, self._tasks if first.every_task or first.unhandled else 0)
+
     def frame(self, session: SparkSession) -> DataFrame:
         """Build the Spark job's DataFrame, only so that EXPLAIN can show its plan. The DataFrame cannot be executed."""
         return self._build(session, partial(_announced, KafkaConfig("")), BatchTime()).frame
@@ -125,7 +132,8 @@ class SparkJob:
         schema = None if isinstance(last, SparkSegment) else last.schema
         first = self._groups[0]
         assert isinstance(first, StepGroup)
-        partitions = min(tasks, session.sparkContext.defaultParallelism) if first.is_last else tasks
+        is_shared = first.is_last and not program.runs_user_code
+        partitions = min(tasks, session.sparkContext.defaultParallelism) if is_shared else tasks
         if program.routing is Routing.SOURCE and not any(rest for _, rest in branches):
             readers = [reader for reader, _ in branches]
             return (
@@ -142,11 +150,10 @@ class SparkJob:
         if shared:
             readers_at_once = _read_parallelism(session)
             read = partial(_read_packed, shared, program.routing, current, count, tasks, readers_at_once)
-            frames.append(_mapped(_numbers(session, readers_at_once), read, PACKED))
+            frames.append(_mapped(_numbers(session, readers_at_once), partial(_chained, [read, self._calls]), PACKED))
         if self._is_packed:
             shuffled = reduce(DataFrame.union, frames).repartitionById(tasks, TASK)
-            # A coalesced partition knows only the tasks that have rows.
-            if partitions < tasks and not first.every_task and not first.unhandled:
+            if partitions < tasks:
                 return shuffled.coalesce(partitions), _packed_tasks, schema
             return shuffled, partial(_own_task, unpacked), schema
         return frames[0], partial(_own_task, _of_branch_0), schema
@@ -175,7 +182,7 @@ class SparkJob:
                 frame = _mapped(frame, partial(_chained, functions), schema)
             frame, functions = segment.function(frame, time), []
         if self._is_packed:
-            functions.append(partial(_pack, number, self._tasks, by_source, partitions))
+            functions += [partial(_pack, number, self._tasks, by_source, partitions), self._calls]
             schema = PACKED
         return _mapped(frame, partial(_chained, functions), schema) if functions else frame
 
@@ -330,6 +337,12 @@ def _pack(
     task = _spark_task().partitionId() % partitions
     for rows in batches:
         yield from packed([(task, rows)] if by_source else by_key(rows, tasks), branch)
+
+
+def _with_empty_blocks(tasks: int, blocks: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    if tasks and _spark_task().partitionId() == 0:
+        yield empty_blocks(tasks)
+    yield from blocks
 
 
 def _of_branch_0(batches: Iterable[pa.RecordBatch]) -> Inputs:
