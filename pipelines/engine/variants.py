@@ -15,7 +15,7 @@ from typing import TypeVar
 
 import pyarrow as pa
 
-from pipelines.engine.program import ArrowSegment, Program, Segment, SparkSegment, Step
+from pipelines.engine.program import Program, Segment, SparkSegment, Step
 from pipelines.operators.base import BatchTime, NeedsFallback, Undecided
 
 # The need for a fallback tends to recur, and costs a failed job each time. So this many later batches use it directly.
