@@ -48,7 +48,7 @@ class Results:
             if row is None:
                 rows.append(row := self._row(metric, unit=unit_of(metric, units), rounds=[]))
             row["rounds"].append(rounded(value))
-            row["value"] = rounded(statistics.median(row["rounds"]))
+            row.update(value=rounded(statistics.median(row["rounds"])), command=self.command)
         write(self.path, rows)
 
     def add_note(self, note: str) -> None:
