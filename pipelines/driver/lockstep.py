@@ -82,7 +82,7 @@ class Lockstep:
         waits: a new trigger respects `minOffsetsPerTrigger`.
         whole: take all records before `ends`, ignoring the batch size limit.
         """
-        first, started = self._first, time.monotonic()
+        first, started, available = self._first, time.monotonic(), ends
         if self._triggers is not None:
             ends = self._triggers.ends(ends, unlimited=unlimited, waits=waits)
         planned = first.prefetcher.planned
@@ -115,7 +115,8 @@ class Lockstep:
             read_bytes=staged.read_bytes,
             # The time of a search for poison records says nothing about other batches.
             seconds=time.monotonic() - started - runs[0].searched_s,
-            left=first.offset_tracker.left(ends),
+            # The backlog beyond the trigger counts too, or `maxOffsetsPerTrigger` would keep the batches short.
+            left=first.offset_tracker.left(available),
             by_spark=any(run.staged.by_spark for run in runs),
         )
         return runs
