@@ -26,6 +26,7 @@ import pipelines.engine.spark_job
 import pipelines.engine.sql.program  # noqa: F401
 from pipelines.engine import jit_warmup
 from pipelines.operators.aggregate.registry import AGGREGATES, aggregator_class
+from statestore.runtime import allocator
 from statestore.runtime.no_pandas import keep_pandas_out
 
 
@@ -38,6 +39,8 @@ def serve() -> None:
             return run_task(sock, authenticated)
         except (BrokenPipeError, ConnectionResetError):
             return 1
+        finally:
+            allocator.release_after_work()
 
     pyspark.daemon.worker = worker
     pyspark.daemon.manager()

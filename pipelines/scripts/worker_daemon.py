@@ -9,6 +9,8 @@ import gc
 
 import pandas  # noqa: F401
 
+import pipelines.delivery.rows
+import pipelines.scripts.catalyst  # noqa: F401
 from pipelines.engine import jit_warmup, worker_daemon
 
 if __name__ == "__main__":

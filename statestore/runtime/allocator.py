@@ -1,4 +1,4 @@
-"""Makes glibc's allocator return free memory to the operating system.
+"""Makes the allocators of glibc and Arrow return free memory to the operating system.
 
 RocksDB allocates a memtable in 1 MiB blocks and frees them all when it is flushed. glibc serves them from per-thread
 arenas, between long-lived allocations, and only ever trims the end of an arena. After some hours the process therefore
@@ -7,6 +7,9 @@ holds the peak size of every arena.
 So the mmap threshold is fixed at the block size, and such blocks are unmapped when they are freed. By default glibc
 raises that threshold as soon as the first one is freed. For smaller allocations, `malloc_trim` releases the arenas'
 free pages periodically, which takes a millisecond or two.
+
+Arrow's allocator returns free pages only in the course of later allocations. A process that waits for its next batch
+would hold all that the last one needed, so it calls `release_after_work`.
 """
 
 from __future__ import annotations
@@ -19,6 +22,9 @@ EVERY_S = 10.0
 # The size of a memtable's blocks.
 _MAPPED_BYTES = 1024 * 1024
 _M_MMAP_THRESHOLD = -3
+# Small batches reuse their pages until Arrow has allocated this much in all.
+_WORK_BYTES = 32 * 1024 * 1024
+_released_at = 0
 
 
 def trim() -> None:
@@ -26,6 +32,19 @@ def trim() -> None:
     library = ctypes.CDLL(None)
     if hasattr(library, "malloc_trim"):
         library.malloc_trim(0)
+
+
+def release_after_work() -> None:
+    """Return the free memory of Arrow and glibc to the operating system, unless little was allocated since last time."""
+    # Imported late because the driver imports this module before it launches the JVM.
+    import pyarrow as pa
+
+    global _released_at
+    pool = pa.default_memory_pool()
+    if pool.total_bytes_allocated() - _released_at >= _WORK_BYTES:
+        _released_at = pool.total_bytes_allocated()
+        pool.release_unused()
+        trim()
 
 
 def trim_periodically() -> None:

@@ -124,6 +124,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 self._scan(task, command, reader, writer)
             else:
                 self._write(task, command, reader, writer)
+                allocator.release_after_work()
         except RollforwardError as error:
             raise self._flight_error(error) from error
 
@@ -200,6 +201,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 task = self._task_at_epoch(command)
                 fields = {name: command[name] for name in ("batch", "attempt", "plan", "ends")}
                 now = task.commit(**fields)
+                allocator.release_after_work()
                 return {"committed_now": now, "apply_s": task.apply_s}
             case "commit-load":
                 return {

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from threading import Lock
+from threading import Lock, Thread
 
 import numpy as np
 import pyarrow as pa
@@ -19,7 +19,7 @@ from statestore.columnar.columns import SortedEntries
 from statestore.columnar.radix import last_sorted_rows
 from statestore.columnar.search import ascending
 from statestore.config import RocksConfig, TaskSpec, UncommittedConfig
-from statestore.errors import TaskCorrupted
+from statestore.errors import RollforwardError, TaskCorrupted
 from statestore.failpoints import reach
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
 from statestore.local.placement import Placement, TransactionView
@@ -80,6 +80,7 @@ class TaskStore:
         self._placement = Placement(spec.store)
         self._mechanisms = Mechanisms(spec.store, uncommitted)
         self._bytes_max = uncommitted.bytes_max
+        self._log_bytes_max = rocks.log_bytes_max
         self._with_digest = with_digest
         secondary = database.secondary_store(spec.store.name, min(COPY_BYTES_MAX, uncommitted.bytes_max // 4))
         self.transaction = AutoTransaction(secondary, uncommitted_bytes_max=uncommitted.bytes_max)
@@ -274,10 +275,13 @@ class TaskStore:
         # Keep both, so that a concurrent reader finds the stream time of whichever version it sees.
         self._stream_times = {before: self._stream_times[before], checkpoint.batch: stream_time_ms}
         self._hashes.clear()
+        fills_log = self.transaction.uncommitted_bytes > self._log_bytes_max
         if self.transaction.spilled:
             self._database.commit_in_steps(self.transaction, checkpoint)
         else:
             self.transaction.commit(*self._database.entries(checkpoint))
+        if fills_log:
+            Thread(target=self._flush, name="flush", daemon=True).start()
         if self._keys is not None:
             self._keys = max(0, self._keys + written.keys_added)
         # Windowed stores are not cached, because the cache does not track segment expiry.
@@ -285,6 +289,14 @@ class TaskStore:
             self._cache.clear()
         else:
             self._cache.put(written.cached)
+
+    def _flush(self) -> None:
+        """Free the memtable of a large batch now. RocksDB would flush it only when the next batch fills another."""
+        try:
+            self._database.database.flush_concurrently()
+        except RollforwardError as error:
+            # The write-ahead log has the batch. If the cause lasts, the next write fails too.
+            log.warning("could not flush the store", folder=str(self._database.folder), error=str(error))
 
     def figures(self) -> dict[str, object]:
         """The store's size: `keys`, `bytes` and `memory`."""

@@ -17,6 +17,7 @@ from statestore.server.key_filter import KeyFilter
 from statestore.server.task_store import TaskStore
 from statestore.store import Isolation
 from tests.support.task import state_rows
+from tests.support.waiting import await_
 
 STAMP = (1).to_bytes(8, "big")
 
@@ -106,3 +107,10 @@ def test_the_radix_sort_is_stable_and_orders_unsigned_bytes(count):
         assert sorted_rows(column).tolist() == sorted(range(count), key=some.__getitem__)
         last = {key: row for row, key in enumerate(some)}
         assert last_sorted_rows(column).tolist() == [last[key] for key in sorted(last)]
+
+
+def test_a_batch_that_fills_the_log_is_flushed_without_a_further_write(opened, tmp_path):
+    opened._log_bytes_max = 1_000
+    written = write(opened, {b"key": bytes(2_000)}, EMPTY, tmp_path)
+    opened.apply(CommitRecord(0, 0, "p", {"s": ChangelogPosition("id", 1)}, {}).checkpoint(1, 1), -1, written)
+    await_("a table file", lambda: any(tmp_path.glob("*.sst")))
