@@ -37,7 +37,7 @@ def _buffers(keys: pa.BinaryArray) -> tuple[_Bytes, Ends]:
 
 
 @inlined
-def _compared(data: int, ends: Ends, one: int, other: int, depth: int) -> int:
+def _compared(data: np.int64, ends: Ends, one: int, other: int, depth: int) -> int:
     """Compare the keys of two rows from byte `depth` on. The result has the sign of `one` minus `other`."""
     size, other_size = ends[one + 1] - ends[one], ends[other + 1] - ends[other]
     order: int = memcmp(data + ends[one] + depth, data + ends[other] + depth, min(size, other_size) - depth)
@@ -45,7 +45,7 @@ def _compared(data: int, ends: Ends, one: int, other: int, depth: int) -> int:
 
 
 @inlined
-def _sort_few(data: int, ends: Ends, order: Rows, start: int, end: int, depth: int) -> None:
+def _sort_few(data: np.int64, ends: Ends, order: Rows, start: int, end: int, depth: int) -> None:
     for last in range(start + 1, end):
         row, at = order[last], last
         while at > start and _compared(data, ends, order[at - 1], row, depth) > 0:
