@@ -15,6 +15,7 @@ would hold all that the last one needed, so it calls `release_after_work`.
 from __future__ import annotations
 
 import ctypes
+import sys
 import threading
 import time
 
@@ -43,6 +44,8 @@ def release_after_work() -> None:
     pool = pa.default_memory_pool()
     if pool.total_bytes_allocated() - _released_at >= _WORK_BYTES:
         _released_at = pool.total_bytes_allocated()
+        # mimalloc ignores the request in a thread that has never allocated.
+        pa.allocate_buffer(1)
         pool.release_unused()
         trim()
 
@@ -57,5 +60,8 @@ def trim_periodically() -> None:
         while True:
             time.sleep(EVERY_S)
             trim()
+            # A driver computes small batches itself.
+            if "pyarrow" in sys.modules:
+                release_after_work()
 
     threading.Thread(target=often, daemon=True, name="allocator").start()
