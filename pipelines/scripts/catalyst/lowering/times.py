@@ -245,7 +245,9 @@ def _date_plus_interval(expression: Expression, scope: Scope) -> Term:
 @lowers("TimestampAdd")
 def _plus_units(expression: Expression, scope: Scope) -> Term:
     unit, zone = expression.unit().lower(), _zone(expression, expression.right())
-    require(unit in _UNITS and (zone.fixed or _UNITS[unit] >= DAY))
+    require(unit in _UNITS)
+    # Unlike an interval of 24 hours, 24 of these hours are elapsed time.
+    zone = zone if _UNITS[unit] >= DAY else UTC
     counts, instants = scope.operands(expression)
     counts = checked(partial(times.narrowed, pa.int32()), counts)
     return checked(partial(times.shift, zone), instants, checked(partial(times.from_units, _UNITS[unit]), counts))

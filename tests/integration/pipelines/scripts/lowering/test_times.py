@@ -42,7 +42,7 @@ OTHERS = [
     *("cast(t as decimal(10,0))", "cast(n as string)", "cast(n as date)", "cast(d as timestamp_ntz)"),
     *("cast(w as timestamp)", "cast(i as timestamp)", "try_cast(s as timestamp)", "try_cast(x as timestamp)"),
     *(f"timestamp_seconds({each})" for each in "lixmwf"),
-    *(f"timestampadd({unit}, i, t)" for unit in ("day", "week")),
+    *(f"timestampadd({unit}, i, t)" for unit in ("millisecond", "second", "minute", "hour", "day", "week")),
     *("timestampadd(hour, i, n)", "cast(f as timestamp)", "t - v", "t + i * interval 1 hour", "v * i", "v + v"),
     *("abs(v) - interval 1 day", "(ms / 1000)::timestamp", "to_timestamp(from_unixtime(ms / 1000))"),
     *("timestamp_micros(ms)", "timestamp_micros(i)", "timestamp_millis(i)", "unix_date(d)", "date_from_unix_date(i)"),
