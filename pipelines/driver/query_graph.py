@@ -26,7 +26,6 @@ from pipelines.plan.query import BY_OFFSET, Window
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.stage import Stage
-from pipelines.plan.trees import columns_of
 from pipelines.sources.idle_inputs import Lateness
 from pipelines.sources.time_order import TimeOrder
 
@@ -106,15 +105,6 @@ class QueryNode:
     def skips_changes(self) -> bool:
         """Whether it is a SQL query that writes only each key's last result of a batch."""
         return self.query is not None and self.query.emission != EVERY_RECORD
-
-    @property
-    def keeps_keys(self) -> bool:
-        """Whether the query writes all results with the same key from one task, so that they stay in order."""
-        query = self.query
-        if query is None or not query.stateless:
-            return query is not None
-        keys = {column.name for column in query.source.columns if column.key}
-        return all(columns_of(key.expression) <= keys for key in query.group_by)
 
 
 class QueryGraph:
@@ -215,14 +205,33 @@ class QueryGraph:
             return {}
         found = {}
         for number, topic in enumerate(node.inputs):
-            writers = self.writers(topic)
-            feeding = {*writers, *(each for writer in writers for each in self.upstream(writer))}
-            is_delayed = any(each.holds_rows for each in feeding)
-            if is_delayed or any(each.first.tasks > 1 or len(self.writers(each.output)) > 1 for each in feeding):
-                has_key_order = len(writers) == 1 and writers[0].keeps_keys and not is_delayed
-                needs_it = topic in node.tables or (node.aggregates_by_offset and has_key_order)
-                found[number] = TimeOrder.WITHIN_KEYS if needs_it else TimeOrder.STRICT
+            if self._is_interleaved(topic):
+                by_offset = topic in node.tables or (node.aggregates_by_offset and self._has_key_order(topic))
+                found[number] = TimeOrder.WITHIN_KEYS if by_offset else TimeOrder.STRICT
         return found
+
+    def _feeding(self, topic: str) -> set[QueryNode]:
+        """The queries that write the topic, and all their upstream queries."""
+        return {each for writer in self.writers(topic) for each in (writer, *self.upstream(writer))}
+
+    def _is_interleaved(self, topic: str) -> bool:
+        """Whether the order of the topic's records depends on when tasks committed or delayed results were released."""
+        feeding = self._feeding(topic)
+        return any(each.holds_rows or each.first.tasks > 1 or len(self.writers(each.output)) > 1 for each in feeding)
+
+    def _has_key_order(self, topic: str) -> bool:
+        """Whether each key's records are in a defined order in the topic, whichever task committed first."""
+        if not self._is_interleaved(topic):
+            return True
+        writer, *others = self.writers(topic)
+        if others or writer.plan is None or not writer.plan.writes_key_from_one_task:
+            return False
+        if any(each.holds_rows for each in self._feeding(topic)):
+            return False
+        if writer.plan.in_record_order or not writer.plan.stateless or writer.tables:
+            return True
+        # A stream's filter or projection does not sort its input, so it passes on whatever order that has.
+        return writer not in self.upstream(writer) and all(map(self._has_key_order, writer.inputs))
 
 
 def query_nodes(pipeline: PipelineDefinition) -> list[QueryNode]:

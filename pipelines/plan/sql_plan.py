@@ -10,10 +10,12 @@ import json
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from pipelines.plan.flow import Flow, Group, Node, Stateful, flow_of, nodes_of, stages_of
+from pipelines.plan.flow import Compute, Flow, Group, Join, Node, Read, Stateful, flow_of, nodes_of, stages_of
+from pipelines.plan.names import WINDOW_BOUNDS
 from pipelines.plan.query import EVERY_RECORD, Query, Source, Window, query_from_json, query_to_json
 from pipelines.plan.stage import Stage, stage_of
 from pipelines.plan.table_stages import by_row_query
+from pipelines.plan.trees import copied_columns
 
 
 @dataclass(frozen=True)
@@ -95,6 +97,25 @@ class SqlPlan:
     def in_record_order(self) -> bool:
         """Whether the query's results can depend on the order of the source records."""
         return self.flow is not None or self.query.in_record_order
+
+    @property
+    def writes_key_from_one_task(self) -> bool:
+        """Whether all results with the same key come from one task.
+
+        That is so if the result's key contains the whole key by which the rows were last assigned to tasks.
+        """
+        if not self.query.stateless:
+            return True
+        in_key = copied_columns(key.expression for key in self.query.group_by)
+        node = Read(self.query.source) if self.flow is None else self.flow.rows
+        while isinstance(node, Compute):
+            computed = copied_columns(each.expression for each in node.columns if each.name in in_key)
+            in_key, node = computed | in_key.intersection(node.kept), node.rows
+        if isinstance(node, Read):
+            keys = {column.name for column in node.source.columns if column.key}
+            return bool(keys) and keys <= in_key
+        shuffled_by = node.key if isinstance(node, Join) else node.inputs[0].key or ()
+        return {each.name for each in shuffled_by}.difference(WINDOW_BOUNDS) <= in_key
 
     def with_query(self, query: Query) -> SqlPlan:
         """Return a copy of this SQL plan with its last step, which writes the result topic, replaced by `query`."""

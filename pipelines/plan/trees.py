@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from pipelines.plan.expressions import Expression, Node
 
 
@@ -18,3 +20,15 @@ def tree_of(expression: str) -> Node:
 def columns_of(expression: str) -> frozenset[str]:
     """The names of the columns that a plan's expression reads."""
     return tree_of(expression).columns
+
+
+def copied_columns(expressions: Iterable[str]) -> set[str]:
+    """The names of the columns whose values these expressions hold in full: unchanged, in a struct, or cast to text."""
+    found, pending = set(), [tree_of(each) for each in expressions]
+    while pending:
+        node = pending.pop()
+        if node.op == "column":
+            found.add(node.value)
+        elif node.op in ("copy", "struct") or (node.op == "cast" and node.type == "string"):
+            pending += node.operands
+    return found

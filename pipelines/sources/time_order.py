@@ -24,7 +24,10 @@ from statestore.kafka.blocks import BLOCK_RECORDS
 
 
 class TimeOrder(Enum):
-    """How a partition's records are sorted. `WITHIN_KEYS` never lets a record pass an earlier one of the same key."""
+    """How a partition's records are sorted. `WITHIN_KEYS` never lets a record pass an earlier one of the same key.
+
+    Records with a null key are written to any partition, so they have no order to keep.
+    """
 
     STRICT = "strict"
     WITHIN_KEYS = "within-keys"
@@ -48,8 +51,7 @@ class SortedPart:
             return
         times, keys = self._times(blocks), pa.concat_arrays([block.keys for block in blocks])
         if self.order is TimeOrder.WITHIN_KEYS:
-            groups = Groups.of(keys.fill_null(b""))
-            times = groups.runs.accumulate(np.maximum, np.full(groups.count, -1), times)
+            times = _latest_of_key(keys, times)
         if (times[1:] >= times[:-1]).all():
             yield from blocks
             return
@@ -70,3 +72,12 @@ class SortedPart:
         # A record without a time, such as a tombstone, stays directly after the record before it.
         times = pc.fill_null_forward(pa.chunked_array(rows.column(ROWTIME) for rows in decode(blocks)))
         return np.asarray(times.fill_null(-1))
+
+
+def _latest_of_key(keys: pa.Array, times: Ints) -> Ints:
+    """For each record, the largest time of its key so far. A record with a null key keeps its own time."""
+    rows, found = np.flatnonzero(keys.is_valid().to_numpy(zero_copy_only=False)), times.copy()
+    if len(rows):
+        groups = Groups.of(keys.drop_null())
+        found[rows] = groups.runs.accumulate(np.maximum, np.full(groups.count, -1), times[rows])
+    return found

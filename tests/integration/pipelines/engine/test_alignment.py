@@ -38,7 +38,7 @@ class Inputs:
     def send(self, number, partition, times):
         for at in (BEGIN_MS + each for each in times):
             value, stamp = json.dumps({"at": at}).encode(), None if number else at
-            self._producer.produce(self.topics[number], key=None, value=value, partition=partition, timestamp_ms=stamp)
+            self._producer.produce(self.topics[number], key=b"k", value=value, partition=partition, timestamp_ms=stamp)
         self._producer.flush()
         self.times.setdefault(slot_of(number, partition), []).extend(times)
 

@@ -1,8 +1,12 @@
 """Which queries advance together, which are waited for, and which sort their input."""
 
+from dataclasses import replace
+
+import pytest
+
 from pipelines.driver.query_graph import QueryGraph, QueryNode
 from pipelines.metastore.deploy import DeployedQuery
-from pipelines.plan import EVERY_RECORD
+from pipelines.plan import EVERY_RECORD, Query
 from pipelines.plan.flow import flow_of
 from pipelines.plan.sql_plan import with_every_change
 from pipelines.plan.stage import stage_of
@@ -20,6 +24,9 @@ def nodes(pipeline, streams, *statements, tasks=2):
     parsed = parse_pipeline(";\n".join([*declared, *statements]) + ";", pipeline=pipeline, default_tasks=tasks)
     chains = {}
     for plan in in_stages(parsed.plans, pipeline):
+        if isinstance(plan, Query) and not plan.tasks:
+            # Deployment gives a stateless query one task for each source partition.
+            plan = replace(plan, tasks=tasks)
         chains.setdefault(stage_of(plan).query, []).append(DeployedQuery(pipeline, plan, "", ""))
     return {name: QueryNode(pipeline, name, "", tuple(stages)) for name, stages in chains.items()}
 
@@ -107,7 +114,6 @@ def test_a_reader_keeps_the_order_of_a_key_where_it_shows():
         )
         return graph_of(found).orders(found["r"]).get(0)
 
-    # A flow has its tasks before it is deployed.
     kept, moved = (
         pairs("u", "s", "s"),
         create(
@@ -117,6 +123,55 @@ def test_a_reader_keeps_the_order_of_a_key_where_it_shows():
     assert TimeOrder.STRICT is order(kept, "COUNT(*)") is order(moved, "LATEST_BY_OFFSET(v)")
     assert TimeOrder.WITHIN_KEYS is order(kept, "LATEST_BY_OFFSET(v)")
     assert order(kept, "COUNT(*)", window="") is None
+
+
+MOVED = "SELECT v AS k, k AS v FROM s PARTITION BY v"
+JOINED = "SELECT l.k AS k, r.v AS v FROM s l JOIN s r WITHIN 1 HOUR ON l.k = r.k"
+TWO_KEYS = "CREATE STREAM two (k STRING KEY, n INT KEY, v STRING) WITH (kafka_topic='two', format='json')"
+NO_KEY = "CREATE STREAM bare (k STRING, v STRING) WITH (kafka_topic='bare', format='json')"
+
+
+def order_of_latest(*statements, tasks=2):
+    """How LATEST_BY_OFFSET sorts the stream `u`."""
+    latest = create("TABLE", "r", "SELECT k, LATEST_BY_OFFSET(v) AS v FROM u GROUP BY k")
+    found = nodes("p", "s", TWO_KEYS, NO_KEY, *statements, latest, tasks=tasks)
+    return graph_of(found).orders(found["r"]).get(0)
+
+
+@pytest.mark.parametrize("copies", [0, 1, 2])
+@pytest.mark.parametrize(
+    ("select", "order"),
+    [
+        ("SELECT * FROM s WHERE v <> ''", TimeOrder.WITHIN_KEYS),
+        ("SELECT * FROM two", TimeOrder.WITHIN_KEYS),
+        ("SELECT k, v, ROWTIME AS t FROM s PARTITION BY k, v", TimeOrder.WITHIN_KEYS),
+        ("SELECT k, CAST(n AS STRING) AS m, v FROM two PARTITION BY k, CAST(n AS STRING)", TimeOrder.WITHIN_KEYS),
+        ("SELECT * FROM (SELECT k, v FROM s)", TimeOrder.WITHIN_KEYS),
+        (JOINED, TimeOrder.WITHIN_KEYS),
+        (f"SELECT * FROM ({JOINED})", TimeOrder.WITHIN_KEYS),
+        (MOVED, TimeOrder.STRICT),
+        ("SELECT UCASE(k) AS k, v FROM s PARTITION BY UCASE(k)", TimeOrder.STRICT),
+        ("SELECT k, v FROM two PARTITION BY k", TimeOrder.STRICT),
+        ("SELECT * FROM bare", TimeOrder.STRICT),
+        (f"SELECT * FROM ({MOVED})", TimeOrder.STRICT),
+        (f"SELECT * FROM (SELECT v AS k, k AS v FROM ({JOINED}) PARTITION BY v)", TimeOrder.STRICT),
+    ],
+)
+def test_offsets_order_a_key_only_if_one_task_wrote_it_in_every_layer(select, order, copies):
+    names = [*"ab"[:copies], "u"]
+    assert order is order_of_latest(create("STREAM", names[0], select), *map(copy, names[1:], names))
+
+
+def test_a_copy_of_merged_streams_is_sorted_by_time():
+    assert TimeOrder.STRICT is order_of_latest(copy("a", "s"), "INSERT INTO a SELECT * FROM s", copy("u", "a"))
+
+
+def test_a_join_restores_the_order_of_moved_keys():
+    assert TimeOrder.WITHIN_KEYS is order_of_latest(create("STREAM", "a", MOVED), pairs("u", "a", "s"))
+
+
+def test_one_task_writes_moved_keys_in_order():
+    assert order_of_latest(create("STREAM", "a", MOVED), copy("u", "a"), tasks=1) is None
 
 
 def test_a_window_sorts_results_that_were_held_back_even_by_one_task():
