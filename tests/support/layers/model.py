@@ -172,6 +172,28 @@ class LayeredFile:
         self._windows(s, "FINAL")
 
 
+class LatestFile(LayeredFile):
+    """Tables of latest values, each over a stream in which several tasks wrote the records of one key."""
+
+    def __init__(self, seed, records):
+        super().__init__(seed, records)
+        self.results = self._of(TABLE)
+
+    def _add_queries(self, seed):
+        a, b = self._all
+        self._rekey(a)
+        self._filter(self._all[-1])
+        self._latest(self._all[-1])
+
+        select = f"SELECT SUBSTRING(k, 1, 1) AS k, g, v FROM {b.name} PARTITION BY SUBSTRING(k, 1, 1)"
+        self._add(STREAM, select, b.frame.assign(k=b.frame.k.str[0]))
+        self._latest(self._all[-1])
+
+        self._statements.append("CREATE STREAM bare (g STRING, v BIGINT) WITH (kafka_topic='@_a', value_format='json')")
+        self._add(STREAM, "SELECT g AS k, g, v FROM bare", a.frame.assign(k=a.frame.g))
+        self._latest(self._all[-1])
+
+
 class DelayedFile(LayeredFile):
     """An outer join or final results feed a window without a grace period, directly or through other queries."""
 

@@ -14,7 +14,7 @@ from pipelines.testing.run import results_of
 from statestore.failpoints import arm, is_armed
 from tests.release.matrix.script import caught_up
 from tests.support.feed import create_topic, read_topic
-from tests.support.layers.model import PARTITIONS, SOURCES, DelayedFile, LayeredFile
+from tests.support.layers.model import PARTITIONS, SOURCES, DelayedFile, LatestFile, LayeredFile
 from tests.support.pipeline import PipelineUnderTest, settings_for
 
 RECORDS = 2500
@@ -44,6 +44,10 @@ def test_a_pipeline_agrees_with_the_test_runner_and_the_model(tmp_path, kafka, u
 @pytest.mark.parametrize("seed", DELAYED_SEEDS)
 def test_results_that_were_held_back_are_not_late(tmp_path, kafka, unique, points, seed, is_live):
     _check(settings_for(tmp_path / "home", kafka), kafka, unique, points, seed, is_live=is_live, kind=DelayedFile)
+
+
+def test_the_latest_value_does_not_depend_on_which_task_committed_first(tmp_path, kafka, unique, points):
+    _check(settings_for(tmp_path / "home", kafka), kafka, unique, points, 0, is_live=False, kind=LatestFile)
 
 
 @pytest.mark.full
