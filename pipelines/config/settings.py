@@ -194,7 +194,7 @@ class Settings(BaseSettings):
     batch_interval_s: _Wait | None = Field(
         None,
         description="Minimum time between the starts of two batches of a query that has caught up. Default: 0.1, or 0.5 "
-        "for a query that writes to an external sink.",
+        "for a query that writes to an external sink or has a script's watermark.",
     )
     max_records_per_batch: _Positive = Field(4_000_000, description="Maximum number of input records in a batch.")
     max_bytes_per_batch: _Positive = Field(

@@ -20,6 +20,7 @@ from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
 from pipelines.driver.backfills import period_of
+from pipelines.driver.batch_reports import report_window_s
 from pipelines.driver.poison_records import data_error
 from pipelines.driver.services import Services
 from pipelines.engine.attempt import Fetched, ServerAttempts
@@ -88,6 +89,7 @@ class BatchRunner:
         self._active_accesses: list[StateAccess] = []
         self._claiming = threading.RLock()
         self._claimed = threading.local()
+        self._log_window_s, self._next_log_at = report_window_s(services.settings), 0.0
         self._log = log.bind(pipeline=deployed.pipeline, query=self._stage.name)
 
     @property
@@ -203,7 +205,9 @@ class BatchRunner:
             raise
         except Exception as error:
             raise NotComputed("computing the batch in the driver failed", batch=planned.batch, error=error) from error
-        self._log.info("staged without spark", batch=planned.batch, epoch=self.epoch, records=staged.records)
+        if time.monotonic() >= self._next_log_at:
+            self._next_log_at = time.monotonic() + self._log_window_s
+            self._log.info("staged without spark", batch=planned.batch, epoch=self.epoch, records=staged.records)
         reach("driver.job-done")
         return staged
 

@@ -73,8 +73,9 @@ class Chain:
         self._services, self._settings, self._on_done = services, services.settings, on_done
         self._admin = Admin(self._settings.kafka_config())
         self._lockstep = Lockstep(self.stages, self._admin)
-        has_sink = any(driver.batch_runner.is_sink for driver in self.stages)
-        self._pacing = Pacing(self._settings.batch_interval_s, has_sink=has_sink)
+        runners = [driver.batch_runner for driver in self.stages]
+        is_slow = any(each.is_sink or each.runner.clock.has_watermarks for each in runners)
+        self._pacing = Pacing(self._settings.batch_interval_s, is_slow=is_slow)
         self._logged = MergedReports(self._log_done, report_window_s(self._settings))
         self._backfills: BackfillTurns | None = None
         if requests is not None and len(self.stages) == 1 and first.deployed.sql is not None:

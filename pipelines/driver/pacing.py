@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-# The defaults, which `batch_interval_s` replaces. An external sink may write a file for every batch.
-_INTERVAL_S, _SINK_INTERVAL_S, _IDLE_POLL_S = 0.1, 0.5, 0.5
+# The defaults, which `batch_interval_s` replaces.
+_INTERVAL_S, _SLOW_INTERVAL_S, _IDLE_POLL_S = 0.1, 0.5, 0.5
 # The pause between polls is this fraction of the time since the last batch, so it is longest after ten seconds.
 _BACK_OFF = 0.05
 
@@ -16,12 +16,15 @@ class Pacing:
 
     `configured_s` is the setting `batch_interval_s`, which fixes both. If it is None, a query polls less often while
     it has nothing to do, down to once per `idle_poll_s`.
+
+    `is_slow` chooses a longer default. An external sink may write a file for every batch. A script's watermark advances
+    with every trigger, so quicker triggers than Spark's would drop late rows that Spark still accepts.
     """
 
     def __init__(
-        self, configured_s: float | None, *, has_sink: bool = False, clock: Callable[[], float] = time.monotonic
+        self, configured_s: float | None, *, is_slow: bool = False, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self.interval_s = configured_s or (_SINK_INTERVAL_S if has_sink else _INTERVAL_S)
+        self.interval_s = configured_s or (_SLOW_INTERVAL_S if is_slow else _INTERVAL_S)
         self.idle_poll_s = configured_s or _IDLE_POLL_S
         self._clock, self._ran_at = clock, clock()
 

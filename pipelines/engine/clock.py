@@ -22,6 +22,11 @@ class Clock:
     Tasks report those in their `PENDING` and `DUE_MS` notes. A subclass adds watermarks.
     """
 
+    @property
+    def has_watermarks(self) -> bool:
+        """Whether each trigger advances a watermark, so that the pace of triggers decides which rows are late."""
+        return False
+
     def marks(self, before: Progress, upstream: Progress | None) -> dict[str, int]:
         """Return the next batch's watermarks and other named time values (`BatchTime.marks`).
 

@@ -58,6 +58,10 @@ class WatermarkClock(Clock):
     operators: tuple[TimedOperator, ...]
     choose: Callable[[list[int]], int] = min
 
+    @property
+    def has_watermarks(self) -> bool:
+        return bool(self.operators)
+
     def marks(self, before: Progress, upstream: Progress | None) -> dict[str, int]:
         return self._marks(before, upstream, is_new_trigger=True)
 

@@ -30,8 +30,8 @@ def test_an_idle_query_polls_less_often_until_it_has_a_batch(idle_s, poll_s):
 
 @pytest.mark.parametrize("idle_s", [0, 3600])
 def test_a_sink_has_a_longer_default_and_the_setting_overrides_both(idle_s):
-    assert polls_after(idle_s, has_sink=True) == (0.5, 0.5)
-    assert polls_after(idle_s, 0.02, has_sink=True) == (0.02, 0.02)
+    assert polls_after(idle_s, is_slow=True) == (0.5, 0.5)
+    assert polls_after(idle_s, 0.02, is_slow=True) == (0.02, 0.02)
     assert polls_after(idle_s, 7) == (7, 7)
 
 
