@@ -52,12 +52,14 @@ class Zone:
     def offset_at(self, instants: np.ndarray) -> np.ndarray:
         """The offset at each instant, or a single number if it is the same for all."""
         offsets, transitions, _, _ = self._tables
-        return offsets[_spans(transitions, instants)]
+        found: np.ndarray = offsets[_spans(transitions, instants)]
+        return found
 
     def offset_for(self, local: np.ndarray) -> np.ndarray:
         """The offset of each local time, or a single number. In a gap or overlap it is the one before the transition."""
         offsets, _, _, ends = self._tables
-        return offsets[_spans(ends, local)]
+        found: np.ndarray = offsets[_spans(ends, local)]
+        return found
 
     def is_regular(self, local: np.ndarray) -> np.ndarray:
         """Whether each local time occurs exactly once."""

@@ -47,11 +47,13 @@ class _Fields:
 
     @cached_property
     def seconds(self) -> np.ndarray:
-        return ((self._local - self.days * DAY) // SECOND).astype(np.int32)
+        seconds: np.ndarray = ((self._local - self.days * DAY) // SECOND).astype(np.int32)
+        return seconds
 
     @cached_property
     def micros(self) -> np.ndarray:
-        return (self._local - self._local // SECOND * SECOND).astype(np.int32)
+        micros: np.ndarray = (self._local - self._local // SECOND * SECOND).astype(np.int32)
+        return micros
 
 
 # A table of texts, and the function that gives each row's position in it.

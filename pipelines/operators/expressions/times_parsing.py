@@ -147,7 +147,7 @@ class _Fields:
         if name not in self._shapes:
             return np.array(low, np.int32)
         found = self._digits(*self._match.span(name))
-        clipped = np.minimum(np.maximum(found, low), high)
+        clipped: np.ndarray = np.minimum(np.maximum(found, low), high)
         self.valid &= found == clipped
         return clipped
 
@@ -161,7 +161,8 @@ class _Fields:
         month = _MONTHS.get(self._shapes.get("M", b"")[:3]) or self._number("M", 1, 12)
         starts, at = times.month_starts(), year * 12 + month
         first = starts.take(at - 1)
-        return first + self._number("d", 1, starts.take(at) - first) - 1
+        days: np.ndarray = first + self._number("d", 1, starts.take(at) - first) - 1
+        return days
 
     def local_time(self) -> np.ndarray:
         """The local times."""
@@ -169,7 +170,7 @@ class _Fields:
         if "h" in self._shapes:
             hour = self._number("h", 1, 12) % 12 + (12 if self._shapes["a"] == b"PM" else 0)
         seconds = hour * 3600 + self._number("m", 0, 59) * 60 + self._number("s", 0, 59)
-        found = self._date() * DAY + seconds.astype(np.int64) * SECOND
+        found: np.ndarray = self._date() * DAY + seconds.astype(np.int64) * SECOND
         if "S" in self._shapes:
             start, count = self._match.start("S"), min(len(self._shapes["S"]), 6)
             found += self._digits(start, start + count) * 10 ** (6 - count)
@@ -186,4 +187,5 @@ class _Fields:
         minutes = self._digits(end - 2, end) if len(shape) > len("+00") else np.array(0)
         total = self._digits(start, start + 2).astype(np.int64) * 60 + minutes
         self.valid &= (minutes < 60) & (total <= 18 * 60)
-        return total * (-times.MINUTE if shape.startswith(b"-") else times.MINUTE)
+        offsets: np.ndarray = total * (-times.MINUTE if shape.startswith(b"-") else times.MINUTE)
+        return offsets

@@ -15,7 +15,7 @@ from pyspark.errors import PySparkException
 
 from pipelines.formats.time_pattern import tokens
 from pipelines.operators.expressions import times
-from pipelines.operators.expressions.terms import Term, call, checked, doubts_of, literal, now_ms
+from pipelines.operators.expressions.terms import Kernel, Term, call, checked, doubts_of, literal, now_ms
 from pipelines.operators.expressions.times import DAY, HOUR, MINUTE, SECOND, UTC, Zone
 from pipelines.operators.expressions.times_formatting import Writer, write_dates, write_plain
 from pipelines.operators.expressions.times_parsing import ISO, Reader, read_dates, shapes_of
@@ -47,7 +47,7 @@ _DATE_FIELDS = {
     "WeekOfYear": "iso_week",
 }
 # The kernels of functions that have no zone, and take their operands as they are.
-_PLAIN = {
+_PLAIN: dict[str, Kernel] = {
     **{name: partial(times.date_field, field) for name, field in _DATE_FIELDS.items()},
     "DayOfWeek": times.day_from_sunday,
     "LastDay": times.last_of_month,
