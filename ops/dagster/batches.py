@@ -107,7 +107,7 @@ def _events(row: BatchRow, keys: Mapping[str, PipelineKeys]) -> Iterable[dg.Asse
 def result_metrics(row: BatchRow) -> dict[str, Any]:
     """A finished batch's record counts, durations and lag, as Dagster metadata for its result table or stream.
 
-    If the row sums up several batches, `batches` is their number.
+    If the row sums up several batches, `batches` is their number, and the durations are those of one.
     """
     merged: dict[str, Any] = {"batches": row.batches} if (row.batches or 1) > 1 else {}
     return merged | {
@@ -115,8 +115,8 @@ def result_metrics(row: BatchRow) -> dict[str, Any]:
         "dead letters": row.dead_letters,
         "late records": row.late_records,
         "changed keys": row.changed_keys,
-        "seconds": round(row.seconds, 3),
-        "commit seconds": round(row.commit_seconds, 3),
+        "seconds": round(row.seconds / (row.batches or 1), 3),
+        "commit seconds": round(row.commit_seconds / (row.batches or 1), 3),
         "records per second": round(row.records / row.seconds if row.seconds > 0 else 0.0, 1),
         "lag": row.lag,
         "offsets": dg.MetadataValue.json(row.offsets),

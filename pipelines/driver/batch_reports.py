@@ -49,7 +49,8 @@ def report_window_s(settings: Settings) -> float:
 class MergedReports:
     """Passes each query's batch reports to `write` at most once per `window_s`, and sums those in between.
 
-    A report that follows a quiet window is written at once. `write` must not block.
+    A report that follows a quiet window is written at once. So is one with dead letters, because a kill loses the
+    waiting reports. `write` must not block.
     """
 
     def __init__(self, write: Callable[[BatchDone], None], window_s: float) -> None:
@@ -65,8 +66,12 @@ class MergedReports:
             if done.query not in self._windows:
                 self._open_window(done)
             else:
-                earlier = self._waiting.get(done.query)
-                self._waiting[done.query] = done if earlier is None else summed(earlier, done)
+                earlier = self._waiting.pop(done.query, None)
+                merged = done if earlier is None else summed(earlier, done)
+                if done.dead_letters:
+                    self._write(merged)
+                else:
+                    self._waiting[done.query] = merged
 
     def _open_window(self, done: BatchDone) -> None:
         self._write(done)

@@ -22,7 +22,7 @@ CREATE TABLE counts AS SELECT id, COUNT(*) AS n FROM papers GROUP BY id EMIT CHA
 BATCH_BYTES = 2_000_000
 # Batches are sized by the mean of earlier record sizes, which vary by a tenth here. Allow a little more than that.
 TOLERANCE = 1.25
-TOO_LARGE = "batch exceeds the in-driver limit"
+TOO_LARGE = "the driver cannot compute the batch; using Spark"
 
 
 def create_backlog(kafka: str, topic: str) -> None:

@@ -60,8 +60,8 @@ def test_while_spark_starts_a_batch_is_cut_to_the_bytes_that_the_driver_takes(li
     assert StageDriver.cold_start_limit.fget(stage) == expected
 
 
-def done(batch, query="q"):
-    return BatchDone(query, batch, 10, 1, 2, 3, 0.25, 0.125, batch, batch, batch, {"0": [10 * batch, 10 * batch + 10]})
+def done(batch, query="q", dead_letters=0):
+    return BatchDone(query, batch, 10, dead_letters, 2, 3, 0.25, 0.125, batch, batch, batch, {"0": [10 * batch, 10 * batch + 10]})
 
 
 def test_quick_batches_share_a_report_and_no_count_is_lost():
@@ -72,7 +72,16 @@ def test_quick_batches_share_a_report_and_no_count_is_lost():
     reports.add(done(0, "other"))
     assert written == [done(0), done(0, "other")]
     reports.flush()
-    assert written[2:] == [BatchDone("q", 3, 30, 3, 6, 9, 0.75, 0.375, 3, 3, 3, {"0": [10, 40]}, batches=3)]
+    assert written[2:] == [BatchDone("q", 3, 30, 0, 6, 9, 0.75, 0.375, 3, 3, 3, {"0": [10, 40]}, batches=3)]
+
+
+def test_dead_letters_are_reported_at_once():
+    written = []
+    reports = MergedReports(written.append, 3600)
+    for batch, dead_letters in enumerate((0, 0, 2)):
+        reports.add(done(batch, dead_letters=dead_letters))
+    assert [(each.batch, each.batches, each.dead_letters) for each in written] == [(0, 1, 0), (2, 2, 2)]
+    reports.flush()
 
 
 def test_the_last_batch_of_a_burst_is_reported_without_another():
