@@ -54,15 +54,19 @@ class LocalExecutor:
         self._groups = step_groups(program, tasks, topic)
 
     def tasks(
-        self, batch: Batch, attempts: Attempts, attempt: int, count: Count
+        self, batch: Batch, attempts: Attempts, attempt: int, count: Count, max_bytes: int | None = None
     ) -> dict[int, Callable[[], list[TaskResult]]]:
         """Read the batch's input, and partition its rows among the stage's tasks.
 
         Returns, by task, a function that runs the task's operators on its rows. The functions may run in parallel.
+        Raises `NeedsSpark` if the rows to hold have more than `max_bytes`.
         """
         routed: list[TaskRows] = [[] for _ in range(self._tasks)]
+        held = 0
         for number in range(len(self._readers)):
             for task, rows in self._routed(number, batch, count):
+                if max_bytes is not None and (held := held + rows.nbytes) > max_bytes:
+                    raise NeedsSpark(f"the batch's rows exceed the in-driver limit of {max_bytes} bytes")
                 routed[task].append((number, rows))
         return {task: partial(self._run, rows, batch, attempts, task, attempt) for task, rows in enumerate(routed)}
 

@@ -42,6 +42,8 @@ _KINDS: dict[str, str] = {
     SQL_BY_ROW: "pipelines.engine.sql.table_stages:by_row_program",
 }
 log = structlog.get_logger()
+# The rows of a batch in the driver may be this many times as large as the limit on its records, as after `explode`.
+_GROWTH_MAX = 4
 
 
 class Runner(Protocol):
@@ -162,7 +164,7 @@ class ProgramRunner:
             if totals[3] > max_bytes:
                 raise NeedsSpark(f"batch exceeds the in-driver limit of {max_bytes} bytes")
 
-        tasks = form.local.tasks(batch, attempts, attempt, count)
+        tasks = form.local.tasks(batch, attempts, attempt, count, _GROWTH_MAX * max_bytes)
         staged = [_STAGING.submit(at, attempts.state_access.sockets[task], work) for task, work in tasks.items()]
         # Even after a failure: no task of this attempt may still be writing when the next one starts.
         wait(staged)

@@ -22,6 +22,13 @@ from pipelines.operators.expressions.evaluator import Evaluator
 
 # The number of the input row within its block, and the block's decided results.
 POSITION, DECIDED = pa.field("__position", pa.int32()), pa.field("__decided", pa.binary())
+_MULTIPLIED_BYTES_MAX = 128 * 1024 * 1024
+
+
+def _require_room(columns: list[pa.Array], rows: int) -> None:
+    """Raise `Undecided` if so many rows of these columns are too large to hold. Spark makes them one at a time."""
+    if sum(each.nbytes / max(len(each), 1) for each in columns) * rows > _MULTIPLIED_BYTES_MAX:
+        raise Undecided("a block of rows grows too large")
 
 
 @dataclass(frozen=True)
@@ -39,6 +46,7 @@ class Explode:
         *others, lists = columns
         sizes = pc.list_value_length(lists).fill_null(0).to_numpy()
         counts = np.maximum(sizes, 1) if self.outer else sizes
+        _require_room(others, int(counts.sum()))
         parents = np.repeat(np.arange(len(sizes)), counts)
         numbers = np.arange(len(parents)) - (np.cumsum(counts) - counts)[parents]
         missing = sizes[parents] == 0
@@ -56,6 +64,7 @@ class Expand:
     def __call__(self, columns: list[pa.Array]) -> list[pa.Array]:
         first, *rest = columns
         count, width = len(first), len(rest) // self.copies
+        _require_room(rest[:width], count * self.copies)
         order = pa.array(np.arange(count * self.copies).reshape(self.copies, count).T.ravel())
         every = [[first] * self.copies, *(rest[at::width] for at in range(width))]
         return [pa.concat_arrays(each).take(order) for each in every]

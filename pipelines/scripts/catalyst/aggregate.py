@@ -16,8 +16,8 @@ from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.jvm import Expression, Plan, Unsupported
 from pipelines.scripts.catalyst.keys import grouping_key, sql_fingerprint
 from pipelines.scripts.catalyst.lowering.aggregates import ArrowAggregation
-from pipelines.scripts.catalyst.lowering.scope import StaysInSpark
-from pipelines.scripts.catalyst.nodes import Node, Strand, cuts_at
+from pipelines.scripts.catalyst.lowering.scope import StaysInSpark, translating
+from pipelines.scripts.catalyst.nodes import Node, Source, Strand, cuts_at
 from pipelines.scripts.catalyst.segments import physical_segment, row_view
 from pipelines.scripts.catalyst.stored_aggregate import described
 
@@ -74,12 +74,16 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Strand | None:
     row_head = None
     if cutter.uses_arrow:
         try:
-            arrow = ArrowAggregation(aggregation, [*feed.columns, *feed.maxima.values()], len(feed.maxima))
+            with translating():
+                arrow = ArrowAggregation(aggregation, [*feed.columns, *feed.maxima.values()], len(feed.maxima))
         except StaysInSpark as reason:
             merge = replace(merge, needs_spark=str(reason))
         else:
             merge = replace(merge, faster=((arrow.merged(buffers.schema),),))
-            summed, row_head = replace(summed, arrow_tail=arrow.partial), partial(arrow.evaluated, groups=groups)
+            row_head = partial(arrow.evaluated, groups=groups)
+            # A global aggregate yields a row without input too, and after an operator no Arrow step would then run.
+            if keys or all(isinstance(each.origin, Source) for each in feed.strands):
+                summed = replace(summed, arrow_tail=arrow.partial)
     functions = [call.aggregateFunction().prettyName() for call in calls]
     node = Node(
         f"aggregate{' sessions' if sessions else ''} ({', '.join(functions)})",

@@ -16,6 +16,7 @@ from pipelines.scripts.catalyst import jvm, wire
 from pipelines.scripts.catalyst.jvm import Attribute, Expression, Plan
 from pipelines.scripts.catalyst.lowering.scope import Scope, StaysInSpark
 
+_COPIES_MAX = 128
 _STEPS = {"BatchEvalPython": "a user-defined function", "ArrowEvalPython": "a user-defined function"}
 
 
@@ -92,7 +93,9 @@ def decoding_steps(plan: Plan, schema: pa.Schema) -> RowSteps:
 
     No row is undecided: a value that Arrow cannot decide is null instead.
     """
-    leaf, head, top = chain_of(plan)
+    leaf, head, top, *more = chain_of(plan)
+    if more:
+        raise StaysInSpark("parsing an aggregate's result")
     builder = _Builder(schema, jvm.items(leaf.output()), plan)
     given = builder.terms(jvm.items(leaf.output()))
     builder.bind(jvm.items(head.output()), builder.terms(jvm.items(head.projectList())))
@@ -107,6 +110,8 @@ def _has_text(type_: pa.DataType) -> bool:
 
 
 def _expanded(node: Plan) -> tuple[list[Expression], Expand]:
+    if node.projections().size() > _COPIES_MAX:
+        raise StaysInSpark(f"a row in more than {_COPIES_MAX} windows or groupings")
     projections = [jvm.items(each) for each in jvm.items(node.projections())]
     return [each for projection in projections for each in projection], Expand(len(projections))
 
@@ -143,8 +148,9 @@ def guarded(plan: Plan, below: Plan) -> Plan:
         if kind == "Project":
             found = wire.projected([*map(of_rows, jvm.items(node.projectList())), position, decided], found)
         elif kind == "Filter":
-            kept = jvm.expression("If", is_row, node.condition(), jvm.literal(True, is_row.dataType()))
-            found = jvm.sql_class("execution.FilterExec")(kept, found)
+            for condition in _conjuncts(node):
+                kept = jvm.expression("If", is_row, condition, jvm.literal(True, is_row.dataType()))
+                found = jvm.sql_class("execution.FilterExec")(kept, found)
         elif kind == "Expand":
             blocks = [decided, *[jvm.literal(None, decided.dataType())] * (node.projections().size() - 1)]
             projections = [
@@ -156,6 +162,17 @@ def guarded(plan: Plan, below: Plan) -> Plan:
         else:
             found = _generating(node, found, is_row, (position, decided))
     return found
+
+
+def _conjuncts(node: Plan) -> list[Expression]:
+    """A filter's conditions in an order in which none fails on a row that Spark would have dropped before it."""
+
+    def rank(condition: Expression) -> int:
+        if jvm.kind(condition) != "IsNotNull" or not node.isNullIntolerant(condition.child()):
+            return 1
+        return 0 if jvm.kind(condition.child()) == "AttributeReference" else 2
+
+    return sorted(jvm.items(node.splitConjunctivePredicates(node.condition())), key=rank)
 
 
 def _generating(node: Plan, below: Plan, is_row: Expression, carried: Sequence[Attribute]) -> Plan:

@@ -6,23 +6,43 @@ Terms have wire types (see `wire`): a timestamp is its microseconds, a date its 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import pyarrow as pa
+import structlog
 
 from pipelines.operators.expressions.terms import Term
 from pipelines.operators.expressions.values import Unsupported
 from pipelines.scripts.catalyst import jvm, wire
 from pipelines.scripts.catalyst.jvm import Expression, Plan
 
+log = structlog.get_logger()
 # Returns None, or raises `Unsupported`, to leave the expression to the next function for its class, or to Spark.
 Lower = Callable[[Expression, "Scope"], Term | None]
 _LOWERS: dict[str, list[Lower]] = {}
+# Each level takes several of Python's stack frames.
+_DEPTH_MAX = 80
 _SPECIAL_TEXT = ("string ", "char", "varchar")
 
 
 class StaysInSpark(Exception):
     """A plan has no Arrow equivalent. The message names the function or step, and holds no literal of the script."""
+
+
+@contextmanager
+def translating() -> Iterator[None]:
+    """Turn any failure of the block into `StaysInSpark`. Spark can run the step, so its query must not fail."""
+    try:
+        yield
+    except StaysInSpark:
+        raise
+    except jvm.Unsupported:
+        raise StaysInSpark("a type that Arrow lacks") from None
+    except Exception as error:
+        # The message may quote the script's literals.
+        log.warning("could not translate a step to Arrow; Spark evaluates it", error=type(error).__name__)
+        raise StaysInSpark(f"an internal error ({type(error).__name__})") from error
 
 
 def lowers(*names: str) -> Callable[[Lower], Lower]:
@@ -64,12 +84,19 @@ class Scope:
         # For translations to remember what they find out about the whole plan.
         self.shared = {} if shared is None else shared
         self._known: dict[Expression, Term] = {}
+        self._depth = 0
 
     def term(self, expression: Expression) -> Term:
         """Translate the expression. Raises `StaysInSpark`."""
         found = self._known.get(expression)
         if found is None:
-            found = self._known[expression] = self._translated(expression)
+            if self._depth == _DEPTH_MAX:
+                raise StaysInSpark("a deeply nested expression")
+            self._depth += 1
+            try:
+                found = self._known[expression] = self._translated(expression)
+            finally:
+                self._depth -= 1
         return found
 
     def operands(self, expression: Expression) -> list[Term]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
 
@@ -17,7 +18,7 @@ from pipelines.operators.lowered import RowSteps
 from pipelines.scripts.catalyst import jvm, wire
 from pipelines.scripts.catalyst.jvm import Attribute, Expression, Plan
 from pipelines.scripts.catalyst.lowering.plans import decoding_steps, guarded, row_steps
-from pipelines.scripts.catalyst.lowering.scope import StaysInSpark, class_of
+from pipelines.scripts.catalyst.lowering.scope import StaysInSpark, class_of, translating
 from pipelines.scripts.catalyst.prepare import at_time
 from pipelines.scripts.catalyst.segments import (
     Physical,
@@ -54,15 +55,27 @@ def with_equivalents(
 
     `schemas` are those of its input and its output.
     """
+    try:
+        with translating():
+            return replace(segment, faster=_in_arrow(segment, replay, schemas, ends))
+    except StaysInSpark as reason:
+        segment = replace(segment, needs_spark=str(reason))
+    with suppress(StaysInSpark), translating():
+        segment = replace(segment, faster=_decoding_in_arrow(segment, replay, schemas[0]))
+    return segment
+
+
+def _in_arrow(
+    segment: SparkSegment, replay: Replay, schemas: tuple[pa.Schema, pa.Schema], ends: Ends
+) -> tuple[tuple[Segment, ...], ...]:
     session, (given, result) = replay.session, schemas
+    # The optimizer makes this a constant, and the plan is made only once.
+    if "CurrentTime" in map(jvm.kind, jvm.expressions_of(replay.plan, "CURRENT_LIKE")):
+        raise StaysInSpark("current_time")
     physical, below = planned(session, replay.plan), _leaf(session, given)
     scan, output = path_to(physical, replay.leaf)[-1], jvm.items(physical.output())
-    names = result.names if replay.tail is None else wire.schema_of(output).names
-    try:
-        whole = physical.transformUp(jvm.substitution({scan: (ends.head or replay.head)(below)}))
-        steps = row_steps(whole, given, names)
-    except StaysInSpark as reason:
-        return replace(segment, faster=_decoding_in_arrow(segment, replay, given), needs_spark=str(reason))
+    whole = physical.transformUp(jvm.substitution({scan: (ends.head or replay.head)(below)}))
+    steps = row_steps(whole, given, result.names if replay.tail is None else wire.schema_of(output).names)
     tail: tuple[Segment, ...] = ()
     if ends.tail is not None:
         tail = (ends.tail(result),)
@@ -75,7 +88,7 @@ def with_equivalents(
             ),
         )
     pure = ArrowSegment(steps.all_decided, steps.schema, segment.label)
-    return replace(segment, faster=((pure, *tail), (*_mixed(session, whole, steps), *tail)))
+    return (pure, *tail), (*_mixed(session, whole, steps), *tail)
 
 
 def _leaf(session: SparkSession, schema: pa.Schema) -> Plan:
@@ -122,10 +135,7 @@ def _decoding_in_arrow(segment: SparkSegment, replay: Replay, given: pa.Schema) 
     if not calls:
         return ()
     leaf = _leaf(replay.session, given)
-    try:
-        steps = decoding_steps(wire.projected([jvm.alias(each, "parsed") for each in calls], replay.head(leaf)), given)
-    except StaysInSpark:
-        return ()
+    steps = decoding_steps(wire.projected([jvm.alias(each, "parsed") for each in calls], replay.head(leaf)), given)
     parsed = [jvm.alias(each, "parsed").toAttribute().withNullability(True) for each in calls]
     either = {call: jvm.expression("Coalesce", jvm.seq([own, call])) for call, own in zip(calls, parsed, strict=True)}
 

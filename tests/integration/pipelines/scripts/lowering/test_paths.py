@@ -2,6 +2,9 @@
 
 import json
 import random
+from contextlib import closing
+from functools import reduce
+from operator import or_
 
 import pytest
 from pyspark.sql import functions as F
@@ -203,3 +206,43 @@ def test_a_spark_job_hands_odd_records_to_spark_in_order_and_survives_a_retry(
         served.close()
     # Only the odd records of the first segment have gone to Spark.
     assert [set(), {(0, 1)}] == choices
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("query", "reason"),
+    [
+        (
+            lambda rows: (
+                rows.groupBy("n").agg(F.max_by(F.to_json("at"), "big").alias("j")).select(F.from_json("j", "x int"))
+            ),
+            "max_by",
+        ),
+        (
+            lambda rows: rows.where(reduce(or_, (F.col("big") % 997 == n for n in range(200)))),
+            "a deeply nested expression",
+        ),
+        (lambda rows: rows.groupBy(F.window("ts", "130 minutes", "1 minute")).count(), "more than 128 windows"),
+    ],
+)
+def test_unusual_plans_still_run(script_spark, query, reason):
+    batches = [records(random.Random(3), 0, 60, 0)]
+    assert reason in assert_same(script_spark, query(parsed(script_spark)), "update", batches).evaluation
+
+
+@pytest.mark.full
+def test_an_undecided_row_does_not_fail_a_condition_that_spark_evaluates_later(script_spark):
+    raw = kafka_orders(script_spark, raw=True)
+    frame = raw.where(F.expr("int(string(value)) is not null and partition = 0")).select("value")
+    with settings(script_spark, ansi=True):
+        assert_same(
+            script_spark, frame, "append", [[Message("orders", None, b"7", 1, 0), Message("orders", None, b"x", 1, 1)]]
+        )
+
+
+@pytest.mark.full
+def test_a_global_aggregate_after_an_operator_without_rows_has_its_row(script_spark, kafka, unique, tmp_path_factory):
+    frame = parsed(script_spark).where("n = 99").dropDuplicates(["n"]).agg(F.count("*").cast("string").alias("value"))
+    query = compiled(frame, Writer("kafka", {"topic": "out"}, "update"))
+    with closing(ServedQuery(kafka, unique, tmp_path_factory, script_spark, query)) as served:
+        assert [b"0"] == [each.value for each in served.run(records(random.Random(0), 0, 5, 0))]
