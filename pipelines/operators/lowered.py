@@ -106,7 +106,7 @@ class RowSteps:
                 flags, *columns = run.evaluator(pa.record_batch(columns, schema=schema), time.processing_ms)
                 undecided.append(columns[0].filter(flags))
                 columns, schema = columns if run.multiply is None else run.multiply(columns), run.schema
-        except (pa.ArrowInvalid, pa.ArrowCapacityError) as error:
+        except (pa.ArrowInvalid, pa.ArrowCapacityError, pa.ArrowNotImplementedError) as error:
             # The message may quote a record, so it stays out of the log.
             raise Undecided(f"a block of rows caused {type(error).__name__}") from None
         results = pa.record_batch([*columns[1:], columns[0]], schema=self.schema.append(POSITION))

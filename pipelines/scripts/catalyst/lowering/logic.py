@@ -61,6 +61,9 @@ def constant_of(value: Any, data_type: Any, type_: pa.DataType) -> Any:
         element = data_type.elementType()
         values = (None if value.isNullAt(at) else value.get(at, element) for at in range(value.numElements()))
         return [constant_of(each, element, type_.value_type) for each in values]
+    if type_ == pa.float32():
+        # Py4J sends its digits, and converting the double that Python makes of them would round twice.
+        return pa.scalar(repr(value)).cast(type_).as_py()
     require(not pa.types.is_nested(type_))
     return bytes(value) if type_ == pa.binary() else value
 

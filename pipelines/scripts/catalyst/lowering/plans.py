@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial, reduce
 from typing import Any
 
 import pyarrow as pa
@@ -72,7 +73,7 @@ def row_steps(plan: Plan, schema: pa.Schema, names: Sequence[str]) -> RowSteps:
         if kind == "Project":
             builder.bind(output, builder.terms(jvm.items(node.projectList())))
         elif kind == "Filter":
-            builder.filter(node.condition())
+            builder.filter(reduce(partial(jvm.expression, "And"), _conjuncts(node)))
         elif kind in ("Expand", "Generate"):
             expressions, multiply = _expanded(node) if kind == "Expand" else _exploded(node)
             runs.append(builder.run(builder.terms(expressions), wire.schema_of(output), multiply))
@@ -165,14 +166,17 @@ def guarded(plan: Plan, below: Plan) -> Plan:
 
 
 def _conjuncts(node: Plan) -> list[Expression]:
-    """A filter's conditions in an order in which none fails on a row that Spark would have dropped before it."""
+    """A filter's conditions in the order of Spark's generated code, which stops at the first that is not true.
 
-    def rank(condition: Expression) -> int:
-        if jvm.kind(condition) != "IsNotNull" or not node.isNullIntolerant(condition.child()):
-            return 1
-        return 0 if jvm.kind(condition.child()) == "AttributeReference" else 2
-
-    return sorted(jvm.items(node.splitConjunctivePredicates(node.condition())), key=rank)
+    That code checks a column for null just before the first condition that reads it, and makes other null checks last.
+    """
+    parts = jvm.items(node.splitConjunctivePredicates(node.condition()))
+    checks = [each for each in parts if jvm.kind(each) == "IsNotNull" and node.isNullIntolerant(each.child())]
+    found: list[Expression] = []
+    for part in (each for each in parts if each not in checks):
+        read = jvm.items(part.references().toSeq())
+        found += [*(each for each in checks if any(map(each.child().semanticEquals, read))), part]
+    return list(dict.fromkeys([*found, *checks]))
 
 
 def _generating(node: Plan, below: Plan, is_row: Expression, carried: Sequence[Attribute]) -> Plan:

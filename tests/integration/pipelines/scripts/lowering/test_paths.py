@@ -231,9 +231,16 @@ def test_unusual_plans_still_run(script_spark, query, reason):
 
 
 @pytest.mark.full
-def test_an_undecided_row_does_not_fail_a_condition_that_spark_evaluates_later(script_spark):
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "int(string(value)) is not null and partition = 0",
+        "try_cast(string(value) as int) > 0 and int(string(value)) < 10",
+    ],
+)
+def test_an_undecided_row_does_not_fail_a_condition_that_spark_evaluates_later(script_spark, condition):
     raw = kafka_orders(script_spark, raw=True)
-    frame = raw.where(F.expr("int(string(value)) is not null and partition = 0")).select("value")
+    frame = raw.where(condition).select("value")
     with settings(script_spark, ansi=True):
         assert_same(
             script_spark, frame, "append", [[Message("orders", None, b"7", 1, 0), Message("orders", None, b"x", 1, 1)]]
@@ -246,3 +253,12 @@ def test_a_global_aggregate_after_an_operator_without_rows_has_its_row(script_sp
     query = compiled(frame, Writer("kafka", {"topic": "out"}, "update"))
     with closing(ServedQuery(kafka, unique, tmp_path_factory, script_spark, query)) as served:
         assert [b"0"] == [each.value for each in served.run(records(random.Random(0), 0, 5, 0))]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("uses_arrow", [True, False])
+def test_a_null_check_that_spark_makes_later_does_not_hide_an_error(script_spark, uses_arrow):
+    frame = kafka_orders(script_spark, raw=True).where("int(string(value)) > 1 and length(key) > 0").select("value")
+    with settings(script_spark, ansi=True), pytest.raises(Exception, match="CAST_INVALID_INPUT"):
+        query = compiled(frame, Writer("parquet", {}), uses_arrow=uses_arrow)
+        MemoryQuery(query.stages, lambda: script_spark).run([Message("orders", None, b"x")])
