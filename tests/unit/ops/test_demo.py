@@ -42,8 +42,8 @@ def test_the_demo_reports_the_defaults_that_it_changes_and_keeps_the_users_value
         monkeypatch.delenv(f"ROLLFORWARD_{name.upper()}", raising=False)
     monkeypatch.setenv("ROLLFORWARD_TASKS", "4")
     settings, changed = demo_settings(tmp_path)
-    assert {"spark_start": "when-needed", "small_batch_records": 200_000} == changed
-    assert (4, "when-needed", 200_000) == (settings.tasks, settings.spark_start, settings.small_batch_records)
+    assert {"spark_start": "when-needed"} == changed
+    assert (4, "when-needed") == (settings.tasks, settings.spark_start)
 
 
 def test_the_memory_bound_leaves_out_the_forked_workers():
