@@ -144,7 +144,7 @@ class MemoryStage:
         variants = Variants(self._program)
         while True:
             try:
-                self._stage(variants.program(variants.choice), batch)
+                self._stage(self._executor_of(variants.program(variants.choice)), batch)
                 break
             except NeedsFallback as error:
                 if variants.slow_down(error) is None:
@@ -155,8 +155,10 @@ class MemoryStage:
         self.progress = self.clock.progress(self.progress, batch.time.marks, [task.notes for task in self.tasks])
         return output
 
-    def _stage(self, program: Program, batch: Batch) -> None:
-        executor = LocalExecutor(program, len(self.tasks), self.stage.output.topic, self._session)
+    def _executor_of(self, program: Program) -> LocalExecutor:
+        return LocalExecutor(program, len(self.tasks), self.stage.output.topic, self._session)
+
+    def _stage(self, executor: LocalExecutor, batch: Batch) -> None:
         self._attempts = {}
         for work in executor.tasks(batch, self, 0, uncounted).values():
             work()

@@ -33,6 +33,9 @@ class IsolatingStage(MemoryStage):
         refused = [] if self.stage.upstream else self._executor.failing_records(batch, 100)
         return super().run(replace(batch, refused=tuple(refused)))
 
+    def _executor_of(self, _program):
+        return self._executor
+
 
 class Query:
     def __init__(self, frame, mode="update"):

@@ -180,7 +180,7 @@ def test_an_exception_keeps_none_of_the_changes_and_says_where_it_was_raised():
 def isolating(world):
     """Runs the next batch as the driver runs a later stage's after its job has failed."""
     executor = IsolatingExecutor(world.program, 1, "o", Isolation(None, data_error, has_source_records=False))
-    world.query.stages[0]._executor = executor
+    world.query.stages[0]._executor_of = lambda _program: executor
     return executor.failed[0]
 
 
