@@ -61,7 +61,9 @@ def test_while_spark_starts_a_batch_is_cut_to_the_bytes_that_the_driver_takes(li
 
 
 def done(batch, query="q", dead_letters=0):
-    return BatchDone(query, batch, 10, dead_letters, 2, 3, 0.25, 0.125, batch, batch, batch, {"0": [10 * batch, 10 * batch + 10]})
+    return BatchDone(
+        query, batch, 10, dead_letters, 2, 3, 0.25, 0.125, batch, batch, batch, {"0": [10 * batch, 10 * batch + 10]}
+    )
 
 
 def test_quick_batches_share_a_report_and_no_count_is_lost():
