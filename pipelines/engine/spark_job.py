@@ -95,7 +95,7 @@ class SparkJob:
         return len(program.branches) > 1 and any(BranchReader.of(program, n)[1] for n in range(len(program.branches)))
 
     @property
-    def _calls(self) -> ArrowFunction:
+    def _add_empty_blocks(self) -> ArrowFunction:
         """Adds an empty block for each task that must run without rows: a coalesced partition knows only its blocks."""
         first = self._groups[0]
         assert isinstance(first, StepGroup)
@@ -150,7 +150,9 @@ class SparkJob:
         if shared:
             readers_at_once = _read_parallelism(session)
             read = partial(_read_packed, shared, program.routing, current, count, tasks, readers_at_once)
-            frames.append(_mapped(_numbers(session, readers_at_once), partial(_chained, [read, self._calls]), PACKED))
+            frames.append(
+                _mapped(_numbers(session, readers_at_once), partial(_chained, [read, self._add_empty_blocks]), PACKED)
+            )
         if self._is_packed:
             shuffled = reduce(DataFrame.union, frames).repartitionById(tasks, TASK)
             if partitions < tasks:
@@ -182,7 +184,7 @@ class SparkJob:
                 frame = _mapped(frame, partial(_chained, functions), schema)
             frame, functions = segment.function(frame, time), []
         if self._is_packed:
-            functions += [partial(_pack, number, self._tasks, by_source, partitions), self._calls]
+            functions += [partial(_pack, number, self._tasks, by_source, partitions), self._add_empty_blocks]
             schema = PACKED
         return _mapped(frame, partial(_chained, functions), schema) if functions else frame
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.operators.expressions.values import Values, as_array
+from pipelines.operators.expressions.values import Values, as_array, row_count
 
 
 def field_of(position: int, structs: Values) -> Values:
@@ -15,5 +15,5 @@ def field_of(position: int, structs: Values) -> Values:
 
 def struct_of(type_: pa.StructType, *fields: Values) -> pa.StructArray:
     """Structs of this type with the given fields, of which at least one is an array."""
-    count = next(len(each) for each in fields if isinstance(each, pa.Array))
+    count = row_count(*fields)
     return pa.StructArray.from_arrays([as_array(each, count) for each in fields], fields=list(type_))

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial, reduce
 
 import pyarrow as pa
-from pyspark.sql.pandas.types import from_arrow_type
 
 from pipelines.engine.program import SparkSegment, Step
 from pipelines.operators import canonical
@@ -143,25 +141,20 @@ def _delayed(offset_ms: int, watermark_ms: int) -> int:
 def _matching(cutter: Cutter, join: StreamJoin, condition: Expression, payload: list[Attribute]) -> SparkSegment:
     """The Spark step that evaluates a join's condition on candidate pairs of rows, and sets their column `__match`."""
     schema = FindPairs(join).schema
-    own = {
-        field.name: jvm.alias(jvm.literal(None, _spark_type(field.type)), field.name).toAttribute()
-        for field in (*HEAD, *list(schema)[len(HEAD) + len(payload) :])
-    }
+    own = {field.name: wire.attribute_of(field) for field in (*HEAD, *list(schema)[len(HEAD) + len(payload) :])}
     payload = [each.withNullability(True) for each in payload]
     attributes = [*list(own.values())[: len(HEAD)], *payload, *list(own.values())[len(HEAD) :]]
-    kind = jvm.expression("Cast", own["__kind"], _spark_type(pa.int32()), jvm.option(), _legacy())
-    is_pair = jvm.expression("EqualTo", kind, jvm.literal(PAIR, _spark_type(pa.int32())))
-    match = jvm.alias(jvm.expression("If", is_pair, condition, jvm.literal(False, _spark_type(pa.bool_()))), "__match")
+    kind = jvm.expression("Cast", own["__kind"], wire.spark_type(pa.int32()), jvm.option(), _legacy())
+    is_pair = jvm.expression("EqualTo", kind, jvm.literal(PAIR, wire.spark_type(pa.int32())))
+    match = jvm.alias(
+        jvm.expression("If", is_pair, condition, jvm.literal(False, wire.spark_type(pa.bool_()))), "__match"
+    )
     leaf = placeholder(cutter.session, attributes)
     plan = jvm.project([match if each is own["__match"] else each for each in attributes], leaf)
     head = partial(wire.received, attributes=attributes)
     replay = Replay(cutter.session, leaf, plan, head, None, schema.names)
     segment = replay.segment("join condition")
     return with_equivalents(segment, replay, (schema, schema), Ends()) if cutter.uses_arrow else segment
-
-
-def _spark_type(kind: pa.DataType) -> Expression:
-    return jvm.sql_object("types.DataType").fromJson(json.dumps(from_arrow_type(kind).jsonValue()))
 
 
 def _legacy() -> Expression:

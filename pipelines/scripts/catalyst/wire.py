@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pyarrow as pa
-from pyspark.sql.pandas.types import to_arrow_type
+from pyspark.sql.pandas.types import from_arrow_type, to_arrow_type
 from pyspark.sql.types import _parse_datatype_json_value
 
 from pipelines.operators.base import BatchTime
@@ -74,6 +74,16 @@ def wire_json(kind: Any) -> Any:
 def arrow_type(kind: Any) -> pa.DataType:
     """The Arrow type of a Spark type in JSON form. Timestamps are in UTC."""
     return to_arrow_type(_parse_datatype_json_value(kind), timezone="UTC")
+
+
+def spark_type(kind: pa.DataType) -> Any:
+    """The Catalyst type of an Arrow type."""
+    return jvm.sql_object("types.DataType").fromJson(json.dumps(from_arrow_type(kind).jsonValue()))
+
+
+def attribute_of(field: pa.Field) -> Attribute:
+    """A new nullable Catalyst attribute with the Arrow field's name and type."""
+    return jvm.alias(jvm.literal(None, spark_type(field.type)), field.name).toAttribute()
 
 
 def schema_of(columns: Sequence[Expression], names: Sequence[str] | None = None) -> pa.Schema:

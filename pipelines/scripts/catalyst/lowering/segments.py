@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -10,13 +9,12 @@ from functools import cache, partial
 
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.pandas.types import from_arrow_type
 
 from pipelines.engine.program import ArrowSegment, Segment, SparkSegment
 from pipelines.operators.base import BatchTime
 from pipelines.operators.lowered import RowSteps
 from pipelines.scripts.catalyst import jvm, wire
-from pipelines.scripts.catalyst.jvm import Attribute, Expression, Plan
+from pipelines.scripts.catalyst.jvm import Expression, Plan
 from pipelines.scripts.catalyst.lowering.plans import decoding_steps, guarded, row_steps
 from pipelines.scripts.catalyst.lowering.scope import StaysInSpark, class_of, translating
 from pipelines.scripts.catalyst.prepare import at_time
@@ -93,12 +91,7 @@ def _in_arrow(
 
 def _leaf(session: SparkSession, schema: pa.Schema) -> Plan:
     """A physical plan without rows that has columns of the schema."""
-    return planned(session, placeholder(session, [_attribute(field) for field in schema]))
-
-
-def _attribute(field: pa.Field) -> Attribute:
-    kind = jvm.sql_object("types.DataType").fromJson(json.dumps(from_arrow_type(field.type).jsonValue()))
-    return jvm.alias(jvm.literal(None, kind), field.name).toAttribute()
+    return planned(session, placeholder(session, [wire.attribute_of(field) for field in schema]))
 
 
 def _mixed(session: SparkSession, whole: Plan, steps: RowSteps) -> tuple[Segment, ...]:
