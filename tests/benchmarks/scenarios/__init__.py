@@ -35,6 +35,7 @@ SCENARIOS: dict[str, Scenario] = {
             restart.UNITS,
             restart.measure,
             keys=lambda options: options.state_keys,
+            spark_conf=restart.SPARK_CONF,
         ),
         Scenario("soak", "memory under steady input", ("rollforward-script",), soak.UNITS, soak.measure),
     )

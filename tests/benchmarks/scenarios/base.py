@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 
 import confluent_kafka as ck
 import numpy as np
 import orjson
 import pandas as pd
+import pyarrow as pa
 
 from tests.benchmarks import bids, topics
+from tests.benchmarks.backlogs import Numbers
+from tests.benchmarks.models import SHOWN, Parts, WrongResult
 from tests.benchmarks.progress import POLL_S
 from tests.benchmarks.rounds import Figures, run_name
 from tests.benchmarks.systems import Broker, System
 from tests.benchmarks.workloads import SCRIPT_FOLDER, WORKLOADS, Workload
 from tests.support.present import present
+from tests.support.transactions import await_ended
 
 TOTALS = replace(WORKLOADS["key-totals-10000"], script=SCRIPT_FOLDER / "key_totals.py")
 TIMEOUT_S = 600.0
@@ -37,7 +42,7 @@ class Options:
 class Scenario:
     """One kind of measurement. `measure` does one run of one system, and `systems` are measured by default.
 
-    `interval_s` is the commit interval of Kafka Streams.
+    `interval_s` is the commit interval of Kafka Streams, and `spark_conf` has further properties of stock Spark.
     """
 
     name: str
@@ -48,6 +53,7 @@ class Scenario:
     keys: Callable[[Options], int] = lambda options: 10_000
     workload: Workload = TOTALS
     interval_s: float = 1.0
+    spark_conf: Mapping[str, str] = field(default_factory=dict)
 
     def run(self, broker: Broker, kind: type[System], folder: Path, options: Options) -> Figures:
         """Measure one run on a source topic of its own, and delete its topics and files."""
@@ -55,7 +61,8 @@ class Scenario:
         topic = f"source-{run}"
         topics.create(broker.bootstrap, topic)
         bids.fill(broker.bootstrap, topic, every_key_once(self.keys(options)), ["auction"])
-        system = kind(replace(broker, interval_s=self.interval_s), self.workload, [topic], run, folder / run)
+        broker = replace(broker, interval_s=self.interval_s, spark_conf=self.spark_conf)
+        system = kind(broker, self.workload, [topic], run, folder / run)
         try:
             system.prepare()
             return self.measure(system, options)
@@ -85,10 +92,36 @@ def await_committed(system: System, records: int) -> None:
     await_(f"commit of {records} records", lambda: system.committed() >= records, system)
 
 
-def expected_totals(keys: int, *sent: pd.DataFrame) -> dict[str, dict[str, int]]:
-    """The table after every key once and what was sent; all prices are 1."""
-    auctions = pd.concat([pd.Series(range(keys)), *(frame["auction"] for frame in sent)])
-    return {str(key): {"N": n, "TOTAL": n, "TOP": 1} for key, n in auctions.value_counts().items()}
+def require_totals(system: System, keys: int, *sent: pd.DataFrame) -> None:
+    """Raise `WrongResult` unless each key's newest result counts every key once and what was sent, at prices of 1."""
+    counts = np.bincount(np.concatenate([np.arange(keys), *(frame["auction"].to_numpy() for frame in sent)]))
+    bootstrap, (topic,) = system.broker.bootstrap, system.output_topics().values()
+    await_ended(bootstrap, topic, partitions=topics.partition_count(bootstrap, topic))
+    system.require_correct({"totals": Totals(counts, system.key_numbers)})
+
+
+@dataclass(frozen=True)
+class Totals:
+    """A table of totals whose prices are all 1. `counts` has the number of bids by auction, which `numbers_of` finds in keys."""
+
+    counts: Numbers
+    numbers_of: Callable[[pa.ChunkedArray], Numbers]
+
+    def require(self, where: str, parts: Parts) -> None:
+        """Raises `WrongResult` unless the newest row of every auction is right, and there is no other."""
+        wanted = {"N": self.counts, "TOTAL": self.counts, "TOP": np.minimum(self.counts, 1)}
+        newest = {name: np.zeros_like(self.counts) for name in wanted}
+        for rows in chain.from_iterable(parts):
+            numbers = self.numbers_of(rows["key"])
+            if set(rows.column_names) != {*wanted, "key"} or not ((numbers >= 0) & (numbers < len(self.counts))).all():
+                raise WrongResult(f"{where}: a row has an unknown key, or the columns {rows.column_names} are wrong")
+            for name, column in newest.items():
+                # Of the rows with one key, the last is kept.
+                column[numbers] = rows[name].to_numpy()
+        for name, column in newest.items():
+            if len(wrong := np.flatnonzero(column != wanted[name])):
+                shown = [f"{key}: {column[key]} instead of {wanted[name][key]}" for key in wrong[:SHOWN]]
+                raise WrongResult(f"{where}: {name} of {len(wrong)} keys is wrong; {'; '.join(shown)}")
 
 
 class Tail:

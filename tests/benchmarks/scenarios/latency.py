@@ -16,7 +16,7 @@ import pandas as pd
 
 from tests.benchmarks.paced import Paced
 from tests.benchmarks.rounds import Figures
-from tests.benchmarks.scenarios.base import Options, Tail, await_committed, expected_totals
+from tests.benchmarks.scenarios.base import Options, Tail, await_committed, require_totals
 from tests.benchmarks.systems import System
 
 KEYS = 10_000
@@ -43,7 +43,7 @@ def measure(system: System, options: Options) -> Figures:
         paced.kill()
         tail.close()
     await_committed(system, KEYS + len(sent))
-    system.require_correct({"totals": expected_totals(KEYS, sent)})
+    require_totals(system, KEYS, sent)
     measured = latencies_ms(sent, seen, known)[len(sent) // 3 :]
     p50, p99 = np.percentile(measured, [50, 99])
     return {

@@ -1,8 +1,8 @@
-"""How soon new results are committed after a kill -9: of the whole system, and of one of our store servers.
+"""The gap in output after a kill -9: of a system's main process, and of one of our store servers.
 
-The state has every key of `--state-keys`; a trickle of records goes on all the time. Marked records on new keys are
-sent right after the kill: `first` is the first of them to be visible to a `read_committed` consumer, `all` the last. A
-killed system's clock starts with the start of its new process, a killed store server's with the kill.
+The state has every key of `--state-keys`, and a trickle of records goes on all the time. Marker records on new keys are
+sent right after each kill: `first` is the time from the kill until a `read_committed` consumer sees the result of one of
+them, and `all` until it has seen them all. The main process is killed `KILLS` times, and the medians are reported.
 """
 
 from __future__ import annotations
@@ -10,101 +10,137 @@ from __future__ import annotations
 import os
 import signal
 import time
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
+from statistics import median
 
 import pandas as pd
+import psutil
 
 from tests.benchmarks import bids
+from tests.benchmarks.cpu import CpuMeter
 from tests.benchmarks.paced import Paced
-from tests.benchmarks.rounds import Figures
-from tests.benchmarks.scenarios.base import Options, Tail, await_committed, expected_totals
+from tests.benchmarks.rounds import Figures, tell
+from tests.benchmarks.scenarios.base import Options, Tail, await_, await_committed, require_totals
 from tests.benchmarks.systems import System
 from tests.benchmarks.systems.rollforward import Rollforward
 
+KILLS = 3
 MARKS = 64
 TRICKLE_PER_S = 200
-STEADY_S = 10.0
+STEADY_S = 5.0
 TIMEOUT_S = 300.0
+# With the default of a minute, Spark would be killed before it has saved a snapshot of the newly built state.
+SPARK_CONF = {"spark.sql.streaming.stateStore.maintenanceInterval": "10s"}
 UNITS = {
     "state_keys": "keys",
     "driver_first_s": "s",
+    "driver_fastest_s": "s",
+    "driver_slowest_s": "s",
     "driver_all_s": "s",
     "driver_recovery_s": "s",
     "server_first_s": "s",
-    "server_all_s": "s",
+    "other_cpu_percent": "%",
 }
 
 
+@dataclass(frozen=True)
+class Gap:
+    """The seconds from a kill to the first and the last marker's result.
+
+    `other_cpu_s` is the CPU time that processes other than the benchmark's used until the last.
+    """
+
+    first_s: float
+    all_s: float
+    other_cpu_s: float
+
+
+class Kills:
+    """Kills processes of a running system, and measures the gaps in its output. `sent` has the markers so far."""
+
+    def __init__(self, system: System, keys: int) -> None:
+        self.sent: list[pd.DataFrame] = []
+        self._system, self._keys, self._tail = system, keys, Tail(system)
+
+    def gap(self, kill: Callable[[], None]) -> Gap:
+        """Let the system settle under the trickle, call `kill`, and wait for the results of new markers."""
+        system = self._system
+        self._read_for(STEADY_S)
+        while not system.is_ready():
+            self._read_for(0.2)
+        start = self._keys + MARKS * len(self.sent)
+        marks = pd.DataFrame({"auction": range(start, start + MARKS)})
+        self.sent.append(marks)
+        ours, busy_s, began = CpuMeter(os.getpid()), _busy_s(), time.monotonic()
+        kill()
+        records = marks.assign(price=1, bidder=0, dateTime=bids.FIRST_MS)
+        bids.fill(system.broker.bootstrap, system.topic, records, ["auction"])
+        missing, seen_s = set(marks["auction"]), []
+        while missing:
+            if results := missing.intersection(auction for auction, _ in self._tail.read(0.2)):
+                seen_s.append(time.monotonic() - began)
+                missing -= results
+            system.require_alive()
+            if time.monotonic() > began + TIMEOUT_S:
+                raise TimeoutError(f"{system.name}: {len(missing)} markers have no result\n{system.tail()}")
+        gap = Gap(seen_s[0], seen_s[-1], max(0.0, _busy_s() - busy_s - ours.seconds()))
+        tell(f"{system.name}: {gap}")
+        return gap
+
+    def _read_for(self, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            self._tail.read(0.2)
+            self._system.require_alive()
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._tail.close()
+
+
 def measure(system: System, options: Options) -> Figures:
-    """One run: load, kill the system, and with ours a store server; then every key is compared."""
+    """One run: build the state, do the kills, and compare every key with the model."""
     keys = options.state_keys
-    system.start()
+    system.start_supervised()
     await_committed(system, keys)
-    tail = Tail(system)
-    paced = Paced(
-        system.broker.bootstrap,
-        system.topic,
-        rate=TRICKLE_PER_S,
-        seconds=36_000,
-        keys=keys,
-        file=system.folder / "sent.npy",
-    )
-    marks = [pd.DataFrame({"auction": range(keys, keys + MARKS)})]
+    tell(f"{system.name}: has {keys:,} keys")
+    file = system.folder / "sent.npy"
+    paced = Paced(system.broker.bootstrap, system.topic, rate=TRICKLE_PER_S, seconds=36_000, keys=keys, file=file)
     try:
-        _steady(tail)
-        system.kill()
-        _drain(tail)
-        _mark(system, marks[0])
-        began, began_at = time.monotonic(), time.time()
-        system.start()
-        first, every = _visible(system, tail, marks[0], began)
-        figures = {"state_keys": float(keys), "driver_first_s": first, "driver_all_s": every}
-        if isinstance(system, Rollforward):
-            opened = system.pipeline.registry.recoveries(system.run, since=began_at)
-            figures["driver_recovery_s"] = max(recovery.plan["seconds"] for recovery in opened)
-            _steady(tail)
-            marks.append(marks[0] + MARKS)
-            began = time.monotonic()
-            os.kill(system.pipeline.server_pids()[0], signal.SIGKILL)
-            _mark(system, marks[1])
-            first, every = _visible(system, tail, marks[1], began)
-            figures |= {"server_first_s": first, "server_all_s": every}
-        sent = paced.sent()
+        await_("a snapshot", system.snapshot_condition(), system)
+        with closing(Kills(system, keys)) as kills:
+            began_at = time.time()
+            figures = {"state_keys": float(keys), **summary([kills.gap(system.crash) for _ in range(KILLS)])}
+            if isinstance(system, Rollforward):
+                opened = system.pipeline.registry.recoveries(system.run, since=began_at)
+                figures["driver_recovery_s"] = max(recovery.plan["seconds"] for recovery in opened)
+                pipeline = system.pipeline
+                figures["server_first_s"] = kills.gap(
+                    lambda: os.kill(pipeline.server_pids()[0], signal.SIGKILL)
+                ).first_s
+        sent = [paced.sent(), *kills.sent]
     finally:
         paced.kill()
-        tail.close()
-    await_committed(system, keys + len(sent) + sum(map(len, marks)))
-    system.require_correct({"totals": expected_totals(keys, sent, *marks)})
+    await_committed(system, keys + sum(map(len, sent)))
+    require_totals(system, keys, *sent)
     return figures
 
 
-def _mark(system: System, marks: pd.DataFrame) -> None:
-    frame = marks.assign(price=1, bidder=0, dateTime=bids.FIRST_MS)
-    bids.fill(system.broker.bootstrap, system.topic, frame, ["auction"])
+def summary(gaps: list[Gap]) -> Figures:
+    """The medians and extremes of the gaps, and the share of the machine that other work took during them."""
+    first = [gap.first_s for gap in gaps]
+    capacity_s = sum(gap.all_s for gap in gaps) * (os.cpu_count() or 1)
+    return {
+        "driver_first_s": median(first),
+        "driver_fastest_s": min(first),
+        "driver_slowest_s": max(first),
+        "driver_all_s": median(gap.all_s for gap in gaps),
+        "other_cpu_percent": 100 * sum(gap.other_cpu_s for gap in gaps) / capacity_s,
+    }
 
 
-def _steady(tail: Tail) -> None:
-    """Let the system run under the trickle until its JIT compilers have settled."""
-    end = time.monotonic() + STEADY_S
-    while time.monotonic() < end:
-        tail.read(0.2)
-
-
-def _drain(tail: Tail) -> None:
-    """Read what was committed before the kill."""
-    while tail.read(1.0):
-        pass
-
-
-def _visible(system: System, tail: Tail, marks: pd.DataFrame, began: float) -> tuple[float, float]:
-    """Seconds until the first and the last marked key had a result."""
-    missing, first = set(marks["auction"]), 0.0
-    while missing:
-        results = {auction for auction, _ in tail.read(0.2)} & missing
-        passed = time.monotonic() - began
-        if results and not first:
-            first = passed
-        missing -= results
-        system.require_alive()
-        if passed > TIMEOUT_S:
-            raise TimeoutError(f"{system.name}: {len(missing)} marked keys have no result\n{system.tail()}")
-    return first, time.monotonic() - began
+def _busy_s() -> float:
+    times = psutil.cpu_times()
+    return float(times.user + times.nice + times.system)

@@ -9,7 +9,7 @@ import numpy as np
 from tests.benchmarks import cpu
 from tests.benchmarks.paced import Paced
 from tests.benchmarks.rounds import Figures
-from tests.benchmarks.scenarios.base import Options, await_committed, expected_totals
+from tests.benchmarks.scenarios.base import Options, await_committed, require_totals
 from tests.benchmarks.systems import System
 
 KEYS = 10_000
@@ -50,7 +50,7 @@ def measure(system: System, options: Options) -> Figures:
     finally:
         paced.kill()
     await_committed(system, KEYS + len(sent))
-    system.require_correct({"totals": expected_totals(KEYS, sent)})
+    require_totals(system, KEYS, sent)
     return growth(samples)
 
 

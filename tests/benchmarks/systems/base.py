@@ -10,15 +10,17 @@ import shutil
 import signal
 import subprocess
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import ClassVar
 
+import pyarrow as pa
+
 from pipelines.config.settings import Settings
 from tests.benchmarks import cpu, outputs, topics
-from tests.benchmarks.backlogs import Ends
+from tests.benchmarks.backlogs import Ends, Numbers
 from tests.benchmarks.models import Expected, Parts, require_equal
 from tests.benchmarks.progress import Groups
 from tests.benchmarks.workloads import Workload
@@ -31,7 +33,8 @@ class Broker:
     """What all runs share: the broker, Java (`found`) and the benchmark's settings.
 
     `interval_s` is the commit interval of Kafka Streams, Quix and Flink. `changed` has the Rollforward settings that
-    differ from their defaults. `logs` is a folder that gets a copy of each run's log.
+    differ from their defaults. `logs` is a folder that gets a copy of each run's log. `spark_conf` has further
+    properties of stock Spark.
     """
 
     found: Settings
@@ -39,6 +42,7 @@ class Broker:
     interval_s: float = 1.0
     changed: Mapping[str, object] = field(default_factory=dict)
     logs: Path | None = None
+    spark_conf: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def bootstrap(self) -> str:
@@ -147,6 +151,23 @@ class System(Run, ABC):
     def start(self) -> None:
         """Start its process and return at once. After `kill` it resumes from its last commit."""
 
+    def start_supervised(self) -> None:
+        """Start it so that it comes back after `crash`."""
+        self.start()
+
+    def crash(self) -> None:
+        """SIGKILL it. A system without a supervisor of its own is started again at once, as one would."""
+        self.kill()
+        self.start()
+
+    def is_ready(self) -> bool:
+        """Whether it has finished starting, if it does part of that after its first results."""
+        return True
+
+    def snapshot_condition(self) -> Callable[[], bool]:
+        """A condition: the state as of now is in the snapshot that a restart on this machine needs, if it needs one."""
+        return lambda: True
+
     def committed(self) -> int:
         """The number of source records that it has committed through all its stages.
 
@@ -186,6 +207,11 @@ class System(Run, ABC):
     def key_text(self, key: bytes) -> str:
         """A result's key as the model has it."""
         return key.decode()
+
+    def key_numbers(self, keys: pa.ChunkedArray) -> Numbers:
+        """The numbers in the results' keys, for a table that is keyed by one bigint."""
+        numbers: Numbers = keys.cast(pa.int64()).to_numpy()
+        return numbers
 
     def output(self, table: str) -> Parts:
         """All rows that it has written to a table."""

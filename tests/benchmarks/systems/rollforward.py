@@ -10,10 +10,14 @@ from functools import cached_property
 from importlib.metadata import version
 from pathlib import Path
 
+import numpy as np
+import pyarrow as pa
+
 from pipelines.config import names
 from pipelines.metastore.deploy import deployed_queries
 from pipelines.sql import SqlError
 from statestore.server.client import StoreClient
+from tests.benchmarks.backlogs import Numbers
 from tests.benchmarks.systems.base import NotPossible, System
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.present import present
@@ -73,6 +77,18 @@ class Rollforward(System):
             return f"{self.key_text(key[:8])}:{self.key_text(key[8:])}"
         # A single key column is plain: eight bytes of a bigint, or text.
         return str(int.from_bytes(key, "big", signed=True)) if len(key) == 8 else key.decode()
+
+    def key_numbers(self, keys: pa.ChunkedArray) -> Numbers:
+        plain = keys.combine_chunks().view(pa.binary()).cast(pa.binary(8))
+        return np.frombuffer(plain.buffers()[1], ">i8", len(plain), 8 * plain.offset).astype(np.int64)
+
+    def crash(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        self.start()
+
+    def is_ready(self) -> bool:
+        return present(self.pipeline.registry.driver(self.run)).state == "running"
 
     def kill(self) -> None:
         if self.process is not None and self.process.poll() is None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 from functools import cached_property
 
+import pyarrow as pa
+
 from ops.scripts.deploy import deploy_script
 from pipelines.engine.clock import is_unfinished
 from pipelines.metastore.deploy import DeployedQuery, deployed_queries, source_positions
@@ -12,8 +14,8 @@ from pipelines.metastore.registry import BatchRow, Registry
 from pipelines.scripts.definition import ROLLFORWARD, Request
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import BatchesLog
-from tests.benchmarks.backlogs import Ends
-from tests.benchmarks.systems.base import NotPossible
+from tests.benchmarks.backlogs import Ends, Numbers
+from tests.benchmarks.systems.base import NotPossible, System
 from tests.benchmarks.systems.rollforward import Rollforward
 from tests.benchmarks.systems.spark import ScriptSystem
 from tests.benchmarks.topics import PARTITIONS
@@ -46,6 +48,9 @@ class RollforwardScript(ScriptSystem, Rollforward):
 
     def key_text(self, key: bytes) -> str:
         return key.decode()
+
+    def key_numbers(self, keys: pa.ChunkedArray) -> Numbers:
+        return System.key_numbers(self, keys)
 
     def offsets(self) -> dict[str, Ends]:
         self._find_completed()

@@ -7,6 +7,7 @@ import os
 import shlex
 import sys
 from abc import abstractmethod
+from collections.abc import Callable
 from importlib.metadata import version
 from pathlib import Path
 
@@ -96,6 +97,7 @@ class Spark(ScriptSystem):
             *("--driver-class-path", os.pathsep.join(map(str, self._jars))),
             *("--driver-java-options", f"-Djava.io.tmpdir={temporary}"),
             *("--conf", "spark.ui.enabled=false", "--conf", "spark.log.level=ERROR"),
+            *(word for name, value in self.broker.spark_conf.items() for word in ("--conf", f"{name}={value}")),
         ]
         environment = {
             "PYSPARK_SUBMIT_ARGS": shlex.join([*options, "pyspark-shell"]),
@@ -105,9 +107,22 @@ class Spark(ScriptSystem):
         }
         self.spawn(self._command, environment)
 
+    def snapshot_condition(self) -> Callable[[], bool]:
+        # Batch n writes version n + 1 of each partition's store.
+        version = max(self._committed_batches()) + 1
+        stores = list((self.folder / "checkpoint" / "state" / "0").glob("[0-9]*"))
+
+        def newest(store: Path) -> int:
+            return max((int(each.stem.partition("_")[0]) for each in store.glob("[0-9]*.zip")), default=0)
+
+        return lambda: min(map(newest, stores)) >= version
+
+    def _committed_batches(self) -> list[int]:
+        commits = (self.folder / "checkpoint" / "commits").glob("[0-9]*")
+        return [int(path.name) for path in commits if path.name.isdigit()]
+
     def offsets(self) -> dict[str, Ends]:
-        checkpoint = self.folder / "checkpoint"
-        done = [int(path.name) for path in (checkpoint / "commits").glob("[0-9]*") if path.name.isdigit()]
+        checkpoint, done = self.folder / "checkpoint", self._committed_batches()
         if not done:
             return {}
         # The version and the batch's metadata precede one line for each source.

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 
 from tests.benchmarks import __main__ as command
@@ -17,9 +19,11 @@ from tests.benchmarks import document, report
 from tests.benchmarks.cpu import CpuMeter
 from tests.benchmarks.models import WrongResult
 from tests.benchmarks.progress import watch
+from tests.benchmarks.scenarios import restart
+from tests.benchmarks.scenarios.base import Totals
 from tests.benchmarks.scenarios.latency import latencies_ms
 from tests.benchmarks.scenarios.soak import growth
-from tests.benchmarks.systems import Broker
+from tests.benchmarks.systems import SYSTEMS, Broker
 from tests.benchmarks.workloads import WORKLOADS
 
 RECORDS = 20_000
@@ -202,3 +206,26 @@ def test_the_model_of_every_workload_counts_every_record_once() -> None:
         rows = WORKLOADS[name].expected([250] * 4)[table]
         assert isinstance(rows, dict)
         assert 1_000 == np.sum([row[column] for row in rows.values()]), name
+
+
+def totals_output(rows, *, is_text):
+    keys = [str(key).encode() if is_text else key.to_bytes(8, "big") for key, _ in rows]
+    counts = [count for _, count in rows]
+    columns = {"N": counts, "TOTAL": counts, "TOP": [1] * len(rows), "key": pa.array(keys).view(pa.string())}
+    return [[pa.table(columns)[:1], pa.table(columns)[1:]]]
+
+
+@pytest.mark.parametrize("system", ["rollforward", "rollforward-script", "kafka-streams"])
+def test_the_newest_total_of_every_key_must_be_right(system):
+    model = Totals(np.array([3, 0, *[0] * 198, 1]), partial(SYSTEMS[system].key_numbers, None))
+    output = partial(totals_output, is_text=system != "rollforward")
+    model.require("totals", output([(0, 1), (0, 2), (200, 1), (0, 3)]))
+    lost, doubled, stale = [(0, 1), (0, 3)], [(0, 3), (200, 1), (200, 2)], [(200, 1), (0, 3), (0, 2)]
+    for wrong in (lost, doubled, stale, [(0, 3), (200, 1), (1, 1)], [(0, 3), (200, 1), (201, 1)]):
+        with pytest.raises(WrongResult):
+            model.require("totals", output(wrong))
+
+
+def test_the_gap_after_a_kill_is_the_median_of_the_kills():
+    found = restart.summary([restart.Gap(9.0, 10.0, 0.0), restart.Gap(2.0, 2.0, 0.0), restart.Gap(3.0, 4.0, 0.0)])
+    assert [3.0, 2.0, 9.0, 4.0, 0.0] == list(found.values())
