@@ -150,6 +150,8 @@ EARLIER_VERSION_POINTS = ("earlier.spawned", "earlier.finished")
 REPLACE_POINTS = ("replace.stored", "replace.stopped")
 # In the order of an agent's request to start a driver. Every launch reaches the second.
 AGENT_POINTS = ("agent.taken", "launch.spawned", "agent.performed")
+# Around the transaction that takes a pipeline from a lost agent, and before a failed driver's successor is launched.
+TAKEOVER_POINTS = ("takeover.decided", "takeover.moved", "restart.recorded")
 CLONE_POINTS = ("clone.deployed", "clone.marked")
 ROLLBACK_POINTS = ("rollback.before-delete",)
 # In the order of a metastore statement. The next two groups are for checkpointing and restoring the command log.
@@ -224,6 +226,7 @@ ALL_POINTS = (
     *REPLACE_POINTS,
     *EARLIER_VERSION_POINTS,
     *AGENT_POINTS,
+    *TAKEOVER_POINTS,
     *CLONE_POINTS,
     *ROLLBACK_POINTS,
     *METASTORE_POINTS,
