@@ -65,7 +65,10 @@ def make_archive(settings: Settings, target: Path) -> None:
     with tempfile.TemporaryDirectory(prefix=prefix, dir=target.parent) as work:
         made = Path(work) / target.name
         command = [sys.executable, "-m", _TRAINING, str(made)]
-        environment = child_environment(ROLLFORWARD_JAVA_HOME=str(settings.java_home or ""))
+        # The training must not take executors from a cluster.
+        environment = child_environment(
+            ROLLFORWARD_JAVA_HOME=str(settings.java_home or ""), ROLLFORWARD_SPARK_MASTER="local[2]"
+        )
         try:
             subprocess.run(command, env=environment, check=True, capture_output=True, timeout=_TIMEOUT_S)
             made.replace(target)

@@ -25,6 +25,7 @@ from pipelines.config.names import SPARK_SOCKETS, socket_folder, spark_socket_fo
 from pipelines.config.settings import Settings
 from pipelines.host.child_environment import remove_foreign_spark
 from pipelines.host.processes import remove_left
+from pipelines.spark import kubernetes
 from pipelines.spark.background import run_in_background
 from pipelines.spark.job_queue import write_pools
 from statestore.errors import Unavailable
@@ -96,6 +97,7 @@ def spark_conf(settings: Settings, work: Path, session: Mapping[str, str] = SQL_
     if settings.java_home is not None:
         os.environ["JAVA_HOME"] = str(settings.java_home)
     os.environ["SPARK_LOCAL_IP"] = settings.spark_driver_host
+    kubernetes.remove_exited_executors(settings)
     return SparkConf().setMaster(settings.spark_master).setAll(list(_options(settings, work, session).items()))
 
 
@@ -202,6 +204,7 @@ def _options(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OP
         "spark.shuffle.compress": "false",
         **session,
         **(_worker_sockets() if settings.spark_master.startswith("local") else {}),
+        **kubernetes.options(settings, session),
         **settings.spark_conf,
     }
     # Keep Java's and Derby's temporary files in `work`, even if the user overrides the options, so that they are
