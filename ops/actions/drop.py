@@ -13,8 +13,11 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import all_entries
+from pipelines.scripts import shared_variables
 from statestore.config import TaskSpec
 from statestore.errors import RollforwardError
+
+_SHARED = "snapshot storage"
 
 
 def remote_tasks(settings: Settings, registry: Registry, row: PipelineDefinition) -> list[TaskSpec]:
@@ -35,6 +38,10 @@ def delete_files(settings: Settings, pipeline: str, remote: list[TaskSpec]) -> d
     """
     delete_folders(settings, pipeline)
     left = RemoteStores(settings).delete(remote)
+    try:
+        shared_variables.delete(settings, pipeline)
+    except RollforwardError as error:
+        left[_SHARED] = error.message
     if settings.agent:
         try:
             client.ask_configured(settings, DELETE, pipeline, lambda _step, _detail: None)
@@ -51,4 +58,8 @@ def delete_folders(settings: Settings, pipeline: str) -> None:
 
 def leftover_hints(pipeline: str, left: dict[str, str]) -> list[str]:
     """One hint per server or agent that may still have a dropped pipeline's files, telling the user to delete them."""
-    return [f"Delete the folder {pipeline} in the state directory of {at} yourself: {why}" for at, why in left.items()]
+    places = {_SHARED: f"{pipeline}/variables in the snapshot storage"}
+    return [
+        f"Delete the folder {places.get(at, f'{pipeline} in the state directory of {at}')} yourself: {why}"
+        for at, why in left.items()
+    ]

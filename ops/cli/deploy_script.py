@@ -107,6 +107,7 @@ def _paths(lists: list[str] | None, option: str) -> tuple[Path, ...]:
 def deploy(request: Request, *, json: bool, dry_run: bool = False) -> None:
     """Deploy the script and report how each of its queries will run."""
     from ops.scripts.deploy import deploy_script, script_changes
+    from pipelines.scripts import shared_variables
 
     settings, pipeline = settings_of_here(), request.pipeline
     with registry_of(settings) as registry:
@@ -133,7 +134,8 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False) -> None:
         say(f"Pipeline {pipeline} {'is deployed' if done.changed else 'was deployed before, nothing changed'}.")
     say(f"Stored: {', '.join(script.files[:8])}{', ...' if script.files[8:] else ''} (code {script.code[:12]})")
     if script.variables:
-        say(f"Variables, saved on this machine only: {', '.join(script.variables)}")
+        where = "encrypted in the snapshot storage" if shared_variables.is_enabled(settings) else "on this machine only"
+        say(f"Variables, saved {where}: {', '.join(script.variables)}")
     for query in script.queries:
         say("\n" + describe(query, done.evaluation.get(query.name, "")))
     say()

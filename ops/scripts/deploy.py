@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -24,7 +25,7 @@ from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages, stage_changes
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.replacement import QueryChange
-from pipelines.scripts import variables
+from pipelines.scripts import shared_variables, variables
 from pipelines.scripts.definition import Inspection, Request, Script
 from pipelines.scripts.unfinished import codes_in_use
 from statestore.errors import InvalidInput
@@ -65,6 +66,8 @@ def deploy_script(
         changes, keep = tuple(stage_changes(body, found.stages)), frozenset(codes_in_use(before, body, settings))
     # Save these first, because a driver may start as soon as the pipeline is registered.
     variables.save(settings.home, pipeline, found.script.code, found.variables)
+    if found.variables:
+        shared_variables.save(settings, pipeline, found.script.code, found.variables)
     job = Job(found.script.to_json(), found.stages, base64.b64encode(found.archive).decode(), keep)
     outcome = execute(deploy_job(pipeline, job, replaces=request.replaces), settings)
     row = registry.pipeline(pipeline)
@@ -79,8 +82,11 @@ def _environment_notices(found: Inspection, settings: Settings) -> Iterator[str]
     has_options = os.environ.get(_SUBMIT_ARGS, "").strip() not in ("", "pyspark-shell")
     if has_options and _SUBMIT_ARGS not in found.variables:
         yield f"this shell's {_SUBMIT_ARGS} is ignored; to use it, deploy with --env {_SUBMIT_ARGS}"
-    if settings.agent and found.variables:
-        yield f"values are not sent to the agent; set {', '.join(sorted(found.variables))} in its environment"
+    if settings.agent and found.variables and not shared_variables.is_enabled(settings):
+        yield (
+            f"values are not sent to the agent; set {', '.join(sorted(found.variables))} in its environment, "
+            "or share them with the settings variables_key and snapshot_url"
+        )
 
 
 def script_changes(request: Request, settings: Settings, registry: Registry) -> list[QueryChange]:
@@ -92,6 +98,16 @@ def script_changes(request: Request, settings: Settings, registry: Registry) -> 
     return stage_changes(body, found.stages)
 
 
+def _saved_variables(settings: Settings, pipeline: str, deployed: Script) -> dict[str, str]:
+    """The values of the last deploy. A repeated one, as by Dagster, keeps those that its own environment lacks."""
+    saved = variables.load(settings.home, pipeline, deployed.code, ())
+    if deployed.variables:
+        # Repeating the deploy is how the key is changed.
+        with suppress(shared_variables.WrongKey):
+            saved |= shared_variables.load(settings, pipeline, deployed.code) or {}
+    return saved
+
+
 def _inspect(request: Request, settings: Settings, registry: Registry) -> Inspection:
     before = registry.find(request.pipeline)
     deployed = None if before is None or before.script is None else Script.from_json(before.script)
@@ -99,8 +115,7 @@ def _inspect(request: Request, settings: Settings, registry: Registry) -> Inspec
     stored = {name: [each.stage for each in stages] for name, stages in chains.items()}
     if request.replaces:
         stored |= retired_stages(current_body(settings, registry, request.pipeline))
-    # A repeated deploy, as by Dagster, keeps the variables that its own environment lacks.
-    saved = {} if deployed is None else variables.load(settings.home, request.pipeline, deployed.code, ())
+    saved = {} if deployed is None else _saved_variables(settings, request.pipeline, deployed)
     with tempfile.TemporaryDirectory() as folder, filtered_stderr() as output:
         result = Path(folder, "result")
         # Arguments and variables may be secrets, so they go through stdin.

@@ -29,11 +29,12 @@ _RELATIVE_SQLITE = re.compile(r"^sqlite(\+\w+)?:///(?!/|:memory:|file:|\?|$)")
 # The settings that may hold a login. Any other is printed freely, so it must not.
 _SECRET = frozenset(
     ("kafka", "spark_conf", "sinks", "metastore_url", "otlp_endpoint", "alertmanager_url", "alert_webhook_url")
-) | {"schema_registry_url", "schema_registry"}
+) | {"schema_registry_url", "schema_registry", "variables_key"}
 # The owners that Dagster accepts.
 _OWNER = re.compile(r"team:.+|[A-Za-z0-9._%+-]+@[A-Za-z0-9.-]+\.[A-Za-z]{2,7}")
 _JVM_SIZE = re.compile(r"\d{1,18}([kmgtp]b?|b)?", re.IGNORECASE)
 _INT_MAX = 2**63 - 1
+_KEY_LENGTH_MIN = 32
 # Longer waits overflow the system's timers.
 _WAIT_S_MAX = 1e9
 # The least transaction.timeout.ms that librdkafka accepts.
@@ -51,6 +52,12 @@ def _jvm_size(size: str) -> str:
     if _JVM_SIZE.fullmatch(size.strip()) is None:
         raise ValueError("expected a size such as 512m or 2g")
     return size
+
+
+def _long_key(key: str) -> str:
+    if 0 < len(key) < _KEY_LENGTH_MIN:
+        raise ValueError(f"expected at least {_KEY_LENGTH_MIN} characters, as from `openssl rand -hex 32`")
+    return key
 
 
 def _strings(value: object) -> Iterator[str]:
@@ -168,6 +175,12 @@ class Settings(BaseSettings):
         "",
         description="Where a script's queries that run on Spark keep their checkpoints, unless the script names a "
         "location: a path or Hadoop URL that every machine can reach. Default: `<home>/checkpoints`.",
+    )
+    variables_key: Annotated[str, AfterValidator(_long_key)] = Field(
+        "",
+        repr=False,
+        description="A random secret of at least 32 characters. With it, a deploy stores a script's variables encrypted "
+        "under `snapshot_url`, where drivers on other machines find them.",
     )
     kafka_aliases: list[Annotated[str, AfterValidator(urls.check_brokers)]] = Field(
         [], description="Other `host:port` addresses under which scripts name the cluster of `bootstrap_servers`."

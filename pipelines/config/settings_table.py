@@ -45,7 +45,7 @@ table as JSON: `ROLLFORWARD_TASKS=8`, `ROLLFORWARD_KAFKA='{"sasl.password": "…
 
 - Settings that end in `_s` are in seconds. Relative paths are resolved against the working directory.
 - An unknown name in the file, or an invalid value, is an error. The message names the setting and does not repeat its value.
-- Only `kafka`, `schema_registry`, `schema_registry_url`,
+- Only `kafka`, `schema_registry`, `schema_registry_url`, `variables_key`,
   `sinks`, `spark_conf`, `metastore_url`, `otlp_endpoint`, `alertmanager_url` and `alert_webhook_url` may contain
   credentials. Other settings appear in logs and in Dagster.
 - Each command reads the settings when it starts. Dagster, and the drivers that it starts, keep the settings that

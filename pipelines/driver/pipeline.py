@@ -10,6 +10,8 @@ killed.
 from __future__ import annotations
 
 import math
+import os
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -47,6 +49,7 @@ from pipelines.metrics.traces import traces_of
 from pipelines.plan.sink import SQL_SINK
 from pipelines.spark import jvm
 from pipelines.spark.background import run_in_background, warm_up_in_background
+from pipelines.spark.cluster import Application
 from pipelines.spark.session import SparkStart, start_session, start_workers
 from statestore.errors import Fenced, RollforwardError, Unavailable, text_of
 from statestore.kafka.admin import Admin
@@ -90,7 +93,9 @@ class PipelineDriver:
         self.name = pipeline.name
         self.totals = Totals()
         self._row = pipeline
-        self._settings = settings
+        identity = f"{settings.service}/{pipeline.name}/{pipeline.deployed_at}"
+        self._application = Application(settings, identity, self._is_current)
+        self._settings = self._application.settings
         self._registry = registry
         self._until_end = until_end
         self._state = "starting"
@@ -254,6 +259,7 @@ class PipelineDriver:
             self._heartbeat.beat_now()
 
     def _spark_is_up(self, session: SparkSession) -> None:
+        self._application.watch(session.sparkContext)
         self._heartbeat.show_spark(session.sparkContext.uiWebUrl)
         # SparkContext may have replaced our signal handler, and only the main thread can restore it.
         self.signals.listen()
@@ -265,11 +271,18 @@ class PipelineDriver:
 
     def _start_spark(self) -> SparkSession:
         jvm.launch(self._settings, self._work).result()
-        # Watch the JVM as soon as it responds, because it can hang while it creates the session.
-        app, watch_jvm = f"rollforward-{self.name}", self._watchdog.watch_jvm
-        session = start_session(self._settings, app, self._work, on_jvm=watch_jvm)
+        session = start_session(self._settings, f"rollforward-{self.name}", self._work, on_jvm=self._jvm_is_up)
         start_workers(session)
         return session
+
+    def _jvm_is_up(self, gateway: Any) -> None:
+        # Watch the JVM as soon as it responds, because it can hang while it creates the session.
+        self._watchdog.watch_jvm(gateway)
+        self._application.remove_predecessors(gateway)
+
+    def _is_current(self) -> bool:
+        row = self._registry.driver(self.name)
+        return row is not None and (row.pid, row.host) == (os.getpid(), socket.gethostname())
 
     def _begin(self, driver: Chain) -> None:
         """Resume and start one query, without waiting for Spark.
@@ -464,7 +477,8 @@ class PipelineDriver:
 
     def _trouble(self) -> str:
         upstreams = [] if self._layers is None else self._layers.trouble()
-        return "; ".join(filter(None, [*(driver.waiting_for for driver in list(self._drivers)), *upstreams]))
+        sinks = [driver.waiting_for for driver in list(self._drivers)]
+        return "; ".join(filter(None, [self._application.trouble, *sinks, *upstreams]))
 
     def _reported_state(self) -> str:
         return "stopping" if self._stop.is_set() else self._state

@@ -8,8 +8,8 @@ from pathlib import PurePosixPath
 _FRAME = re.compile(r'^ +File "(?P<file>[^"]+)", line (?P<line>\d+), in (?P<name>.+)$', re.MULTILINE)
 _EXCEPTION = re.compile(r"^\S.*", re.MULTILINE)
 # A worker that runs a user's function runs nothing of ours below Spark's own loop.
-_OURS = re.compile(r"(^|/)(pipelines/(engine|operators|formats|delivery)|statestore)/")
-_SPARK = re.compile(r"(^|/)(pyspark/|pipelines/scripts/worker_daemon\.py)|^<frozen ")
+_OURS = re.compile(r"(^|/)(pipelines/(engine|operators|formats|delivery)|statestore)/|/pipelines/scripts/workers\.py")
+_SPARK = re.compile(r"(^|/)(pyspark/|pipelines/scripts/(worker_daemon|stored_files)\.py)|^<frozen ")
 # Faults of the installation or the machine. Every record would meet them.
 _NOT_OF_A_RECORD = ("MemoryError", "ImportError", "ModuleNotFoundError", "pyarrow.lib.ArrowMemoryError", "SystemExit")
 _MESSAGE_MAX, _FRAMES_MAX = 240, 4

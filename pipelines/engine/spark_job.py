@@ -49,6 +49,8 @@ Current = Callable[[], tuple[Batch, ServerAttempts]]
 class _Built:
     frame: DataFrame
     counters: tuple[Accumulator[int], ...]
+    # The number of Spark's cores, for which the frame was partitioned.
+    cores: int
 
 
 class SparkJob:
@@ -73,7 +75,9 @@ class SparkJob:
             return self._collect(self._build(session, lambda: (batch, attempts), batch.time))
         # Tasks of a failed job may still update its accumulators, so its DataFrame is not reused.
         built, self._reusable = self._reusable, None
-        built = built or self._build(session, partial(_announced, attempts.kafka), batch.time)
+        # A cluster's executors come and go.
+        if built is None or built.cores != session.sparkContext.defaultParallelism:
+            built = self._build(session, partial(_announced, attempts.kafka), batch.time)
         _announce(session, batch, attempts.state_access)
         staged = self._collect(built)
         self._reusable = built
@@ -107,7 +111,7 @@ class SparkJob:
 
     def _build(self, session: SparkSession, current: Current, time: BatchTime) -> _Built:
         counters = tuple(session.sparkContext.accumulator(0) for _ in range(4))
-        count = partial(_count, counters)
+        count, cores = partial(_count, counters), session.sparkContext.defaultParallelism
         frame, inputs, schema = self._routed(session, current, time, count)
         for step in self._groups:
             if isinstance(step, SparkSegment):
@@ -115,7 +119,7 @@ class SparkJob:
                 continue
             last = RESULTS if step.is_last else step.steps[-1].schema if step.steps else schema
             frame = _mapped(frame, partial(_run_group, step, inputs, current), last)
-        return _Built(frame, counters)
+        return _Built(frame, counters, cores)
 
     def _routed(
         self, session: SparkSession, current: Current, time: BatchTime, count: Count

@@ -21,6 +21,7 @@ from sqlalchemy.engine import URL, make_url
 from sqlalchemy.exc import ArgumentError, DisconnectionError, InvalidRequestError, NoSuchModuleError, SQLAlchemyError
 from sqlalchemy.orm import DeclarativeBase
 
+from pipelines.config.postgres import DROP_SILENT_CLIENT
 from pipelines.config.urls import ENCODE_HINT, has_login
 from statestore.errors import FormatUnsupported, InvalidConfig, Unavailable
 
@@ -105,7 +106,10 @@ def _parsed(url: str) -> URL:
 def _engine(url: URL) -> Engine:
     if url.get_backend_name() != "sqlite":
         # The ping replaces connections to a restarted server before they are used.
-        return create_engine(url, connect_args=_connect_args(url), pool_pre_ping=True)
+        engine = create_engine(url, connect_args=_connect_args(url), pool_pre_ping=True)
+        if url.get_backend_name() == "postgresql":
+            event.listen(engine, "connect", _prepare_postgres)
+        return engine
     engine = create_engine(url, connect_args={"timeout": 30})
     event.listen(engine, "connect", _prepare_sqlite)
     event.listen(engine, "begin", _begin_sqlite)
@@ -169,6 +173,12 @@ def unavailable(error: SQLAlchemyError) -> Unavailable:
     said = str(getattr(error, "orig", None) or error).strip() or type(error).__name__
     hint = "check metastore_url, that the database is running, and that its disk is not full"
     return Unavailable("the metastore database is unavailable", error=said.splitlines()[0], hint=hint)
+
+
+def _prepare_postgres(connection: Any, _record: Any) -> None:
+    # A silent holder of the advisory lock would block all writers.
+    connection.cursor().execute(DROP_SILENT_CLIENT)
+    connection.commit()
 
 
 def _prepare_sqlite(connection: Any, _record: Any) -> None:

@@ -42,6 +42,7 @@ class Bundle:
     script, directory: the script's path and the working directory on the machine that deployed it.
     origins: the folder that each top-level module came from.
     libraries: the folders of the `pip install --target` libraries that the code imports. They are not stored.
+    sources: the path of each of the `--files` that is not in the script's folder, by its stored name.
     """
 
     contents: Mapping[str, bytes] = field(repr=False)
@@ -50,6 +51,7 @@ class Bundle:
     directory: str
     origins: Mapping[str, str]
     libraries: tuple[str, ...] = ()
+    sources: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def fingerprint(self) -> str:
@@ -63,11 +65,22 @@ class Bundle:
         others = sorted(name.removeprefix(FILES).removeprefix(PY_FILES) for name in self.contents if name != MAIN)
         return (Path(self.script).name, *others)
 
+    @property
+    def data_files(self) -> dict[str, Path]:
+        """The deployed path of each of the `--files` and of each package's data files, by its name in `contents`."""
+        paths = {}
+        for name in self.contents:
+            top = name.removeprefix(FILES).partition("/")[0]
+            if name.startswith(FILES):
+                paths[name] = Path(self.sources.get(top, self.script)).parent / name.removeprefix(FILES)
+            elif top in self.origins and not name.endswith(".py"):
+                paths[name] = Path(self.origins[top], name)
+        return paths
+
     def packed(self) -> bytes:
         """Serialize the script's files and arguments as a ZIP archive. Raises `InvalidInput` if it is too large."""
         manifest = {name: getattr(self, name) for name in ("arguments", "script", "directory", "origins")}
-        if self.libraries:
-            manifest["libraries"] = self.libraries
+        manifest |= {name: value for name in ("libraries", "sources") if (value := getattr(self, name))}
         # Without an entry for a folder, Python finds no namespace package in an archive.
         folders = {f"{parent}/": b"" for name in self.contents for parent in Path(name).parents[:-1]}
         entries = {**folders, **self.contents, _MANIFEST: json.dumps(manifest).encode()}
@@ -80,13 +93,18 @@ class Bundle:
         return buffer.getvalue()
 
     @classmethod
-    def unpacked(cls, packed: bytes, fingerprint: str) -> Bundle:
-        """Read a script's stored code from its ZIP archive. Raises `DataCorrupted` unless its hash is `fingerprint`."""
+    def read(cls, packed: bytes) -> Bundle:
+        """Read a script's stored code from its ZIP archive."""
         with zipfile.ZipFile(io.BytesIO(packed)) as archive:
             contents = {name: archive.read(name) for name in archive.namelist() if not name.endswith("/")}
         manifest = json.loads(contents.pop(_MANIFEST))
         libraries = tuple(manifest.pop("libraries", ()))
-        bundle = cls(contents, tuple(manifest.pop("arguments")), libraries=libraries, **manifest)
+        return cls(contents, tuple(manifest.pop("arguments")), libraries=libraries, **manifest)
+
+    @classmethod
+    def unpacked(cls, packed: bytes, fingerprint: str) -> Bundle:
+        """Read a script's stored code from its ZIP archive. Raises `DataCorrupted` unless its hash is `fingerprint`."""
+        bundle = cls.read(packed)
         if bundle.fingerprint != fingerprint:
             raise DataCorrupted("the stored code does not match its fingerprint", hint="restore the metastore")
         return bundle
@@ -150,7 +168,10 @@ def collect(
             folder=origins[name],
             hint=f"rename it; {', '.join(_OUR_PACKAGES)} are taken",
         )
-    return Bundle(contents, tuple(arguments), str(script), str(Path.cwd()), origins, tuple(dict.fromkeys(libraries)))
+    sources = {path.name: str(path) for path in files if not path.is_relative_to(script.parent)}
+    return Bundle(
+        contents, tuple(arguments), str(script), str(Path.cwd()), origins, tuple(dict.fromkeys(libraries)), sources
+    )
 
 
 def _places(name: str, folders: list[str]) -> list[Path]:

@@ -6,18 +6,20 @@ The JVM starts only then, so that it inherits the variables that the script has 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from pyspark import SparkConf, SparkContext
 
 from pipelines.config.settings import Settings
+from pipelines.scripts import workers
 from pipelines.scripts.definition import Packages
 from pipelines.scripts.session import SCRIPT_OPTIONS, script_conf
 from pipelines.scripts.spark_options import sort_options, submit_options
-from pipelines.scripts.variables import Secrets
+from pipelines.scripts.variables import Secrets, for_workers
 from pipelines.spark import jvm
+from pipelines.spark.cluster import is_cluster
 
 # A driver's JVM needs our options too.
 _APPENDED = "spark.driver.extraJavaOptions"
@@ -28,7 +30,9 @@ class ScriptContext:
 
     jars: gives the Kafka connector and the jars of the packages.
     archives: gives the script's modules for the workers.
+    variables: gives the names of the script's environment variables.
     notice: tells the user what was overridden.
+    on_jvm: called with the Py4J gateway before each context is created.
     on_created: called with each new context.
     """
 
@@ -41,12 +45,15 @@ class ScriptContext:
         *,
         jars: Callable[[Packages], Sequence[Path]],
         archives: Callable[[], Sequence[Path]],
+        variables: Callable[[], Collection[str]],
         notice: Callable[[str], None],
+        on_jvm: Callable[[Any], None] = lambda _gateway: None,
         on_created: Callable[[SparkContext], None] = lambda _context: None,
     ) -> None:
         self.packages = Packages()
         self._settings, self._pipeline, self._work, self._secrets = settings, pipeline, work, secrets
         self._jars, self._archives, self._notice, self._on_created = jars, archives, notice, on_created
+        self._variables, self._on_jvm, self._inherited = variables, on_jvm, dict(os.environ)
         self._submitted: dict[str, str] = {}
 
     def launch_jvm(self, options: Mapping[str, str]) -> None:
@@ -80,13 +87,11 @@ class ScriptContext:
         java: Any = SparkContext._jvm
         java.System.setProperty("derby.system.home", os.getcwd())
         conf = script_conf(self._settings, self._work, jars, options)
+        self._on_jvm(SparkContext._gateway)
         return conf.setIfMissing("spark.app.name", f"rollforward-{self._pipeline}")
 
     def created(self, context: SparkContext) -> None:
-        """Ship the script's code to the workers of a newly created Spark context."""
-        for archive in self._archives():
-            context.addFile(str(archive))
-            # Not addPyFile: in the driver, imports must not find a second copy of the code.
-            assert context._python_includes is not None
-            context._python_includes.append(archive.name)
+        """Ship the script's code, files and variables to the workers of a newly created Spark context."""
+        variables = for_workers(self._variables(), self._inherited) if is_cluster(self._settings) else None
+        workers.ship(context, self._archives(), variables)
         self._on_created(context)

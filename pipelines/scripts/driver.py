@@ -30,7 +30,7 @@ from pipelines.metastore.jobs import stored_archive
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, STOPPED, PipelineDefinition, Registry
 from pipelines.metastore.validate import PIPELINE
-from pipelines.scripts import program, variables
+from pipelines.scripts import program, shared_variables, variables
 from pipelines.scripts.bundle import Bundle
 from pipelines.scripts.context import ScriptContext
 from pipelines.scripts.definition import Packages, Script, ScriptFailed
@@ -120,7 +120,7 @@ class ScriptDriver(PipelineDriver):
         with self._registry.engine.connect() as connection:
             packed = base64.b64decode(stored_archive(Snapshot(connection), self.name, script.code))
         bundle = Bundle.unpacked(packed, script.code)
-        values = variables.load(self._settings.home, self.name, script.code, script.variables)
+        values = self._variables()
         self._secrets.learn(values)
         os.environ.update(values)
         folder = self._folder / script.code[:16]
@@ -129,12 +129,22 @@ class ScriptDriver(PipelineDriver):
             *(self._settings, self.name, self._work, self._secrets),
             jars=self._jars,
             archives=lambda: archives,
+            variables=values.keys,
             notice=log.warning,
+            on_jvm=self._application.remove_predecessors,
             on_created=self._context_created,
         )
         intercept_process(context, self._queries)
         intercept_queries(self._queries, self._start_query, self._secrets.learn)
         program.run_main(bundle, program.enter(bundle, folder, archives[1:]))
+
+    def _variables(self) -> dict[str, str]:
+        """The script's variables. Shared ones come first: a later deploy on another machine may have changed them."""
+        script = self._script
+        shared = shared_variables.load(self._settings, self.name, script.code) if script.variables else None
+        if shared is not None and shared.keys() >= set(script.variables):
+            return shared
+        return variables.load(self._settings.home, self.name, script.code, script.variables)
 
     def _jars(self, packages: Packages) -> Sequence[Path]:
         """The jar files of the Maven packages that the script asks for.
@@ -151,6 +161,7 @@ class ScriptDriver(PipelineDriver):
 
     def _context_created(self, context: SparkContext) -> None:
         self._watchdog.watch_jvm(SparkContext._gateway)
+        self._application.watch(context)
         self._heartbeat.show_spark(context.uiWebUrl)
         log.info("spark is up", pipeline=self.name)
 

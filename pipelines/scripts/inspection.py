@@ -68,6 +68,7 @@ class Inspector:
             *(settings, request.pipeline, self.work, self._secrets),
             jars=jars,
             archives=lambda: program.unpack(self._collect(), self.work / "code"),
+            variables=lambda: self._variables(self._collect()),
             notice=self._notices.append,
         )
         self._paused, self._lock = threading.Event(), threading.RLock()

@@ -18,7 +18,7 @@ from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
 
-from pipelines.scripts import libraries
+from pipelines.scripts import libraries, stored_files
 from pipelines.scripts.bundle import FILES, MAIN, PY_FILES, Bundle
 
 # The module that the script replaces. Its functions are still running.
@@ -70,15 +70,17 @@ class _StoredLoader(SourceLoader):
 class _StoredFinder(MetaPathFinder):
     def __init__(self, bundle: Bundle, unpacked: Path) -> None:
         self._bundle, self._unpacked = bundle, unpacked
+        self._roots = {
+            top: Path(origin) if os.path.isdir(origin) else unpacked for top, origin in bundle.origins.items()
+        }
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         top = fullname.partition(".")[0]
-        origin, contents = self._bundle.origins.get(top), self._bundle.contents
-        if origin is None:
+        root, contents, stem = self._roots.get(top), self._bundle.contents, fullname.replace(".", "/")
+        if root is None:
             return None
-        root, stem = Path(origin) if os.path.isdir(origin) else self._unpacked, fullname.replace(".", "/")
         has_data = any(name.startswith(f"{top}/") and not name.endswith(".py") for name in contents)
         resources = self._unpacked if has_data else root
         for name, locations in ((f"{stem}/__init__.py", [str(root / stem)]), (f"{stem}.py", None)):
@@ -96,22 +98,27 @@ class _StoredFinder(MetaPathFinder):
 
 def unpack(bundle: Bundle, folder: Path) -> list[Path]:
     """Write the bundle's files into the folder. Returns the archives for the workers: its own, then the `--py-files`."""
+    modules = folder / f"script-{bundle.fingerprint[:16]}.zip"
+    write_file(modules, bundle.packed())
+    return [modules, *unpack_files(bundle, folder)]
+
+
+def unpack_files(bundle: Bundle, folder: Path) -> list[Path]:
+    """Write the bundle's files into the folder. Returns the archives among its `--py-files`."""
     archives = []
     for name, data in bundle.contents.items():
         relative = Path(bundle.script).name if name == MAIN else name.removeprefix(FILES).removeprefix(PY_FILES)
         # Spark recognises an archive by its suffix, and a wheel is a ZIP archive.
         path = folder / (f"{relative}.zip" if name.startswith(PY_FILES) and name.endswith(".whl") else relative)
-        _write(path, data)
+        write_file(path, data)
         if name.startswith(PY_FILES):
             archives.append(path)
-    modules = folder / f"script-{bundle.fingerprint[:16]}.zip"
-    _write(modules, bundle.packed())
-    return [modules, *archives]
+    return archives
 
 
-def _write(path: Path, data: bytes) -> None:
+def write_file(path: Path, data: bytes) -> None:
+    """Write a file atomically, since an older driver or another worker may be reading it."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    # An older driver may still be reading the file.
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     temporary.write_bytes(data)
     temporary.replace(path)
@@ -126,11 +133,20 @@ def enter(bundle: Bundle, folder: Path, archives: Sequence[Path]) -> Path:
     sys.argv = [str(script), *bundle.arguments]
     libraries.add_to_path(bundle.libraries)
     sys.path[:0] = map(str, archives)
+    use_stored(bundle, folder)
+    return script
+
+
+def use_stored(bundle: Bundle, folder: Path, others: Sequence[Path] = ()) -> None:
+    """Make this process import the bundle's modules, and find its data files, which are unpacked in `folder`.
+
+    `others` are the folders in which other machines have unpacked it, and to which paths from them may lead.
+    """
     # The script's `secrets.py`, say, must win over the standard module that we have imported.
     for name in [name for name in sys.modules.copy() if name.partition(".")[0] in bundle.origins]:
         del sys.modules[name]
     sys.meta_path.insert(0, _StoredFinder(bundle, folder))
-    return script
+    stored_files.redirect_missing(bundle, folder, others)
 
 
 def run_main(bundle: Bundle, script: Path) -> None:

@@ -11,6 +11,7 @@ from pyspark.sql import SparkSession
 
 from pipelines.config.settings import Settings
 from pipelines.spark import jvm
+from pipelines.spark.cluster import is_cluster, with_cluster_defaults
 
 SCRIPT_OPTIONS = {"spark.python.daemon.module": "pipelines.scripts.worker_daemon"}
 
@@ -28,9 +29,9 @@ def script_conf(settings: Settings, work: Path, jars: Iterable[Path | str], opti
     for path in paths:
         loader.addURL(java.java.net.URL(path if "://" in path else Path(path).as_uri() + "/" * Path(path).is_dir()))
     conf = jvm.spark_conf(settings, work, {**SCRIPT_OPTIONS, **options})
-    if not settings.spark_master.startswith("local"):
+    if is_cluster(settings):
         conf.set("spark.jars", ",".join(paths))
-    return conf
+    return with_cluster_defaults(conf, settings)
 
 
 def job_session(session: SparkSession) -> SparkSession:

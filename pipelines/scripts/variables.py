@@ -1,7 +1,8 @@
 """A script's environment variables, and keeping their secrets out of messages.
 
 Deploy saves the variables that the script's files mention. Values may be secrets, so they stay in a private file on the
-deploying machine; the metastore has only their names. On another machine they come from the driver's environment.
+deploying machine; the metastore has only their names. On another machine they come from `shared_variables.py`, or else
+from the driver's environment.
 """
 
 from __future__ import annotations
@@ -9,18 +10,17 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 from pipelines.config.home import in_home
 from pipelines.scripts.bundle import Bundle
 from statestore.errors import InvalidConfig
 
+# A worker on another machine needs its own values of these to run at all.
+_RUNTIME = re.compile(r"(ROLLFORWARD_|PYTHON|PYSPARK_|LD_).*|SPARK_(HOME|LOCAL_IP)|JAVA_HOME|VIRTUAL_ENV|PATH|TMPDIR")
 # These describe the machine or the service, not the job.
-_MACHINE = re.compile(
-    r"(ROLLFORWARD_|PYTHON|PYSPARK_|XDG_|LC_|LD_).*|SPARK_(HOME|LOCAL_IP)|JAVA_HOME|VIRTUAL_ENV|PATH|HOME|HOSTNAME"
-    r"|USER|LOGNAME|SHELL|SHLVL|TERM|LANG|TMPDIR|(OLD)?PWD|_"
-)
+_MACHINE = re.compile(rf"{_RUNTIME.pattern}|(XDG_|LC_).*|HOME|HOSTNAME|USER|LOGNAME|SHELL|SHLVL|TERM|LANG|(OLD)?PWD|_")
 _SECRET_NAME = re.compile(r"pass|pwd|secret|token|jaas|credential|user\.info|(access|api|private|store)[._]?key", re.I)
 _SECRET_IN_TEXT = re.compile(r"""((?:password|secret|token)\w*["']?\s*[=:,]\s*\\?["']|password=)[^"'\s&;]+""", re.I)
 _LOGIN_IN_URL = re.compile(r"(://)[^/@\s]*:[^/@\s]*@")
@@ -35,6 +35,18 @@ def mentioned(bundle: Bundle, environment: Mapping[str, str]) -> dict[str, str]:
         name: value
         for name, value in environment.items()
         if os.fsencode(name) in words and not _MACHINE.fullmatch(name)
+    }
+
+
+def for_workers(names: Collection[str], inherited: Mapping[str, str]) -> dict[str, str]:
+    """The variables of this process that a script's workers on other machines need.
+
+    They are the deployed `names`, and those that differ from `inherited` because the script has set or loaded them.
+    """
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if (name in names or value != inherited.get(name)) and not _RUNTIME.fullmatch(name)
     }
 
 
@@ -64,7 +76,8 @@ def load(home: Path, pipeline: str, code: str, names: Iterable[str]) -> dict[str
         raise InvalidConfig(
             "the script was deployed with environment variables that are not set on this machine",
             variables=", ".join(missing),
-            hint="set them for the process that starts the driver, or repeat the deploy on this machine",
+            hint="set variables_key and snapshot_url everywhere and repeat the deploy, or set them for the process "
+            "that starts the driver",
         )
     return {name: os.environ[name] for name in names if name not in saved} | saved
 
@@ -83,6 +96,10 @@ class Secrets:
         """Remember, for masking in messages, the values of options whose names suggest a secret. Skips short ones."""
         found = (str(value) for name, value in options.items() if _SECRET_NAME.search(name))
         self._values |= {value for value in found if len(value) >= _SECRET_LENGTH_MIN}
+
+    def learn_environment(self) -> None:
+        """Remember the values of this process's variables whose names suggest a secret, except the machine's own."""
+        self.learn({name: value for name, value in os.environ.items() if not _MACHINE.fullmatch(name)})
 
     def masked(self, text: str) -> str:
         """The text without known secrets, and without what looks like a password."""

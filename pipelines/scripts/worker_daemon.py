@@ -1,19 +1,51 @@
 """Spark's Python daemon for scripts: like `pipelines.engine.worker_daemon`, but safe for users' code.
 
-Arrow can find pandas, which pandas UDFs need, and garbage is collected, since users' code may make cycles.
+Arrow can find pandas, which pandas UDFs need, and garbage is collected, since users' code may make cycles. Workers get
+the script's modules and files, and mask its secrets in their errors.
 """
 
 from __future__ import annotations
 
 import gc
+import io
+from typing import IO, Any
 
 import pandas  # noqa: F401
+import pyspark.worker
+from pyspark.serializers import UTF8Deserializer, read_int, write_int, write_with_length
+from pyspark.util import handle_worker_exception
+from pyspark.worker_util import setup_spark_files
 
 import pipelines.delivery.rows
 import pipelines.scripts.catalyst  # noqa: F401
 from pipelines.engine import jit_warmup, worker_daemon
+from pipelines.scripts import workers
+from pipelines.scripts.variables import Secrets
+
+
+def _set_up(infile: IO[bytes]) -> None:
+    setup_spark_files(infile)
+    workers.enter()
+
+
+def _report_masked(error: BaseException, outfile: IO[bytes], *more: Any) -> None:
+    """Send a task's traceback to the executor, which puts it in its log, the event log and the Spark UI."""
+    report, secrets = io.BytesIO(), Secrets()
+    secrets.learn_environment()
+    handle_worker_exception(error, report, *more)
+    if not report.tell():
+        return
+    report.seek(0)
+    try:
+        write_int(read_int(report), outfile)
+        write_with_length(secrets.masked(UTF8Deserializer().loads(report)).encode(), outfile)
+    except (OSError, EOFError):
+        # The executor has closed the socket, or the traceback could not be encoded.
+        return
+
 
 if __name__ == "__main__":
+    vars(pyspark.worker).update(setup_spark_files=_set_up, handle_worker_exception=_report_masked)
     jit_warmup.ready()
     gc.collect()
     gc.freeze()

@@ -16,6 +16,7 @@ from pyspark.sql import SparkSession
 from pipelines.config.settings import Settings
 from pipelines.formats import schemas
 from pipelines.spark.background import run_in_background, warm_up_in_background
+from pipelines.spark.cluster import with_cluster_defaults
 from pipelines.spark.jvm import spark_conf
 from statestore.errors import Unavailable
 
@@ -109,7 +110,7 @@ def start_session(
     conf = spark_conf(settings, work).setAppName(app)
     SparkContext._ensure_initialized(conf=conf)
     on_jvm(SparkContext._gateway)
-    session = SparkSession.builder.config(conf=conf).getOrCreate()
+    session = SparkSession.builder.config(conf=with_cluster_defaults(conf, settings)).getOrCreate()
     # Not `spark.executorEnv`: properties appear on the JVM's command line, and these may hold credentials.
     session.sparkContext.environment.update(schemas.environment_of(settings))
     return session

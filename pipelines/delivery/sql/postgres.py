@@ -17,6 +17,7 @@ import pyarrow.compute as pc
 from psycopg2.extensions import parse_dsn
 from pyarrow import csv
 
+from pipelines.config.postgres import DROP_SILENT_CLIENT
 from pipelines.delivery.ledger import COLUMNS, Ledger, WriteKey
 from pipelines.delivery.sql.postgres_schema import column_type, fit, quoted
 from pipelines.delivery.sql.target import (
@@ -86,6 +87,7 @@ class PostgresTarget(Target):
         )
         self._connection = psycopg2.connect(**{**_CONNECTION, **parse_dsn(self._url)})
         with self._connection:
+            self.query(DROP_SILENT_CLIENT)
             self.query("SELECT pg_advisory_xact_lock(?)", _CREATION_LOCK)
             definitions = [f"{quoted(column.name)} {column_type(column.type)}" for column in self.columns]
             if self.keys:

@@ -1,0 +1,9 @@
+"""What every PostgreSQL session of Rollforward asks of the server."""
+
+# By default the server notices after two hours that a client's machine is gone, and keeps the locks of its open
+# transaction until then. With these settings it takes five seconds. A client that is only slow still answers the probes.
+# A server that lacks a setting skips it.
+DROP_SILENT_CLIENT = """SELECT set_config(name, value, false)
+FROM (VALUES ('tcp_keepalives_idle', '2'), ('tcp_keepalives_interval', '1'), ('tcp_keepalives_count', '3'),
+    ('tcp_user_timeout', '5000')) AS wanted (name, value)
+WHERE current_setting(name, true) IS NOT NULL"""
