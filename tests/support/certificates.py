@@ -1,14 +1,15 @@
-"""A self-signed certificate for 127.0.0.1, and the environment of store servers that use it."""
+"""A self-signed certificate for some IP addresses, and the environment of store servers that use it."""
 
 from __future__ import annotations
 
 import subprocess
+from collections.abc import Iterable
 from pathlib import Path
 
 from statestore.server import transport as channel
 
 
-def secrets(folder: Path, token: str = "let me in") -> dict[str, str]:
+def secrets(folder: Path, token: str = "let me in", addresses: Iterable[str] = ("127.0.0.1",)) -> dict[str, str]:
     """The environment variables of servers, workers and drivers that trust each other."""
     folder.mkdir(parents=True, exist_ok=True)
     key, certificate = folder / "key.pem", folder / "certificate.pem"
@@ -24,7 +25,8 @@ def secrets(folder: Path, token: str = "let me in") -> dict[str, str]:
         "-subj",
         "/CN=rollforward test",
     ]
-    command += ["-addext", "subjectAltName=IP:127.0.0.1", "-keyout", str(key), "-out", str(certificate)]
+    names = ",".join(f"IP:{address}" for address in addresses)
+    command += ["-addext", f"subjectAltName={names}", "-keyout", str(key), "-out", str(certificate)]
     subprocess.run(command, check=True, capture_output=True)
     key.chmod(0o600)
     return {
