@@ -10,11 +10,13 @@ from typing import Any
 
 from ops.drivers import control
 from ops.machine.environment import Progress
-from pipelines.metastore.deploy import deployed_chains, sql_queries
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.recomputes import DONE, FAILED, RecomputeRow, Recomputes
-from pipelines.metastore.registry import RUNNING, Registry
+from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from pipelines.plan import Query
-from pipelines.plan.periods import DAY_MS, backfill_queries, require_time_group
+from pipelines.plan.backfills import BackfillOptions, BackfillPlan, backfill_plans, chosen_backfills, sql_backfill_plan
+from pipelines.plan.periods import DAY_MS
+from pipelines.plan.sql_plan import SqlPlan
 from statestore.errors import InvalidInput, Unavailable
 
 _POLL_S = 0.2
@@ -53,23 +55,25 @@ class BackfillResult:
         return {**plain, **plain.pop("counts"), "corrected": self.corrected}
 
 
-def periods_of(registry: Registry, pipeline: str, query: str | None) -> list[Query]:
-    """The queries to backfill: the named one, or all that are grouped by time. Raises `InvalidInput`."""
-    row = registry.pipeline(pipeline)
-    queries = [deployed.query for deployed in sql_queries(row)]
-    others = deployed_chains(row).keys() - {each.name for each in queries}
-    if not queries or (query or "").lower() in others:
-        raise InvalidInput(
-            "only a SQL aggregation of one source can be backfilled, not a join or a script",
-            pipeline=pipeline,
-            hint=f"to compute everything again, run `rollforward reset {pipeline} --to earliest`",
-        )
-    return backfill_queries(queries, () if query is None else (query.lower(),))
+def plans_of(row: PipelineDefinition) -> dict[str, BackfillPlan]:
+    """How each query of a deployed pipeline can be backfilled, by name."""
+    return backfill_plans((each.stage for each in deployed_queries(row)), row.script)
 
 
-def require_aligned(query: Query, from_ms: int, to_ms: int) -> None:
+def periods_of(
+    registry: Registry, pipeline: str, query: str | None, options: BackfillOptions | None = None
+) -> list[BackfillPlan]:
+    """The queries to backfill: the named one, or all that can be with these options. Raises `InvalidInput`."""
+    return chosen_backfills(plans_of(registry.pipeline(pipeline)), () if query is None else (query.lower(),), options)
+
+
+def _plan_of(query: BackfillPlan | Query) -> BackfillPlan:
+    return query if isinstance(query, BackfillPlan) else sql_backfill_plan(SqlPlan(query))
+
+
+def require_aligned(query: BackfillPlan | Query, from_ms: int, to_ms: int) -> None:
     """Raise `InvalidInput` unless the time range consists of whole hours, or whole days if the query groups by day."""
-    step_ms = require_time_group(query).unit_ms
+    step_ms = _plan_of(query).unit_ms
     if from_ms >= to_ms:
         hint = "--to is exclusive and must be later than --from"
         raise InvalidInput("time range is empty", start=utc_text(from_ms), end=utc_text(to_ms), hint=hint)
@@ -82,7 +86,7 @@ def require_aligned(query: Query, from_ms: int, to_ms: int) -> None:
 def backfill(
     registry: Registry,
     pipeline: str,
-    query: Query,
+    query: BackfillPlan | Query,
     *,
     from_ms: int,
     to_ms: int,
@@ -92,6 +96,7 @@ def backfill(
     on_asked: Callable[[str], None] = lambda _id: None,
     published: bool = False,
     await_driver: bool = False,
+    options: BackfillOptions | None = None,
 ) -> BackfillResult:
     """Have the driver recompute a query's results from `from_ms` (inclusive) to `to_ms` (exclusive), and return the
     counts of keys that differed.
@@ -100,6 +105,8 @@ def backfill(
     driver if none runs now, and raises `PipelineStopped` once the pipeline is no longer meant to run.
     Raises `InvalidInput` where it cannot be computed, `Unavailable` when the pipeline does not run or gives no answer.
     """
+    options = options or BackfillOptions()
+    _plan_of(query).require(options)
     require_aligned(query, from_ms, to_ms)
     deployed_at = registry.pipeline(pipeline).deployed_at
     if not await_driver:
@@ -113,6 +120,7 @@ def backfill(
         dry_run=dry_run,
         deployed_at=deployed_at,
         published=published,
+        options=options.to_json() or None,
     )
     on_asked(request)
     row = _wait(registry, rows, request, pipeline, timeout_s, tell, await_driver)

@@ -35,6 +35,13 @@ def backfill(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only compare with the stream's result; change nothing.")
     ] = False,
+    into: Annotated[
+        str,
+        typer.Option("--into", metavar="DESTINATION", help="Write the range's rows here, not to the query's own sink."),
+    ] = "",
+    current_tables: Annotated[
+        bool, typer.Option("--current-tables", help="Join with today's rows of a table whose history is gone.")
+    ] = False,
     timeout_s: Annotated[float, typer.Option("--timeout", min=1, help="Seconds to wait for each query.")] = 3600.0,
     json: Json = False,
 ) -> None:
@@ -45,7 +52,9 @@ def backfill(
     """
     from ops.actions.backfill import backfill as run
     from ops.actions.backfill import periods_of
+    from pipelines.plan.backfills import BackfillOptions
 
+    options = BackfillOptions(destination=into, current_tables=current_tables)
     bounds = time_ms(since), time_ms(until)
     assert bounds[0] is not None
     assert bounds[1] is not None
@@ -60,8 +69,9 @@ def backfill(
                 dry_run=dry_run,
                 timeout_s=timeout_s,
                 tell=tell,
+                options=options,
             )
-            for one in periods_of(registry, pipeline, query)
+            for one in periods_of(registry, pipeline, query, options)
         ]
     if json:
         answer({"pipeline": pipeline, "dry_run": dry_run, "queries": [one.to_json() for one in done]})

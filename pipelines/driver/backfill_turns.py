@@ -43,11 +43,16 @@ class BackfillTurns:
         finally:
             self.is_running = False
 
-    def turn(self, asked: RecomputeRow) -> StageRun | None:
-        """Run the next step of a backfill request. Returns the finished batch, or None if the step did not run one."""
+    def turn(self) -> list[StageRun] | None:
+        """Run the next step of the oldest open request, and return the batch that it ran, if any; None without one."""
+        asked = self.requests.next()
+        if asked is None:
+            return None
+        self._driver.prefetcher.drop()
         try:
             with self._running():
-                return self._answer(asked)
+                run = self._answer(asked)
+                return [] if run is None else [run]
         except (BatchAborted, SparkNotStarted):
             # The request did not cause this, so it does not count as one of its attempts.
             self.requests.release(asked)

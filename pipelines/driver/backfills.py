@@ -22,21 +22,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import UTC, datetime
 
 import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
+from pipelines.backfill.topics import first_offsets
 from pipelines.engine.backfill_job import ComparisonCounts, Period
 from pipelines.metastore.recomputes import RecomputeRow, Recomputes
 from pipelines.plan import Query
 from pipelines.plan.periods import require_time_group
-from pipelines.sources.archive import holds
 from pipelines.sources.topic import SourceTopic
-from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.log.batch_log import Recompute
-from statestore.runtime.clock import now_ms
 
 log = structlog.get_logger()
 TAKINGS_MAX = 2
@@ -72,11 +69,11 @@ class BackfillRequests:
             return None
         return row if row is not None and self.rows.take(row) else None
 
-    def release(self, taken: RecomputeRow) -> None:
+    def release(self, taken: RecomputeRow, *, has_progressed: bool = False) -> None:
         """Release a claimed request without counting the attempt, so that this or the next driver can claim it again."""
 
         def release() -> None:
-            self.rows.release(taken)
+            self.rows.release(taken, has_progressed=has_progressed)
 
         self._asked(release)
 
@@ -115,49 +112,7 @@ def planned_recompute(query: Query, row: RecomputeRow, source: SourceTopic, ends
     Raises `InvalidInput` if records that it needs may have been deleted.
     """
     group = require_time_group(query)
-    if source.is_compacted():
-        raise InvalidInput(
-            "source topic is compacted, so a backfill would miss records that the stream has counted",
-            query=query.name,
-            topic=query.source.topic,
-        )
-    from_ms = max(0, row.next_ms - group.slack_ms)
-    # Look up the time before the log start offsets, so that those reveal anything that retention deletes in between.
-    found = source.at_time(from_ms) if group.of_record else {}
-    begins = source.begins()
-    starts = begins | found
-    gone = {partition: begin for partition, begin in begins.items() if begin > 0 and ends.get(partition, 0) > 0}
-    kept_from_ms = source.retained_from_ms(now_ms()) if gone and group.of_record else None
-    if gone and (kept_from_ms is None or from_ms < kept_from_ms):
-        _require_archived(query, source, gone, None if kept_from_ms is None else kept_from_ms + group.slack_ms)
-        starts |= dict.fromkeys(gone, 0)
+    from_ms = row.next_ms - group.slack_ms if group.of_record else None
+    starts = first_offsets(query.name, source, ends, from_ms, group.slack_ms)
     ranges = tuple(source.range(p, min(starts.get(p, 0), end), end) for p, end in sorted(ends.items()))
     return Recompute(row.id, row.next_ms, row.to_ms, ranges)
-
-
-def _require_archived(query: Query, source: SourceTopic, gone: dict[int, int], kept_from_ms: int | None) -> None:
-    """Raise `InvalidInput` unless the archive has every record before the log start offsets in `gone`.
-
-    The first record's timestamp says nothing about deleted records: it may be a late record that followed newer ones.
-    `kept_from_ms` is the earliest time that can be backfilled without the archive, or None if that is unknown.
-    """
-    archived = source.archived()
-    for partition, begin in gone.items():
-        if not holds(archived, partition, 0, begin):
-            first, end = archived.get(partition, (0, 0))
-            raise InvalidInput(
-                "source records of the time range may have been deleted",
-                topic=query.source.topic,
-                partition=partition,
-                first=begin,
-                archived=f"{first}-{end}",
-                hint=_hint(kept_from_ms),
-            )
-
-
-def _hint(kept_from_ms: int | None) -> str:
-    archive = "set archive_url and run `rollforward archive` before retention deletes records"
-    if kept_from_ms is None:
-        return archive
-    kept_from = datetime.fromtimestamp(kept_from_ms / 1000, UTC).isoformat(timespec="minutes")
-    return f"start the backfill at {kept_from} or later; to backfill older ranges, {archive}"

@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import count
+from itertools import chain, count
 
 import structlog
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
+from pipelines.backfill.live import Correct
 from pipelines.driver.backfills import period_of
 from pipelines.driver.batch_reports import report_window_s
 from pipelines.driver.poison_records import data_error
@@ -27,12 +28,13 @@ from pipelines.engine.attempt import Fetched, ServerAttempts
 from pipelines.engine.backfill_job import ComparisonCounts, run_backfill
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.isolation import Isolation, NotIsolated
-from pipelines.engine.job import StagedBatch
+from pipelines.engine.job import StagedBatch, TaskResult
 from pipelines.engine.local import ATTEMPT, NeedsSpark, NotComputed
 from pipelines.engine.record_size import ANY, ResultLimit
 from pipelines.engine.runners import ProgramRunner, Runner
 from pipelines.engine.sink_runner import SinkRunner
 from pipelines.engine.state_access import StateAccess
+from pipelines.engine.task_context import AttemptContext
 from pipelines.engine.time_index import Extent, find_extents
 from pipelines.metastore.deploy import DeployedQuery
 from pipelines.operators.base import BatchTime
@@ -44,6 +46,7 @@ from pipelines.spark.task_log import hide_task_failures
 from statestore.errors import Fenced, Unavailable
 from statestore.failpoints import reach
 from statestore.log.batch_log import Planned, PoisonRecord, Range, Recompute, count_offsets
+from statestore.runtime.clock import now_ms
 
 log = structlog.get_logger()
 # An unfinished batch that has been restarted more often than this runs in Spark, not in the driver.
@@ -57,6 +60,7 @@ class BatchRunner:
 
     `epoch` is the driver's fencing token, set once it owns the stage. `compared` counts how the latest backfill
     differed from the store. `results` and `states` are the record size limits of the output topic and the changelog.
+    `corrections` are what each task stages in the batch of a general backfill.
     """
 
     def __init__(
@@ -71,6 +75,7 @@ class BatchRunner:
         self.runner = runner
         self.epoch = -1
         self.compared = ComparisonCounts()
+        self.corrections: Mapping[int, Correct] = {}
         self.results: ResultLimit = ANY
         self.states: ResultLimit = ANY
         self._deployed, self._stage = deployed, deployed.stage
@@ -105,6 +110,12 @@ class BatchRunner:
 
         `long` means that the job may take minutes.
         """
+        session = self.session()
+        with LINE.place(session.sparkContext, long=long):
+            yield session
+
+    def session(self) -> SparkSession:
+        """Wait for Spark, and return the stage's session. `cancel` ends the jobs that this thread runs in it."""
         with self._claiming:
             if self._session is None:
                 self._session = self._spark.stage_session()
@@ -116,8 +127,7 @@ class BatchRunner:
             # Jobs are cancelled by tag, because Spark logs a warning when it cancels a group that has none.
             context.addJobTag(self._stage.query)
             self._claimed.done = True
-        with LINE.place(context, long=long):
-            yield self._session
+        return self._session
 
     def cancel(self) -> None:
         """Cancel the query's running Spark jobs. Their batches fail and are tried again."""
@@ -285,7 +295,7 @@ class BatchRunner:
         """Compute and stage a backfill batch. With `dry_run`, only compare its result with the store."""
         self.compared = ComparisonCounts()
         if not count_offsets(recompute.ranges):
-            return StagedBatch(0, 0, ())
+            return self._corrected(planned)
         self._log.info("computing backfill", batch=planned.batch, request=recompute.request)
         period, batch = period_of(recompute, dry_run=dry_run), self._batch(planned, recompute.ranges)
         with self._own_session(long=True) as session, self._waiting(planned) as state_access:
@@ -294,6 +304,29 @@ class BatchRunner:
         self._log.info("backfill computed", batch=planned.batch, **self.compared.to_json())
         reach("driver.recomputed")
         return staged
+
+    def _corrected(self, planned: Planned) -> StagedBatch:
+        state_access, attempt = self._state_access(planned), next(self._isolated_attempts)
+
+        def stage(task: int) -> list[TaskResult]:
+            with ServerAttempts(state_access, self._kafka).open(task, attempt, 0, 1) as opened:
+                context = AttemptContext(opened, task, self._stage.tasks, BatchTime(now_ms()), self._stage.output.topic)
+                if not opened.is_committed:
+                    self.corrections[task](context)
+                result = context.close()
+            return [] if result is None else [result]
+
+        staged = (self._servers.at(state_access.sockets[task], partial(stage, task)) for task in self.corrections)
+        return StagedBatch(0, 0, tuple(chain.from_iterable(staged)), by_spark=False)
+
+    @contextmanager
+    def committed(self, task: int, *, after: int) -> Iterator[AttemptContext]:
+        """Open a task's state for reading, as it is after the finished batch `after`."""
+        attempts = ServerAttempts(self._state_access(Planned(after + 1, "", ())), self._kafka, trial=True)
+        with attempts.open(task, ATTEMPT, 0, 1) as opened:
+            context = AttemptContext(opened, task, self._stage.tasks, BatchTime(), self._stage.output.topic)
+            yield context
+            context.close()
 
     def extents(self, part: Recompute) -> list[Extent] | None:
         """Run a Spark job that finds the offsets of a backfill's records for each hour or day.

@@ -20,6 +20,9 @@ from functools import partial
 
 import structlog
 
+from pipelines.backfill.flow import sql_backfill
+from pipelines.backfill.live import Backfill
+from pipelines.driver.backfill_steps import BackfillSteps
 from pipelines.driver.backfill_turns import BackfillTurns
 from pipelines.driver.backfills import BackfillRequests
 from pipelines.driver.batch_reports import BatchDone, MergedReports, report_window_s
@@ -49,9 +52,10 @@ class Chain:
 
     stages: (deployed stage, runner that computes its batches), in order. None means `services.runner_of(stage)`.
     on_done: called in the query's thread after each batch.
-    requests: the query's backfill requests; only a SQL query with one stage takes them.
+    requests: the query's backfill requests.
     member: coordinates a SQL query with those that it depends on. It decides up to which offsets the query may read,
         and where a run to the end of its input ends.
+    backfill: computes a backfill of a script's query.
     """
 
     def __init__(
@@ -61,6 +65,7 @@ class Chain:
         on_done: Callable[[BatchDone], None] = lambda _done: None,
         requests: BackfillRequests | None = None,
         member: GroupMember | None = None,
+        backfill: Backfill = sql_backfill,
     ) -> None:
         self.error: BaseException | None = None
         self.stopping, self._aborted = threading.Event(), threading.Event()
@@ -77,9 +82,11 @@ class Chain:
         is_slow = any(each.is_sink or each.runner.clock.has_watermarks for each in runners)
         self._pacing = Pacing(self._settings.batch_interval_s, is_slow=is_slow)
         self._logged = MergedReports(self._log_done, report_window_s(self._settings))
-        self._backfills: BackfillTurns | None = None
-        if requests is not None and len(self.stages) == 1 and first.deployed.sql is not None:
+        self._backfills: BackfillTurns | BackfillSteps | None = None
+        if requests is not None and first.deployed.sql is not None and not first.stage.stateless:
             self._backfills = BackfillTurns(first, requests, limit=self._settings.max_records_per_batch)
+        elif requests is not None:
+            self._backfills = BackfillSteps(self.stages, self._lockstep, requests, backfill)
         # The lag of each source partition, by slot, after the latest batch.
         self.last_lags: dict[int, int] = {}
         # Whether `launch` has opened the tasks.
@@ -149,7 +156,8 @@ class Chain:
 
     def _resume(self) -> bool:
         """Finish the batch that an earlier driver left unfinished, and report it. Returns whether there was one."""
-        started, runs = time.monotonic(), self._lockstep.resume(self._backfills)
+        turns = self._backfills if isinstance(self._backfills, BackfillTurns) else None
+        started, runs = time.monotonic(), self._lockstep.resume(turns)
         self._report(runs, started)
         return bool(runs)
 
@@ -194,6 +202,8 @@ class Chain:
                 self._has_ended = True
                 self._changed.notify_all()
             self._first.prefetcher.drop()
+            if isinstance(self._backfills, BackfillSteps):
+                self._backfills.close()
 
     # The batch loop.
 
@@ -312,13 +322,9 @@ class Chain:
 
     def _backfill(self, started: float) -> bool:
         """Run the next step of the query's pending backfill request. Returns False if no request is pending."""
-        asked = None if self._backfills is None else self._backfills.requests.next()
-        if self._backfills is None or asked is None:
-            return False
-        self._first.prefetcher.drop()
-        run = self._backfills.turn(asked)
-        self._report([] if run is None else [run], started)
-        return True
+        runs = None if self._backfills is None else self._backfills.turn()
+        self._report(runs or [], started)
+        return runs is not None
 
     def _report(self, runs: list[StageRun], started: float) -> None:
         """Log a finished batch and pass its metrics to the `on_done` callback.

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import pairwise
 
+from pipelines.backfill.live import Corrections
 from pipelines.driver.backfill_turns import BackfillTurns
 from pipelines.driver.resume import run_again, unfinished
 from pipelines.driver.stage import StageDriver, StageRun
@@ -22,7 +24,7 @@ from pipelines.operators.base import PENDING
 from statestore.errors import InvariantBroken, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
-from statestore.log.batch_log import PARTIAL, Planned, Range, count_offsets
+from statestore.log.batch_log import PARTIAL, Planned, Range, Recompute, count_offsets
 
 
 class Lockstep:
@@ -142,6 +144,24 @@ class Lockstep:
             runs = [first.run(planned)]
         return runs + [self._follow(before, driver) for before, driver in pairwise(self._stages)]
 
+    def run_corrections(self, recompute: Recompute, corrections: Corrections) -> list[StageRun]:
+        """Commit a backfill's corrections as one batch of all stages."""
+        first = self._first
+        try:
+            for position, driver in enumerate(self._stages):
+                driver.batch_runner.corrections = {
+                    task: each for (at, task), each in corrections.items() if at == position
+                }
+            planned = _correction_plan(first, recompute)
+            with first.traced(planned):
+                first.plan(planned)
+                reach("backfill.planned")
+                runs = [first.run(planned)]
+            return runs + [self._follow(before, driver) for before, driver in pairwise(self._stages)]
+        finally:
+            for driver in self._stages:
+                driver.batch_runner.corrections = {}
+
     def _follow(self, before: StageDriver, driver: StageDriver) -> StageRun:
         """Plan and run, in a later stage, the batch that the preceding stage has just finished."""
         if before.newest is None or driver.batch + 1 != before.done.batch:
@@ -152,20 +172,25 @@ class Lockstep:
                 hint="if a reset, rewind or clone was interrupted, run it again",
             )
         reach("chain.between-stages")
+        recompute = before.newest.recompute
+        planned = self._following_plan(before, driver) if recompute is None else _correction_plan(driver, recompute)
+        with driver.traced(planned):
+            driver.plan(planned)
+            reach("chain.planned")
+            return driver.run(planned)
+
+    def _following_plan(self, before: StageDriver, driver: StageDriver) -> Planned:
+        assert before.newest is not None
         ends, trigger = dict(enumerate(before.done.ends)), {} if self._triggers is None else following_marks(before)
         if driver.batch_runner.is_sink and PARTIAL in trigger:
             # A sink gets all rows of a trigger at once. Until then they wait in the internal topic.
             ends = {slot: driver.offset_tracker.ends.get(slot, 0) for slot in ends}
-        planned = driver.next_plan(
+        return driver.next_plan(
             driver.offset_tracker.up_to(ends),
             processing_ms=before.newest.processing_ms,
             upstream=before.done.progress,
             trigger=trigger,
         )
-        with driver.traced(planned):
-            driver.plan(planned)
-            reach("chain.planned")
-            return driver.run(planned)
 
     def _prefetch(self, ends: Mapping[int, int], committing: set[int]) -> None:
         """Start staging the first stage's next batch, if the backlog fills one.
@@ -199,3 +224,11 @@ class Lockstep:
                         reach("chain.trimmed")
             except Unavailable as error:
                 driver.log.warning("could not trim the internal topic; will retry", error=str(error))
+
+
+def _correction_plan(driver: StageDriver, recompute: Recompute) -> Planned:
+    """Plan a stage's batch for a backfill's corrections. It has no input, and the time of the batch before it."""
+    planned, last = driver.next_plan(driver.offset_tracker.nothing(), recompute=recompute), driver.newest
+    if last is None:
+        return planned
+    return replace(planned, processing_ms=last.processing_ms, marks=last.marks, trigger_ends=last.trigger_ends)

@@ -21,7 +21,7 @@ from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
 from pipelines.metastore.database import Base
 
 ASKED, RUNNING, DONE, FAILED, WITHDRAWN = "asked", "running", "done", "failed", "withdrawn"
-_TAKEN = "taken"
+_TAKEN, _OPTIONS = "taken", "options"
 
 
 class RecomputeRow(Base):
@@ -30,7 +30,8 @@ class RecomputeRow(Base):
     The `_at` times are Unix seconds.
 
     `report` sums the comparison counts of the finished slices, which end at `done_until_ms`. While the request is open,
-    it also counts the attempts at the current slice. Dagster's partitions are filled up to `published_until_ms`.
+    it also counts the attempts at the current slice. It holds the request's options too. Dagster's partitions are filled
+    up to `published_until_ms`.
     """
 
     __tablename__ = "recomputes"
@@ -59,7 +60,12 @@ class RecomputeRow(Base):
     @property
     def counts(self) -> dict[str, int]:
         """What the backfill's finished time slices found when they compared recomputed and current results, as counts."""
-        return {name: count for name, count in self.report.items() if name != _TAKEN}
+        return {name: count for name, count in self.report.items() if name not in (_TAKEN, _OPTIONS)}
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """The fields of `BackfillOptions` that the request sets."""
+        return dict(self.report.get(_OPTIONS, {}))
 
     @property
     def taken(self) -> int:
@@ -86,6 +92,7 @@ class Recomputes:
         dry_run: bool,
         deployed_at: float = 0.0,
         published: bool = False,
+        options: dict[str, Any] | None = None,
     ) -> str:
         """Add a backfill request, and return its id.
 
@@ -102,6 +109,7 @@ class Recomputes:
             dry_run=dry_run,
             asked_at=max(time.time(), deployed_at),
             published_until_ms=to_ms if published else None,
+            report={_OPTIONS: options} if options else {},
         )
         with self._begin() as session, session.begin():
             session.add(row)
@@ -125,11 +133,11 @@ class Recomputes:
 
     def take(self, row: RecomputeRow) -> bool:
         """Mark the backfill request as running, and count the attempt. Returns False if it was withdrawn meanwhile."""
-        return self._move(row.id, (ASKED, RUNNING), state=RUNNING, report={**row.counts, _TAKEN: row.taken + 1})
+        return self._move(row.id, (ASKED, RUNNING), state=RUNNING, report={**row.report, _TAKEN: row.taken + 1})
 
-    def release(self, row: RecomputeRow) -> None:
-        """Undo the count of this attempt at a backfill, because the driver is stopping cleanly."""
-        self._move(row.id, (RUNNING,), report={**row.counts, _TAKEN: row.taken})
+    def release(self, row: RecomputeRow, *, has_progressed: bool = False) -> None:
+        """Undo the count of this attempt at a backfill, which has not crashed. After progress, forget earlier ones too."""
+        self._move(row.id, (RUNNING,), report={**row.report, _TAKEN: 0 if has_progressed else row.taken})
 
     def withdraw(self, request: str) -> bool:
         """Cancel a backfill request. Returns False if it is too late: once started, only a dry run can be cancelled."""
@@ -146,8 +154,9 @@ class Recomputes:
         if row is None or row.next_ms != from_ms:
             return
         before = row.counts
-        report = {name: before.get(name, 0) + count for name, count in {**counts, "slices": 1}.items()}
+        report = {name: before.get(name, 0) + count for name, count in {"slices": 1, **counts}.items()}
         report["tasks"] = max(before.get("tasks", 0), counts.get("tasks", 0))
+        report |= {name: value for name, value in row.report.items() if name == _OPTIONS}
         changed: dict[str, Any] = {"done_until_ms": to_ms, "batch": batch, "report": report}
         if to_ms >= row.to_ms:
             changed |= {"state": DONE, "finished_at": time.time()}

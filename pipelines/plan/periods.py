@@ -66,12 +66,22 @@ def time_group(query: Query) -> TimeGroup | None:
         return None
     own_time = query.source.timestamp is None
     if query.window is not None:
-        return TimeGroup(None, 1, own_time, 0, lambda key: int(key[WINDOW_BOUNDS[0]]))
-    for key in query.group_by:
+        return window_time(own_time=own_time)
+    return time_of_keys(query.group_by, own_time=own_time)
+
+
+def window_time(*, own_time: bool) -> TimeGroup:
+    """The time of a windowed key. `own_time` says that ROWTIME is the record's timestamp."""
+    return TimeGroup(None, 1, own_time, 0, lambda key: int(key[WINDOW_BOUNDS[0]]))
+
+
+def time_of_keys(group_by: Sequence[GroupKey], *, own_time: bool) -> TimeGroup | None:
+    """The time that these grouping keys hold, if any. `own_time` says that ROWTIME is the record's timestamp."""
+    for key in group_by:
         found = _of_one(key, own_time=own_time)
         if found is not None:
             return found
-    keys = {key.name.upper(): key for key in query.group_by if key.type in ("int", "bigint")}
+    keys = {key.name.upper(): key for key in group_by if key.type in ("int", "bigint")}
     return _of_parts(*(keys[part] for part in _DATE_PARTS)) if all(part in keys for part in _DATE_PARTS) else None
 
 

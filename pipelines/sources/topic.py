@@ -43,7 +43,10 @@ _CLOCK_SKEW_MS = 5 * 60_000
 
 
 class SourceTopic:
-    """The topic `name`, which is a stage's input `number`. Call `refresh_metadata` before any other method."""
+    """The topic `name`, which is a stage's input `number`. Call `refresh_metadata` before any other method.
+
+    With `prefers_archive`, records that both Kafka and the archive have are read from the archive.
+    """
 
     def __init__(
         self,
@@ -55,7 +58,7 @@ class SourceTopic:
         number: int = 0,
         headers: bool = False,
     ) -> None:
-        self.name = name
+        self.name, self.prefers_archive = name, False
         self._number = number
         self._headers = headers
         self._kafka = kafka
@@ -264,6 +267,9 @@ class SourceTopic:
     def parts(self, ranges: tuple[Range, ...]) -> tuple[Part, ...]:
         """One picklable reader of Kafka or archived records for each offset range that is not empty."""
         begins = {} if self._archive is None else self.begins()
+        if self.prefers_archive:
+            held = self.archived().items()
+            begins |= {partition: max(end, begins[partition]) for partition, (first, end) in held if not first}
         return tuple(self._part(r, begins.get(r.partition, 0)) for r in ranges if r.offsets)
 
     def _part(self, wanted: Range, begin: int) -> Part:

@@ -64,7 +64,7 @@ def flow_program(stage: Stage) -> Program:
     flow = flow_of(stage)
     assert flow is not None
     assert isinstance(stage.definition, dict)
-    return _Builder(flow, stage.on_error, stage.tasks).program(stage.definition["position"])
+    return FlowBuilder(flow, stage.on_error, stage.tasks).program(stage.definition["position"])
 
 
 def _base(node: Node) -> Read | Stateful:
@@ -73,7 +73,7 @@ def _base(node: Node) -> Read | Stateful:
     return node
 
 
-class _Builder:
+class FlowBuilder:
     """Builds a stage's execution steps from a query's operator tree.
 
     Nodes are identified by `id`, because a self-join has equal nodes.
@@ -96,8 +96,9 @@ class _Builder:
                     self.used[id(each.rows)] = read | {column.name for column in each.kept}
 
     def program(self, position: int) -> Program:
+        """Build the program of the stage at `position`."""
         if not self.nodes:
-            branch = self._branch(_base(self.flow.rows), 0)
+            branch = self.branch(_base(self.flow.rows), 0)
             *steps, projection = self._result(branch.schema)
             segments = tuple(step for step in steps if isinstance(step, Segment))
             program = Program((replace(branch, segments=segments),), Routing.SOURCE, (projection,))
@@ -106,14 +107,14 @@ class _Builder:
         keyed = [self._keyed(node, each, position) for each in self._inputs(node)]
         waiting = [_base(each.rows) for later in self.nodes[position + 1 :] for each in later.inputs]
         forwarded = [
-            replace(self._branch(base, position), forward=self.ports[id(base)])
+            replace(self.branch(base, position), forward=self.ports[id(base)])
             for base in waiting
             if self.positions.get(id(base), -1) < position
         ]
-        held_ms, follows = hold_ms(node), self._follows(position)
+        held_ms, follows = hold_ms(node), self.follows(position)
         has_timers = held_ms is not None or (isinstance(node, Group | Rank) and node.ttl_ms is not None)
         is_table = not isinstance(node, Join) or all(each.is_table for each in node.inputs)
-        step, rest = self._split(node, self._step(position))
+        step, rest = self._split(node, self.step(position))
         operator = task.FlowOperator(
             step,
             tuple(schema for _, schema in keyed),
@@ -124,7 +125,7 @@ class _Builder:
         return Program(
             (*(branch for branch, _ in keyed), *forwarded),
             Routing.KEY,
-            (operator, *rest, *(self._result(self._step(position).schema) if is_last else ())),
+            (operator, *rest, *(self._result(self.step(position).schema) if is_last else ())),
             every_task=has_timers,
             internal=not is_last,
             clock=FlowClock(follows, held_ms or 0) if has_timers or follows else Clock(),
@@ -145,11 +146,13 @@ class _Builder:
         )
         return pairs, (judge, task.RejectingBySlot(SettleJudged(step), self.flow.topics))
 
-    def _follows(self, position: int) -> bool:
+    def follows(self, position: int) -> bool:
+        """Whether the stage takes its time from the batch's marks, and not from its own rows."""
         return any(hold_ms(node) is not None for node in self.nodes[:position])
 
-    def _step(self, position: int) -> task.Step:
-        node, query, follows = self.nodes[position], self.flow.query, self._follows(position)
+    def step(self, position: int) -> task.Step:
+        """Build the stateful step of the stage at `position`."""
+        node, query, follows = self.nodes[position], self.flow.query, self.follows(position)
         # A stream has to see a table as it was at each of its rows.
         looked_up = (
             each.inputs[1].rows for each in self.nodes if isinstance(each, Join) and each.kind in (STREAM_TABLE, AS_OF)
@@ -179,12 +182,12 @@ class _Builder:
         arguments = arguments_of(Aggregation.of(node.aggregates))
         return (replace(node.inputs[0], computed=tuple(each for each in arguments if each is not None)),)
 
-    def _branch(self, base: Read | Stateful, position: int) -> Branch:
+    def branch(self, base: Read | Stateful, position: int) -> Branch:
         """Build the input path by which the stage at `position` reads the rows of a source or an earlier operator."""
         if not isinstance(base, Read):
             made_at = self.positions[id(base)]
             return internal_branch(
-                self._step(made_at).schema, port=0 if made_at == position - 1 else self.ports[id(base)]
+                self.step(made_at).schema, port=0 if made_at == position - 1 else self.ports[id(base)]
             )
         identity = tuple(column.name for column in base.identity)
         used = self.used[id(base)] | set(identity)
@@ -221,7 +224,7 @@ class _Builder:
         return [*segments, select, ArrowSegment(reshape, schema)], schema
 
     def _keyed(self, node: Stateful, rows: Keyed, position: int) -> tuple[Branch, pa.Schema]:
-        branch = self._branch(_base(rows.rows), position)
+        branch = self.branch(_base(rows.rows), position)
         if isinstance(rows.rows, Moves):
             return branch, branch.schema
         segments, schema = self._computed(rows.rows, branch.schema)
@@ -257,7 +260,7 @@ class _Builder:
             by_row=by_row,
         )
         segments.append(ArrowSegment(route, route.schema))
-        step = self._step(position) if isinstance(node, Rank) and not rows.is_table else None
+        step = self.step(position) if isinstance(node, Rank) and not rows.is_table else None
         if isinstance(node, Rank) and isinstance(step, RankStep) and step.is_columnar:
             segments.append(ArrowSegment(Candidates(node), route.schema))
         return replace(branch, segments=(*segments, ArrowSegment(unless_empty, route.schema))), route.schema

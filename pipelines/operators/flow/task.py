@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol, cast
 
 import numpy as np
@@ -17,7 +17,7 @@ from pipelines.operators.expiry import ExpiryIndex
 from pipelines.operators.failed_rows import letter_without_record
 from pipelines.operators.flow.rows import SERIAL, TURN, assembled, columns_of, order_of
 from pipelines.operators.headers import alike
-from pipelines.operators.keys import Ints, number_at, sortable
+from pipelines.operators.keys import Ints, codes_of, number_at, sortable
 from pipelines.operators.moves import to_their_tasks
 from pipelines.operators.stores import RawState
 from pipelines.plan.names import ROWTIME
@@ -28,6 +28,10 @@ NEWEST, NOW = "newest", "now"
 # The topic of a rejected record whose partition is given as a slot.
 BY_SLOT = ""
 EXPIRED_MAX = 200_000
+# The store of each key's newest event time under a TTL, and the index of keys by the time at which they expire.
+LAST_SEEN, EXPIRY = "last-seen", "expiry"
+# A note that a backfill has deleted or added entries, so that the index may list a key twice.
+CORRECTED = "corrected"
 
 
 class _Changed:
@@ -72,6 +76,17 @@ def flow_context(context: TaskContext, topics: Sequence[str]) -> TaskContext:
 def with_primary(context: TaskContext, primary: RawState) -> TaskContext:
     """Return a proxy of the task's context whose primary state store is replaced by `primary`."""
     return cast(TaskContext, _Changed(context, primary=primary))
+
+
+def with_stores(context: TaskContext, other: TaskContext) -> TaskContext:
+    """Return a proxy of the task's context whose named stores are those of `other`."""
+    return cast(TaskContext, _Changed(context, store=other.store))
+
+
+def at_time(context: TaskContext, time_ms: int) -> TaskContext:
+    """Return a proxy of the task's context whose stream time and watermark stay at `time_ms`."""
+    time = replace(context.time, marks={NOW: time_ms})
+    return cast(TaskContext, _Changed(context, time=time, stream_time_ms=time_ms))
 
 
 class Step(Protocol):
@@ -166,15 +181,17 @@ def due_keys(context: TaskContext, deadlines: Ints, keys: pa.BinaryArray) -> tup
 
     Returns the expiry times and the expired keys, old or new, earliest first.
     """
-    index, now = ExpiryIndex(context, "expiry"), context.stream_time_ms
+    index, now = ExpiryIndex(context, EXPIRY), context.stream_time_ms
     old_deadlines, old_keys, more = index.pop(now, max(EXPIRED_MAX, 2 * len(keys)))
     due = deadlines < now
     index.add(deadlines[~due], keys.filter(~due))
     if more or PENDING in context.notes:
         context.notes[PENDING] = int(more)
     found = np.concatenate([old_deadlines, deadlines[due]])
-    order = np.argsort(found, kind="stable")
-    return found[order], pa.concat_arrays([old_keys, keys.filter(due)]).take(order)
+    order, expired = np.argsort(found, kind="stable"), pa.concat_arrays([old_keys, keys.filter(due)])
+    if CORRECTED in context.notes:
+        order = order[np.sort(np.unique(codes_of(expired)[0][order], return_index=True)[1])]
+    return found[order], expired.take(order)
 
 
 def idle_keys(context: TaskContext, keys: pa.BinaryArray, times: Ints, ttl_ms: int) -> pa.BinaryArray:
@@ -182,7 +199,7 @@ def idle_keys(context: TaskContext, keys: pa.BinaryArray, times: Ints, ttl_ms: i
 
     The TTL is measured in stream time.
     """
-    store, encoded = context.store("last-seen"), keys.dictionary_encode()
+    store, encoded = context.store(LAST_SEEN), keys.dictionary_encode()
     seen, newest = encoded.dictionary, np.full(len(encoded.dictionary), -1)
     np.maximum.at(newest, encoded.indices.to_numpy(), times)
     stored = store.get(seen)
@@ -194,6 +211,6 @@ def idle_keys(context: TaskContext, keys: pa.BinaryArray, times: Ints, ttl_ms: i
     last = pc.coalesce(sortable(newest).take(pc.index_in(due, value_set=seen)), store.get(due))
     deadlines = number_at(last, 8) + ttl_ms
     idle = deadlines < context.stream_time_ms
-    ExpiryIndex(context, "expiry").add(deadlines[~idle], due.filter(~idle))
+    ExpiryIndex(context, EXPIRY).add(deadlines[~idle], due.filter(~idle))
     store.delete(due.filter(idle))
     return due.filter(idle)

@@ -26,6 +26,8 @@ class AsOfJoin:
     The store has one entry per version, under the length-prefixed key and the version's time. A stream row sees only
     the versions that arrived before it, and none if it is more than `retention_ms` older than the newest of them. So
     its result does not depend on batch boundaries. Versions that no row can see are deleted.
+
+    With `or_newest`, a row that is too old for that gets the newest version.
     """
 
     left: pa.Schema
@@ -34,6 +36,7 @@ class AsOfJoin:
     retention_ms: int
     keeps_left: bool = False
     earlier: Layouts = ()
+    or_newest: bool = False
 
     @property
     def schema(self) -> pa.Schema:
@@ -60,9 +63,10 @@ class AsOfJoin:
         stream = np.flatnonzero(rows.side == LEFT)
         codes, times = rows.code[stream], rows.time[stream]
         valid = versions.valid_at(codes, times, stream)
-        seen = np.flatnonzero(valid >= 0)
+        seen = np.flatnonzero((valid >= 0) | self.or_newest)
         newest = versions.valid_at(codes[seen], np.full(len(seen), _END_OF_TIME), stream[seen])
-        valid[seen[times[seen] < versions.times[newest] - self.retention_ms]] = -1
+        too_old = times[seen] < np.append(versions.times, 0)[newest] - self.retention_ms
+        valid[seen[too_old]] = newest[too_old] if self.or_newest else -1
         (found,) = picked([pc.if_else(pc.equal(values, _TOMBSTONE), None, values)], valid)
         if not self.keeps_left:
             stream, found = stream[found.is_valid().to_numpy(zero_copy_only=False)], found.drop_null()

@@ -1,0 +1,183 @@
+"""A backfill's access to Kafka and the archive: which records still exist, and reading them in batches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Iterator
+from datetime import UTC, datetime
+
+from pipelines.backfill.live import Offsets
+from pipelines.config.settings import Settings
+from pipelines.engine.record_size import ResultLimit
+from pipelines.formats.records import Records
+from pipelines.plan.stage import Stage
+from pipelines.sources.archive import holds
+from pipelines.sources.inputs import StageSources, of_input
+from pipelines.sources.parts import SourcePart
+from pipelines.sources.time_alignment import TimeCut
+from pipelines.sources.topic import SourceTopic
+from statestore.errors import InvalidInput
+from statestore.kafka.admin import Admin
+from statestore.kafka.blocks import BlockReader
+from statestore.log.batch_log import count_offsets, slot_of
+from statestore.runtime.clock import now_ms
+
+# The most offsets and bytes of one batch of a scratch run.
+_CHUNK_OFFSETS, _CHUNK_BYTES = 100_000, 32 * 1024 * 1024
+
+
+def first_offsets(query: str, source: SourceTopic, ends: Offsets, from_ms: int | None, slack_ms: int = 0) -> Offsets:
+    """The offset of each partition from which to read to get all records with a timestamp from `from_ms` on, or all.
+
+    `ends` is how far the query has read. `slack_ms` is how much later the backfill's own range begins. Raises
+    `InvalidInput` if records that it needs may have been deleted.
+    """
+    if source.is_compacted():
+        raise InvalidInput(
+            "source topic is compacted, so a backfill would miss records that the stream has counted",
+            query=query,
+            topic=source.name,
+        )
+    # Look up the time before the log start offsets, so that those reveal anything that retention deletes in between.
+    found = {} if from_ms is None else source.at_time(max(0, from_ms))
+    begins = source.begins()
+    starts, gone = begins | found, _gone(begins, ends)
+    kept_from_ms = source.retained_from_ms(now_ms()) if gone and from_ms is not None else None
+    if gone and (kept_from_ms is None or from_ms is None or from_ms < kept_from_ms):
+        _require_archived(source, gone, None if kept_from_ms is None else kept_from_ms + slack_ms)
+        starts |= dict.fromkeys(gone, 0)
+    return starts
+
+
+def _gone(begins: Offsets, ends: Offsets) -> Offsets:
+    return {partition: begin for partition, begin in begins.items() if begin > 0 and ends.get(partition, 0) > 0}
+
+
+def _is_archived(source: SourceTopic, gone: Offsets) -> bool:
+    archived = source.archived() if gone else {}
+    return all(holds(archived, partition, 0, begin) for partition, begin in gone.items())
+
+
+def _require_archived(source: SourceTopic, gone: Offsets, kept_from_ms: int | None) -> None:
+    """Raise `InvalidInput` unless the archive has every record before the log start offsets in `gone`.
+
+    The first record's timestamp says nothing about deleted records: it may be a late record that followed newer ones.
+    `kept_from_ms` is the earliest time that can be backfilled without the archive, or None if that is unknown.
+    """
+    archived = source.archived()
+    for partition, begin in gone.items():
+        if not holds(archived, partition, 0, begin):
+            first, end = archived.get(partition, (0, 0))
+            raise InvalidInput(
+                "source records of the time range may have been deleted",
+                topic=source.name,
+                partition=partition,
+                first=begin,
+                archived=f"{first}-{end}",
+                hint=deleted_hint(kept_from_ms),
+            )
+
+
+def deleted_hint(kept_from_ms: int | None) -> str:
+    """What to do if a backfill needs deleted records. `kept_from_ms` is the earliest time that needs none, if known."""
+    archive = "set archive_url and run `rollforward archive` before retention deletes records"
+    if kept_from_ms is None:
+        return archive
+    kept_from = datetime.fromtimestamp(kept_from_ms / 1000, UTC).isoformat(timespec="minutes")
+    return f"start the backfill at {kept_from} or later; to backfill older ranges, {archive}"
+
+
+class KafkaTopics:
+    """The `Topics` of a query whose first stage is `stage`.
+
+    positions: gives the live query's next offsets.
+    corrected: replaces dead letters among the records by their replayed corrections.
+    """
+
+    def __init__(
+        self,
+        stage: Stage,
+        settings: Settings,
+        positions: Callable[[], Offsets],
+        corrected: Callable[[Iterable[SourcePart]], tuple[SourcePart, ...]] = tuple,
+    ) -> None:
+        # Not the live query's object, which caches the times of the records ahead of its own position.
+        self.sources = StageSources(stage, settings)
+        self.sources.refresh_metadata()
+        self._stage, self._positions, self._corrected = stage, positions, corrected
+        self._kafka = settings.kafka_config()
+        self._admin = Admin(self._kafka)
+        self._limit = min(_CHUNK_OFFSETS, settings.max_records_per_batch)
+
+    def _is_timestamped(self, number: int) -> bool:
+        """Whether the input's event time is the record's timestamp, which Kafka's index and retention go by."""
+        source = self._stage.inputs[number].source
+        return source is None or source.timestamp is None
+
+    def stream_starts(self, number: int, from_ms: int | None) -> Offsets:
+        ends, from_ms = of_input(self._positions(), number), from_ms if self._is_timestamped(number) else None
+        starts = first_offsets(self._stage.query, self.sources.topics[number], ends, from_ms)
+        # The live query may be behind, and has yet to read what lies between.
+        return {slot_of(number, partition): min(starts.get(partition, 0), end) for partition, end in ends.items()}
+
+    def kept_from_ms(self, number: int) -> int | None:
+        source = self.sources.topics[number]
+        is_whole = _is_archived(source, _gone(source.begins(), of_input(self._positions(), number)))
+        return None if is_whole or not self._is_timestamped(number) else source.retained_from_ms(now_ms())
+
+    def table_starts(self, number: int, from_ms: int | None) -> Generator[None, None, Offsets | None]:
+        source, ends = self.sources.topics[number], of_input(self._positions(), number)
+        if not _is_archived(source, _gone(source.begins(), ends)):
+            return None
+        starts = {slot_of(number, partition): 0 for partition in ends}
+        if not source.is_compacted():
+            return starts
+        lag_ms = int(self._admin.configs(source.name).get("min.compaction.lag.ms", 0))
+        if from_ms is not None and self._is_timestamped(number) and from_ms >= now_ms() - lag_ms:
+            return starts
+        # Compaction leaves gaps in the offsets. So do transactions, which cannot be told from it.
+        source.prefers_archive = True
+        for partition, end in ends.items():
+            for start in range(0, end, self._limit):
+                ranges = (source.range(partition, start, min(end, start + self._limit)),)
+                found = sum(len(block.offsets) for part in source.parts(ranges) for block in part.records())
+                if found < count_offsets(ranges):
+                    return None
+                yield
+        return starts
+
+    def chunks(self, starts: Offsets, ends: Offsets) -> Iterator[tuple[SourcePart, ...]]:
+        at, sources = dict(starts), self.sources
+        if not any(ends[slot] > start for slot, start in at.items()):
+            return
+        sources.refresh_metadata()
+        whole = tuple(sources.range(slot, start, max(start, ends[slot])) for slot, start in sorted(at.items()))
+        limit = max(1, min(self._limit, int(_CHUNK_BYTES / max(1.0, sources.value_bytes(whole) or 0.0))))
+        cut = TimeCut(sources.first_at, now_ms(), whole_ms=len(self._stage.inputs) > 1)
+        while backlog := {slot: ends[slot] - start for slot, start in at.items() if ends[slot] > start}:
+            taken = cut.taken(at, backlog, limit)
+            ranges = tuple(sources.range(slot, at[slot], at[slot] + count) for slot, count in sorted(taken.items()))
+            yield self._corrected(sources.parts(ranges))
+            at |= {r.slot: r.end for r in ranges}
+
+    def written(self, topic: str, positions: Offsets) -> Iterator[Records]:
+        partitions = self._admin.describe([topic])[topic].partitions
+        begins = self._admin.begins(topic, partitions=partitions)
+        # Not the stable ends: brokers write a transaction's markers after its commit has returned.
+        for partition, end in self._admin.ends(topic, partitions=partitions).items():
+            while (start := max(positions.get(partition, 0), begins[partition])) < end:
+                until = min(end, start + self._limit)
+                yield from BlockReader(self._kafka).read(topic, partition, start=start, end=until)
+                positions[partition] = until
+
+    def destination(self, topic: str, *, create: bool) -> ResultLimit | None:
+        if topic in (each.topic for each in self._stage.inputs):
+            raise InvalidInput("the destination is a source of the query", topic=topic, hint="name a new topic")
+        if create:
+            self._admin.create_with_defaults(topic)
+        if not self._admin.describe([topic]):
+            return None
+        if self._admin.is_compacted(topic):
+            raise InvalidInput(
+                "the destination is compacted, so it would lose rows", topic=topic, hint="name a new topic"
+            )
+        return ResultLimit.of(topic, self._admin, self._kafka)

@@ -1,0 +1,187 @@
+"""Runs a general backfill (`backfill/live.py`) in turns between a query's live batches.
+
+Its corrections are committed as a batch without input, which every stage of the query takes. A driver that finds such a
+batch unfinished finishes it empty, and starts the backfill again.
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import TYPE_CHECKING
+
+from pipelines.backfill.live import Backfill, Corrections, Offsets, Request, Steps, Topics
+from pipelines.backfill.topics import KafkaTopics
+from pipelines.driver.backfills import BackfillRequests
+from pipelines.driver.lockstep import Lockstep
+from pipelines.driver.poison_records import cause_of
+from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
+from pipelines.engine.clock import Progress
+from pipelines.engine.record_size import ResultLimit
+from pipelines.engine.task_context import AttemptContext
+from pipelines.metastore.recomputes import RecomputeRow
+from pipelines.plan.backfills import BackfillOptions
+from pipelines.plan.stage import Stage
+from pipelines.spark.session import SparkNotStarted
+from statestore.errors import Fenced, Unavailable, text_of
+from statestore.failpoints import reach
+from statestore.log.batch_log import Recompute
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+# A turn ends with the first step that ends after this time.
+_TURN_S = 1.0
+_PAGE_MAX = 50_000
+
+
+class _Live:
+    """The `LiveQuery` of a query's stage drivers."""
+
+    def __init__(self, drivers: Sequence[StageDriver], folder: Path) -> None:
+        first, settings = drivers[0], drivers[0].services.settings
+        self._drivers, self.folder = drivers, folder
+        self.stages: Sequence[Stage] = [
+            replace(each.stage, on_error=each.stage.on_error or settings.on_error) for each in drivers
+        ]
+        self.page = min(_PAGE_MAX, settings.max_records_per_batch)
+        topics = KafkaTopics(first.stage, settings, self.positions, first.replays.corrected)
+        topics.sources.orders = first.sources.orders
+        self.topics: Topics = topics
+
+    def positions(self) -> Offsets:
+        return self._drivers[0].offset_tracker.ends
+
+    def progress(self, position: int) -> Progress:
+        return self._drivers[position].done.progress
+
+    def limit(self, position: int) -> ResultLimit:
+        return self._drivers[position].batch_runner.results
+
+    def state(self, position: int, task: int) -> AbstractContextManager[AttemptContext]:
+        driver = self._drivers[position]
+        return driver.batch_runner.committed(task, after=driver.batch)
+
+    def session(self) -> SparkSession:
+        return self._drivers[0].batch_runner.session()
+
+
+@dataclass
+class _Begun:
+    """A backfill in progress. `basis` is what must not change under it."""
+
+    request: str
+    basis: object
+    steps: Steps
+    batch: int | None = None
+
+
+class BackfillSteps:
+    """Runs one query's backfills with the function `backfill`. `is_running` is true during a turn."""
+
+    def __init__(
+        self, drivers: Sequence[StageDriver], lockstep: Lockstep, requests: BackfillRequests, backfill: Backfill
+    ) -> None:
+        self.is_running = False
+        self.requests = requests
+        self._drivers, self._first, self._lockstep, self._backfill = drivers, drivers[0], lockstep, backfill
+        self._settings = self._first.services.settings
+        self._folder = self._settings.states / self._first.deployed.pipeline / f".backfill-{self._first.stage.query}"
+        self._begun: _Begun | None = None
+        self._failures: dict[str, int] = {}
+        # A driver that was killed has left its scratch files.
+        self.close()
+
+    def turn(self) -> list[StageRun] | None:
+        """Run the next steps of the oldest open request, and return the batch that they committed, if any.
+
+        Returns None if there is no request, or the live query must go on first.
+        """
+        if self._lockstep.is_in_trigger or self._lockstep.has_pending:
+            return None
+        asked = self.requests.next()
+        if asked is None:
+            if self._begun is not None:
+                self.close()
+            return None
+        self._first.prefetcher.drop()
+        self.is_running = True
+        try:
+            return self._turn(asked)
+        except (BatchAborted, SparkNotStarted):
+            # The request did not cause this, so it does not count as one of its attempts.
+            self.requests.release(asked)
+            raise
+        except Fenced:
+            raise
+        except Exception as error:
+            return self._failed(asked, error)
+        finally:
+            self.is_running = False
+
+    def _turn(self, asked: RecomputeRow) -> list[StageRun]:
+        begun, deadline = self._begin(asked), time.monotonic() + _TURN_S
+        whole = Recompute(asked.id, asked.next_ms, asked.to_ms, ())
+        corrections: Corrections | None = None
+        try:
+            while not corrections and time.monotonic() < deadline and not self._first.stopping.is_set():
+                corrections = next(begun.steps)
+                corrections = None if asked.dry_run else corrections
+        except StopIteration as stop:
+            self._first.log.info("backfill computed", request=asked.id, **stop.value.to_json())
+            self.requests.done(whole, None if asked.dry_run else begun.batch, stop.value)
+            self.close()
+            return []
+        runs = self._lockstep.run_corrections(whole, corrections) if corrections else []
+        if runs:
+            begun.batch = runs[0].planned.batch
+            reach("backfill.corrected")
+        self.requests.release(asked, has_progressed=bool(runs))
+        return runs
+
+    def _begin(self, asked: RecomputeRow) -> _Begun:
+        first = self._first
+        # Replayed dead letters and truncated sources change records that the backfill may have read.
+        replayed = first.replays.taken
+        basis = 0 if replayed is None else replayed.end, 0 if first.newest is None else first.newest.cut
+        if self._begun is None or (self._begun.request, self._begun.basis) != (asked.id, basis):
+            self.close()
+            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            first.log.info("computing backfill", request=asked.id)
+            request = Request(asked.next_ms, asked.to_ms, asked.dry_run, BackfillOptions(**asked.options))
+            live = _Live(self._drivers, Path(mkdtemp(dir=self._folder)))
+            self._begun = _Begun(asked.id, basis, self._backfill(request, live))
+        return self._begun
+
+    def _failed(self, asked: RecomputeRow, error: Exception) -> list[StageRun]:
+        """Fail the request, or let it start again after an outage. The live query goes on."""
+        first = self._first
+        self.close()
+        if first.aborted.is_set():
+            self.requests.release(asked)
+            raise BatchAborted from error
+        first.batch_log.require_newest()
+        reason = first.services.masked(cause_of(error))
+        failures = self._failures[asked.id] = self._failures.get(asked.id, 0) + 1
+        if isinstance(error, Unavailable) and failures < self._settings.batch_attempts:
+            first.log.warning("backfill interrupted; starting it again", request=asked.id, error=reason)
+            self.requests.release(asked)
+        else:
+            details = first.services.masked(text_of(error))[:4_000]
+            first.log.warning("backfill failed", request=asked.id, error=reason, details=details)
+            self.requests.failed(asked.id, reason)
+        for driver in self._drivers:
+            driver.tasks.open("a backfill failed")
+        return self._lockstep.resume(None)
+
+    def close(self) -> None:
+        """Abandon the backfill in progress, if any, and delete the scratch files."""
+        begun, self._begun = self._begun, None
+        if begun is not None:
+            begun.steps.close()
+        shutil.rmtree(self._folder, ignore_errors=True)

@@ -1,0 +1,128 @@
+"""Decides whether and how each query of a pipeline can be backfilled."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from pipelines.plan.flow_periods import NoBackfill, flow_time
+from pipelines.plan.periods import HOUR_MS, require_time_group
+from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
+from pipelines.plan.stage import Stage
+from statestore.errors import InvalidInput
+
+# How a backfill writes: it commits the keys that differ, replaces the range's rows in the sink, writes to a destination
+# that the user names, or is not possible.
+KEYS, RANGE, DESTINATION, NONE = "keys", "range", "destination", "none"
+_RESET = "`rollforward reset` recomputes the whole result"
+
+
+@dataclass(frozen=True)
+class BackfillOptions:
+    """What a backfill request may ask for besides its time range.
+
+    destination: where to write the range's rows, in place of the query's own sink.
+    time_column: the result's column that the range applies to.
+    current_tables: join with today's rows of a table whose history is gone.
+    """
+
+    destination: str = ""
+    time_column: str = ""
+    current_tables: bool = False
+
+    def to_json(self) -> dict[str, Any]:
+        """The options that are set."""
+        return {name: value for name, value in asdict(self).items() if value}
+
+
+@dataclass(frozen=True)
+class BackfillPlan:
+    """How one query can be backfilled.
+
+    name: the query's.
+    method: `KEYS`, `RANGE`, `DESTINATION` or `NONE`.
+    unit_ms: a time range consists of whole units, which are hours or days.
+    reason, hint: why the result cannot be corrected in place, and what to do instead.
+    time_column: for a script's query, the result's column that a range applies to, if it is known.
+    """
+
+    name: str
+    method: str
+    unit_ms: int = HOUR_MS
+    reason: str = ""
+    hint: str = ""
+    time_column: str = ""
+
+    @property
+    def is_in_place(self) -> bool:
+        """Whether a backfill corrects the query's own result, so that it can be scheduled and have partitions."""
+        return self.method in (KEYS, RANGE)
+
+    def require(self, options: BackfillOptions) -> None:
+        """Raise `InvalidInput` unless the query can be backfilled with these options."""
+        if self.method == KEYS and options.destination:
+            hint = "leave out --into; --dry-run shows what would change"
+            raise InvalidInput("a result that is keyed by time is corrected in place", query=self.name, hint=hint)
+        if not self.is_in_place and not (self.method == DESTINATION and options.destination):
+            raise InvalidInput(self.reason, query=self.name, hint=self.hint)
+
+
+def sql_backfill_plan(plan: SqlPlan) -> BackfillPlan:
+    """How a SQL query can be backfilled."""
+    query = plan.query
+    try:
+        if plan.flow is not None:
+            time = flow_time(plan.flow)
+            group = None if time is None else time.group
+        elif not query.stateless:
+            group = require_time_group(query)
+        elif query.changelog:
+            raise NoBackfill("query copies a table, which has no time ranges to backfill", hint=_RESET)
+        else:
+            group = None
+    except InvalidInput as error:
+        return BackfillPlan(query.name, NONE, reason=error.message, hint=error.hint or _RESET)
+    if group is not None:
+        return BackfillPlan(query.name, KEYS, group.unit_ms)
+    reason = "query writes a stream, whose records cannot be replaced"
+    return BackfillPlan(query.name, DESTINATION, reason=reason, hint="name a topic for the range's rows with --into")
+
+
+def backfill_plans(stages: Iterable[Stage], script: Mapping[str, Any] | None = None) -> dict[str, BackfillPlan]:
+    """How each query of a pipeline can be backfilled, by name. `script` is its stored script, if it has one.
+
+    A SQL sink is left out: it receives the corrections of the table that it writes.
+    """
+    plans = (sql_plan_of(stage) for stage in stages if not stage.output.internal)
+    found = [sql_backfill_plan(plan) for plan in plans if plan is not None]
+    found += map(_script_plan, () if script is None else script["queries"])
+    return {plan.name: plan for plan in found}
+
+
+def _script_plan(record: Mapping[str, Any]) -> BackfillPlan:
+    if not record.get("backfill"):
+        reason = "query was deployed by a release without backfills of scripts"
+        return BackfillPlan(record["name"], NONE, reason=reason, hint="deploy the script again with --replace")
+    return BackfillPlan(record["name"], **dict(record["backfill"]))
+
+
+def chosen_backfills(
+    plans: Mapping[str, BackfillPlan], names: Sequence[str] = (), options: BackfillOptions | None = None
+) -> list[BackfillPlan]:
+    """Select the queries to backfill: the named ones, or without names all that can be with these options.
+
+    Raises `InvalidInput` for an unknown name, for a named query that cannot be backfilled, and if none can.
+    """
+    options = options or BackfillOptions()
+    for name in names:
+        if name not in plans:
+            raise InvalidInput("pipeline has no such table", query=name[:100], hint=f"choose from: {', '.join(plans)}")
+    wanted = (RANGE, DESTINATION) if options.destination else (KEYS, RANGE)
+    found = [plans[name] for name in names] or [plan for plan in plans.values() if plan.method in wanted]
+    for plan in found or list(plans.values())[:1]:
+        plan.require(options)
+    if options.destination and len(found) > 1:
+        hint = f"choose one with --query: {', '.join(plan.name for plan in found)}"
+        raise InvalidInput("a destination takes the rows of one query", hint=hint)
+    return found
