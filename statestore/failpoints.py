@@ -64,6 +64,8 @@ SHORTEN_POINTS = ("driver.shortened",)
 SMALL_POINTS = ("driver.small",)
 # Reached only by a backfill.
 RECOMPUTE_POINTS = ("driver.backfill-indexed", "driver.recomputed", "driver.slice-done", "driver.slice-recorded")
+# In a general backfill: a batch of the scratch run is done; a batch of corrections is planned, and is committed.
+BACKFILL_POINTS = ("backfill.read", "backfill.planned", "backfill.corrected")
 # In a run that archives a topic.
 ARCHIVE_POINTS = ("archive.before-put", "archive.put")
 # Reached only when an expression fails on a poison record.
@@ -205,6 +207,7 @@ ALL_POINTS = (
     *ISOLATE_POINTS,
     *REPLAY_POINTS,
     *RECOMPUTE_POINTS,
+    *BACKFILL_POINTS,
     *ARCHIVE_POINTS,
     *SERVER_POINTS,
     *DRIVER_POINTS,

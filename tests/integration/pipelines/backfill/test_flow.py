@@ -95,7 +95,7 @@ def test_late_flights_are_included_through_a_kill_and_a_repeat_changes_nothing(r
 def test_a_kill_at_each_step_leaves_old_or_new_rows_and_the_next_driver_finishes(running, settings):
     run = running(settings.model_copy(update={"max_records_per_batch": 1000}))
     flights = run.data.flights
-    points = (*BACKFILL_POINTS, "chain.between-stages", "commit.before-commit", "driver.slice-done")
+    points = (*BACKFILL_POINTS, "chain.between-stages", "commit.position-sent", "driver.slice-done")
     run.send(flights[flights.index % 10 >= len(points)])
     for number, point in enumerate(points):
         run.send(flights[flights.index % 10 == number])
