@@ -71,8 +71,11 @@ def _plan_of(query: BackfillPlan | Query) -> BackfillPlan:
     return query if isinstance(query, BackfillPlan) else sql_backfill_plan(SqlPlan(query))
 
 
-def require_aligned(query: BackfillPlan | Query, from_ms: int, to_ms: int) -> None:
-    """Raise `InvalidInput` unless the time range consists of whole hours, or whole days if the query groups by day."""
+def require_aligned(
+    query: BackfillPlan | Query, from_ms: int, to_ms: int, options: BackfillOptions | None = None
+) -> None:
+    """Raise `InvalidInput` unless the query can be backfilled with these options, and the range is whole hours or days."""
+    _plan_of(query).require(options or BackfillOptions())
     step_ms = _plan_of(query).unit_ms
     if from_ms >= to_ms:
         hint = "--to is exclusive and must be later than --from"
@@ -106,8 +109,7 @@ def backfill(
     Raises `InvalidInput` where it cannot be computed, `Unavailable` when the pipeline does not run or gives no answer.
     """
     options = options or BackfillOptions()
-    _plan_of(query).require(options)
-    require_aligned(query, from_ms, to_ms)
+    require_aligned(query, from_ms, to_ms, options)
     deployed_at = registry.pipeline(pipeline).deployed_at
     if not await_driver:
         _require_running(registry, pipeline)

@@ -38,6 +38,8 @@ class FlowState:
     def reconcile(self, times: range) -> Generator[Corrections | None, None, int]:
         """Correct the state of the range `times`, and return the number of entries that differed."""
         node, changed = self._time.node, 0
+        if node.window is not None and not self._time.has_sessions:
+            yield from self._match_held_rows(times)
         # A group must not exist without the entry by which it expires.
         stores = [*[LAST_SEEN] * (node.ttl_ms is not None), *[SHOWN] * self._flow.tracks_shown, GROUPS]
         for store in stores:
@@ -46,8 +48,6 @@ class FlowState:
                     changed += len(pairs) * (store == GROUPS)
                     correct = partial(_write, node, store, pairs, scratch.notes.get(SERIAL_NOTE, 0))
                     yield {(self._position, task): correct} if pairs else None
-        if node.window is not None and not self._time.has_sessions:
-            yield from self._match_held_rows(times)
         return changed
 
     def _differences(self, store: str, task: int, scratch: ScratchTask) -> Iterator[list[Pair]]:

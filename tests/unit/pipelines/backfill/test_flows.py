@@ -188,13 +188,13 @@ def test_a_backfill_corrects_its_range_and_nothing_else(name):
     live, events = Live(sql), Events(5, HOUR_MS if name == "by-day" else 8 * MINUTE)
     live.run(*(events.batch(40) for _ in range(6)), closing())
     before, wanted = before_the_end(live.table), model(events.s, events.u, events.names)
-    live.backfill(2 * unit, 4 * unit)
+    live.backfill(2 * unit, 6 * unit)
 
     def is_inside(key, margin=0):
         if name == "by-day":
-            return key[0] in (2, 3)
+            return key[0] in range(2, 6)
         end = key[2] if "sessions" in name else key[1]
-        return end >= 2 * unit - margin and key[1] < 4 * unit + margin
+        return end >= 2 * unit - margin and key[1] < 6 * unit + margin
 
     after, margin = before_the_end(live.table), HOUR_MS * ("sessions" in name)
     assert after != before
