@@ -72,7 +72,7 @@ class JoinedFlights:
         joined = pd.merge_asof(flights, self._weather[["at", "origin", "visib"]], on="at", by="origin")
         clear = joined[joined["visib"] >= 10]
         groups = clear.groupby([clear["carrier"].map(self._names), clear["at"] // HOUR_MS * HOUR_MS])["distance"]
-        return {key: (len(miles), miles.sum()) for key, miles in groups}
+        return {(name, int(hour)): (len(miles), int(miles.sum())) for (name, hour), miles in groups}
 
     def written(self):
         """The records of the table's topic, as key and values; and the table that they give."""
