@@ -13,8 +13,8 @@ from pipelines.backfill.live import Correct, Corrections, LiveQuery
 from pipelines.backfill.scratch import ScratchRun, ScratchTask
 from pipelines.engine.task_context import AttemptContext
 from pipelines.operators.expiry import ExpiryIndex
-from pipelines.operators.flow.group import _LAST_START, _starts, _Windows
-from pipelines.operators.flow.sessions import _SERIAL as SERIAL_NOTE
+from pipelines.operators.flow.group import GROUPS, note_windows
+from pipelines.operators.flow.sessions import SERIAL_NOTE
 from pipelines.operators.flow.task import CORRECTED, EXPIRY, LAST_SEEN
 from pipelines.operators.keys import joined, number_at
 from pipelines.plan.flow import SESSION, SHOWN, STREAM_STREAM, Flow, Group, Join
@@ -23,7 +23,6 @@ from statestore.layouts import timestamped
 from statestore.layouts.named import prefix_end, store_prefix
 
 _SERIAL_BYTES = 8
-GROUPS = "groups"
 
 
 class FlowState:
@@ -125,8 +124,7 @@ def _write(node: Group, store: str, pairs: list[Pair], serial: int, context: Att
         # Later rows must be numbered after those that the corrected sessions hold.
         context.notes[SERIAL_NOTE] = max(serial, context.notes.get(SERIAL_NOTE, 0))
     elif store == GROUPS and node.window is not None:
-        context.notes[_LAST_START] = int(_starts(new).max(initial=_Windows(context).last_start))
-        index.add(_starts(new) + node.window.size_ms + node.window.grace_ms - 1, new)
+        note_windows(context, node.window, new)
 
 
 def _content(stored: bytes | None) -> bytes | None:

@@ -23,6 +23,7 @@ from pipelines.operators.aggregate.update import Updater
 from pipelines.operators.base import TaskContext
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.columns import ERROR, KEY, OFFSET, ROW, SOURCE_PARTITION, TIME
+from pipelines.operators.expiry import ExpiryIndex
 from pipelines.operators.flow.rows import (
     META,
     ORIGIN,
@@ -35,19 +36,20 @@ from pipelines.operators.flow.rows import (
     tombstones,
     with_meta,
 )
-from pipelines.operators.flow.task import NOW, due_keys, idle_keys, with_primary
+from pipelines.operators.flow.task import EXPIRY, NOW, due_keys, idle_keys, with_primary
 from pipelines.operators.headers import headers_of
 from pipelines.operators.keys import joined, number_at
 from pipelines.operators.overlay import Overlay
 from pipelines.operators.stores import RawState
 from pipelines.operators.windows import SUFFIX_BYTES, window_ends
-from pipelines.plan import ON_COMMIT, GroupKey, Output, Query
+from pipelines.plan import ON_COMMIT, GroupKey, Output, Query, Window
 from pipelines.plan.flow import Group, Moves
 from pipelines.plan.names import ROWTIME, WINDOW_BOUNDS
 from statestore.layouts.named import store_prefix
 from statestore.windows import MAX_TIME_MS
 
 START, END = WINDOW_BOUNDS
+GROUPS = "groups"
 # The note of the latest start of any window that the task has stored.
 _LAST_START = "groups.last-start"
 
@@ -104,7 +106,7 @@ class _Windows(_Named):
     """
 
     def __init__(self, context: TaskContext) -> None:
-        super().__init__("groups", context.primary)
+        super().__init__(GROUPS, context.primary)
         self._notes = context.notes
         # A task may have stored windows without the note. Its expiry index has listed them.
         self.last_start = self._notes.get(_LAST_START, MAX_TIME_MS if "expiry.serial" in self._notes else -1)
@@ -153,7 +155,7 @@ class GroupStep:
 
     def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
         (rows,), node, before = sides, self._node, context.stream_time_ms
-        groups = _Named("groups", context.primary) if node.window is None else _Windows(context)
+        groups = _Named(GROUPS, context.primary) if node.window is None else _Windows(context)
         inputs = [(0, self._records(rows))] if len(rows) else []
         computed = self._operator.compute(inputs, with_primary(context, groups))
         if self._follows:
@@ -186,13 +188,23 @@ class GroupStep:
         window, writes = self._node.window, state.seal()
         assert window is not None
         touched = writes["key"]
-        deadlines = _starts(touched) + window.size_ms + window.grace_ms - 1
+        deadlines = _deadlines(touched, window)
         is_new = flags(groups.get(touched).is_null())
         stays = ~is_new | (deadlines >= context.stream_time_ms)
         deadlines, closed = due_keys(context, deadlines[is_new], touched.filter(is_new))
         starts = _starts(closed)
-        if self._node.final and len(closed):
-            times, states = self._aggregation.decode(state.get(closed))
+        values = state.get(closed) if self._node.final else None
+        if values is not None and values.null_count:
+            # The index still lists a window that a backfill has removed.
+            exists = flags(values.is_valid())
+            deadlines, closed, starts, values = (
+                deadlines[exists],
+                closed.filter(exists),
+                starts[exists],
+                values.drop_null(),
+            )
+        if values is not None and len(closed):
+            times, states = self._aggregation.decode(values)
             columns = {ROWTIME: times, START: pa.array(starts), END: window_ends(starts, window.size_ms)}
             yield self._rows(closed, columns | self._aggregation.results(states) | no_origin(len(closed), deadlines))
         staged = Overlay(groups)
@@ -207,6 +219,16 @@ class GroupStep:
             keys = pc.binary_slice(stored, 0, -SUFFIX_BYTES)
             identity = joined(keys, encode_keys([columns[START]], len(keys)))
         return assembled(self.schema, columns | key_columns(keys, key_schema(self._node)) | {ROW: identity}, len(keys))
+
+
+def note_windows(context: TaskContext, window: Window, keys: pa.BinaryArray) -> None:
+    """Register windows that were put into the store from outside a batch's rows, so that they are found and close."""
+    context.notes[_LAST_START] = int(_starts(keys).max(initial=_Windows(context).last_start))
+    ExpiryIndex(context, EXPIRY).add(_deadlines(keys, window), keys)
+
+
+def _deadlines(stored: pa.BinaryArray, window: Window) -> Ints:
+    return _starts(stored) + window.size_ms + window.grace_ms - 1
 
 
 def _starts(stored: pa.BinaryArray) -> Ints:

@@ -33,7 +33,8 @@ from pipelines.plan import EVERY_RECORD, Query
 from pipelines.plan.flow import Group
 from pipelines.plan.names import ROWTIME
 
-_SERIAL = "sessions.serial"
+# The note of the number that the task gives its next row.
+SERIAL_NOTE = "sessions.serial"
 # A session of a batch: its key's code, its start and its end.
 Name = tuple[int, int, int]
 
@@ -146,8 +147,8 @@ class _Batch:
         elif len(rows):
             self._now = np.maximum(self._now, np.maximum.accumulate(self._times))
             context.stream_time_ms = int(self._now[-1])
-        self._serial = context.notes.get(_SERIAL, 0)
-        context.notes[_SERIAL] = self._serial + len(rows)
+        self._serial = context.notes.get(SERIAL_NOTE, 0)
+        context.notes[SERIAL_NOTE] = self._serial + len(rows)
         self.values: dict[Name, bytes] = {}
         if len(rows):
             found = context.store("groups").scan_prefixes(self._prefixes)
