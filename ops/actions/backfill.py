@@ -14,12 +14,11 @@ from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.recomputes import DONE, FAILED, RecomputeRow, Recomputes
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from pipelines.plan import Query
-from pipelines.plan.backfills import BackfillOptions, BackfillPlan, backfill_plans, chosen_backfills, sql_backfill_plan
-from pipelines.plan.periods import DAY_MS
-from pipelines.plan.sql_plan import SqlPlan
+from pipelines.plan.backfills import BackfillOptions, BackfillPlan, as_backfill_plan, backfill_plans, chosen_backfills
 from statestore.errors import InvalidInput, Unavailable
 
 _POLL_S = 0.2
+SHOWN_COUNTS = ("keys", "equal", "changed", "added", "removed", "expired", "state", "records", "slices")
 
 
 class PipelineStopped(Unavailable):
@@ -30,7 +29,8 @@ class PipelineStopped(Unavailable):
 class BackfillResult:
     """The result of one query's backfill. `batch` is its last slice's batch, or None for a dry run.
 
-    `counts` has the fields of `ComparisonCounts`: how many keys were equal, changed, added or removed.
+    `counts` has the fields of `ComparisonCounts`: how many keys, or rows of a sink, were equal, changed, added or removed.
+    A general backfill adds `state`, the corrected entries of state that is still open.
     """
 
     query: str
@@ -50,6 +50,11 @@ class BackfillResult:
         """The number of keys that the backfill changed, added or removed."""
         return sum(self.counts.get(name, 0) for name in ("changed", "added", "removed"))
 
+    @property
+    def shown_counts(self) -> dict[str, int]:
+        """The counts that the command's table and a Dagster run's log show, in their order."""
+        return {name: self.counts.get(name, 0) for name in SHOWN_COUNTS}
+
     def to_json(self) -> dict[str, Any]:
         plain = asdict(self)
         return {**plain, **plain.pop("counts"), "corrected": self.corrected}
@@ -67,22 +72,17 @@ def periods_of(
     return chosen_backfills(plans_of(registry.pipeline(pipeline)), () if query is None else (query.lower(),), options)
 
 
-def _plan_of(query: BackfillPlan | Query) -> BackfillPlan:
-    return query if isinstance(query, BackfillPlan) else sql_backfill_plan(SqlPlan(query))
-
-
 def require_aligned(
     query: BackfillPlan | Query, from_ms: int, to_ms: int, options: BackfillOptions | None = None
 ) -> None:
     """Raise `InvalidInput` unless the query can be backfilled with these options, and the range is whole hours or days."""
-    _plan_of(query).require(options or BackfillOptions())
-    step_ms = _plan_of(query).unit_ms
+    as_backfill_plan(query).require(options or BackfillOptions())
+    plan = as_backfill_plan(query)
     if from_ms >= to_ms:
         hint = "--to is exclusive and must be later than --from"
         raise InvalidInput("time range is empty", start=utc_text(from_ms), end=utc_text(to_ms), hint=hint)
-    if from_ms % step_ms or to_ms % step_ms:
-        unit = "days" if step_ms == DAY_MS else "hours"
-        message = f"time range must consist of whole {unit} in UTC"
+    if from_ms % plan.unit_ms or to_ms % plan.unit_ms:
+        message = f"time range must consist of whole {plan.unit}s in UTC"
         raise InvalidInput(message, query=query.name, start=utc_text(from_ms), end=utc_text(to_ms))
 
 

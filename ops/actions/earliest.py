@@ -1,46 +1,60 @@
-"""Finds the earliest time in a pipeline's data, from samples of its source topics and its stores.
+"""Finds the earliest time in a pipeline's data, from samples of its source topics and its result topics.
 
-The source shows history that no store has yet, such as records before a `reset`. The stores show times that come from
-a column, which Kafka's timestamps say nothing about.
+The source shows history that no result has yet, such as records before a `reset`. The keys of a SQL table show times
+that the query computes. All of it is read from Kafka or the archive, so this runs on any machine.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from contextlib import closing
-from itertools import islice
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 
 import structlog
 
 from pipelines.config.settings import Settings
+from pipelines.formats.records import Records
+from pipelines.formats.registry import result_key_codec
 from pipelines.metastore.data_starts import record_start
-from pipelines.metastore.deploy import DeployedQuery, sql_queries
+from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.plan.periods import DAY_MS, require_time_group, time_group
+from pipelines.plan import Source
+from pipelines.plan.backfills import backfill_plans
+from pipelines.plan.editions import read_by
+from pipelines.plan.flow_periods import flow_time
+from pipelines.plan.periods import DAY_MS, time_group
+from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
+from pipelines.sources.column_timestamps import ColumnTimes
+from pipelines.sources.topic import SourceTopic
 from statestore.errors import RollforwardError
-from statestore.kafka.admin import Admin, Topic
-from statestore.kafka.reader import Reader
-from statestore.store import Isolation
 
 log = structlog.get_logger()
 RECORDS_SAMPLED = 1_000
 KEYS_SAMPLED = 20_000
+# A windowed key ends with the window's start.
+_START_BYTES = 8
 
 
 def check_start(row: PipelineDefinition, settings: Settings, registry: Registry) -> None:
-    """Sample a pipeline's source topics and stores, and save the earliest record time in the metastore.
+    """Sample a pipeline's source and result topics, and save the earliest record time in the metastore.
 
     A sample that cannot be read is logged and left out.
     """
     now, settings = time.time(), with_short_timeout(settings)
-    queries = [deployed for deployed in sql_queries(row) if time_group(deployed.query) is not None]
-    if not queries:
+    stages = [each.stage for each in deployed_queries(row) if not each.stage.output.internal]
+    plans = {name: plan for name, plan in backfill_plans(stages, row.script).items() if plan.is_in_place}
+    if not plans:
         return
-    samples = [_source_times(topic, settings) for topic in {deployed.query.source.topic for deployed in queries}]
+    tables = [plan for stage in stages if stage.query in plans and (plan := sql_plan_of(stage))]
+    # By topic, how to decode a stream whose event time is a column.
+    streams: dict[str, Source | None] = {topic: None for plan in plans.values() for topic in plan.reads.streams}
+    for table in tables:
+        timed = (source for source in table.sources if source.timestamp and source.topic in table.streams)
+        streams |= {source.topic: read_by(table.query, source) for source in timed}
+    samples = [_source_times(topic, source, settings) for topic, source in streams.items()]
     if registry.newest_batches(row.name):
-        samples += [_key_times(deployed, settings, registry) for deployed in queries]
+        samples += [_key_times(table, settings) for table in tables]
     times: list[int] = []
     for sample in samples:
         try:
@@ -51,44 +65,54 @@ def check_start(row: PipelineDefinition, settings: Settings, registry: Registry)
     record_start(registry.engine, row.name, deployed_at=row.deployed_at, first_ms=min(times, default=None), now=now)
 
 
-def _source_times(name: str, settings: Settings) -> Iterator[int]:
-    """Timestamps of the first records of each partition, in Kafka and in the archive."""
-    admin, reader = Admin(settings.kafka_config()), Reader(settings.kafka_config())
-    topic = admin.describe([name]).get(name)
-    if topic is None:
-        return
-    begins, ends = admin.begins(name, partitions=topic.partitions), admin.stable_ends(name, partitions=topic.partitions)
-    with reader.reusing_consumers():
-        for partition, begin in begins.items():
-            end = min(ends[partition], begin + RECORDS_SAMPLED)
-            for chunk in reader.read(name, partition, start=begin, end=end) if begin < end else ():
-                yield from (record.timestamp_ms for record in chunk)
-    yield from _archived_times(topic, [partition for partition, begin in begins.items() if begin > 0], settings)
+def _source_times(name: str, source: Source | None, settings: Settings) -> Iterator[int]:
+    """The event times of the first records of each partition, in Kafka and in the archive."""
+    topic = SourceTopic(name, settings.kafka_config(), accept_loss=False, archive=settings.archive_config())
+    topic.refresh_metadata()
+    begins, ends = topic.begins(), topic.stable_ends()
+    column = None if source is None else ColumnTimes(source, topic)
+
+    def times(spans: Mapping[int, tuple[int, int]]) -> Iterator[int]:
+        for block in _blocks(topic, spans, RECORDS_SAMPLED):
+            yield from block.times.to_pylist() if column is None else column.timed(block)[1].tolist()
+
+    yield from times({partition: (begin, ends[partition]) for partition, begin in begins.items()})
+    if any(begins.values()):
+        # An archive file is large, and the partitions of a topic begin at about the same time.
+        older = [(at, span) for at, span in topic.archived().items() if span[0] < begins.get(at, 0)]
+        yield from times(dict(older[:1]))
 
 
-def _archived_times(topic: Topic, partitions: list[int], settings: Settings) -> Iterator[int]:
-    config = settings.archive_config()
-    if config is None or not partitions:
-        return
-    from pipelines.sources.archive import open_archive, read_piece
-    from statestore.objects.open import open_objects
+def _key_times(table: SqlPlan, settings: Settings) -> Iterator[int]:
+    """The times of a table's first keys, and of its last ones, among which are those that a backfill has just added."""
+    topic = SourceTopic(table.query.output_topic, settings.kafka_config(), accept_loss=False)
+    topic.refresh_metadata()
+    begins, ends, time_of = topic.begins(), topic.stable_ends(), _key_time(table)
+    count = KEYS_SAMPLED // (2 * len(begins)) + 1
+    heads = {partition: (begin, ends[partition]) for partition, begin in begins.items()}
+    tails = {partition: (max(begin + count, end - count), end) for partition, (begin, end) in heads.items()}
+    for spans in (heads, tails):
+        for block in _blocks(topic, spans, count):
+            for key in filter(None, block.keys.unique().to_pylist()):
+                # Another producer may have written the record.
+                with suppress(ValueError, ArithmeticError):
+                    if (time_ms := time_of(key)) is not None:
+                        yield time_ms
 
-    # An archive file is large, and the partitions of a topic begin at about the same time.
-    for piece in open_archive(config, topic).pieces(partitions[0])[:1]:
-        with closing(open_objects(config)) as objects:
-            yield from filter(None, read_piece(objects, piece).column("timestamp_ms")[:RECORDS_SAMPLED].to_pylist())
+
+def _key_time(table: SqlPlan) -> Callable[[bytes], int | None]:
+    """A function that gives the time of a key of the table's result topic."""
+    query, flow = table.query, None if table.flow is None else flow_time(table.flow)
+    if (query.window if flow is None else flow.node.window) is not None:
+        return lambda key: int.from_bytes(key[-_START_BYTES:], "big", signed=True)
+    group = time_group(query) if flow is None else flow.group
+    assert group is not None
+    codec, names = result_key_codec(query), [key.name for key in query.group_by]
+    return lambda key: group.of_key(dict(zip(names, codec.read(key), strict=True)))
 
 
-def _key_times(deployed: DeployedQuery, settings: Settings, registry: Registry) -> Iterator[int]:
-    """Yield the window or time-bucket timestamps of the first keys in each task's store.
-
-    Keys sort by time, or by group and then time, so these include early times.
-    """
-    # Imports RocksDB and Spark, which a deploy does not need.
-    from pipelines.reads.store_reader import StoreReader
-
-    group, store = require_time_group(deployed.query), StoreReader(deployed, settings, registry)
-    for task in range(deployed.query.tasks):
-        for row in islice(store.scan_task(task, Isolation.READ_COMMITTED), KEYS_SAMPLED // deployed.query.tasks + 1):
-            if (time_ms := group.of_key(row.key)) is not None:
-                yield time_ms
+def _blocks(topic: SourceTopic, spans: Mapping[int, tuple[int, int]], count: int) -> Iterator[Records]:
+    """The records at the first `count` offsets of each partition's span."""
+    for partition, (start, end) in spans.items():
+        if start < end:
+            yield from topic.blocks(partition, start, min(end, start + count))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -10,7 +11,8 @@ from ops.cli.context import settings_of_here
 from ops.cli.options import Json, PipelineName
 from ops.cli.past import time_ms
 from ops.machine.registry import registry_of
-from ops.terminal.output import answer, progress, say, table
+from ops.terminal.output import answer, note, progress, say, table
+from statestore.errors import InvalidInput
 
 
 def register(app: typer.Typer) -> None:
@@ -30,7 +32,7 @@ def backfill(
     ],
     until: Annotated[str, typer.Option("--to", metavar="TIME", help="End, exclusive.")],
     query: Annotated[
-        str | None, typer.Option("--query", help="Backfill only this table. Default: all that are grouped by time.")
+        str | None, typer.Option("--query", help="Backfill only this query. Default: all that can be.")
     ] = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only compare with the stream's result; change nothing.")
@@ -38,6 +40,12 @@ def backfill(
     into: Annotated[
         str,
         typer.Option("--into", metavar="DESTINATION", help="Write the range's rows here, not to the query's own sink."),
+    ] = "",
+    time_column: Annotated[
+        str,
+        typer.Option(
+            "--time-column", metavar="COLUMN", help="The column of a script's result that the range applies to."
+        ),
     ] = "",
     current_tables: Annotated[
         bool, typer.Option("--current-tables", help="Join with today's rows of a table whose history is gone.")
@@ -47,36 +55,39 @@ def backfill(
 ) -> None:
     """Recompute a time range from the source topic, late records included, while the pipeline runs.
 
-    Keys that differ from the stream's result are corrected in the store and the result topic, so repeating a backfill
-    changes nothing. A long backfill runs in slices with live batches between them.
+    The keys of a table that differ are corrected, and the range's rows in a script's sink are replaced. So repeating a
+    backfill changes nothing. If one query's backfill is rejected, the others still run and the command then fails.
     """
+    from ops.actions.backfill import SHOWN_COUNTS, periods_of, plans_of
     from ops.actions.backfill import backfill as run
-    from ops.actions.backfill import periods_of
     from pipelines.plan.backfills import BackfillOptions
 
-    options = BackfillOptions(destination=into, current_tables=current_tables)
-    bounds = time_ms(since), time_ms(until)
-    assert bounds[0] is not None
-    assert bounds[1] is not None
+    options = BackfillOptions(into, time_column, current_tables)
+    from_ms, to_ms = time_ms(since), time_ms(until)
+    assert from_ms is not None
+    assert to_ms is not None
+    done, failures = [], []
     with registry_of(settings_of_here()) as registry, progress(f"Backfill of {pipeline}") as tell:
-        done = [
-            run(
-                registry,
-                pipeline,
-                one,
-                from_ms=bounds[0],
-                to_ms=bounds[1],
-                dry_run=dry_run,
-                timeout_s=timeout_s,
-                tell=tell,
-                options=options,
-            )
-            for one in periods_of(registry, pipeline, query, options)
-        ]
+        chosen = {plan.name: plan for plan in periods_of(registry, pipeline, query, options)}
+        others = () if query or into else plans_of(registry.pipeline(pipeline)).values()
+        skipped = {plan.name: plan.reason for plan in others if plan.name not in chosen}
+        ask = partial(run, registry, pipeline, from_ms=from_ms, to_ms=to_ms, dry_run=dry_run, timeout_s=timeout_s)
+        for plan in chosen.values():
+            try:
+                done.append(ask(plan, tell=tell, options=options))
+            except InvalidInput as error:
+                failures.append(error)
+    if done and not json:
+        table(("query", "batch", *SHOWN_COUNTS), [(one.query, one.batch, *one.shown_counts.values()) for one in done])
+        for name, reason in skipped.items():
+            say(f"Skipped {name}: {reason}.")
+        if dry_run:
+            say("Nothing was changed. Run without --dry-run to apply the corrections.")
+    for other in failures[1:]:
+        note(str(other))
+    if failures:
+        raise failures[0]
     if json:
-        answer({"pipeline": pipeline, "dry_run": dry_run, "queries": [one.to_json() for one in done]})
-        return
-    names = ("keys", "equal", "changed", "added", "removed", "expired", "records", "slices")
-    table(("query", "batch", *names), [(o.query, o.batch, *(o.counts.get(n, 0) for n in names)) for o in done])
-    if dry_run:
-        say("Nothing was changed. Run without --dry-run to apply the corrections.")
+        answer(
+            {"pipeline": pipeline, "dry_run": dry_run, "queries": [one.to_json() for one in done], "skipped": skipped}
+        )

@@ -52,6 +52,9 @@ def deploy(
     tables: Annotated[
         list[str] | None, typer.Option("--backfill-query", metavar="TABLE", help=schedule.QUERY_HELP)
     ] = None,
+    current_tables: Annotated[
+        bool, typer.Option("--backfill-current-tables", help=schedule.CURRENT_TABLES_HELP)
+    ] = False,
     arguments: deploy_script.Arguments = None,
     py_files: deploy_script.PyFiles = None,
     files: deploy_script.Files = None,
@@ -63,6 +66,7 @@ def deploy(
     dry_run: deploy_changes.DryRun = False,
 ) -> None:
     """Check a PySpark script or a SQL file, create its topics, and register it as a pipeline."""
+    from ops.actions.backfill import plans_of
     from ops.actions.earliest import check_start
     from ops.actions.replace import sql_file_changes
     from pipelines.config.textfiles import read_text
@@ -75,13 +79,13 @@ def deploy(
     from pipelines.plan.sql_plan import result_query, sql_plan_of
     from pipelines.sql.planner.pipeline import notices_of
 
-    backfill = schedule.from_options(cron, lookback, timezone, tables, prefix="--backfill-")
+    backfill = schedule.from_options(
+        cron, lookback, timezone, tables, prefix="--backfill-", current_tables=current_tables
+    )
     for_script = (arguments, py_files, files, env, require, start_from, deterministic)
     if file.suffix.lower() == ".py":
-        if backfill is not None:
-            raise typer.BadParameter("backfill schedules are for SQL pipelines")
         request = dataclasses.replace(deploy_script.request_of(pipeline, file, *for_script), replaces=replace)
-        deploy_script.deploy(request, json=json, dry_run=dry_run)
+        deploy_script.deploy(request, json=json, dry_run=dry_run, backfill=backfill)
         return
     # `--require` is allowed, because every SQL pipeline is exactly-once.
     if any((arguments, py_files, files, env, start_from, deterministic)):
@@ -106,6 +110,7 @@ def deploy(
         scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
         warnings = [*deploy_warnings(row, registry), *warnings]
     warnings = [*notices_of(sql), *pipeline_warnings(sql, row.sql, settings), *warnings]
+    backfills = plans_of(row)
     queries = [
         {
             "query": query.name,
@@ -113,6 +118,7 @@ def deploy(
             "output_topic": query.output_topic,
             "store": query.store,
             "tasks": query.tasks,
+            "backfill": backfills[query.name].to_json(),
         }
         for deployed in deployed_queries(row)
         if (query := result_query(deployed.stage)) and (sql_plan := sql_plan_of(deployed.stage))
@@ -145,6 +151,8 @@ def deploy(
         _show(pipeline, queries, changed=changed, new=before is None)
         if sinks:
             table(("query", "reads topic", "writes to sink", "table"), [tuple(each.values()) for each in sinks])
+    for each in backfills.values():
+        say(f"Backfill of {each.name}: {each.describe()}.")
     schedule.show_schedule(scheduled, warnings)
     if dagster:
         say(f"Dagster {dagster}")

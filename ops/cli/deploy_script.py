@@ -15,6 +15,7 @@ from ops.machine.registry import registry_of
 from ops.terminal.output import answer, say
 
 if TYPE_CHECKING:
+    from pipelines.metastore.schedules import BackfillSchedule
     from pipelines.scripts.definition import QueryRecord, Request
 
 
@@ -104,8 +105,9 @@ def _paths(lists: list[str] | None, option: str) -> tuple[Path, ...]:
     return paths
 
 
-def deploy(request: Request, *, json: bool, dry_run: bool = False) -> None:
+def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: BackfillSchedule | None = None) -> None:
     """Deploy the script and report how each of its queries will run."""
+    from ops.actions.earliest import check_start
     from ops.scripts.deploy import deploy_script, script_changes
     from pipelines.scripts import shared_variables
 
@@ -115,15 +117,24 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False) -> None:
             deploy_changes.show_dry_run(pipeline, script_changes(request, settings, registry), json=json)
             return
         before = registry.find(pipeline)
-        done = deploy_script(request, settings, registry)
-        if before is not None and request.replaces:
+        done = deploy_script(request, settings, registry, backfill=backfill)
+        if before is None:
+            check_start(done.row, settings, registry)
+        elif request.replaces:
             deploy_changes.switch(settings, registry, before)
+        scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
     script, dagster = done.script, schedule.reload_dagster(settings) if done.changed else ""
     if json:
         shown = script.to_json()
         queries = [{"query": query.pop("name"), **query} for query in shown.pop("queries")]
         queries = [{**query, "steps": done.evaluation.get(query["query"])} for query in queries]
-        about = {"queries": queries, "script": shown, "warnings": list(done.notices), "dagster": dagster or None}
+        about: dict[str, object] = {
+            "queries": queries,
+            "script": shown,
+            "warnings": [*done.notices, *warnings],
+            "dagster": dagster or None,
+        }
+        about["backfill_schedule"] = None if scheduled is None else scheduled.to_json()
         version = {"revision": done.row.revision, "changes": [each.to_json() for each in done.changes]}
         answer({"pipeline": pipeline, "changed": done.changed, **about, **version})
         return
@@ -141,6 +152,7 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False) -> None:
     say()
     for notice in done.notices:
         say(f"Notice: {notice}.")
+    schedule.show_schedule(scheduled, warnings)
     if dagster:
         say(f"Dagster {dagster}")
     if done.row.desired != "running":

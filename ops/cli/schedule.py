@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 CRON_HELP = "When to backfill, as a cron expression: '0 2 * * *' is 02:00 every day."
 LOOKBACK_HELP = "How far back each backfill recomputes: 6h, 3d or 2w."
 TIMEZONE_HELP = "IANA time zone of the cron expression. Default: UTC."
-QUERY_HELP = "Backfill only this table; repeat for several. Default: every table that is grouped by time."
+QUERY_HELP = "Backfill only this query; repeat for several. Default: all that can be backfilled in place."
+CURRENT_TABLES_HELP = "Let backfills join with today's rows of a table whose history is gone."
 
 
 def register(app: typer.Typer) -> None:
@@ -39,6 +40,7 @@ def schedule(
     queries: Annotated[list[str] | None, typer.Option("--query", metavar="TABLE", help=QUERY_HELP)] = None,
     remove: Annotated[bool, typer.Option("--remove", help="Remove the schedule.")] = False,
     json: Json = False,
+    current_tables: Annotated[bool, typer.Option("--current-tables", help=CURRENT_TABLES_HELP)] = False,
 ) -> None:
     """Show, set or remove a pipeline's backfill schedule. Dagster runs it.
 
@@ -47,7 +49,7 @@ def schedule(
     from pipelines.metastore.embedded import execute
     from pipelines.metastore.statement import schedule_backfill
 
-    wanted = from_options(cron, lookback, timezone, queries, prefix="--")
+    wanted = from_options(cron, lookback, timezone, queries, prefix="--", current_tables=current_tables)
     if remove and wanted is not None:
         raise typer.BadParameter("--remove cannot be combined with a new schedule")
     settings = settings_of_here()
@@ -67,27 +69,34 @@ def schedule(
 
 
 def from_options(
-    cron: str | None, lookback: str | None, timezone: str | None, queries: list[str] | None, *, prefix: str
+    cron: str | None,
+    lookback: str | None,
+    timezone: str | None,
+    queries: list[str] | None,
+    *,
+    prefix: str,
+    current_tables: bool = False,
 ) -> BackfillSchedule | None:
     """The schedule that the options describe; None if none is given. Raises `InvalidInput`, `typer.BadParameter`."""
     from pipelines.metastore.schedules import parse_schedule
 
-    if cron is None and lookback is None and timezone is None and not queries:
+    if cron is None and lookback is None and timezone is None and not queries and not current_tables:
         return None
     if cron is None or lookback is None:
         raise typer.BadParameter(f"a backfill schedule needs both {prefix}cron and {prefix}lookback")
-    return parse_schedule(cron, lookback, "UTC" if timezone is None else timezone, queries or ())
+    zone = "UTC" if timezone is None else timezone
+    return parse_schedule(cron, lookback, zone, queries or (), current_tables=current_tables)
 
 
 def current_schedule(
     settings: Settings, registry: Registry, pipeline: str
 ) -> tuple[BackfillSchedule | None, list[str]]:
     """The pipeline's schedule and the warnings about it. Raises `InvalidInput` for an unknown pipeline."""
+    from ops.actions.backfill import plans_of
     from ops.actions.schedule_warnings import schedule_warnings
-    from pipelines.metastore.deploy import sql_queries
     from pipelines.metastore.embedded import stored_schedule
 
-    queries = [deployed.query for deployed in sql_queries(registry.pipeline(pipeline))]
+    queries = list(plans_of(registry.pipeline(pipeline)).values())
     found = stored_schedule(registry, pipeline)
     return found, [] if found is None else schedule_warnings(found, queries, settings)
 

@@ -1,4 +1,4 @@
-"""Tables that are grouped by time as partitioned assets: materializing partitions backfills them.
+"""Results that can be backfilled in place, as partitioned assets: materializing partitions backfills them.
 
 A run takes a whole range of partitions and sends one request to the pipeline's driver. If the run is killed, the driver
 still finishes the request. The check `equals_stream` warns if the stream's result had to be corrected.
@@ -14,11 +14,13 @@ from pydantic import Field
 from ops.dagster import markdown
 from ops.dagster.deployed import Deployed, current
 from ops.dagster.failure import as_dagster_failure
+from ops.dagster.outline import Result as Outlined
 from ops.dagster.partitions import BY_DAY, BY_HOUR, Result, results_of
 from ops.machine.environment import settings_now
 from pipelines.metastore.data_starts import DataStarts
 from pipelines.metastore.registry import Registry
 from pipelines.plan import Query
+from pipelines.plan.backfills import KEYS, BackfillOptions, BackfillPlan
 
 if TYPE_CHECKING:
     from ops.actions.backfill import BackfillResult
@@ -31,24 +33,28 @@ class BackfillConfig(dg.Config):
 
     dry_run: bool = Field(default=False, description="Only compare with the stream's result; change nothing.")
     timeout_s: float = Field(default=3600.0, description="Seconds to wait for the driver to finish each table.")
+    current_tables: bool = Field(default=False, description="Join with today's rows of a table whose history is gone.")
 
 
 def backfill_assets(pipelines: Sequence[Deployed], starts: DataStarts | None = None) -> list[dg.AssetsDefinition]:
-    """The assets of all tables grouped by time.
+    """The assets of all results that can be backfilled in place.
 
     Those with the same partition size share a multi-asset, which loads much faster.
     """
     results = [result for pipeline in pipelines for result in results_of(pipeline, starts)]
     by_size = {size: {result.key: result for result in results if result.size == size} for size in (BY_DAY, BY_HOUR)}
-    return [_assets(size, found) for size, found in by_size.items() if found]
+    outlined = {each.outline.keys.tables[one.name]: one for each in pipelines for one in each.outline.results}
+    return [_assets(size, found, outlined) for size, found in by_size.items() if found]
 
 
-def _assets(size: str, results: Mapping[dg.AssetKey, Result]) -> dg.AssetsDefinition:
+def _assets(
+    size: str, results: Mapping[dg.AssetKey, Result], outlined: Mapping[dg.AssetKey, Outlined]
+) -> dg.AssetsDefinition:
     description = "Passes if the backfill found nothing to correct."
 
     @dg.multi_asset(
         name=f"compute_{size}",
-        specs=[_spec(result) for result in results.values()],
+        specs=[_spec(result, outlined[result.table]) for result in results.values()],
         check_specs=[dg.AssetCheckSpec(CHECK, asset=key, description=description) for key in results],
         backfill_policy=dg.BackfillPolicy.single_run(),
         can_subset=True,
@@ -66,9 +72,18 @@ def _assets(size: str, results: Mapping[dg.AssetKey, Result]) -> dg.AssetsDefini
     return computed
 
 
-def _spec(result: Result) -> dg.AssetSpec:
-    query = result.query
-    command = f"rollforward backfill {result.pipeline} --query {query.name} --from … --to … --dry-run"
+def _spec(result: Result, live: Outlined) -> dg.AssetSpec:
+    plan, topics = result.query, [source.topic for source in live.sources]
+    command = f"rollforward backfill {result.pipeline} --query {plan.name} --from … --to … --dry-run"
+    effect = "corrects the keys that differ" if plan.method == KEYS else "replaces their rows in the sink"
+    details = {
+        "table": plan.name,
+        "source topic": ", ".join(topics),
+        "result topic": live.topic,
+        "sink": live.sink,
+        "grouped by": ", ".join(column.name for column in live.columns if column.note == "key"),
+        "time column": plan.time_column,
+    }
     return dg.AssetSpec(
         result.key,
         deps=[result.table],
@@ -76,18 +91,14 @@ def _spec(result: Result) -> dg.AssetSpec:
         group_name=f"{result.pipeline}_backfills",
         kinds={"spark", "kafka"},
         description=(
-            f"Backfills of table {markdown.code(query.name)}. Materializing partitions recomputes them from topic "
-            f"{markdown.code(query.source.topic)} while the pipeline runs, and corrects the keys that differ. "
-            "A filled partition has been backfilled; the live table does not depend on that.\n\n"
+            f"Backfills of {markdown.code(plan.name)}. Materializing partitions recomputes them from "
+            f"{', '.join(map(markdown.code, topics))} while the pipeline runs, and {effect}. "
+            "A filled partition has been backfilled; the live result does not depend on that.\n\n"
             "Write a range as `[2026-03-01...2026-03-07]`. Set `dry_run` under *Config* to compare only."
+            + (" Set `current_tables` if the history of a joined table is gone." if plan.reads.tables else "")
         ),
         metadata={
-            "table": query.name,
-            "source topic": query.source.topic,
-            "result topic": query.output_topic,
-            "grouped by": ", ".join(
-                [*(key.name for key in query.group_by), *(["WINDOWSTART"] if query.window else [])]
-            ),
+            **{name: text for name, text in details.items() if text},
             "from the command line": dg.MetadataValue.md(markdown.code(command)),
         },
     )
@@ -97,13 +108,13 @@ def run_backfill(
     log: dg.DagsterLogManager,
     registry: Registry,
     pipeline: str,
-    query: Query,
+    query: BackfillPlan | Query,
     period: tuple[int, int],
     config: BackfillConfig,
     *,
     await_driver: bool = False,
 ) -> "BackfillResult":
-    """Backfill one table from within a Dagster run, logging its progress.
+    """Backfill one query from within a Dagster run, logging its progress.
 
     Raises `InvalidInput` if the range cannot be recomputed, and `Unavailable` if the driver is not running or does not
     answer.
@@ -131,9 +142,10 @@ def run_backfill(
         on_asked=lambda request: log.info(f"Sent request {request} to the driver of {pipeline}."),
         published=True,
         await_driver=await_driver,
+        options=BackfillOptions(current_tables=config.current_tables),
     )
-    keys = done.counts.get("keys", 0)
-    log.info(f"{query.name}, {done.period_from} to {done.period_to}: {done.corrected} of {keys} keys differed.")
+    counts = ", ".join(f"{name} {count}" for name, count in done.shown_counts.items())
+    log.info(f"{query.name}, {done.period_from} to {done.period_to}: {counts}.")
     return done
 
 
@@ -147,9 +159,10 @@ def metadata_of(done: "BackfillResult") -> dict[str, Any]:
 
 
 def check_fields(done: "BackfillResult") -> dict[str, Any]:
-    """The result fields of the asset check `equals_stream`, which passes if the backfill corrected no key.
+    """The result fields of the asset check `equals_stream`, which passes if the backfill corrected no result and no state.
 
     A correction is the purpose of a backfill, so it is only a warning.
     """
     counts = {**done.counts, "corrected": done.corrected}
-    return {"passed": done.corrected == 0, "severity": dg.AssetCheckSeverity.WARN, "metadata": counts}
+    passed = not (done.corrected or done.counts.get("state"))
+    return {"passed": passed, "severity": dg.AssetCheckSeverity.WARN, "metadata": counts}

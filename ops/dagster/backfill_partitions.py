@@ -19,7 +19,7 @@ import dagster as dg
 from infra.stack import Stack
 from ops.dagster.backfill import metadata_of
 from ops.dagster.backfill_schedules import declared_schedules
-from ops.dagster.deployed import Deployed, opened, read_deployed
+from ops.dagster.deployed import Deployed, opened, read_deployed, with_outlines
 from ops.dagster.partitions import first_day_ms, results_of
 from ops.dagster.reload import reload_definitions
 from ops.machine.environment import settings_now
@@ -27,7 +27,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.data_starts import DataStartRow, DataStarts
 from pipelines.metastore.recomputes import RecomputeRow, Recomputes
 from pipelines.metastore.registry import Registry
-from pipelines.plan.periods import DAY_MS, time_group
+from pipelines.plan.periods import DAY_MS
 
 RECHECK_MIN_S, RECHECK_MAX_S, RECHECK_EMPTY_S = 15.0, 6 * 3600.0, 3600.0
 # Dagster aborts a tick after 60 s. Steps 1 and 2 each stop after this long and continue at the next tick.
@@ -44,7 +44,8 @@ _RELOAD_S = 20.0
 def backfill_partitions(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     """One sensor tick: check where each pipeline's data begins, and report backfilled partitions to Dagster."""
     settings = settings_now()
-    pipelines = [p for p in read_deployed(settings)[0] if any(time_group(query) for query in p.queries)]
+    readable = with_outlines(read_deployed(settings)[0])[0]
+    pipelines = [p for p in readable if any(plan.is_in_place for plan in p.backfills.values())]
     with opened(settings) as registry:
         requests = Recomputes(registry.engine).unpublished()
         before = DataStarts(registry.engine)

@@ -26,7 +26,7 @@ from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.schedules import BackfillSchedule, schedule_of
 from pipelines.metastore.validate import DESIRED, RUNNING
-from pipelines.plan import Query
+from pipelines.plan.backfills import BackfillPlan
 from statestore.errors import InvalidInput, RollforwardError
 
 log = structlog.get_logger()
@@ -61,11 +61,12 @@ def backfill_lookback(context: dg.OpExecutionContext, config: LookbackConfig) ->
         if schedule is None:
             hint = f"set one with `rollforward schedule {pipeline.name} --cron ... --lookback ...`"
             raise InvalidInput("pipeline has no backfill schedule", pipeline=pipeline.name, hint=hint)
-        for warning in schedule.warnings(pipeline.queries):
+        for warning in schedule.warnings(pipeline.backfills.values()):
             context.log.warning(warning)
         at_ms = int((config.at or time.time()) * 1000)
+        config = config.model_copy(update={"current_tables": config.current_tables or schedule.current_tables})
         failures = []
-        for query in schedule.select(pipeline.queries):
+        for query in schedule.select(pipeline.backfills.values()):
             try:
                 _backfill(context, registry, pipeline, query, schedule.period(query, at_ms), config)
             except PipelineStopped as error:
@@ -82,7 +83,7 @@ def _backfill(
     context: dg.OpExecutionContext,
     registry: Registry,
     pipeline: Deployed,
-    query: Query,
+    query: BackfillPlan,
     period: tuple[int, int],
     config: LookbackConfig,
 ) -> None:

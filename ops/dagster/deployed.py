@@ -17,6 +17,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh
 from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
 from pipelines.plan import Query
+from pipelines.plan.backfills import BackfillPlan, backfill_plans
 from pipelines.plan.sql_plan import single_queries
 from pipelines.plan.stage import Stage, stage_from_json
 from pipelines.scripts.definition import Script
@@ -47,6 +48,11 @@ class Deployed:
         if self.script is not None:
             return script_outline(self.name, self.script, self.stages)
         return sql_outline(self.name, self.sql, self.queries, self.stages)
+
+    @cached_property
+    def backfills(self) -> dict[str, BackfillPlan]:
+        """How each of the pipeline's queries can be backfilled, by name."""
+        return backfill_plans(self.stages, None if self.script is None else self.script.to_json())
 
 
 @dataclass(frozen=True)

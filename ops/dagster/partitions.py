@@ -1,6 +1,6 @@
 """Keys and partitions of the backfill assets.
 
-    [<pipeline>, <table>_by_day]     daily partitions of a table that is grouped by time
+    [<pipeline>, <table>_by_day]     daily partitions of a result that a backfill corrects in place
     [<pipeline>, <table>_by_hour]    hourly ones, if its times are finer than a day
 
 Partitions are in UTC and begin on the day on which the pipeline's data begins.
@@ -17,10 +17,9 @@ from functools import cache
 import dagster as dg
 
 from ops.dagster.deployed import Deployed
-from ops.dagster.keys import pipeline_keys
 from pipelines.metastore.data_starts import DataStarts
-from pipelines.plan import Query
-from pipelines.plan.periods import DAY_MS, HOUR_MS, time_group
+from pipelines.plan.backfills import BackfillPlan
+from pipelines.plan.periods import DAY_MS, HOUR_MS
 
 BY_DAY, BY_HOUR = "by_day", "by_hour"
 _UNIT_MS = {BY_DAY: DAY_MS, BY_HOUR: HOUR_MS}
@@ -33,13 +32,13 @@ _FIRST_HOUR_MS = int(datetime(2025, 1, 1, tzinfo=UTC).timestamp()) * 1000
 
 @dataclass(frozen=True)
 class Result:
-    """A time-partitioned Dagster asset whose materialization recomputes (backfills) part of a query's result table.
+    """A time-partitioned Dagster asset whose materialization recomputes (backfills) part of a query's result.
 
     `table` is the key of the asset that the live query updates. `size` is the partition size, `BY_DAY` or `BY_HOUR`.
     """
 
     pipeline: str
-    query: Query
+    query: BackfillPlan
     table: dg.AssetKey
     key: dg.AssetKey
     size: str
@@ -60,11 +59,11 @@ class Result:
 
 def results_of(pipeline: Deployed, starts: DataStarts | None) -> list[Result]:
     """The pipeline's backfill assets."""
-    keys = pipeline_keys(pipeline.name, [query.name for query in pipeline.queries])
-    taken = {*keys.tables.values(), *keys.stores.values(), keys.dead_letters}
+    keys = pipeline.outline.keys
+    taken = set(keys.all())
     day_ms = first_day_ms(pipeline, starts)
     results = []
-    for query in pipeline.queries:
+    for query in pipeline.backfills.values():
         table = keys.tables[query.name]
         for size in _sizes(query):
             key = dg.AssetKey([*table.path[:-1], f"{table.path[-1]}_{size}"])
@@ -88,9 +87,8 @@ def first_day_ms(pipeline: Deployed, starts: DataStarts | None) -> int:
     return min(deployed_ms if row.first_ms is None else row.first_ms, int(row.checked_at * 1000)) // DAY_MS * DAY_MS
 
 
-def _sizes(query: Query) -> list[str]:
-    group = time_group(query)
-    return [] if group is None else [size for size, unit_ms in _UNIT_MS.items() if unit_ms >= group.unit_ms]
+def _sizes(query: BackfillPlan) -> list[str]:
+    return [size for size, unit_ms in _UNIT_MS.items() if query.is_in_place and unit_ms >= query.unit_ms]
 
 
 @cache

@@ -30,21 +30,21 @@ def apply_entry(
 
     Raises the errors of `rollforward deploy`.
     """
-    before = registry.find(name)
+    before, backfill = registry.find(name), entry.backfill_schedule()
     if entry.is_script:
-        done = deploy_script(_request(folder, name, entry, replace), settings, registry, tell)
+        done = deploy_script(_request(folder, name, entry, replace), settings, registry, tell, backfill=backfill)
         row, changed = done.row, done.changed
         for notice in done.notices:
             tell(name, notice)
     else:
-        sql, backfill = read_text(folder / entry.file), entry.backfill_schedule()
+        sql = read_text(folder / entry.file)
         row, changed = deploy(sql, name, settings, registry, backfill=backfill, replaces=replace)
         for warning in (*pipeline_warnings(sql, row.sql, settings), *deploy_warnings(row, registry)) if changed else ():
             tell(name, warning)
-        if before is None:
-            check_start(row, settings, registry)
-        if backfill is None:
-            changed |= execute(schedule_backfill(name, None), settings).changed
+    if before is None:
+        check_start(row, settings, registry)
+    if backfill is None:
+        changed |= execute(schedule_backfill(name, None), settings).changed
     if before is not None and replace and (row.revision != before.revision or is_switching(registry, row)):
         switch_driver(settings, registry, before, tell)
     # A script with a schedule first runs at its first tick.

@@ -34,6 +34,7 @@ class Backfill(Schedule):
 
     lookback: str
     queries: list[str] = []
+    current_tables: bool = False
 
 
 class Entry(_Table):
@@ -62,8 +63,10 @@ class Entry(_Table):
 
     def backfill_schedule(self) -> BackfillSchedule | None:
         """Parse this pipeline's backfill schedule; None if it has none. Raises `InvalidInput` for an invalid one."""
-        given = self.backfill
-        return None if given is None else parse_schedule(given.cron, given.lookback, given.timezone, given.queries)
+        if (given := self.backfill) is None:
+            return None
+        fields = given.cron, given.lookback, given.timezone, given.queries
+        return parse_schedule(*fields, current_tables=given.current_tables)
 
     def start_schedule(self) -> dict[str, str] | None:
         """The validated start schedule in the metastore's format, or None. Raises `InvalidInput`."""
@@ -102,9 +105,8 @@ def _entry(folder: Path, table: object) -> Entry:
     except ValidationError as error:
         problems = (f"{'.'.join(map(str, each['loc'])) or 'table'}: {each['msg']}" for each in error.errors())
         raise InvalidInput(f"invalid entry in {MANIFEST}: {'; '.join(problems)}") from None
-    if misplaced := entry.model_fields_set & ({"backfill"} if entry.is_script else _FOR_SCRIPTS):
-        kind = "a PySpark script" if entry.is_script else "a SQL pipeline"
-        raise InvalidInput(f"{kind} takes no {', '.join(sorted(misplaced))}")
+    if not entry.is_script and (misplaced := entry.model_fields_set & _FOR_SCRIPTS):
+        raise InvalidInput(f"a SQL pipeline takes no {', '.join(sorted(misplaced))}")
     for name in (entry.file, *entry.py_files, *entry.files):
         if not (folder / name).exists():
             raise InvalidInput("file does not exist", file=folder / name)

@@ -23,6 +23,7 @@ from pipelines.metastore.embedded import execute
 from pipelines.metastore.jobs import require_same_code
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages, stage_changes
+from pipelines.metastore.schedules import BackfillSchedule
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.replacement import QueryChange
 from pipelines.scripts import shared_variables, variables
@@ -50,9 +51,17 @@ class Deployment:
 
 
 def deploy_script(
-    request: Request, settings: Settings, registry: Registry, on_progress: Progress = lambda _step, _detail: None
+    request: Request,
+    settings: Settings,
+    registry: Registry,
+    on_progress: Progress = lambda _step, _detail: None,
+    *,
+    backfill: BackfillSchedule | None = None,
 ) -> Deployment:
-    """Run the script up to its first wait and register it. Its output goes to stderr. Raises `RollforwardError`."""
+    """Run the script up to its first wait and register it. Its output goes to stderr. Raises `RollforwardError`.
+
+    Without a `backfill` schedule, a deployed script keeps the one that it has.
+    """
     pipeline = require_name(request.pipeline, "pipeline")
     Admin(settings.kafka_config()).check()
     before = registry.find(pipeline)
@@ -69,7 +78,7 @@ def deploy_script(
     if found.variables:
         shared_variables.save(settings, pipeline, found.script.code, found.variables)
     job = Job(found.script.to_json(), found.stages, base64.b64encode(found.archive).decode(), keep)
-    outcome = execute(deploy_job(pipeline, job, replaces=request.replaces), settings)
+    outcome = execute(deploy_job(pipeline, job, replaces=request.replaces, backfill=backfill), settings)
     row = registry.pipeline(pipeline)
     assert row.script is not None
     notices = dict.fromkeys((*found.notices, *_environment_notices(found, settings)))

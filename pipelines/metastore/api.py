@@ -41,7 +41,7 @@ from pipelines.metastore.log import VALUE_BYTES_MAX
 from pipelines.metastore.schedules import BackfillSchedule, parse_schedule, schedule_of
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.statement import DEPLOY, Statement, read_statement, schedule_backfill
-from pipelines.metastore.validate import DESIRED, PIPELINE, unknown_pipeline
+from pipelines.metastore.validate import DESIRED, PIPELINE, planned_backfills, unknown_pipeline
 from pipelines.sql import Code, SqlError
 from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable, Unrecoverable
 
@@ -65,11 +65,12 @@ class ScheduleIn(BaseModel):
     cron: str = Field(description="when to run, as five cron fields", examples=["0 2 * * *"])
     lookback: str = Field(description="how far back to recompute, in hours, days or weeks", examples=["3d"])
     timezone: str = Field("UTC", description="IANA time zone of the cron expression")
-    queries: list[str] = Field([], description="tables to recompute; empty means all that are grouped by time")
+    queries: list[str] = Field([], description="queries to recompute; empty means all that can be backfilled in place")
+    current_tables: bool = Field(False, description="join with today's rows of a table whose history is gone")
 
     def parsed(self) -> BackfillSchedule:
         """Validate this request body and convert it to a `BackfillSchedule`. Raises `InvalidInput`."""
-        return parse_schedule(self.cron, self.lookback, self.timezone, self.queries)
+        return parse_schedule(self.cron, self.lookback, self.timezone, self.queries, current_tables=self.current_tables)
 
 
 class StatementIn(BaseModel):
@@ -298,6 +299,10 @@ def _routes(service: Service) -> APIRouter:
             if body is None:
                 raise HTTPException(404, unknown_pipeline(name, snapshot.names(PIPELINE)).message)
             return _pipeline(name, body, snapshot.get(DESIRED, name))
+
+    @routes.get("/pipelines/{name}/backfills", tags=["definitions"], summary="Get how each query can be backfilled")
+    def backfills(name: str) -> list[dict[str, Any]]:
+        return [{"query": plan.name, **plan.to_json()} for plan in planned_backfills(pipeline(name))]
 
     schedule_path = "/pipelines/{name}/backfill-schedule"
 

@@ -17,13 +17,15 @@ from pipelines.metastore.file_relations import FullCatalogue
 from pipelines.metastore.jobs import decide_job
 from pipelines.metastore.relations import RELATION, TYPE, SnapshotCatalogue, put_relation
 from pipelines.metastore.replacement import stored_editions
-from pipelines.metastore.statement import DROP, SQL, Statement, deploy_script
+from pipelines.metastore.schedules import schedule_of, with_schedule
+from pipelines.metastore.statement import DROP, SQL, Job, Statement, deploy_script
 from pipelines.metastore.validate import (
     DESIRED,
     DROPPED,
     PIPELINE,
     RESULT,
     RUNNING,
+    STOPPED,
     Accepted,
     Definitions,
     ExternalResources,
@@ -34,6 +36,7 @@ from pipelines.metastore.validate import (
     validate,
 )
 from pipelines.plan import Source
+from pipelines.plan.backfills import backfill_plans
 from pipelines.sql import parse_statement
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, invalid_input, locate, nearest, reject
@@ -57,7 +60,7 @@ from pipelines.sql.type_names import named_type
 def decide(statement: Statement, snapshot: Definitions, resources: ExternalResources) -> Accepted:
     """Validate a statement of any kind and return its changes. Raises `SqlError`, `InvalidInput` or `InvalidConfig`."""
     if statement.job is not None:
-        return decide_job(statement, statement.job, snapshot, resources)
+        return _job(statement, statement.job, snapshot, resources)
     if statement.attributes is not None:
         return _described(statement.pipeline, statement.attributes, snapshot)
     if statement.kind != SQL:
@@ -70,6 +73,22 @@ def decide(statement: Statement, snapshot: Definitions, resources: ExternalResou
     except Refusal as refusal:
         error = locate(parsed.text, refusal.moved(refusal.at - parsed.start))
     raise error
+
+
+def _job(statement: Statement, job: Job, snapshot: Definitions, resources: ExternalResources) -> Accepted:
+    """Validate a statement about a PySpark script, together with the backfill schedule that the script is to have."""
+    pipeline = statement.pipeline
+    desired = snapshot.get(DESIRED, pipeline) or {"state": STOPPED}
+    schedule = statement.backfill or (schedule_of(desired) if statement.replaces else None)
+    if schedule is not None:
+        # The deployed script may have started more queries than a deploy sees.
+        deployed = None if statement.replaces else (snapshot.get(PIPELINE, pipeline) or {}).get("script")
+        schedule.select((backfill_plans((), deployed) | backfill_plans((), job.script)).values())
+    accepted = decide_job(statement, job, snapshot, resources)
+    if schedule is None or (wanted := with_schedule(desired, schedule)) == desired:
+        return accepted
+    others = (change for change in accepted.changes if change.kind != DESIRED)
+    return replace(accepted, changes=(*others, put(DESIRED, pipeline, wanted)))
 
 
 def _described(pipeline: str, attributes: dict[str, Any], snapshot: Definitions) -> Accepted:

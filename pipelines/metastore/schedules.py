@@ -4,21 +4,23 @@ The schedule is the `backfill` field of the pipeline's `desired` definition in t
 
     {"cron": "0 2 * * *", "timezone": "Europe/Berlin", "lookback_hours": 72, "queries": ["hourly"]}
 
-It is not part of the plan, so changing it affects neither the state nor a running driver.
+It also has `"current_tables": true` if that is set. It is not part of the plan, so changing it affects neither the
+state nor a running driver.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from functools import cache
 from typing import Any
 from zoneinfo import available_timezones
 
 from pipelines.metastore.cron import normalized_cron
 from pipelines.plan import Query
-from pipelines.plan.periods import HOUR_MS, backfill_queries, require_time_group
+from pipelines.plan.backfills import BackfillPlan, as_backfill_plan, chosen_backfills
+from pipelines.plan.periods import HOUR_MS
 from statestore.errors import InvalidInput
 
 FIELD = "backfill"
@@ -29,12 +31,17 @@ _HOURS = {"h": 1, "d": 24, "w": 7 * 24}
 
 @dataclass(frozen=True)
 class BackfillSchedule:
-    """A validated schedule; build one with `parse_schedule`. Empty `queries` means all that are grouped by time."""
+    """A validated schedule; build one with `parse_schedule`.
+
+    Empty `queries` means all that can be backfilled in place. `current_tables` accepts today's rows of a joined table
+    whose history is gone.
+    """
 
     cron: str
     timezone: str
     lookback_hours: int
     queries: tuple[str, ...] = ()
+    current_tables: bool = False
 
     @property
     def lookback(self) -> str:
@@ -42,48 +49,54 @@ class BackfillSchedule:
         days, hours = divmod(self.lookback_hours, 24)
         return f"{self.lookback_hours}h" if hours else f"{days}d"
 
-    def describe(self) -> str:
-        """Describe the backfill schedule in one line for users: its cron, time zone, look-back and tables."""
-        tables = ", ".join(self.queries) or "every table grouped by time"
-        return f"at '{self.cron}' ({self.timezone}), recompute the last {self.lookback} of {tables}"
+    def describe(self, unnamed: str = "every result that can be backfilled") -> str:
+        """Describe the backfill schedule in one line for users. `unnamed` stands for the queries if it names none."""
+        what = (", ".join(self.queries) or unnamed) + (", accepting today's tables" if self.current_tables else "")
+        return f"at '{self.cron}' ({self.timezone}), recompute the last {self.lookback} of {what}"
 
     def to_json(self) -> dict[str, Any]:
         """The backfill schedule in the form that users give it, for HTTP and `--json`. The look-back is a string."""
-        return {"cron": self.cron, "timezone": self.timezone, "lookback": self.lookback, "queries": list(self.queries)}
+        return self._fields(lookback=self.lookback)
 
     def stored(self) -> dict[str, Any]:
         """The backfill schedule as the command log stores it, with the look-back in hours."""
-        return {**asdict(self), "queries": list(self.queries)}
+        return self._fields(lookback_hours=self.lookback_hours)
 
-    def select(self, queries: Sequence[Query]) -> list[Query]:
+    def _fields(self, **lookback: object) -> dict[str, Any]:
+        accepted = {"current_tables": True} if self.current_tables else {}
+        return {"cron": self.cron, "timezone": self.timezone, **lookback, "queries": list(self.queries), **accepted}
+
+    def select(self, queries: Iterable[BackfillPlan | Query]) -> list[BackfillPlan]:
         """The pipeline's queries that this schedule recomputes. Raises `InvalidInput` for an unsuitable one."""
-        return backfill_queries(queries, self.queries)
+        return chosen_backfills({plan.name: plan for plan in map(as_backfill_plan, queries)}, self.queries)
 
-    def period(self, query: Query, at_ms: int) -> tuple[int, int]:
+    def period(self, query: BackfillPlan | Query, at_ms: int) -> tuple[int, int]:
         """The range to recompute for a tick at `at_ms`: the look-back, widened to whole UTC hours or days.
 
         Days are used if the look-back is a number of days or the query is grouped by day.
         """
-        unit_ms = require_time_group(query).unit_ms if self.lookback_hours % 24 else 24 * HOUR_MS
+        unit_ms = as_backfill_plan(query).unit_ms if self.lookback_hours % 24 else 24 * HOUR_MS
         from_ms = at_ms - self.lookback_hours * HOUR_MS
         return from_ms // unit_ms * unit_ms, -(-at_ms // unit_ms) * unit_ms
 
-    def warnings(self, queries: Sequence[Query]) -> list[str]:
+    def warnings(self, queries: Iterable[BackfillPlan | Query]) -> list[str]:
         """A warning for each scheduled query that keeps its windows for less time than the backfill looks back."""
         return [
-            f"{query.name} keeps its windows for {query.window.retention_ms / HOUR_MS:g} h, which is less than the "
+            f"{plan.name} keeps its windows for {kept_ms / HOUR_MS:g} h, which is less than the "
             f"look-back of {self.lookback}. Older windows cannot be corrected; RETENTION in the WINDOW clause sets this."
-            for query in self.select(queries)
-            if query.window is not None and query.window.retention_ms < self.lookback_hours * HOUR_MS
+            for plan in self.select(queries)
+            if (kept_ms := plan.reads.retention_ms) is not None and kept_ms < self.lookback_hours * HOUR_MS
         ]
 
 
-def parse_schedule(cron: str, lookback: str, timezone: str = "UTC", queries: Iterable[str] = ()) -> BackfillSchedule:
+def parse_schedule(
+    cron: str, lookback: str, timezone: str = "UTC", queries: Iterable[str] = (), *, current_tables: bool = False
+) -> BackfillSchedule:
     """A schedule from user input. Raises `InvalidInput`. Query names are checked when the schedule is stored."""
     if timezone not in _timezones():
         raise InvalidInput("unknown time zone", timezone=timezone[:80], hint="use an IANA name such as Europe/Berlin")
     names = tuple(sorted({name.lower() for name in queries}))
-    return BackfillSchedule(normalized_cron(cron), timezone, _hours(lookback), names)
+    return BackfillSchedule(normalized_cron(cron), timezone, _hours(lookback), names, current_tables)
 
 
 def schedule_of(desired: Mapping[str, Any] | None) -> BackfillSchedule | None:
@@ -92,7 +105,8 @@ def schedule_of(desired: Mapping[str, Any] | None) -> BackfillSchedule | None:
     if stored is None:
         return None
     try:
-        return parse_schedule(stored["cron"], f"{stored['lookback_hours']}h", stored["timezone"], stored["queries"])
+        lookback, accepted = f"{stored['lookback_hours']}h", stored.get("current_tables") is True
+        return parse_schedule(stored["cron"], lookback, stored["timezone"], stored["queries"], current_tables=accepted)
     except (KeyError, TypeError, AttributeError) as error:
         hint = "set it again with `rollforward schedule`"
         raise InvalidInput("stored backfill schedule is damaged", error=repr(error), hint=hint) from error

@@ -80,7 +80,8 @@ class Statement:
         A request that repeats an idempotency key must have the same text.
         """
         text = f"{self.text}\n-- with --replace" if self.replaces else self.text
-        return text if self.backfill is None else f"{text}\n-- {self.backfill.describe()}"
+        # Released logs have these words, and a repeated request must match them.
+        return text if self.backfill is None else f"{text}\n-- {self.backfill.describe('every table grouped by time')}"
 
 
 def deploy_script(
@@ -90,10 +91,12 @@ def deploy_script(
     return Statement(DEPLOY, pipeline, sql, origin=origin, backfill=backfill, replaces=replaces)
 
 
-def deploy_job(pipeline: str, job: Job, *, replaces: bool = False) -> Statement:
+def deploy_job(
+    pipeline: str, job: Job, *, replaces: bool = False, backfill: BackfillSchedule | None = None
+) -> Statement:
     """A statement that deploys a PySpark script as a pipeline."""
     text = f"-- deploy {job.script['file']} (code {job.script['code'][:12]})"
-    return Statement(DEPLOY_JOB, pipeline, text, job=job, replaces=replaces)
+    return Statement(DEPLOY_JOB, pipeline, text, backfill=backfill, job=job, replaces=replaces)
 
 
 def add_query(pipeline: str, job: Job) -> Statement:

@@ -39,10 +39,11 @@ from pipelines.metastore.results import ResultTopics, plans_to_deploy
 from pipelines.metastore.schedules import schedule_of, with_schedule
 from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
 from pipelines.plan import Query
+from pipelines.plan.backfills import BackfillPlan, backfill_plans
 from pipelines.plan.layouts import with_layouts_of
 from pipelines.plan.replacement import ADDED, CHANGED
 from pipelines.plan.sink import sink_plan
-from pipelines.plan.sql_plan import result_query, single_queries
+from pipelines.plan.sql_plan import result_query
 from pipelines.plan.stage import Stage, stage_from_json, stage_of
 from pipelines.sources.resolve import is_deployed_as
 from pipelines.sql import Pipeline, parse_pipeline, parse_statement
@@ -122,7 +123,7 @@ def check(statement: Statement, default_tasks: int) -> None:
     if statement.kind == DEPLOY:
         parsed = parse_in_any_edition(statement.text, pipeline=statement.pipeline, default_tasks=default_tasks)
         if statement.backfill is not None:
-            statement.backfill.select(parsed.queries)
+            statement.backfill.select(_parsed_backfills(parsed))
 
 
 def validate(
@@ -231,7 +232,7 @@ def _replaced(
     desired = snapshot.get(DESIRED, pipeline) or {"state": STOPPED}
     schedule = statement.backfill or schedule_of(desired)
     if schedule is not None:
-        schedule.select(parsed.queries)
+        schedule.select(_parsed_backfills(parsed))
     require_compatible(pipeline, changes)
     if parsed.sinks:
         _require_free_sinks(parsed, snapshot)
@@ -304,9 +305,13 @@ def result_queries(body: dict[str, Any]) -> list[Query]:
     return [query for query in map(result_query, planned_stages(body)) if query is not None]
 
 
-def planned_queries(body: dict[str, Any]) -> list[Query]:
-    """The plans of a deployed pipeline's single-stage SQL queries."""
-    return single_queries(planned_stages(body))
+def planned_backfills(body: dict[str, Any]) -> list[BackfillPlan]:
+    """How each query in a deployed pipeline's stored definition can be backfilled."""
+    return list(backfill_plans(planned_stages(body), body.get("script")).values())
+
+
+def _parsed_backfills(parsed: Pipeline) -> list[BackfillPlan]:
+    return list(backfill_plans(map(stage_of, parsed.plans)).values())
 
 
 def topic_owner(topic: str, snapshot: Definitions) -> str:
@@ -359,7 +364,7 @@ def _set_desired_state(pipeline: str, state: str, snapshot: Definitions) -> Acce
 def _schedule(statement: Statement, snapshot: Definitions) -> Accepted:
     """Set or remove the backfill schedule of a deployed pipeline."""
     if statement.backfill is not None:
-        statement.backfill.select(planned_queries(snapshot.get(PIPELINE, statement.pipeline)))
+        statement.backfill.select(planned_backfills(snapshot.get(PIPELINE, statement.pipeline)))
     now = snapshot.get(DESIRED, statement.pipeline) or {"state": STOPPED}
     wanted = with_schedule(now, statement.backfill)
     return Accepted(() if wanted == now else (put(DESIRED, statement.pipeline, wanted),))

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from pipelines.plan.backfill_reads import BackfillReads, flow_reads, query_reads
 from pipelines.plan.flow_periods import NoBackfill, flow_time
-from pipelines.plan.periods import HOUR_MS, require_time_group
+from pipelines.plan.names import WINDOW_BOUNDS
+from pipelines.plan.periods import DAY_MS, HOUR_MS, TimeGroup, require_time_group
+from pipelines.plan.query import Query
 from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.stage import Stage
 from statestore.errors import InvalidInput
@@ -44,7 +47,8 @@ class BackfillPlan:
     method: `KEYS`, `RANGE`, `DESTINATION` or `NONE`.
     unit_ms: a time range consists of whole units, which are hours or days.
     reason, hint: why the result cannot be corrected in place, and what to do instead.
-    time_column: for a script's query, the result's column that a range applies to, if it is known.
+    time_column: the result's column that a range applies to, for a window or a script's query that has one.
+    reads: what a backfill in place needs to be kept. It is derived from the query, and never stored.
     """
 
     name: str
@@ -53,11 +57,33 @@ class BackfillPlan:
     reason: str = ""
     hint: str = ""
     time_column: str = ""
+    reads: BackfillReads = field(default_factory=BackfillReads, compare=False, repr=False)
 
     @property
     def is_in_place(self) -> bool:
         """Whether a backfill corrects the query's own result, so that it can be scheduled and have partitions."""
         return self.method in (KEYS, RANGE)
+
+    @property
+    def unit(self) -> str:
+        """The shortest time range in words: `hour` or `day`."""
+        return "day" if self.unit_ms == DAY_MS else "hour"
+
+    def describe(self) -> str:
+        """Say in one line for users whether the query can be backfilled, and how or why not."""
+        if self.is_in_place:
+            unit = f"by {self.unit} of {self.time_column}" if self.time_column else f"by {self.unit}"
+            parts = [unit, "corrects the keys that differ" if self.method == KEYS else "replaces the range's rows"]
+        else:
+            parts = [f"{'only to another destination' if self.method == DESTINATION else 'no'}: {self.reason}"]
+        return "; ".join(filter(None, (*parts, self.reason if self.is_in_place else self.hint)))
+
+    def to_json(self) -> dict[str, Any]:
+        """The plan for `--json` and HTTP. What does not apply is null."""
+        unit = None if self.method == NONE else self.unit
+        texts = {"time_column": self.time_column, "reason": self.reason, "hint": self.hint}
+        given = {name: text or None for name, text in texts.items()}
+        return {"method": self.method, "in_place": self.is_in_place, "unit": unit, **given}
 
     def require(self, options: BackfillOptions) -> None:
         """Raise `InvalidInput` unless the query can be backfilled with these options."""
@@ -73,20 +99,27 @@ def sql_backfill_plan(plan: SqlPlan) -> BackfillPlan:
     query = plan.query
     try:
         if plan.flow is not None:
-            time = flow_time(plan.flow)
-            group = None if time is None else time.group
+            if (time := flow_time(plan.flow)) is not None:
+                return _keyed(query, time.group, flow_reads(plan.flow, time))
         elif not query.stateless:
             group = require_time_group(query)
+            return _keyed(query, group, query_reads(query, group))
         elif query.changelog:
             raise NoBackfill("query copies a table, which has no time ranges to backfill", hint=_RESET)
-        else:
-            group = None
     except InvalidInput as error:
         return BackfillPlan(query.name, NONE, reason=error.message, hint=error.hint or _RESET)
-    if group is not None:
-        return BackfillPlan(query.name, KEYS, group.unit_ms)
     reason = "query writes a stream, whose records cannot be replaced"
     return BackfillPlan(query.name, DESTINATION, reason=reason, hint="name a topic for the range's rows with --into")
+
+
+def _keyed(query: Query, group: TimeGroup, reads: BackfillReads) -> BackfillPlan:
+    column = WINDOW_BOUNDS[0] if group.expression is None else ""
+    return BackfillPlan(query.name, KEYS, group.unit_ms, time_column=column, reads=reads)
+
+
+def as_backfill_plan(query: BackfillPlan | Query) -> BackfillPlan:
+    """The backfill plan of a single-stage SQL query, for functions that take either. A plan is returned unchanged."""
+    return query if isinstance(query, BackfillPlan) else sql_backfill_plan(SqlPlan(query))
 
 
 def backfill_plans(stages: Iterable[Stage], script: Mapping[str, Any] | None = None) -> dict[str, BackfillPlan]:
@@ -104,7 +137,8 @@ def _script_plan(record: Mapping[str, Any]) -> BackfillPlan:
     if not record.get("backfill"):
         reason = "query was deployed by a release without backfills of scripts"
         return BackfillPlan(record["name"], NONE, reason=reason, hint="deploy the script again with --replace")
-    return BackfillPlan(record["name"], **dict(record["backfill"]))
+    reads = BackfillReads(dict.fromkeys(record["topics"]))
+    return replace(BackfillPlan(record["name"], **dict(record["backfill"])), reads=reads)
 
 
 def chosen_backfills(

@@ -104,23 +104,6 @@ def require_time_group(query: Query) -> TimeGroup:
     return found
 
 
-def backfill_queries(queries: Sequence[Query], names: Sequence[str] = ()) -> list[Query]:
-    """Select the queries to backfill: the named ones, or without names all that are grouped by time.
-
-    Raises `InvalidInput` for an unknown name, for a named query that is not grouped by time, and if none is.
-    """
-    known = {query.name: query for query in queries}
-    for name in names:
-        if name not in known:
-            hint = f"choose from: {', '.join(known)}"
-            raise InvalidInput("pipeline has no such table", query=name[:100], hint=hint)
-        require_time_group(known[name])
-    found = [known[name] for name in names] or [query for query in queries if time_group(query) is not None]
-    if not found and queries:
-        require_time_group(queries[0])
-    return found
-
-
 def _of_one(key: GroupKey, *, own_time: bool) -> TimeGroup | None:
     tree = tree_of(key.expression)
     if "now" in tree.calls:

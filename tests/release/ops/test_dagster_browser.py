@@ -1,17 +1,14 @@
 """A pipeline is operated by clicks alone, in a headless browser, on the local stack with default settings."""
 
-import json
 import os
 import shutil
 import signal
-import subprocess
-import sys
 
 import pytest
 
 from ops.dagster.pages import Dagster, browser_page
-from tests import ROOT
 from tests.support.feed import SQL, Feed, create_topic
+from tests.support.ops.default_stack import commands_in
 from tests.support.waiting import await_
 
 FINISHED = ("SUCCESS", "FAILURE", "CANCELED")
@@ -21,17 +18,8 @@ JOB = ["shop", "job"]
 @pytest.fixture
 def rollforward(tmp_path):
     """Runs a command in an empty folder and returns its JSON output."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("ROLLFORWARD_")}
-    environment |= {"ROLLFORWARD_HOME": str(tmp_path / "home"), "PYTHONPATH": str(ROOT)}
-
-    def run(*words):
-        command = [sys.executable, "-c", "from ops.cli.main import app; app()", *words, "--json"]
-        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return json.loads(done.stdout)
-
-    yield run
-    run("down")
+    with commands_in(tmp_path) as run:
+        yield run
 
 
 @pytest.fixture

@@ -1,0 +1,228 @@
+"""Late flights reach a SQL join's table and a PySpark job's Delta table, by a schedule's tick and by clicks in a browser.
+
+It runs on the local stack with default settings. Select one half with `-k sql` or `-k pyspark`.
+"""
+
+import json
+from contextlib import closing
+
+import confluent_kafka as ck
+import pandas as pd
+import pytest
+from deltalake import DeltaTable
+
+from ops.dagster.pages import Dagster, browser_page
+from ops.dagster.reload import ask_graphql
+from ops.demo.flights import load_flights, load_tables, records
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import Registry
+from tests.support.feed import create_topic, read_topic
+from tests.support.ops.default_stack import commands_in
+from tests.support.sinks import DELTA
+from tests.support.waiting import await_
+
+SQL = """
+CREATE STREAM flights (carrier STRING, distance INT, time_hour TIMESTAMP)
+  WITH (kafka_topic='sql_flights', value_format='json', timestamp='time_hour');
+CREATE TABLE airlines (carrier STRING PRIMARY KEY, name STRING) WITH (kafka_topic='airlines', value_format='json');
+CREATE TABLE hourly AS SELECT name, COUNT(*) AS flights, SUM(distance) AS miles
+  FROM flights f JOIN airlines a ON f.carrier = a.carrier
+  WINDOW TUMBLING (SIZE 1 HOUR, GRACE PERIOD 10 MINUTES) GROUP BY name;
+"""
+SCRIPT = """
+from pyspark.sql import SparkSession, functions as F
+
+spark = (SparkSession.builder.config("spark.jars.packages", "{delta}").config("spark.sql.session.timeZone", "UTC")
+    .config("spark.sql.extensions", "io.delta.sql.DeltaSparkSessionExtension")
+    .config("spark.sql.catalog.spark_catalog", "org.apache.spark.sql.delta.catalog.DeltaCatalog").getOrCreate())
+flights = (spark.readStream.format("kafka").option("kafka.bootstrap.servers", "{kafka}")
+    .option("subscribe", "pyspark_flights").option("startingOffsets", "earliest").load()
+    .select(F.from_json(F.col("value").cast("string"), "carrier STRING, distance INT, time_hour TIMESTAMP").alias("f"))
+    .select("f.*"))
+hourly = (flights.withWatermark("time_hour", "10 minutes").groupBy(F.window("time_hour", "1 hour"), "carrier")
+    .agg(F.count("*").alias("flights"), F.sum("distance").alias("miles"))
+    .select("carrier", F.col("window.start").alias("hour"), "flights", "miles"))
+(hourly.writeStream.queryName("hourly").format("delta").option("checkpointLocation", "{table}-checkpoint")
+    .start("{table}").awaitTermination())
+"""
+RUNS = """query ($name: String!) { runsOrError(filter: {tags: [{key: "dagster/schedule_name", value: $name}]}) {
+  ... on Runs { results { status } } } }"""
+DAYS = """query ($pipeline: String!) { assetNodeOrError(assetKey: {path: [$pipeline, "hourly_by_day"]}) {
+  ... on AssetNode { partitionKeys assetMaterializations { partition } } } }"""
+CHOSEN = {"2013-01-02", "2013-01-03"}
+
+
+class Job:
+    """A pipeline whose query `hourly` counts the flights and miles of each airline and hour.
+
+    A row is (airline, hour, flights, miles). The flights' Kafka timestamps are of today.
+    """
+
+    def __init__(self, name, stack, folder):
+        self.name, self.kafka, self.url, self.folder = name, stack["bootstrap_servers"], stack["dagster_url"], folder
+        self.airlines, self.sent = load_tables()[0], 0
+        create_topic(self.kafka, f"{name}_flights", partitions=2)
+
+    def produce(self, topic, messages, **options):
+        producer = ck.Producer({"bootstrap.servers": self.kafka})
+        for key, value in messages:
+            producer.produce(topic, value, key, **options)
+            self.sent += 1
+        assert producer.flush(60) == 0
+
+    def send(self, flights):
+        self.produce(f"{self.name}_flights", (record[:2] for record in records(flights)))
+
+    def has_read_all(self):
+        with closing(Registry(Settings(home=self.folder / "home").metastore)) as registry:
+            batches = registry.newest_batches(self.name)
+        return any(sum(end for _, end in batch.offsets.values()) == self.sent for batch in batches)
+
+    def ask(self, query, **variables):
+        (answer,) = ask_graphql(self.url, query, variables, 120).values()
+        return answer
+
+    def filled_days(self):
+        return {event["partition"] for event in self.ask(DAYS, pipeline=self.name)["assetMaterializations"]}
+
+    def scheduled_runs(self):
+        statuses = [run["status"] for run in self.ask(RUNS, name=f"{self.name}_backfill")["results"]]
+        assert not {"FAILURE", "CANCELED"} & set(statuses), self.tail()
+        return statuses
+
+    def tail(self):
+        return "\n".join(log.read_text()[-4000:] for log in self.folder.glob(f"home/logs/*{self.name}*.log"))
+
+    def await_(self, what, found):
+        return await_(what, found, 300, tail=self.tail, every_s=2)
+
+
+class SqlJoin(Job):
+    def write(self):
+        create_topic(self.kafka, "airlines", partitions=1)
+        names = [(carrier, json.dumps({"name": name})) for carrier, name in self.airlines.to_numpy()]
+        self.produce("airlines", names, timestamp=int(pd.Timestamp("2012-01-01").timestamp() * 1000))
+        (self.folder / "hourly.sql").write_text(SQL)
+        return "hourly.sql"
+
+    def expected(self, flights):
+        return hourly(flights.merge(self.airlines, on="carrier"), "name")
+
+    def rows(self):
+        newest = {each.key(): each.value() for each in read_topic(self.kafka, f"{self.name}-hourly")}
+        return sorted(
+            (key[:-8].decode(), hour(int.from_bytes(key[-8:], "big"), unit="ms"), *json.loads(value).values())
+            for key, value in newest.items()
+            if value is not None
+        )
+
+
+class DeltaJob(Job):
+    def write(self):
+        (self.folder / "hourly.py").write_text(SCRIPT.format(delta=DELTA, kafka=self.kafka, table=self.folder / "lake"))
+        return "hourly.py"
+
+    def expected(self, flights):
+        # The newest window is still open.
+        return hourly(flights[flights["time_hour"] < flights["time_hour"].max()], "carrier")
+
+    def rows(self):
+        if not DeltaTable.is_deltatable(str(self.folder / "lake")):
+            return []
+        found = DeltaTable(self.folder / "lake").to_pyarrow_table(engine="datafusion").to_pylist()
+        return sorted((row["carrier"], hour(row["hour"]), row["flights"], row["miles"]) for row in found)
+
+
+def hour(moment, **options):
+    return pd.Timestamp(moment, **options).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def hourly(flights, airline):
+    totals = flights.groupby([airline, "time_hour"])["distance"].agg(["count", "sum"]).reset_index()
+    return sorted(totals.itertuples(index=False, name=None))
+
+
+def flights_until(today):
+    """The flights of 1 to 4 January 2013, the next four days' moved to end two days ago, and one moved to today."""
+    flights = load_flights().query("time_hour < '2013-01-09'")
+    times = pd.to_datetime(flights["time_hour"])
+    shift = today - pd.Timestamp("2013-01-10", tz="UTC")
+    moved = flights.assign(time_hour=times.where(flights["time_hour"] < "2013-01-05", times + shift).map(hour))
+    return pd.concat([moved, moved.tail(1).assign(time_hour=hour(today))], ignore_index=True)
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return tmp_path_factory.mktemp("backfills")
+
+
+@pytest.fixture(scope="module")
+def rollforward(folder):
+    with commands_in(folder) as run:
+        yield run
+
+
+@pytest.fixture(params=["sql", "pyspark"])
+def job(request, rollforward, folder):
+    return {"sql": SqlJoin, "pyspark": DeltaJob}[request.param](request.param, rollforward("up"), folder)
+
+
+@pytest.mark.timeout(1800)
+def test_late_flights_are_included_by_a_tick_and_by_clicks(job, rollforward, folder):
+    today = pd.Timestamp.now("UTC").floor("D")
+    flights = flights_until(today)
+    is_late = (flights.index % 10 == 0) & (flights["time_hour"] < hour(today))
+    first, complete = job.expected(flights[~is_late]), job.expected(flights)
+
+    def with_late_flights_of(days):
+        kept = [row for row in first if row[1][:10] not in days]
+        return sorted([*kept, *(row for row in complete if row[1][:10] in days)])
+
+    def days_ago(*numbers):
+        return {hour(today - pd.Timedelta(days=number))[:10] for number in numbers}
+
+    file = job.write()
+    job.send(flights[~is_late])
+    schedule = ("--backfill-cron", "* * * * *", "--backfill-lookback", "3d")
+    deployed = rollforward("deploy", file, "--pipeline", job.name, *schedule)
+    assert [] == deployed["warnings"]
+    rollforward("start", job.name)
+    job.await_("the results of the punctual flights", lambda: job.rows() == first)
+    job.send(flights[is_late])
+    job.await_("the late flights are read", job.has_read_all)
+
+    # A tick looks back three days, and two if midnight has passed meanwhile.
+    def has_corrected_recent_days():
+        outcomes = (with_late_flights_of(days) for days in (days_ago(3, 2), days_ago(2)))
+        return "SUCCESS" in job.scheduled_runs() and job.rows() in outcomes
+
+    job.await_("a scheduled backfill", has_corrected_recent_days)
+    rollforward("schedule", job.name, "--remove")
+    job.await_("the end of the scheduled runs", lambda: set(job.scheduled_runs()) == {"SUCCESS"})
+    scheduled = job.filled_days()
+    assert days_ago(2, 1, 0) <= scheduled <= days_ago(3, 2, 1, 0, -1)
+    before, after = with_late_flights_of(scheduled), with_late_flights_of(scheduled | CHOSEN)
+    assert first != job.rows() == before != after != complete
+
+    job.await_("partitions from 2013", lambda: job.ask(DAYS, pipeline=job.name)["partitionKeys"][0] == "2013-01-01")
+    with browser_page() as page:
+        ui, asset = Dagster(page, job.url, job.name), [job.name, "hourly_by_day"]
+        try:
+            launch = ui.choose_partitions(asset, "[2013-01-02...2013-01-03]")
+            page.screenshot(path=folder / f"{job.name}-launch.png")
+            done = ui.backfill(launch, asset, timeout_s=300)
+            job.await_("the late flights of the two days", lambda: job.rows() == after)
+            assert scheduled | CHOSEN == job.filled_days()
+
+            new, gone = set(after) - set(before), set(before) - set(after)
+            # A table's key is changed in place. A sink's row is removed, and another is added.
+            changed = len(gone) if isinstance(job, SqlJoin) else 0
+            counts = {"changed": changed, "added": len(new) - changed, "removed": len(gone) - changed}
+            counts["keys"] = sum(row[1][:10] in CHOSEN for row in complete)
+            assert counts.items() <= done.figures.items()
+            ui.asset(asset, "equal")
+            for label, count in counts.items():
+                ui.await_metadata(label, count)
+        finally:
+            ui.picture(folder / f"{job.name}-result.png", height=1300)
+    rollforward("stop", job.name)
