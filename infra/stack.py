@@ -7,6 +7,7 @@ The layout of a data directory ("home"):
     <home>/run/<name>.json      one record per process (infra.process)
     <home>/logs/<name>.log      one log per process
     <home>/kafka/  <home>/s3/  <home>/dagster/  <home>/monitoring/  <home>/schema-registry/  <home>/api/
+    <home>/watcher/
                                 the components' own directories
 
 Two commands never change one home at the same time. `up` starts what is missing or dead, and leaves running components
@@ -44,9 +45,10 @@ S3 = "s3"
 DAGSTER = "dagster"
 MONITORING = "monitoring"
 SCHEMA_REGISTRY = NAME
+WATCHER = "watcher"
 COMPONENTS = (KAFKA, S3, DAGSTER)
 # Started only on request.
-OPTIONAL = (MONITORING, SCHEMA_REGISTRY, API)
+OPTIONAL = (MONITORING, SCHEMA_REGISTRY, API, WATCHER)
 PROCESSES = (KAFKA, S3, DAEMON, WEBSERVER)
 MONITORS = (PROMETHEUS, ALERTMANAGER)
 LOCK_TIMEOUT_S = 300.0
@@ -55,7 +57,7 @@ MADE_BY_UP = ".made-by-up"
 # Wiped with Kafka, because without its topics the metastore's database would reject every statement.
 DATABASE = "metastore.db"
 ENTRIES = (
-    *("stack.json", "run", "logs", "kafka", "s3", "dagster", "monitoring", SCHEMA_REGISTRY, API, "stack.lock"),
+    *("stack.json", "run", "logs", "kafka", "s3", "dagster", "monitoring", SCHEMA_REGISTRY, API, WATCHER, "stack.lock"),
     *(DATABASE, f"{DATABASE}-wal", f"{DATABASE}-shm"),
 )
 # How many of the entries that a wipe leaves are listed by name.
@@ -141,14 +143,15 @@ class Stack:
         dagster_port: int | None = None,
         monitored: Monitored | None = None,
         api_command: Sequence[str] = (),
+        watcher_command: Sequence[str] = (),
     ) -> StackStatus:
         """Start the named components that are missing or dead, and wait until they answer. Raises `InfraError`.
 
         The default components are `kafka`, `s3` and `dagster`, which needs `dagster_module` and `dagster_yaml`. The
-        optional ones are `schema-registry`, `monitoring`, which needs `monitored`, and `api`, which needs
-        `api_command`.
+        optional ones are `schema-registry`, `monitoring`, which needs `monitored`, `api`, which needs
+        `api_command`, and `watcher`, which needs `watcher_command`.
 
-        `env` is added to the environment of Dagster and the API, which also has JAVA_HOME, PYSPARK_PYTHON,
+        `env` is added to the environment of Dagster, the API and the watcher, which also has JAVA_HOME, PYSPARK_PYTHON,
         ROLLFORWARD_HOME and, with a broker, ROLLFORWARD_BOOTSTRAP_SERVERS. A port given for a running component is
         ignored. Waits up to five minutes for another `up` or `down` of this home.
         """
@@ -173,6 +176,8 @@ class Stack:
                     started += self._up_monitoring(monitored, report)
                 if API in wanted and api_command:
                     started += self._up_api(api_command, {**self._env(java), **(env or {})}, report)
+                if WATCHER in wanted and watcher_command:
+                    started += self._up_watcher(watcher_command, {**self._env(java), **(env or {})}, report)
                 if DAGSTER in wanted and dagster_module and dagster_yaml:
                     full_env = {**self._env(java), **(env or {})}
                     started += self._up_dagster(dagster_module, dagster_yaml, full_env, dagster_port, report)
@@ -215,7 +220,7 @@ class Stack:
 
     def require_own(self) -> None:
         """Raise `CopiedHome` if this data directory is a copy of one whose processes are running."""
-        for name in (*PROCESSES, STORAGE, *MONITORS, SCHEMA_REGISTRY, API):
+        for name in (*PROCESSES, STORAGE, *MONITORS, SCHEMA_REGISTRY, API, WATCHER):
             process.require_own(self._record(name))
 
     def _up_kafka(self, java: JavaHome, port: int | None, report: Progress) -> list[str]:
@@ -231,6 +236,7 @@ class Stack:
             report(DAGSTER, "stopped, as the broker's address has changed")
         if before not in (None, self.broker.port):
             process.stop(self._record(API))
+            process.stop(self._record(WATCHER))
         return [KAFKA]
 
     def _up_api(self, command: Sequence[str], env: Mapping[str, str], report: Progress) -> list[str]:
@@ -241,6 +247,16 @@ class Stack:
         self.api.start(command, env)
         report(API, f"ready on {self.api.url}")
         return [API]
+
+    def _up_watcher(self, command: Sequence[str], env: Mapping[str, str], report: Progress) -> list[str]:
+        record = process.read_record(self._record(WATCHER))
+        if record is not None and process.is_alive(record):
+            report(WATCHER, f"already running, pid {record.pid}")
+            return []
+        files = self.home / WATCHER, self._log(WATCHER), self._record(WATCHER)
+        record = process.start(process.ProcessSpec(WATCHER, tuple(command), {**os.environ, **env}, *files))
+        report(WATCHER, f"started, pid {record.pid}")
+        return [WATCHER]
 
     def _up_s3(self, java: JavaHome, port: int | None, report: Progress) -> list[str]:
         record = process.read_record(self._record(S3))
@@ -265,10 +281,11 @@ class Stack:
         return [SCHEMA_REGISTRY]
 
     def _optional(self) -> tuple[str, ...]:
-        """The names of the stack's optional processes: Prometheus and Alertmanager, plus the Schema Registry and the
-        API if this data directory has ever run them.
+        """The names of the stack's optional processes: Prometheus and Alertmanager, plus the Schema Registry, the
+        API and the watcher if this data directory has ever run them.
         """
-        had = (name for name in (SCHEMA_REGISTRY, API) if (self.home / name).exists() or self._record(name).exists())
+        others = (SCHEMA_REGISTRY, API, WATCHER)
+        had = (name for name in others if (self.home / name).exists() or self._record(name).exists())
         return (*MONITORS, *had)
 
     def _up_monitoring(self, monitored: Monitored, report: Progress) -> list[str]:
@@ -302,6 +319,7 @@ class Stack:
         addresses |= {name: self.monitoring.url(name) for name in MONITORS} | {
             SCHEMA_REGISTRY: self.schema_registry.url,
             API: self.api.url,
+            WATCHER: None,
         }
         # An optional process that was never started is not listed.
         optional = tuple(name for name in self._optional() if self._record(name).exists())

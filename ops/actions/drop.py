@@ -1,13 +1,14 @@
-"""Deleting a dropped pipeline's files: on this machine, on the agent's, and on remote store servers."""
+"""Deleting a dropped pipeline's files: on this machine, on the agents', and on remote store servers."""
 
 from __future__ import annotations
 
 import shutil
+from contextlib import closing
 from dataclasses import replace
 
 from ops.actions.remote_stores import RemoteStores
 from ops.actions.replace import current_body
-from ops.mailbox import client
+from ops.mailbox import client, group
 from ops.mailbox.tables import DELETE
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_queries
@@ -34,7 +35,7 @@ def remote_tasks(settings: Settings, registry: Registry, row: PipelineDefinition
 def delete_files(settings: Settings, pipeline: str, remote: list[TaskSpec]) -> dict[str, str]:
     """Delete a pipeline's files after its drop.
 
-    Returns the servers and agent that may still have some, each with the reason.
+    Returns the servers and agents that may still have some, each with the reason.
     """
     delete_folders(settings, pipeline)
     left = RemoteStores(settings).delete(remote)
@@ -43,10 +44,20 @@ def delete_files(settings: Settings, pipeline: str, remote: list[TaskSpec]) -> d
     except RollforwardError as error:
         left[_SHARED] = error.message
     if settings.agent:
-        try:
-            client.ask_configured(settings, DELETE, pipeline, lambda _step, _detail: None)
-        except RollforwardError as error:
-            left[f"agent {settings.agent}"] = error.message
+        left |= _delete_on_agents(settings, pipeline)
+    return left
+
+
+def _delete_on_agents(settings: Settings, pipeline: str) -> dict[str, str]:
+    """Have every agent delete the pipeline's files, because it may have run on several. Returns those that did not."""
+    left = {}
+    with closing(Registry(settings.metastore)) as registry:
+        for agent in group.read_group(registry, settings.agent).members or [settings.agent]:
+            try:
+                client.ask(registry, agent, DELETE, pipeline)
+            except RollforwardError as error:
+                left[f"agent {agent}"] = error.message
+        group.forget(registry, pipeline)
     return left
 
 

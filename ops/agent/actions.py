@@ -17,14 +17,16 @@ from ops.actions import drop
 from ops.actions.recovery_plans import plans_of
 from ops.actions.snapshots import take_all
 from ops.actions.verification import verify_pipeline
+from ops.agent.watcher import kill_leftovers
 from ops.drivers import control, driver_logs
-from ops.drivers.driver_processes import kill_all, leftover_servers
+from ops.drivers.restarts import launch_recorded
 from ops.machine.environment import Progress
 from ops.mailbox import tables
 from ops.mailbox.tables import RequestRow
 from ops.observability import top
 from pipelines.config.names import require_name
 from pipelines.config.settings import Settings
+from pipelines.metastore.agents import find_assignment
 from pipelines.metastore.database import unavailable
 from pipelines.metastore.registry import FINISHED, RUNNING, Registry
 from statestore.errors import FormatUnsupported, InvalidInput, RollforwardError, Unavailable, text_of
@@ -71,7 +73,11 @@ def describe(error: Exception, agent: str) -> dict[str, Any]:
     return {"kind": kind, "message": error.message, "hint": error.hint, "fields": {**fields, "agent": agent}}
 
 
-def _launch(call: Call, *, timeout_s: float, accept_loss: bool) -> int:
+def _launch(call: Call, *, timeout_s: float, accept_loss: bool, restart: int | None = None) -> int:
+    return launch_recorded(call.registry, restart, lambda: _launch_if_wanted(call, timeout_s, accept_loss))
+
+
+def _launch_if_wanted(call: Call, timeout_s: float, accept_loss: bool) -> int:
     registry, name = call.registry, call.pipeline
     desired, driver = registry.pipeline(name).desired, registry.driver(name)
     if desired != RUNNING:
@@ -79,8 +85,10 @@ def _launch(call: Call, *, timeout_s: float, accept_loss: bool) -> int:
         if driver is not None and driver.state == FINISHED and driver.heartbeat_at >= call.request.asked_at:
             return driver.pid
         raise Unavailable("the pipeline was stopped before its driver was started", pipeline=name)
-    if driver is not None and not control.is_alive(driver):
-        kill_all(list(leftover_servers(driver)))
+    assigned = find_assignment(registry.engine, name)
+    if assigned is not None and assigned.agent != call.request.agent:
+        raise Unavailable("the pipeline has moved", pipeline=name, to=assigned.agent, hint="repeat the command")
+    kill_leftovers(registry, name)
     return control.launch(
         call.settings, registry, name, timeout_s=timeout_s, accept_loss=accept_loss, on_progress=call.tell
     )

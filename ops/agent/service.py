@@ -1,7 +1,6 @@
-"""The agent's main loop: send heartbeats, run requests, and record drivers that have died.
+"""The agent's main loop: send heartbeats, run requests, restart failed drivers, and take over from lost agents.
 
-The agent makes no decisions and keeps no state that a restart would lose. Dagster's sensor decides when a driver starts
-or recovers. Drivers run in their own process sessions, so they outlive the agent.
+The agent keeps no state that a restart would lose. Drivers run in their own process sessions, so they outlive it.
 """
 
 from __future__ import annotations
@@ -19,45 +18,71 @@ import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
 from ops.agent import actions
-from ops.drivers import control
-from ops.drivers.driver_processes import detached_drivers, end_process, reap
-from ops.mailbox.tables import END, LAUNCH, LOG, METRICS, SILENT_S, AgentRow, Mailbox, RequestRow
+from ops.agent.takeover import Takeover
+from ops.agent.watcher import POLL_S, Watcher
+from ops.drivers.driver_processes import detached_drivers, end_process
+from ops.mailbox.tables import END, LAUNCH, LOG, METRICS, Mailbox, RequestRow
 from pipelines.config.settings import Settings
+from pipelines.driver.lease import RENEWAL_SHARE
 from pipelines.host.processes import UNDER_AGENT
+from pipelines.metastore.agents import SILENT_S, AgentRow, find_assignment
 from pipelines.metastore.database import unavailable
 from pipelines.metastore.registry import Registry
+from pipelines.metrics.endpoint import local_targets, targets_folder
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
 from statestore.failpoints import reach
 
 log = structlog.get_logger()
-_POLL_S, _WATCH_S, _HEARTBEAT_S, _TIDY_S = 0.2, 1.0, 2.0, 600.0
-_STOP_S = 60.0
+_OBSERVE_S, _RETRY_S, _HEARTBEAT_S_MAX, _FORGET_S, _TIDY_S = 0.5, 1.0, 2.0, 10.0, 600.0
+_STOP_S, _LAUNCH_S = 60.0, 900.0
+# Far longer than a database call can hang, so that an outage does not fail the liveness check.
+_STUCK_S = 180.0
 # Not logged, because `rollforward logs -f` and `top` poll with these.
 _QUIET = (LOG, METRICS)
 
 
 class Agent:
-    """Runs this process as the agent that `settings.agent` names."""
+    """Runs this process as an agent of the group that `settings.agent` names.
 
-    def __init__(self, settings: Settings, registry: Registry) -> None:
+    `name` defaults to the group's name. `url` is where other machines reach the agent's HTTP endpoint, if it has one.
+    """
+
+    def __init__(self, settings: Settings, registry: Registry, *, name: str = "", url: str = "") -> None:
         # Drivers inherit it, and write it to their rows.
-        os.environ[UNDER_AGENT] = self.name = settings.agent
+        os.environ[UNDER_AGENT] = self.name = name or settings.agent
+        self._group, self._url = settings.agent, url
         self._settings = settings.model_copy(update={"agent": ""})
         self._registry = registry
         self._mailbox = Mailbox(registry.engine, self.name)
+        self._watcher = Watcher(self._settings, registry, self._request_restart, self._busy)
+        self._takeover = Takeover(settings, registry, self.name)
         self._working: dict[int, threading.Thread] = {}
-        self._watching = threading.Lock()
         self._is_leaving = False
         self._due: dict[Callable[[], None], float] = {}
+        self._looped_at, self._beat_at = time.monotonic(), -SILENT_S
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the agent's main loop is turning, or it is shutting down. It need not reach the database."""
+        return self._is_leaving or time.monotonic() < self._looped_at + _STUCK_S
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the agent holds its name, has recently written a heartbeat, and is not shutting down."""
+        return not self._is_leaving and time.monotonic() < self._beat_at + SILENT_S
 
     def run(self, stop: threading.Event, *, stop_drivers: bool = False) -> None:
         """Serve until `stop` is set. Raises `InvalidConfig` if the name is in use, and `Fenced` if it is taken over."""
         if not self._acquire_name(stop):
             return
-        log.info("agent is running", agent=self.name)
-        steps = {self._heartbeat: _HEARTBEAT_S, self._watch: _WATCH_S, self._dispatch: 0.0}
-        steps[self._mailbox.remove_unread] = _TIDY_S
+        log.info("agent is running", agent=self.name, group=self._group)
+        # In its own thread, because it may wait for Kafka.
+        threading.Thread(target=self._observe_others, args=(stop,), daemon=True, name="takeover").start()
+        beat_s = min(_HEARTBEAT_S_MAX, self._settings.agent_timeout_s * RENEWAL_SHARE)
+        steps = {self._heartbeat: beat_s, self._watcher.check: 0.0, self._dispatch: 0.0}
+        steps |= {self._forget_moved: _FORGET_S, self._mailbox.remove_old: _TIDY_S}
         while not stop.is_set():
+            self._looped_at = time.monotonic()
             try:
                 for step, every_s in steps.items():
                     if time.monotonic() >= self._due.get(step, 0.0):
@@ -65,14 +90,20 @@ class Agent:
                         self._due[step] = time.monotonic() + every_s
             except SQLAlchemyError as error:
                 log.warning("database is unreachable", agent=self.name, error=unavailable(error).fields["error"])
-                stop.wait(_HEARTBEAT_S)
-            stop.wait(_POLL_S)
+                stop.wait(_RETRY_S)
+            stop.wait(POLL_S)
         self._is_leaving = True
         with suppress(SQLAlchemyError):
-            self._mailbox.heartbeat(stopped=True)
+            self._beat(stopped=True)
         if stop_drivers:
             self._stop_drivers()
         log.info("agent has stopped", agent=self.name)
+
+    def _observe_others(self, stop: threading.Event) -> None:
+        while not stop.wait(_OBSERVE_S):
+            # The main loop logs an unreachable database.
+            with suppress(SQLAlchemyError):
+                self._takeover.check()
 
     def _stop_drivers(self) -> None:
         """Let every driver of this data directory finish its batch and exit. Their desired states do not change."""
@@ -86,36 +117,43 @@ class Agent:
 
         Returns False if `stop` is set first.
         """
-        deadline, other = time.monotonic() + 2 * SILENT_S, self._mailbox.heartbeat()
+        deadline, other = time.monotonic() + 2 * SILENT_S, self._beat()
         if other is not None:
             log.info("waiting for the previous agent to exit", **_where(other))
         while other is not None:
             if time.monotonic() > deadline:
-                hint = "stop that agent first, or give this one another name with the setting `agent`"
+                hint = "stop that agent first, or give this one another name with --name"
                 raise InvalidConfig("another agent is running under this name", **_where(other), hint=hint)
-            if stop.wait(_WATCH_S):
+            if stop.wait(_RETRY_S):
                 return False
-            other = self._mailbox.heartbeat()
+            other = self._beat()
         return True
 
+    def _beat(self, *, stopped: bool = False) -> AgentRow | None:
+        """Write the agent's heartbeat. If another process holds its name, return that process's row instead."""
+        other = self._mailbox.heartbeat(stopped=stopped, group=self._group, url=self._url)
+        if other is None:
+            self._beat_at = time.monotonic()
+        return other
+
     def _heartbeat(self) -> None:
-        if (other := self._mailbox.heartbeat()) is not None:
+        if (other := self._beat()) is not None:
             raise Fenced("another agent took over this name while this one sent no heartbeat", **_where(other))
 
-    def _watch(self) -> None:
-        """Record drivers whose process has exited.
+    def _request_restart(self, pipeline: str, restart: int) -> None:
+        """Launch a failed driver's successor through the mailbox, where Dagster and the next agent process see it."""
+        self._mailbox.submit(LAUNCH, pipeline, {"timeout_s": _LAUNCH_S, "accept_loss": False, "restart": restart})
 
-        Other machines could notice that only once the heartbeat is stale.
-        """
-        with self._watching:
-            for name, driver in self._registry.drivers().items():
-                if driver.agent != self.name or control.is_elsewhere(driver) or control.is_alive(driver):
-                    continue
-                # A launch in progress reaps its own driver.
-                if not control.is_launching(self._settings, name):
-                    cause = reap(driver.pid)
-                    if driver.state in control.LIVING and self._registry.driver_died(driver, cause):
-                        log.warning("driver died", pipeline=name, pid=driver.pid, cause=cause or "unknown")
+    def _busy(self) -> set[str]:
+        return {request.pipeline for request in self._mailbox.open_requests() if request.action in (LAUNCH, END)}
+
+    def _forget_moved(self) -> None:
+        """Remove the metrics targets of pipelines that another agent now has, which would show as down for good."""
+        for name in local_targets(self._settings.home):
+            assigned = find_assignment(self._registry.engine, name)
+            if assigned is not None and assigned.agent != self.name:
+                with suppress(OSError):
+                    (targets_folder(self._settings.home) / f"{name}.json").unlink()
 
     def _dispatch(self) -> None:
         # Prune before the query. Otherwise a request answered in between would look open and unassigned, and run again.
@@ -150,13 +188,13 @@ class Agent:
             return
         try:
             # Update the driver's row first, because the caller reads it next.
-            self._watch()
+            self._watcher.record_deaths()
             self._mailbox.finish(request.id, answer)
         except SQLAlchemyError as error:
             log.warning(
                 "could not store the answer; the request will run again", **about, error=str(unavailable(error))
             )
-            time.sleep(_HEARTBEAT_S)
+            time.sleep(_RETRY_S)
 
     def _progress_of(self, request: RequestRow) -> Callable[[str, str], None]:
         shown = ("", "")

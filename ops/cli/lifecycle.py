@@ -47,13 +47,25 @@ AcceptLoss = Annotated[
 ]
 
 
-def start(pipeline: PipelineName, accept_loss: AcceptLoss = False, json: Json = False) -> None:
+def start(
+    pipeline: PipelineName,
+    accept_loss: AcceptLoss = False,
+    json: Json = False,
+    agent: Annotated[
+        str,
+        typer.Option(
+            help="Run it under this agent, and move it there if another runs it. Default: its own agent, or else the least "
+            "loaded one.",
+            show_default=False,
+        ),
+    ] = "",
+) -> None:
     """Start a pipeline in the background and keep it running."""
     from ops.drivers import control
 
     settings = settings_of_here()
     with registry_of(settings) as registry, progress(f"Starting {pipeline}") as tell:
-        pid = control.start(settings, registry, pipeline, accept_loss=accept_loss, on_progress=tell)
+        pid = control.start(settings, registry, pipeline, accept_loss=accept_loss, agent=agent, on_progress=tell)
         has_finished = control.status(registry, pipeline).state == "finished"
     if json:
         answer({"pipeline": pipeline, "pid": pid, "state": "finished" if has_finished else "running"})
@@ -229,7 +241,7 @@ def _print_agents_log(settings: Settings, pipeline: str, *, lines: int, follow: 
     if found is None:
         hint = f"run `rollforward start {pipeline}`"
         raise InvalidInput(
-            "no log: the agent never started the pipeline", pipeline=pipeline, agent=settings.agent, hint=hint
+            "no log: the pipeline's agent never started it", pipeline=pipeline, agent=settings.agent, hint=hint
         )
     say(found.text, end="")
     while follow:

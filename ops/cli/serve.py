@@ -2,24 +2,17 @@
 
 from __future__ import annotations
 
-import os
-import secrets
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from ops.cli.context import settings_of_here
 from ops.terminal.output import say
+from pipelines.config.api_token import api_token
 from statestore.errors import InvalidConfig
-
-if TYPE_CHECKING:
-    from pipelines.config.settings import Settings
-
-TOKEN_VARIABLE = "ROLLFORWARD_API_TOKEN"
 
 
 def register(app: typer.Typer) -> None:
@@ -53,7 +46,7 @@ def serve(
     settings.kafka_config()
     token, where = api_token(settings)
     app = create_app(settings, token, alert_routes(settings), table_routes(settings), query_routes(settings))
-    with _listening(host, port) as listening:
+    with listening_on(host, port, option="--host and --port") as listening:
         say(f"Metastore  {_url(listening)}  (docs at /docs, token in {where})")
         # On shutdown, finish requests in flight. If Kafka delays one longer, its client can look it up by idempotency
         # key.
@@ -63,15 +56,15 @@ def serve(
 
 
 @contextmanager
-def _listening(host: str, port: int) -> Iterator[socket.socket]:
+def listening_on(host: str, port: int, *, option: str) -> Iterator[socket.socket]:
     """Open the listening socket, so that the printed address already accepts connections.
 
-    Raises `InvalidConfig` on failure.
+    Raises `InvalidConfig` on failure, with a hint that names the command's `option`.
     """
     try:
         listening = socket.create_server((host, port), family=_family(host))
     except OSError as error:
-        hint = "choose another address with --host and --port"
+        hint = f"choose another address with {option}"
         raise InvalidConfig("cannot listen on this address", host=host, port=port, error=error, hint=hint) from error
     # Connections inherit it. asyncio does not set it on this socket's, and each answer would wait 40 ms for an ACK.
     listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -86,27 +79,3 @@ def _family(host: str) -> socket.AddressFamily:
 def _url(listening: socket.socket) -> str:
     host, port = listening.getsockname()[:2]
     return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
-
-
-def api_token(settings: Settings) -> tuple[str, str]:
-    """The API token and its location: the environment, or an owner-only file in the home directory."""
-    given = os.environ.get(TOKEN_VARIABLE, "")
-    if given:
-        return given, f"${TOKEN_VARIABLE}"
-    path = settings.home / "api-token"
-    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    _create_token(path)
-    return path.read_text(encoding="ascii").strip(), str(path)
-
-
-def _create_token(path: Path) -> None:
-    """Atomically create the token file, unless it exists."""
-    temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
-    try:
-        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
-            file.write(secrets.token_urlsafe(32) + "\n")
-        os.link(temporary, path)
-    except FileExistsError:
-        return
-    finally:
-        temporary.unlink(missing_ok=True)

@@ -54,7 +54,7 @@ def up(
             from infra import tools
 
             tools.fetch(stack_of(settings).cache, tell)
-        now = start_stack(settings, tell, schema_registry=schema_registry, api=True)
+        now = start_stack(settings, tell, schema_registry=schema_registry, api=True, watcher=True)
     if json:
         answer(now.to_json())
         return
@@ -86,11 +86,7 @@ def status(json: Json = False) -> None:
         answer({**found, "agent": agent} if agent else found)
         return
     if agent:
-        say(
-            f"No driver can be started: {agent['problem']}.\n"
-            if agent["problem"]
-            else f"Agent {agent['name']} is running.\n"
-        )
+        _show_agents(agent)
     if settings.bootstrap_servers and not stack.bootstrap_servers:
         say(f"External Kafka: {settings.bootstrap_servers}\n")
     table(
@@ -117,12 +113,25 @@ def _agent_status(settings: Settings) -> dict[str, Any]:
         return {}
     from contextlib import closing
 
-    from ops.mailbox import client
+    from ops.mailbox.group import read_group
     from pipelines.metastore.registry import Registry
 
     with closing(Registry(settings.metastore)) as registry:
-        problem = client.problem(registry, settings.agent)
-    return {"name": settings.agent, "running": not problem, "problem": problem}
+        return read_group(registry, settings.agent).to_json()
+
+
+def _show_agents(group: dict[str, Any]) -> None:
+    members = group["members"]
+    if group["problem"]:
+        say(f"No driver can be started: {group['problem']}.\n")
+    elif len(members) == 1:
+        say(f"Agent {members[0]['name']} is running.\n")
+    if len(members) > 1:
+        table(
+            ("agent", "host", "running pipelines", "state"),
+            [(m["name"], m["host"], ", ".join(m["pipelines"]), m["problem"] or "running") for m in members],
+        )
+        say()
 
 
 def _pipeline_row(pipeline: PipelineStatus) -> tuple[object, ...]:

@@ -60,9 +60,8 @@ class Diagnosis:
         leftovers = [f"Store servers left by a dead driver: {left}."] if left else []
         if self.driver is None:
             return [*lines, "No driver has been started yet.", *leftovers]
-        lines.append(
-            f"Driver pid {self.driver.pid} on {self.driver.host} is {'alive' if self.status.alive else 'dead'}."
-        )
+        where = f"of {self.status.where}" if self.status.where else f"on {self.driver.host}"
+        lines.append(f"Driver pid {self.driver.pid} {where} is {'alive' if self.status.alive else 'dead'}.")
         lines.append(f"Last heartbeat: {_utc_text(self.driver.heartbeat_at)}, {self.status.heartbeat_age_s} s ago.")
         if self.driver.error:
             lines.append(f"Last error: {self.driver.error}")
@@ -111,21 +110,25 @@ def summary(
     findings: Diagnosis, reason: str, plans: Sequence[Mapping[str, Any]], *, seconds: float, output: float | None
 ) -> str:
     """A short Markdown report of the incident: its cause, the action taken, and how long the recovery took."""
-    ways = Counter(str(plan.get("way", "")) for plan in plans)
     slowest = max((float(plan.get("seconds", 0.0)) for plan in plans), default=0.0)
     committed = "No new batch had finished yet" if output is None else f"First new batch after {output} s"
     ended = f"Ended {len(findings.remains)} leftover store servers. " if findings.remains else ""
-    strategies = ", ".join(f"{_strategy(way)}: {count}" for way, count in sorted(ways.items()))
     age = findings.status.heartbeat_age_s
     lines = [
         f"Cause: {reason or findings.status.needs_recovery or 'requested manually'}",
         f"Driver state before: {findings.status.state}" + ("" if age is None else f", last heartbeat {age} s earlier"),
         f"Action: {ended}Started a new driver.",
-        f"Tasks by recovery strategy: {strategies or 'none were opened'}",
+        f"Tasks by recovery strategy: {strategies_text(plans)}",
         f"Duration: running after {seconds} s; the slowest task took {slowest} s. {committed}.",
         f"Changelog records replayed: {sum(int(plan.get('records', 0)) for plan in plans)}",
     ]
     return markdown.bullets(lines)
+
+
+def strategies_text(plans: Sequence[Mapping[str, Any]]) -> str:
+    """How many tasks used each recovery strategy, as in `snapshot: 4`."""
+    ways = Counter(str(plan.get("way", "")) for plan in plans)
+    return ", ".join(f"{_strategy(way)}: {count}" for way, count in sorted(ways.items())) or "none were opened"
 
 
 def _strategy(way: str) -> str:

@@ -5,36 +5,32 @@
     running   dead, failed, or heartbeat stale      recover_pipeline
     running   fenced by another driver              none: the two drivers would keep fencing each other
     stopped   alive for longer than STOP_GRACE_S    stop_pipeline
+    any       restarted by an agent or the watcher  recover_pipeline, which only reports that
 
 An incident is one such mismatch for one driver process. It gets one run, and another only if the mismatch remains after
 that run. Runs back off exponentially from BACKOFF_FIRST_S to BACKOFF_MAX_S, until a driver has run for STEADY_S.
 
 After RUNS_MAX runs, recoveries stop, unless the cause is an outage of Kafka, object storage or the store servers. An
 operator then fixes the cause and runs recover_pipeline, or stops and starts the pipeline. The count is reset once a
-driver is steady, the pipeline is stopped, or another pipeline is deployed under its name.
+driver is steady, the pipeline is stopped, or another pipeline is deployed under its name. The restarts of
+agents and the watcher count as runs (`ops.drivers.restarts`).
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
 from ops.drivers.control import PipelineStatus
+from ops.drivers.restarts import STEADY_S, RestartRow, backoff_s, is_given_up
 from ops.observability.runbooks import pointer
 from pipelines.metastore.registry import RUNNING, DriverRow
 
-BACKOFF_FIRST_S = 5.0
-BACKOFF_MAX_S = 300.0
-STEADY_S = 60.0
 STOP_GRACE_S = 60.0
-RUNS_MAX = 10
 # A batch is reported as poisoned after this many consecutive drivers have failed on it.
 POISONED = 3
-# Outages that can end by themselves. They are retried forever, at the maximum backoff.
-_EXTERNAL_OUTAGE = re.compile(
-    "kafka does not answer|object storage|no store server (answers|is responding)|store server is not running"
-)
 _FAILED_BATCH = re.compile(r"batch failed query=`([^`]*)` batch=`(\d+)`")
 
 
@@ -50,12 +46,14 @@ class Action(Enum):
 class Incident:
     """A mismatch between a pipeline's desired and observed states, which needs a Dagster run to fix it.
 
-    `key` stays the same for the same action on the same driver process.
+    `key` stays the same for the same action on the same driver process. With `is_handled`, an agent or the local stack's
+    watcher has already acted, and the run only reports that.
     """
 
     action: Action
     key: str
     reason: str
+    is_handled: bool = False
 
 
 @dataclass(frozen=True)
@@ -66,7 +64,8 @@ class SensorState:
     the key of the latest mismatch between desired and observed state. `run_seen_at` is when the last run was requested
     or seen in progress. `stopping_since` is when a driver was first seen that should be stopped. `failed_batch` is the
     batch on which the latest driver failed, and `batch_failures` the number of consecutive drivers that did.
-    `deployed_at` identifies the deployment that all this applies to, and is 0.0 if unknown.
+    `deployed_at` identifies the deployment that all this applies to, and is 0.0 if unknown. `restarted_at` is the time of
+    the latest restart by an agent or the watcher for which a run was requested.
     """
 
     incident: str = ""
@@ -77,6 +76,7 @@ class SensorState:
     failed_batch: str = ""
     batch_failures: int = 0
     deployed_at: float = 0.0
+    restarted_at: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -123,19 +123,23 @@ def decide(
     *,
     now: float,
     busy: str = "",
+    restarts: Sequence[RestartRow] = (),
 ) -> Decision:
     """Decide whether to request a Dagster run now that launches, recovers or stops the pipeline.
 
-    `busy` describes any other work in progress on the pipeline. If it is set, no run is requested.
+    `busy` describes any other work in progress on the pipeline. If it is set, no run is requested. `restarts` are
+    those by an agent or the watcher that no run has reported yet.
     """
     memory = _observed(status, driver, _of_deployment(memory, deployed_at), now)
     stopping_s = 0.0 if memory.stopping_since is None else now - memory.stopping_since
     incident = find_incident(status, driver, deployed_at, stopping_s=stopping_s)
     if busy:
         return Decision(None, "", busy, replace(memory, run_seen_at=now))
+    if new := [restart for restart in restarts if restart.detected_at > memory.restarted_at]:
+        return _report(new, memory, now)
     if incident is None:
         return Decision(None, "", _nothing_due(status, stopping_s), memory)
-    if memory.runs >= RUNS_MAX and incident.action is Action.RECOVER and not _EXTERNAL_OUTAGE.search(incident.reason):
+    if incident.action is Action.RECOVER and is_given_up(memory.runs, incident.reason):
         return Decision(None, "", _exhausted_text(incident, memory), memory)
     wait_s = memory.run_seen_at + backoff_s(memory.runs) - now
     if memory.runs and wait_s > 0:
@@ -143,11 +147,24 @@ def decide(
         return Decision(None, "", text, memory)
     tries = memory.tries + 1 if incident.key == memory.incident else 1
     run_key = incident.key if tries == 1 else f"{incident.key}-try-{tries}"
-    memory = _failed(memory, driver, again=tries > 1)
+    if tries == 1:
+        memory = _failed(memory, "" if driver is None else driver.error)
     if memory.batch_failures >= POISONED:
         incident = replace(incident, reason=f"{incident.reason}; {_poisoned(memory)}")
     requested = replace(memory, incident=incident.key, tries=tries, runs=memory.runs + 1, run_seen_at=now)
     return Decision(incident, run_key, incident.reason, requested)
+
+
+def _report(restarts: Sequence[RestartRow], memory: SensorState, now: float) -> Decision:
+    """Request the run that reports these restarts by an agent or the watcher, and count them as the sensor's own."""
+    for restart in restarts:
+        if restart.counts:
+            memory = replace(_failed(memory, restart.cause), runs=max(memory.runs, restart.attempt))
+    last = restarts[-1]
+    reason = last.cause if memory.batch_failures < POISONED else f"{last.cause}; {_poisoned(memory)}"
+    incident = Incident(Action.RECOVER, f"restart-{last.pipeline}-{last.detected_at}", reason, is_handled=True)
+    memory = replace(memory, restarted_at=max(restart.detected_at for restart in restarts), run_seen_at=now)
+    return Decision(incident, incident.key, f"was restarted by {last.actor}: {reason}", memory)
 
 
 def _of_deployment(memory: SensorState, deployed_at: float) -> SensorState:
@@ -158,19 +175,9 @@ def _of_deployment(memory: SensorState, deployed_at: float) -> SensorState:
     return replace(memory if known else SensorState(), deployed_at=deployed_at)
 
 
-def backoff_s(runs: int) -> float:
-    """How long to wait after `runs` runs that did not lead to a steady driver."""
-    return 0.0 if runs == 0 else min(BACKOFF_FIRST_S * 2.0 ** min(runs - 1, 30), BACKOFF_MAX_S)
-
-
-def _failed(memory: SensorState, driver: DriverRow | None, *, again: bool) -> SensorState:
-    """Return the sensor's state with the batch on which this driver failed, and how many drivers in a row failed on it.
-
-    Each driver counts once, however often its recovery is retried.
-    """
-    found = None if driver is None else _FAILED_BATCH.search(driver.error)
-    if again:
-        return memory
+def _failed(memory: SensorState, error: str) -> SensorState:
+    """Return the sensor's state with the batch that a driver's error names, and how many drivers in a row failed on it."""
+    found = _FAILED_BATCH.search(error)
     if found is None:
         return replace(memory, failed_batch="", batch_failures=0)
     batch = f"{found[1]}/{found[2]}"

@@ -13,7 +13,7 @@ from pydantic import Field
 
 from ops.dagster.deployed import current
 from ops.dagster.failure import as_dagster_failure
-from ops.dagster.recovery import StartupLogger, recover, spark_page
+from ops.dagster.recovery import StartupLogger, recover, report_restarts, spark_page
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import LAUNCH_JOB, PRIORITIES, RECOVER_JOB, STOP_JOB, tag_run
 from ops.drivers import control
@@ -61,6 +61,9 @@ class RecoverConfig(PipelineConfig):
         description="Also restart a healthy driver that started before this Unix time. 0 never does.",
     )
     detected_at: float = Field(default=0.0, description="Unix time at which the failure was detected. 0 means now.")
+    report_only: bool = Field(
+        default=False, description="Only report the restarts that an agent or the watcher has made. Sensors set this."
+    )
 
 
 @dg.op(name=LAUNCH_OP, description="Starts the pipeline's driver as a separate process and waits until it is running.")
@@ -115,6 +118,8 @@ def recover_op(context: dg.OpExecutionContext, config: RecoverConfig) -> dict[st
     """Diagnose the pipeline and replace its failed driver. `ops.dagster.recovery` has the steps."""
     tag_run(context, config.pipeline)
     with as_dagster_failure():
+        if config.report_only:
+            return report_restarts(context, config.pipeline, reason=config.reason)
         return recover(
             context,
             config.pipeline,

@@ -19,8 +19,10 @@ from ops.dagster.reported import EVERY_TICK_S
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import PIPELINE_TAG, runs_in_progress
 from ops.drivers import control
+from ops.drivers.restarts import Restarts
 from ops.machine.environment import settings_now
 from ops.mailbox import client
+from ops.mailbox.group import read_group
 from pipelines.config.settings import Settings
 
 INCIDENT_TAG = "rollforward/incident"
@@ -41,7 +43,9 @@ def reconcile(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     decisions: dict[str, Decision] = {}
     runs = runs_in_progress(context.instance, now=now)
     with opened(settings) as registry:
-        agent_down, launching = client.problem(registry, settings.agent), client.launching(registry, settings.agent)
+        # Read the restarts before the launches, so that one that has just begun is not reported without its outcome.
+        restarts = Restarts(registry.engine).unreported()
+        agents, launching = read_group(registry, settings.agent), client.launching(registry, settings.agent)
         busy = {each.name: _busy(settings, each.name, runs.get(each.name), launching) for each in pipelines}
         # Read the statuses after the runs, so that they include the effects of any run that has just ended.
         found = control.statuses(registry, {pipeline.name: pipeline.deployed_at for pipeline in pipelines})
@@ -49,8 +53,12 @@ def reconcile(context: dg.SensorEvaluationContext) -> dg.SensorResult:
         # Skip a pipeline that was dropped in the meantime.
         if pipeline.name in found:
             memory, (status, driver) = memories.get(pipeline.name, SensorState()), found[pipeline.name]
-            decision = decide(status, driver, pipeline.deployed_at, memory, now=now, busy=busy[pipeline.name])
-            if decision.incident and agent_down:
+            handled = restarts.get((pipeline.name, pipeline.deployed_at), [])
+            decision = decide(
+                status, driver, pipeline.deployed_at, memory, now=now, busy=busy[pipeline.name], restarts=handled
+            )
+            agent_down = agents.problem(pipeline.name)
+            if decision.incident and not decision.incident.is_handled and agent_down:
                 # The run would fail, and count towards the limit on recoveries.
                 decision = Decision(None, "", f"{decision.incident.reason}, but {agent_down}", memory)
             decisions[pipeline.name] = decision
@@ -83,7 +91,9 @@ def _request(pipeline: str, incident: Incident, run_key: str, now: float) -> dg.
         case Action.LAUNCH:
             ops = {LAUNCH_OP: LaunchConfig(pipeline=pipeline, reason=reason, only_if_desired=True)}
         case Action.RECOVER:
-            config = RecoverConfig(pipeline=pipeline, reason=reason, only_if_desired=True, detected_at=now)
+            config = RecoverConfig(
+                pipeline=pipeline, reason=reason, only_if_desired=True, detected_at=now, report_only=incident.is_handled
+            )
             ops = {RECOVER_OP: config}
         case Action.STOP:
             ops = {STOP_OP: StopConfig(pipeline=pipeline, reason=reason, only_if_desired=True)}

@@ -8,12 +8,15 @@
 
 The detached driver performs the recovery. So a run that is killed at any step can be repeated, and one that is killed
 after step 4 has already done its work.
+
+An agent or the local stack's watcher usually restarts a dead driver before a run can. The run then only reports that.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import dagster as dg
@@ -29,13 +32,15 @@ from ops.dagster.findings import (
     seconds_since,
     summary,
 )
+from ops.dagster.restart_report import reports_of
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.drivers import control
+from ops.drivers.restarts import DAGSTER, Restarts, launch_recorded
 from ops.machine.environment import settings_now
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh, set_desired_state
 from pipelines.metastore.registry import RUNNING, Registry
-from statestore.errors import RollforwardError, Unrecoverable
+from statestore.errors import RollforwardError, Unavailable, Unrecoverable
 
 _POLL_S = 0.5
 
@@ -122,8 +127,15 @@ def recover(
         watcher = StartupLogger(context.log.info, registry, pipeline)
         if not only_if_desired:
             set_desired_state(pipeline, RUNNING, settings, registry)
-        pid = control.launch(settings, registry, pipeline, timeout_s=timeout_s, on_progress=watcher)
+        restarts, is_first = Restarts(registry.engine), not control.is_running(settings, registry, pipeline)
+        attempt = None
+        if only_if_desired and fresh.status.needs_recovery and (is_first or fresh.status.alive):
+            attempt = restarts.begin(registry.pipeline(pipeline), DAGSTER, fresh.status.needs_recovery)
+        launch = partial(control.launch, settings, registry, pipeline, timeout_s=timeout_s, on_progress=watcher)
+        pid = launch_recorded(registry, attempt, launch)
         watcher.poll()
+        if attempt is None and (found := _report_restarts(context, registry, pipeline, reason)):
+            return found
         seconds = seconds_since(detected)
         if pid == fresh.status.pid and not watcher.plans:
             context.log.info(f"Nothing to recover: driver {pid} was already running")
@@ -141,6 +153,41 @@ def recover(
         )
         _report(context, registry, pipeline, watcher.plans, reason=reason, seconds=seconds, told=told)
         return {"pipeline": pipeline, "pid": pid, "seconds": seconds, "plans": watcher.plans}
+
+
+def report_restarts(context: dg.OpExecutionContext, pipeline: str, *, reason: str) -> dict[str, Any]:
+    """Report the pipeline's restarts by an agent or the watcher that no run shows yet. Starts no driver.
+
+    Raises `Unavailable` if the last of them failed.
+    """
+    with current(settings_now()) as registry:
+        found = _report_restarts(context, registry, pipeline, reason)
+    if found is None:
+        context.log.info(f"Skipped: another run has reported the restart of {pipeline}")
+    return found or {"pipeline": pipeline, "skipped": True}
+
+
+def _report_restarts(
+    context: dg.OpExecutionContext, registry: Registry, pipeline: str, reason: str
+) -> dict[str, Any] | None:
+    history, row = Restarts(registry.engine), registry.find(pipeline)
+    restarts = None if row is None else history.unreported().get((pipeline, row.deployed_at))
+    if not restarts:
+        return None
+    reports = reports_of(registry, restarts, wait_s=_FIRST_BATCH_S)
+    for report in reports:
+        context.log.info(report.text())
+    history.mark_reported(restarts)
+    last = reports[-1]
+    actor, seconds = last.restart.actor, last.seconds or 0.0
+    if last.restart.error:
+        raise Unavailable("the driver could not be restarted", pipeline=pipeline, by=actor, error=last.restart.error)
+    told: dict[str, Any] = {"summary": dg.MetadataValue.md(last.markdown()), "restarted by": actor}
+    if last.gap_s is not None:
+        told["seconds without output"] = last.gap_s
+    _report(context, registry, pipeline, last.plans, reason=reason or last.restart.cause, seconds=seconds, told=told)
+    pid = control.status(registry, pipeline).pid
+    return {"pipeline": pipeline, "pid": pid, "seconds": seconds, "plans": last.plans, "restarted_by": actor}
 
 
 def _is_desired(settings: Settings, registry: Registry, pipeline: str) -> bool:

@@ -16,7 +16,8 @@ from ops.dagster.deployed import Deployed
 from ops.dagster.lag import Batches, measure_lags
 from ops.dagster.runs import PIPELINE_TAG, RECOVER_JOB, UNFINISHED
 from ops.drivers import control
-from ops.mailbox import client
+from ops.drivers.restarts import Restarts
+from ops.mailbox.group import read_group
 from ops.observability.runbooks import pointer
 from pipelines.config.settings import Settings
 from pipelines.metastore import registry as desired
@@ -34,7 +35,7 @@ class Status:
     """A pipeline's status. `lag` is in source offsets, or the reason why it is unknown.
 
     `detail` changes only when the situation does. `revision` is that of the deployed code, and `running_revision` that
-    of the live driver, which is older during a replacement.
+    of the live driver, which is older during a replacement. `agent` is the one that runs that driver.
     """
 
     state: str
@@ -43,6 +44,7 @@ class Status:
     spark_url: str | None = None
     revision: int = 1
     running_revision: int | None = None
+    agent: str | None = None
 
     def metadata(self) -> dict[str, Any]:
         """The metadata of the job asset's materialization."""
@@ -51,6 +53,8 @@ class Status:
         metadata[REVISION] = self.revision
         if self.running_revision is not None:
             metadata[RUNNING_REVISION] = self.running_revision
+        if self.agent:
+            metadata["agent"] = self.agent
         if self.spark_url:
             metadata["Spark UI"] = dg.MetadataValue.url(self.spark_url)
         if self.state == FAILED:
@@ -82,16 +86,19 @@ def statuses(
     lags = measure_lags(settings, pipelines, batches)
     recoveries = instance.get_runs(dg.RunsFilter(job_name=RECOVER_JOB, statuses=UNFINISHED))
     recovering = {run.tags.get(PIPELINE_TAG) for run in recoveries}
+    restarts = Restarts(registry.engine).unreported().values()
+    recovering |= {latest.pipeline for *_, latest in restarts if latest.ended_at is None}
     found = control.statuses(registry, {pipeline.name: pipeline.deployed_at for pipeline in pipelines})
-    agent_down = client.problem(registry, settings.agent)
+    agents = read_group(registry, settings.agent)
     revisions = {pipeline.name: pipeline.revision for pipeline in pipelines}
     return {
         name: Status(
-            *_state(seen, recovering=name in recovering, agent_down=agent_down),
+            *_state(seen, recovering=name in recovering, agent_down=agents.problem(name)),
             lags[name],
             seen.spark_url,
             revisions[name],
             driver.revision if driver is not None and seen.alive else None,
+            seen.agent if seen.alive else None,
         )
         for name, (seen, driver) in found.items()
     }
@@ -108,11 +115,12 @@ def _state(seen: control.PipelineStatus, *, recovering: bool, agent_down: str = 
             return NEVER_STARTED, "Materialize the job asset to start it."
         return STOPPED, f"Materialize the job asset to start it again.{error}"
     if seen.state == RUNNING and not seen.needs_recovery:
-        return RUNNING, f"The driver has pid {seen.pid}.{error}"
+        where = f", under {seen.where}" if seen.where else ""
+        return RUNNING, f"The driver has pid {seen.pid}{where}.{error}"
     if agent_down and (seen.needs_recovery or not seen.alive):
         return FAILED, f"No driver can be started: {agent_down}. Start `rollforward agent`.{error}"
     if recovering:
-        return RECOVERING, f"A run of {RECOVER_JOB} is restarting the driver and restoring its stores."
+        return RECOVERING, "The driver is being restarted, and its stores are being restored."
     if seen.state == "fenced":
         return FAILED, "Another driver took over this pipeline. Stop that driver, then start the pipeline again."
     if seen.needs_recovery:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 
+from ops.doctor.agents import agents
 from ops.doctor.finding import Finding, error, from_error, ok
 from ops.doctor.kafka import cluster, pipelines
 from ops.doctor.machine import clock, machine
 from ops.doctor.storage import storage
 from ops.drivers import control
-from ops.mailbox import client
 from pipelines.config.home import in_home
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh
@@ -42,9 +42,7 @@ def examine(settings: Settings) -> Iterator[Finding]:
     with closing(Registry(settings.metastore)) as registry:
         deployed = registry.pipeline_names()
         yield ok("metastore", f"deployed pipelines: {len(deployed)}")
-        if settings.agent:
-            reason = client.problem(registry, settings.agent)
-            yield error("agent", reason, client.START_HINT) if reason else ok("agent", f"{settings.agent} is running")
+        yield from agents(settings, registry)
         yield from clock(registry, deployed)
         for name in deployed:
             yield _pipeline(registry, name)
@@ -57,4 +55,5 @@ def _pipeline(registry: Registry, name: str) -> Finding:
     if status.needs_recovery:
         fix = f"wait for Dagster to restart it, or run: rollforward start {name}"
         return error(f"pipeline {name}", status.needs_recovery, fix)
-    return ok(f"pipeline {name}", f"{status.state}, desired {status.desired}")
+    where = f", under {status.where}" if status.alive and status.where else ""
+    return ok(f"pipeline {name}", f"{status.state}, desired {status.desired}{where}")

@@ -2,7 +2,7 @@
 
 A driver runs in its own process session, so it outlives the run or terminal that started it. A file lock and the
 driver's registry row prevent concurrent launches. If two drivers do run, the newer one fences the older one in Kafka.
-With the `agent` setting, these functions delegate to the agent, which calls them on its own machine.
+With the `agent` setting, these functions delegate to the pipeline's agent, which calls them on its own machine.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ from ops.drivers.driver_status import (
     statuses,
 )
 from ops.machine.environment import Progress, driver_environment, with_jars, with_spark
-from ops.mailbox import client
+from ops.mailbox import client, group
 from ops.mailbox.tables import END, LAUNCH
 from pipelines.config.home import in_home
 from pipelines.config.settings import Settings
 from pipelines.host.processes import runs
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, Registry
-from statestore.errors import Unavailable
+from statestore.errors import InvalidConfig, Unavailable
 from statestore.failpoints import reach
 
 __all__ = [
@@ -145,7 +145,7 @@ def launch(
     accept_loss = accept_loss or settings.accept_loss
     if settings.agent:
         how = {"timeout_s": timeout_s, "accept_loss": accept_loss}
-        return int(client.ask(registry, settings.agent, LAUNCH, name, on_progress, **how))
+        return int(client.ask_group(registry, settings.agent, LAUNCH, name, on_progress, **how))
     with _launching(settings, name):
         # Do this before reading the row, which the orphan may write at any moment.
         orphan = _orphan(settings, registry, name)
@@ -273,12 +273,20 @@ def start(
     name: str,
     *,
     accept_loss: bool = False,
+    agent: str = "",
     on_progress: Progress = lambda _step, _detail: None,
 ) -> int:
-    """Mark the pipeline as running and launch its driver.
+    """Mark the pipeline as running and launch its driver. With `agent`, move it to that agent first.
 
-    Returns the pid once it runs. Raises the errors of `launch`.
+    Returns the pid once it runs. Raises the errors of `launch`, and of `ops.mailbox.group.move`.
     """
+    if agent:
+        if not settings.agent:
+            raise InvalidConfig("no agents are configured", hint="set `agent` as for `rollforward agent`")
+        group.move(registry, settings.agent, registry.pipeline(name).name, agent)
+        if (driver := registry.driver(name)) is not None and driver.agent not in ("", agent):
+            on_progress("driver", f"stopping on agent {driver.agent}")
+            end_driver(registry, name)
     set_desired_state(name, RUNNING, settings, registry)
     return launch(settings, registry, name, accept_loss=accept_loss, on_progress=on_progress)
 
@@ -365,7 +373,7 @@ def _await_end(registry: Registry, driver: DriverRow, timeout_s: float) -> None:
     where = {"pipeline": driver.pipeline, "host": driver.host, "pid": driver.pid}
     if _is_desired(registry, driver.pipeline):
         if reason := client.problem(registry, client.agent_of(driver)):
-            raise Unavailable(reason, **where, hint=client.START_HINT)
+            raise Unavailable(reason, **where, hint=group.START_HINT)
         hint = f"run `rollforward stop {driver.pipeline}`, or kill it on that machine"
         raise Unavailable("driver runs on another machine and the pipeline is marked as running", **where, hint=hint)
     deadline = time.monotonic() + timeout_s

@@ -24,7 +24,8 @@ LIVING = (*_UP, STOPPING)
 class PipelineStatus:
     """A pipeline's desired and observed states.
 
-    `needs_recovery` is the reason for a recovery run, or empty if none is needed.
+    `needs_recovery` is the reason for a recovery run, or empty if none is needed. `host` and `agent` say where the latest
+    driver runs or ran.
     """
 
     pipeline: str
@@ -43,6 +44,13 @@ class PipelineStatus:
     # For a script: where each query runs, where its state is, what its sink guarantees, and how many writes
     # replays have repeated in doubt.
     queries: tuple[dict[str, Any], ...] = ()
+    host: str | None = None
+    agent: str | None = None
+
+    @property
+    def where(self) -> str:
+        """Where an agent runs the driver, as in `agent a on host-1`. Empty for a driver without an agent."""
+        return f"agent {self.agent} on {self.host}" if self.agent else ""
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -50,6 +58,8 @@ class PipelineStatus:
 
 def is_alive(driver: DriverRow) -> bool:
     """Whether the driver's process is still running. On another machine, this is judged by its heartbeat."""
+    if driver.state == DEAD:
+        return False
     if is_elsewhere(driver):
         return driver.state in LIVING and time.time() - driver.heartbeat_at <= HEARTBEAT_STALE_S
     return runs(driver.pid, driver.process_started)
@@ -135,6 +145,8 @@ def _status(
         newest_batches={batch.query: batch.batch for batch in newest},
         metrics_url=None if driver is None or not alive else _metrics_url(driver),
         spark_url=None if driver is None or not alive else driver.spark_url,
+        host=None if driver is None else driver.host,
+        agent=None if driver is None else driver.agent or None,
     )
 
 
@@ -159,7 +171,8 @@ def _why_recover(desired: str, driver: DriverRow | None, alive: bool, age: float
     if driver.state in LIVING and not alive and not elsewhere:
         return f"driver {driver.pid} died"
     if driver.state == DEAD:
-        return f"driver {driver.pid} on {driver.host} died" + (f": {driver.error}" if driver.error else "")
+        where = f" on {driver.host}" if driver.agent or elsewhere else ""
+        return f"driver {driver.pid}{where} died" + (f": {driver.error}" if driver.error else "")
     if driver.state == "failed":
         return f"driver {driver.pid} failed: {driver.error}"
     if driver.state in LIVING and age is not None and age > HEARTBEAT_STALE_S:

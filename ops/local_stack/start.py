@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 DAGSTER_MODULE = "ops.dagster.definitions"
 API_COMMAND = (sys.executable, "-m", "ops.cli.main", "serve")
+WATCHER_COMMAND = (sys.executable, "-m", "ops.agent.watcher")
 
 
 def stack_of(settings: Settings) -> Stack:
@@ -24,13 +25,17 @@ def stack_of(settings: Settings) -> Stack:
     return Stack(settings.home)
 
 
-def start_stack(settings: Settings, tell: Progress, *, schema_registry: bool = False, api: bool = False) -> StackStatus:
+def start_stack(
+    settings: Settings, tell: Progress, *, schema_registry: bool = False, api: bool = False, watcher: bool = False
+) -> StackStatus:
     """Start the components that are not running. `settings` must not include the stack's own broker as a default."""
-    from infra.stack import MONITORING, SCHEMA_REGISTRY
+    from infra.stack import MONITORING, SCHEMA_REGISTRY, WATCHER
     from ops.machine import warm_up
 
     components = ["dagster"] if settings.bootstrap_servers else ["kafka", "s3", "dagster"]
     components += ["api"] if api else []
+    # Agents restart their own drivers.
+    components += [WATCHER] if watcher and not settings.agent else []
     stack = stack_of(settings)
     if stack.monitoring.installed():
         components.append(MONITORING)
@@ -41,6 +46,7 @@ def start_stack(settings: Settings, tell: Progress, *, schema_registry: bool = F
             components=components,
             monitored=monitored(settings),
             api_command=API_COMMAND,
+            watcher_command=WATCHER_COMMAND,
             dagster_module=DAGSTER_MODULE,
             dagster_yaml=dagster_yaml(),
             env=stack_environment(settings),

@@ -1,7 +1,7 @@
 """Sends requests to an agent, and waits for the results.
 
 Requests about an existing driver go to the agent that started it (`agent_of`). Requests to start a driver, or to read
-logs and stores, go to the agent in the `agent` setting.
+logs and stores, go to the pipeline's agent in the group that the setting `agent` names (`ask_group`).
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import Any
 
-from ops.mailbox.tables import Mailbox
+from ops.mailbox.group import START_HINT, assign, local_checkpoints, problem_of, read_group
+from ops.mailbox.tables import LAUNCH, Mailbox
 from pipelines.config.settings import Settings
 from pipelines.host.processes import own_agent
 from pipelines.metastore.registry import DriverRow, Registry
 from statestore import errors
 from statestore.errors import RollforwardError, Unavailable
 
-START_HINT = "start `rollforward agent` on the machine for the drivers, with the same `agent` and `metastore_url`"
 # How long a caller waits for an agent that dies during a request, since a supervisor may restart it.
 RESTART_S = 60.0
 _POLL_S = 0.1
@@ -34,20 +34,13 @@ def problem(registry: Registry, agent: str) -> str:
 
     The text is stable during one outage.
     """
-    if not agent:
-        return ""
-    row = Mailbox(registry.engine, agent).process()
-    if row is None:
-        return f"agent {agent} has never run with this metastore database"
-    if row.is_running:
-        return ""
-    since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(row.heartbeat_at))
-    return f"agent {agent} on {row.host} has {'been stopped' if row.stopped else 'sent no heartbeat'} since {since}"
+    return problem_of(agent, Mailbox(registry.engine, agent).process()) if agent else ""
 
 
-def launching(registry: Registry, agent: str) -> set[str]:
-    """The pipelines whose drivers the agent is starting now."""
-    return Mailbox(registry.engine, agent).launching() if agent and not problem(registry, agent) else set()
+def launching(registry: Registry, group: str) -> set[str]:
+    """The pipelines whose drivers a running agent of this group is starting now."""
+    running = [name for name, row in read_group(registry, group).members.items() if row.is_running]
+    return {pipeline for name in running for pipeline in Mailbox(registry.engine, name).launching()}
 
 
 def ask(
@@ -65,6 +58,36 @@ def ask(
     """
     if reason := problem(registry, agent):
         raise Unavailable(reason, pipeline=pipeline, hint=START_HINT)
+    return _answer(registry, agent, action, pipeline, tell, arguments)
+
+
+def ask_group(
+    registry: Registry, group: str, action: str, pipeline: str, tell: Callable[[str, str], None], /, **arguments: Any
+) -> Any:
+    """Have the pipeline's agent in this group run an action. A launch first gives the pipeline an agent if it has none.
+
+    Raises the action's error, or `Unavailable` if the agent is down and no other will take the request over.
+    """
+    if action == LAUNCH:
+        assign(registry, group, pipeline)
+    agents = read_group(registry, group)
+    agent = agents.agent_of(pipeline)
+    if reason := agents.problem(pipeline):
+        local = local_checkpoints(registry, agents, pipeline)
+        if local or pipeline not in agents.wanted or not agents.least_loaded():
+            raise Unavailable(reason, pipeline=pipeline, **({"cannot_move": local} if local else {}), hint=START_HINT)
+    return _answer(registry, agent, action, pipeline, tell, arguments)
+
+
+def _answer(
+    registry: Registry,
+    agent: str,
+    action: str,
+    pipeline: str,
+    tell: Callable[[str, str], None],
+    arguments: dict[str, Any],
+) -> Any:
+    """Submit a request and wait for its result, which comes from another agent after a takeover."""
     mailbox = Mailbox(registry.engine, agent)
     number, deadline = mailbox.submit(action, pipeline, arguments), time.monotonic() + RESTART_S
     while (request := mailbox.request(number)) is not None:
@@ -73,7 +96,7 @@ def ask(
             if "error" in request.answer:
                 raise _error(**request.answer["error"])
             return request.answer["result"]
-        if not (reason := problem(registry, agent)):
+        if not (reason := problem(registry, request.agent)):
             deadline = time.monotonic() + RESTART_S
             if request.progress:
                 tell(*request.progress)
@@ -89,12 +112,12 @@ def ask(
 def ask_configured(
     settings: Settings, action: str, pipeline: str, tell: Callable[[str, str], None], /, **arguments: Any
 ) -> Any:
-    """Have the agent that the settings name run an action, and return its result.
+    """Have the pipeline's agent, in the group that the settings name, run an action. Returns its result.
 
     Raises the action's error, or `Unavailable` if the agent is down.
     """
     with closing(Registry(settings.metastore)) as registry:
-        return ask(registry, settings.agent, action, pipeline, tell, **arguments)
+        return ask_group(registry, settings.agent, action, pipeline, tell, **arguments)
 
 
 def _error(kind: str, message: str, hint: str, fields: dict[str, Any]) -> RollforwardError:

@@ -1,4 +1,4 @@
-"""Agents and their requests, as rows in the shared database.
+"""An agent's heartbeat and requests, as rows in the shared database.
 
 A request is open until the agent stores its answer, so a restarted agent finds everything that its predecessor left
 unfinished. The caller deletes the row once it has read the answer.
@@ -9,36 +9,22 @@ from __future__ import annotations
 import os
 import socket
 import time
+from functools import cached_property
 from typing import Any
 
-from sqlalchemy import JSON, BigInteger, Boolean, Double, Engine, Executable, Integer, String, delete, select, update
+from sqlalchemy import JSON, BigInteger, Double, Engine, Integer, String, delete, select, update
 from sqlalchemy.orm import Mapped, Session, mapped_column
 
 from pipelines.host.processes import runs, started_of
-from pipelines.metastore.database import Base, writing
+from pipelines.metastore.agents import AgentRow, AssignmentRow, database_time, find_agent, read_agents
+from pipelines.metastore.database import Base, execute_alone, writing
 
 LAUNCH, END, LOG, METRICS = "launch", "end", "log", "metrics"
 PLAN, VERIFY, SNAPSHOT, DELETE = "plan", "verify", "snapshot", "delete"
-SILENT_S = 15.0
 # How long an unread answer is kept. Its caller may have died.
 _ANSWER_KEPT_S = 3600.0
-
-
-class AgentRow(Base):
-    """The latest process of the agent with this name. `stopped` is set on a clean exit."""
-
-    __tablename__ = "agents"
-    name: Mapped[str] = mapped_column(String(100), primary_key=True)
-    host: Mapped[str] = mapped_column(String(255))
-    pid: Mapped[int] = mapped_column(Integer)
-    process_started: Mapped[float] = mapped_column(Double)
-    heartbeat_at: Mapped[float] = mapped_column(Double)
-    stopped: Mapped[bool] = mapped_column(Boolean)
-
-    @property
-    def is_running(self) -> bool:
-        """Whether the agent is running: it has not exited cleanly, and its heartbeat is recent."""
-        return not self.stopped and time.time() - self.heartbeat_at <= SILENT_S
+# How long an agent that has neither a heartbeat nor a pipeline is still listed.
+_AGENT_KEPT_S = 86_400.0
 
 
 class RequestRow(Base):
@@ -73,23 +59,34 @@ class Mailbox:
 
     def process(self) -> AgentRow | None:
         """The agent's latest process, or None if it has never run with this database."""
-        with Session(self._engine) as session:
-            return session.get(AgentRow, self.agent)
+        return find_agent(self._engine, self.agent)
 
-    def heartbeat(self, *, stopped: bool = False) -> AgentRow | None:
-        """Record that this process is the agent. If another process holds the name, returns that one instead."""
+    def heartbeat(self, *, stopped: bool = False, group: str = "", url: str = "") -> AgentRow | None:
+        """Record that this process is the agent. If another process holds the name, returns that one instead.
+
+        `group` defaults to the agent's name, and `url` is its HTTP endpoint.
+        """
         host, pid = socket.gethostname(), os.getpid()
+        me = {"name": self.agent, "host": host, "pid": pid}
+        now = database_time(self._engine.dialect.name)
+        values = {"heartbeat_at": now, "stopped": stopped, "group_name": group or self.agent, "url": url}
+        # The usual heartbeat takes no lock, which a host that is cut off would keep from all others.
+        if execute_alone(self._engine, update(AgentRow).filter_by(**me, process_started=self._started).values(values)):
+            return None
         with writing(self._engine) as connection, Session(connection) as session:
-            row = session.get(AgentRow, self.agent)
+            row = read_agents(session, AgentRow.name == self.agent).get(self.agent)
             if row is not None and row.is_running:
                 # A predecessor on this host whose process is gone need not be waited for.
                 is_other = row.pid != pid if runs(row.pid, row.process_started) else row.host != host
                 if is_other:
                     return row
-            me = {"host": host, "pid": pid, "process_started": started_of(pid)}
-            session.merge(AgentRow(name=self.agent, **me, heartbeat_at=time.time(), stopped=stopped))
+            session.merge(AgentRow(**me, process_started=self._started, **values))
             session.flush()
         return None
+
+    @cached_property
+    def _started(self) -> float:
+        return started_of(os.getpid())
 
     def submit(self, action: str, pipeline: str, arguments: dict[str, Any]) -> int:
         """Insert a database row that asks the agent to run `action` on a pipeline, and return the row's id."""
@@ -116,20 +113,21 @@ class Mailbox:
 
     def show_progress(self, number: int, step: str, detail: str) -> None:
         """Store the step that the agent has reached in a request's database row, for the caller to show."""
-        self._write(update(RequestRow).where(RequestRow.id == number).values(progress=[step, detail]))
+        self._update(number, progress=[step, detail])
 
     def finish(self, number: int, answer: dict[str, Any]) -> None:
-        """Store the agent's answer to a request, which completes it."""
-        self._write(update(RequestRow).where(RequestRow.id == number).values(answer=answer, finished_at=time.time()))
+        """Store the agent's answer to a request, which completes it, unless another agent has taken the request over."""
+        self._update(number, answer=answer, finished_at=time.time())
+
+    def _update(self, number: int, **values: Any) -> None:
+        execute_alone(self._engine, update(RequestRow).filter_by(id=number, agent=self.agent).values(values))
 
     def remove(self, number: int) -> None:
         """Delete the database row of the agent request with this id."""
-        self._write(delete(RequestRow).where(RequestRow.id == number))
+        execute_alone(self._engine, delete(RequestRow).filter_by(id=number))
 
-    def remove_unread(self) -> None:
-        """Delete the agent requests that finished over an hour ago, and whose callers never collected the answer."""
-        self._write(delete(RequestRow).where(RequestRow.finished_at < time.time() - _ANSWER_KEPT_S))
-
-    def _write(self, statement: Executable) -> None:
-        with self._engine.begin() as connection:
-            connection.execute(statement)
+    def remove_old(self) -> None:
+        """Delete answers that no caller collected for an hour, and agents without pipelines that left a day ago."""
+        execute_alone(self._engine, delete(RequestRow).where(RequestRow.finished_at < time.time() - _ANSWER_KEPT_S))
+        has_left = AgentRow.heartbeat_at < database_time(self._engine.dialect.name) - _AGENT_KEPT_S
+        execute_alone(self._engine, delete(AgentRow).where(has_left, AgentRow.name.not_in(select(AssignmentRow.agent))))

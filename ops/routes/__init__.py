@@ -1,1 +1,1 @@
-"""HTTP routes that read tables and run queries."""
+"""HTTP routes that read tables, stores and metrics, and run queries."""

@@ -60,7 +60,7 @@ def table_routes(settings: Settings) -> APIRouter:
         with request.app.state.service.metastore.projection.snapshot() as definitions:
             found = find_table(row, definitions, table)
         read = TableRead(found, settings.kafka_config(), timeout_s=timeout_s)
-        body = _stream(found.schema, read.batches())
+        body = arrow_stream(found.schema, read.batches())
         return StreamingResponse(body, media_type=ARROW_STREAM, headers={BATCH_HEADER: str(read.batch)})
 
     return routes
@@ -75,7 +75,7 @@ def registry_of(request: Request, settings: Settings) -> Registry:
     return registry
 
 
-def _stream(schema: pa.Schema, batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:
+def arrow_stream(schema: pa.Schema, batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:
     """Encode the batches as an Arrow IPC stream.
 
     An error aborts the response, so a client cannot mistake it for complete.

@@ -69,6 +69,11 @@ def group(pipeline: str, query: str) -> str:
     return f"{pipeline}-{query}"
 
 
+def lease_group(pipeline: str) -> str:
+    """Consumer group in whose offset metadata a driver renews its lease while the database is unreachable."""
+    return f"{pipeline}-driver-lease"
+
+
 def driver_id(pipeline: str, query: str) -> str:
     """Transactional id of the query's driver."""
     return f"{pipeline}-{query}-driver"

@@ -147,8 +147,13 @@ class Settings(BaseSettings):
     )
     agent: Annotated[str, Field(pattern=r"^[a-z0-9_-]{0,100}$")] = Field(
         "",
-        description="Name of the `rollforward agent` that starts the drivers, and that is reached through "
-        "`metastore_url`. Default: the command or Dagster run starts a driver on its own machine.",
+        description="Name of the `rollforward agent`, or the group of agents, that starts the drivers. It is reached "
+        "through `metastore_url`. Default: the command or Dagster run starts a driver on its own machine.",
+    )
+    agent_timeout_s: Annotated[float, Field(ge=4, le=3600)] = Field(
+        8.0,
+        description="Another agent takes over a pipeline whose agent and driver have both been silent for this long. Use "
+        "the same value for all agents.",
     )
     project_dir: Path | None = Field(
         None, description="Folder with a `pipelines.toml`, for `rollforward apply` and the Dagster job `apply_project`."

@@ -1,6 +1,6 @@
 """Keeps the driver's status row in the registry database up to date, and writes its progress reports.
 
-The registry is for monitoring only. Queries never wait for it, so they keep running while it is down.
+Queries never wait for the registry, so they keep running while it is down.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from typing import Any
 import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
+from pipelines.config.settings import Settings
+from pipelines.driver.lease import Lease
 from pipelines.driver.reporter import ReportQueue
 from pipelines.host.processes import own_agent, started_of
 from pipelines.metastore.recomputes import Recomputes
@@ -61,6 +63,7 @@ class Heartbeat:
         # The queries that had a pending backfill request at the last heartbeat.
         self._requested: frozenset[str] = frozenset()
         self._reports = ReportQueue(pipeline)
+        self._lease: Lease | None = None
         self._write_lock = threading.Lock()
         self._now = threading.Event()
         self._ended = threading.Event()
@@ -71,6 +74,15 @@ class Heartbeat:
         self._begin_row()
         self._log_database_errors(self._poll_requests)
         threading.Thread(target=self._beat, daemon=True, name="heartbeat").start()
+
+    def hold_lease(self, settings: Settings, is_unfenced: Callable[[], bool]) -> None:
+        """After `start`, keep the lease of a driver that an agent has started. Losing it ends the process.
+
+        `is_unfenced` returns whether the driver now runs queries that Kafka does not fence.
+        """
+        if own_agent():
+            self._lease = Lease(self._pipeline, settings, self._registry, self._process, is_unfenced)
+            self._lease.start()
 
     def beat_now(self) -> None:
         """Write a heartbeat now, because the driver's state has changed."""
@@ -88,10 +100,16 @@ class Heartbeat:
         """Whether the query had a pending backfill request at the last heartbeat."""
         return query in self._requested
 
-    def end(self, state: str, error: str) -> None:
-        """Flush the pending reports and write the final heartbeat. Both time out if the registry does not respond."""
+    def end(self, state: str, error: str, *, is_transient: bool = False) -> None:
+        """Flush the pending reports and write the final heartbeat. Both time out if the registry does not respond.
+
+        `is_transient` says that the error can pass without an operator, so the driver may be restarted at once.
+        """
+        if self._lease is not None:
+            self._lease.end()
         self._reports.close(_REPORTS_S)
-        last = threading.Thread(target=self._write_final, args=(state, error), daemon=True, name="last-heartbeat")
+        final = (state, error, is_transient)
+        last = threading.Thread(target=self._write_final, args=final, daemon=True, name="last-heartbeat")
         last.start()
         last.join(_REPORTS_S)
         if last.is_alive():
@@ -101,11 +119,11 @@ class Heartbeat:
                 state=state,
             )
 
-    def _write_final(self, state: str, error: str) -> None:
+    def _write_final(self, state: str, error: str, is_transient: bool) -> None:
         # No regular heartbeat may overwrite the final one.
         with self._write_lock:
             self._ended.set()
-            self._log_database_errors(lambda: self._write(state, [], error))
+            self._log_database_errors(lambda: self._write(state, [], error, is_transient=is_transient))
         self._now.set()
 
     def _beat(self) -> None:
@@ -141,8 +159,10 @@ class Heartbeat:
             revision=self._revision,
         )
 
-    def _write(self, state: str, servers: list[dict[str, Any]], error: str = "") -> bool:
-        return self._registry.driver_seen(self._pipeline, **self._process, state=state, error=error, servers=servers)
+    def _write(self, state: str, servers: list[dict[str, Any]], error: str = "", *, is_transient: bool = False) -> bool:
+        return self._registry.driver_seen(
+            self._pipeline, **self._process, state=state, error=error, servers=servers, is_transient=is_transient
+        )
 
     def _poll_requests(self) -> None:
         try:

@@ -185,6 +185,7 @@ class PipelineDriver:
         Raises the error that stopped the driver, or `Unavailable` if a run to the end of the input was stopped early.
         """
         self._heartbeat.start(metrics_port=self._metrics.start())
+        self._heartbeat.hold_lease(self._settings, self._is_unfenced)
         reached, failed = False, None
         try:
             self._start()
@@ -367,8 +368,13 @@ class PipelineDriver:
         if failed is None:
             self._heartbeat.end(self._final_state(), "")
         else:
-            self._heartbeat.end("fenced" if isinstance(failed, Fenced) else "failed", text_of(failed))
+            state = "fenced" if isinstance(failed, Fenced) else "failed"
+            self._heartbeat.end(state, text_of(failed), is_transient=isinstance(failed, Unavailable))
         return failed
+
+    def _is_unfenced(self) -> bool:
+        """Whether the driver now runs a query that Kafka would not fence after a takeover. SQL has none."""
+        return False
 
     def _wants_snapshot(self) -> bool:
         return bool(self._startups) and self._stop.is_set()

@@ -170,8 +170,7 @@ def create_app(settings: Settings, token: str, *more: APIRouter) -> FastAPI:
 
     `token` needs at least 16 characters, and also protects the `more` routers.
     """
-    if len(token) < 16:
-        raise InvalidConfig("token is too short", length=len(token), hint="use at least 16 characters")
+    _require_long(token)
     service = Service(settings)
 
     @asynccontextmanager
@@ -193,6 +192,18 @@ def create_app(settings: Settings, token: str, *more: APIRouter) -> FastAPI:
     app.include_router(_open_routes(service))
     for router in (_routes(service), *more):
         app.include_router(router, dependencies=[Depends(_bearer)])
+    protect(app, token)
+    return app
+
+
+def _require_long(token: str) -> None:
+    if len(token) < 16:
+        raise InvalidConfig("token is too short", length=len(token), hint="use at least 16 characters")
+
+
+def protect(app: FastAPI, token: str) -> None:
+    """Make an app require the bearer token on all paths but the open ones, and answer errors in the API's format."""
+    _require_long(token)
     app.add_middleware(_AuthMiddleware, token=token)
     app.exception_handler(StarletteHTTPException)(_refused)
     app.exception_handler(RequestValidationError)(_malformed)
@@ -200,7 +211,6 @@ def create_app(settings: Settings, token: str, *more: APIRouter) -> FastAPI:
     app.exception_handler(SqlError)(_expected_error)
     app.exception_handler(SQLAlchemyError)(_expected_error)
     app.exception_handler(Exception)(_internal_error)
-    return app
 
 
 class _AuthMiddleware:

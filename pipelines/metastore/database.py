@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from sqlalchemy import Connection, Engine, create_engine, event, inspect, text
+from sqlalchemy import Connection, Engine, Executable, create_engine, event, inspect, text
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.exc import ArgumentError, DisconnectionError, InvalidRequestError, NoSuchModuleError, SQLAlchemyError
 from sqlalchemy.orm import DeclarativeBase
@@ -26,7 +26,7 @@ from pipelines.config.urls import ENCODE_HINT, has_login
 from statestore.errors import FormatUnsupported, InvalidConfig, Unavailable
 
 # The newest migration. Compared first, because loading alembic would be most of a short command's time.
-NEWEST = "0009"
+NEWEST = "0010"
 _FIRST = "0001"
 # Alembic's version table. A database has only one, whichever program created it.
 _VERSION_TABLE = "alembic_version"
@@ -166,6 +166,19 @@ def writing(engine: Engine) -> Iterator[Connection]:
         if engine.dialect.name == "postgresql":
             connection.execute(text("SELECT pg_advisory_xact_lock(:lock)"), {"lock": _ADVISORY_LOCK})
         yield connection
+
+
+def execute_alone(engine: Engine, statement: Executable) -> int:
+    """Run one SQL statement as its own transaction, and return the number of rows that it changed.
+
+    PostgreSQL commits it without a further round trip, so a client that is then cut off holds no lock.
+    """
+    with engine.connect() as connection:
+        if engine.dialect.name == "postgresql":
+            connection.execution_options(isolation_level="AUTOCOMMIT")
+        changed = connection.execute(statement).rowcount
+        connection.commit()
+        return changed
 
 
 def unavailable(error: SQLAlchemyError) -> Unavailable:

@@ -16,6 +16,7 @@ from typing import Any
 from sqlalchemy import (
     JSON,
     BigInteger,
+    Boolean,
     ColumnElement,
     Double,
     Float,
@@ -30,9 +31,11 @@ from sqlalchemy import (
 )
 from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
 
-from pipelines.metastore.database import Base, open_database, writing
+from pipelines.metastore.agents import AssignmentRow
+from pipelines.metastore.database import Base, execute_alone, open_database, writing
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.validate import DESIRED, PIPELINE, RUNNING, STOPPED, unknown_pipeline
+from statestore.errors import Fenced
 
 __all__ = ["FINISHED", "RUNNING", "STOPPED", "BatchRow", "DriverRow", "PipelineDefinition", "RecoveryRow", "Registry"]
 FINISHED, DEAD = "finished", "dead"
@@ -68,7 +71,9 @@ class DriverRow(Base):
     """The newest driver of a pipeline.
 
     `state` is starting, recovering, running, stopping, stopped, finished (a script that has ended), failed or fenced.
-    `agent` is the one that started it, if any. That agent sets the state to dead if the process disappears.
+    `agent` is the one that started it, if any. The state dead is final: an agent or the local stack's watcher sets it
+    when the process disappears, or when another agent takes over. `renewals` counts the renewals of the driver's lease.
+    `is_transient` says that a failed driver's error can pass without an operator.
     """
 
     __tablename__ = "drivers"
@@ -86,6 +91,8 @@ class DriverRow(Base):
     agent: Mapped[str] = mapped_column(String(100), default="", server_default="")
     # The pipeline's revision that the driver runs; None for a driver of an earlier release.
     revision: Mapped[int | None] = mapped_column(Integer, default=None)
+    renewals: Mapped[int] = mapped_column(BigInteger, default=0, server_default="0")
+    is_transient: Mapped[bool] = mapped_column(Boolean, default=False, server_default=false())
 
 
 class BatchRow(Base):
@@ -220,9 +227,13 @@ class Registry:
 
         `deployed_at` is the pipeline's deployment time in Unix seconds. With clock skew, the driver could otherwise
         appear to start before it, and be mistaken for the driver of an earlier pipeline of the same name.
+
+        Raises `Fenced` if the pipeline is assigned to another agent than `agent`, the one that started the driver.
         """
         now = time.time()
         with writing(self.engine) as connection, Session(connection) as session:
+            if agent:
+                _require_assigned(session, pipeline, agent)
             session.merge(
                 DriverRow(
                     pipeline=pipeline,
@@ -238,6 +249,8 @@ class Registry:
                     metrics_port=metrics_port,
                     spark_url=None,
                     agent=agent,
+                    renewals=0,
+                    is_transient=False,
                 )
             )
             session.flush()
@@ -252,12 +265,22 @@ class Registry:
         state: str,
         error: str = "",
         servers: Any = None,
+        is_transient: bool = False,
     ) -> bool:
-        """Record a heartbeat. Returns False, and changes nothing, if the row is gone or belongs to another driver."""
-        values = {"state": state, "error": error, "heartbeat_at": time.time()}
+        """Record a heartbeat. Returns False, and changes nothing, if the row is gone, dead or another driver's."""
+        values = {"state": state, "error": error, "heartbeat_at": time.time(), "is_transient": is_transient}
         if servers is not None:
             values["servers"] = servers
         return self._update_driver(values, pipeline=pipeline, pid=pid, process_started=process_started, host=host)
+
+    def renew_lease(self, pipeline: str, *, pid: int, process_started: float, host: str) -> bool:
+        """Count a sign of life in the driver's row. Returns False if it was declared dead, or has a successor."""
+        process = {"pid": pid, "process_started": process_started, "host": host}
+        if self._update_driver({"renewals": DriverRow.renewals + 1}, pipeline=pipeline, **process):
+            return True
+        # After the loss of the database the row is missing, until the heartbeat creates it again.
+        row = self.driver(pipeline)
+        return row is None or (row.state != DEAD and all(getattr(row, name) == at for name, at in process.items()))
 
     def driver_died(self, seen: DriverRow, cause: str) -> bool:
         """Record that the driver's process is gone. False, and no effect, if its row has changed since it was `seen`."""
@@ -270,12 +293,12 @@ class Registry:
         self._update_driver({"spark_url": url}, pipeline=pipeline, pid=pid, process_started=process_started, host=host)
 
     def _update_driver(self, values: dict[str, Any], **where: object) -> bool:
-        """Update the status row of the driver process that matches `where`. Returns whether there was one.
+        """Update the status row of the driver process that matches `where`, unless it is dead. Returns whether it did.
 
         It uses a single SQL statement, because a read before the write could fail on SQLite's lock.
         """
-        with self.engine.begin() as connection:
-            return bool(connection.execute(update(DriverRow).filter_by(**where).values(values)).rowcount)
+        living = update(DriverRow).filter_by(**where).where(DriverRow.state != DEAD)
+        return bool(execute_alone(self.engine, living.values(values)))
 
     # Batches and recoveries.
 
@@ -340,6 +363,14 @@ class Registry:
             mine = (_batches_of(session, pipeline), BatchRow.query == query, BatchRow.batch > after)
             return session.scalars(select(BatchRow).where(*mine).order_by(BatchRow.id).limit(1)).first()
 
+    def batches_around(self, pipeline: str, moment: float) -> tuple[float | None, float | None]:
+        """When the pipeline's last batch before this Unix time finished, and when its first one after it did."""
+        finished = BatchRow.finished_at
+        with self._session() as session:
+            mine = _batches_of(session, pipeline)
+            before = session.scalar(select(func.max(finished)).where(mine, finished < moment))
+            return before, session.scalar(select(func.min(finished)).where(mine, finished >= moment))
+
     def newest_batches(self, pipeline: str | None = None) -> list[BatchRow]:
         """The newest batch of each query, of one pipeline or of all.
 
@@ -376,6 +407,15 @@ class Registry:
         wanted = select(RecoveryRow).where(RecoveryRow.pipeline == pipeline, RecoveryRow.finished_at >= since)
         with self._session() as session:
             return list(session.scalars(wanted.order_by(RecoveryRow.id)))
+
+
+def _require_assigned(session: Session, pipeline: str, agent: str) -> None:
+    """Raise `Fenced` if the pipeline belongs to another agent. If it has none, as in a new database, assign it."""
+    assigned = session.get(AssignmentRow, pipeline)
+    if assigned is None:
+        session.add(AssignmentRow(pipeline=pipeline, agent=agent))
+    elif assigned.agent != agent:
+        raise Fenced("the pipeline has moved to another agent", pipeline=pipeline, agent=assigned.agent)
 
 
 def _deployed_at(session: Session, pipeline: str) -> float | None:

@@ -5,14 +5,15 @@
 Prometheus adds these labels to every series of the target, including `up`.
 
 The file is written atomically once the endpoint listens. A planned stop deletes it. A crash leaves it, so that the
-target shows as down until the next driver overwrites it. The endpoint listens only on loopback; remote access needs a
-TLS proxy.
+target shows as down until the next driver overwrites it. The endpoint listens only on loopback; other machines get the
+metrics from the driver's agent (`ops.routes.metrics_routes`).
 """
 
 from __future__ import annotations
 
 import json
 import os
+from contextlib import suppress
 from pathlib import Path
 from threading import Thread
 from wsgiref.simple_server import WSGIServer
@@ -29,6 +30,16 @@ HOST = "127.0.0.1"
 def targets_folder(home: Path) -> Path:
     """The folder of the drivers' service discovery files."""
     return home / "metrics"
+
+
+def local_targets(home: Path) -> dict[str, str]:
+    """The metrics URLs of this machine's drivers by pipeline, including those of drivers that have crashed."""
+    found = {}
+    for file in sorted(targets_folder(home).glob("*.json")):
+        with suppress(OSError, ValueError, LookupError, TypeError):
+            port = int(json.loads(file.read_text(encoding="utf-8"))[0]["targets"][0].rpartition(":")[2])
+            found[file.stem] = f"http://{HOST}:{port}/metrics"
+    return found
 
 
 class Endpoint:
@@ -71,5 +82,7 @@ class Endpoint:
         server.server_close()
         thread.join(timeout=1.0)
         self._server = None
-        if forget and self._file.exists() and self._file.read_text(encoding="utf-8") == self._content:
-            self._file.unlink(missing_ok=True)
+        # The agent deletes the file of a pipeline that has moved.
+        with suppress(FileNotFoundError):
+            if forget and self._file.read_text(encoding="utf-8") == self._content:
+                self._file.unlink()

@@ -1,7 +1,8 @@
 """Reads a store from outside the pipeline, as rows: by key, by range or in full, at either isolation level.
 
 While a driver runs, its store servers answer. Otherwise the local stores are opened read-only. They must then be at the
-last committed batch, or the read fails with a hint to restore them first.
+last committed batch, or the read fails with a hint to restore them first. Stores on an agent's machine are read through
+that agent, which does the same there.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from pipelines.metastore.deploy import DeployedQuery, sql_queries
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.operators.aggregate.aggregation import Aggregation, python_values
 from pipelines.plan import Aggregate, Query
+from pipelines.reads.agent_reads import agent_with_stores, read_entries
 from pipelines.reads.keys import Key, same_key, stored_keys
 from statestore.columnar.murmur3 import task_of
 from statestore.config import RocksConfig, StoreSpec, TaskSpec
@@ -79,7 +81,7 @@ def find_store(registry: Registry, store: str, also: Sequence[str] = ()) -> tupl
 
 
 class StoredEntries:
-    """Reads tasks' current entries from their store servers, or else from their local folders."""
+    """Reads tasks' current entries from their store servers, through their agent, or else from their local folders."""
 
     def __init__(self, settings: Settings, registry: Registry | None) -> None:
         self._settings = settings
@@ -105,7 +107,12 @@ class StoredEntries:
             with StoreClient(socket, pipeline=spec.pipeline) as client:
                 yield from client.entries(spec.name, **command)
             return
-        yield from self._offline(spec, **bounds)
+        agent = None if self._registry is None else agent_with_stores(self._registry, spec.pipeline)
+        if agent is not None:
+            wanted = {"isolation": isolation.value, "at_least": at_least, **bounds}
+            yield from read_entries(agent, self._settings, spec, wanted)
+        else:
+            yield from self._offline(spec, **bounds)
 
     def _of_key(self, spec: TaskSpec, socket: str, command: dict[str, Any]) -> list[pa.RecordBatch]:
         """Look up one key on the task's store server. The connection is cached, because connecting takes longer than
@@ -137,6 +144,8 @@ class StoredEntries:
             return
         hint = "start the pipeline to restore its stores"
         if not spec.folder.exists():
+            if self._settings.agent:
+                hint += "; to read them from another machine, run its agent with --listen"
             raise Unavailable("store is not on this machine", task=spec.name, folder=spec.folder, hint=hint)
         database = TaskDatabase.open_read_only(spec.folder, [spec.store.name], RocksConfig())
         try:

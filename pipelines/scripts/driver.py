@@ -283,6 +283,9 @@ class ScriptDriver(PipelineDriver):
             if rounds > 1 and not added and sum(query.records for query in active) == before:
                 return
 
+    def _is_unfenced(self) -> bool:
+        return self._launcher.is_unfenced()
+
     def _stop_if_wanted(self) -> None:
         super()._stop_if_wanted()
         row = self._registry.driver(self.name)

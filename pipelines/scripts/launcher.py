@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
+from urllib.parse import urlsplit
 
 import structlog
 from pyspark.sql import DataFrame, SparkSession
@@ -22,6 +23,8 @@ from pipelines.driver.batch_reports import BatchDone
 from pipelines.driver.chain import Chain
 from pipelines.driver.services import Services
 from pipelines.engine.runners import ProgramRunner, Runner
+from pipelines.host.processes import own_agent
+from pipelines.metastore.agents import record_checkpoint
 from pipelines.metastore.deploy import DeployedQuery, deployed_chains
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.projection import Snapshot
@@ -29,7 +32,7 @@ from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages
 from pipelines.metastore.statement import Job, add_query
 from pipelines.metastore.validate import PIPELINE
-from pipelines.scripts.definition import QueryRecord, Script
+from pipelines.scripts.definition import SPARK, QueryRecord, Script
 from pipelines.scripts.latest import Ends, engine_starts
 from pipelines.scripts.live import LiveQuery, Queries
 from pipelines.scripts.planner import PlannedQuery, Planner, checkpoint_root, is_recoverable, own_checkpoint
@@ -43,6 +46,13 @@ from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 
 log = structlog.get_logger()
+
+
+def is_shared(location: str, checkpoint_url: str) -> bool:
+    """Whether every machine can reach a Spark checkpoint: it is below `checkpoint_url`, or not on a local disk."""
+    root = checkpoint_url.rstrip("/").removeprefix("file://")
+    is_below = bool(root) and location.removeprefix("file://").startswith(f"{root}/")
+    return is_below or urlsplit(location).scheme not in ("", "file")
 
 
 class _ScriptSpark(SparkStart):
@@ -81,6 +91,8 @@ class Launcher:
         self._planner = Planner(row.name, script, retired | stored, self._settings, secrets)
         self.writes = WriteReports(row.name, script, self._settings)
         self.reports_writes = True
+        # The queries on Spark's own engine whose checkpoints are on this machine only.
+        self._local: set[str] = set()
         self._has_batches, self._has_waited = bool(registry.newest_batches(row.name)), False
         # A pipeline that is dropped and deployed again must not find the old one's checkpoints.
         self._deployment = f"{row.deployed_at * 1000:.0f}"
@@ -211,12 +223,15 @@ class Launcher:
             native = stream_writer(pinned, writer)
             if writer.trigger:
                 native.trigger(**writer.trigger)
+        location = None
         if is_recoverable(writer):
             root = session.conf.get("spark.sql.streaming.checkpointLocation", None)
             root = f"{root}/{self._row.name}" if root else checkpoint_root(self._settings, self._row.name)
             location = own_checkpoint(session, writer) or f"{root}/{self._deployment}/{name}"
             require_no_skipping(session, writer, location)
             native.option("checkpointLocation", location)
+        if own_agent():
+            self._record_checkpoint(name, location)
         callback = GuardedCallback(writer.function, **self._guarding(name)) if is_callback(writer) else None
         if callback is not None:
             native.foreachBatch(callback)
@@ -231,6 +246,16 @@ class Launcher:
         query = SparkQuery(self._queries, planned.record, started, session.sparkContext, self._secrets)
         query.run(self._on_batch, callback.close if callback else lambda: None)
         return query
+
+    def _record_checkpoint(self, query: str, location: str | None) -> None:
+        """Record whether the query's checkpoint, if it has one, allows another agent to take the pipeline over."""
+        is_portable = location is None or is_shared(location, self._settings.checkpoint_url)
+        record_checkpoint(self._registry.engine, self._row.name, query, is_portable=is_portable)
+        self._local = self._local - {query} if is_portable else self._local | {query}
+
+    def is_unfenced(self) -> bool:
+        """Whether Spark runs a query as written, which Kafka does not fence, while another agent could take over."""
+        return not self._local and any(query.record.engine == SPARK for query in self._queries.active())
 
     def _first_offsets(self, record: QueryRecord) -> Ends:
         """The offsets that `startingOffsets=latest` stands for in a query that Spark's own streaming engine runs.

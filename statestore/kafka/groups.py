@@ -39,6 +39,10 @@ class GroupOffsets:
         """Commit the consumer group's offsets synchronously, outside of any transaction."""
         self._with_consumer("commit", lambda consumer: _checked(consumer.commit(offsets=positions, asynchronous=False)))
 
+    def commit_metadata(self, partition: TopicPartition, metadata: str) -> None:
+        """Store a string with the consumer group's offset of this partition, which is set to 0."""
+        self.commit([ck.TopicPartition(*partition, 0, metadata)])
+
     def _with_consumer(self, what: str, question: Callable[[ck.Consumer], Answer], *, stable: bool = True) -> Answer:
         isolation = "read_committed" if stable else "read_uncommitted"
         settings = client_settings(self._config, group_id=self._group, isolation_level=isolation)

@@ -32,22 +32,26 @@ def has_namespaces():
 
 
 class AgentWorld:
-    """`settings` are the callers'. The agent has its own data directory and shares only the database and Kafka."""
+    """`settings` are the callers'. The agent has its own data directory and shares only the database and Kafka.
 
-    def __init__(self, settings, folder):
+    Worlds with the same `folder` and different names are agents of one group.
+    """
+
+    def __init__(self, settings, folder, name="main"):
         # Short, because the store servers' sockets are below it.
         self._machine = tempfile.TemporaryDirectory(prefix="agent")
-        self.machine, self.folder = Path(self._machine.name), folder
+        self.machine, self.folder, self.name = Path(self._machine.name), folder, name
         url = settings.metastore_url or f"sqlite:///{folder / 'shared.db'}"
         self.settings = settings.model_copy(update={"agent": "main", "metastore_url": url, "store_servers": 1})
-        self.home, self.points, self.log = self.machine / "home", self.machine / "points", folder / "agent.log"
+        self.home, self.points, self.log = self.machine / "home", self.machine / "points", folder / f"agent-{name}.log"
         self.points.mkdir()
         self._errors = self.log.open("ab")
         self.registry = Registry(url)
-        self.mailbox = Mailbox(self.registry.engine, "main")
+        self.mailbox = Mailbox(self.registry.engine, name)
         self.process = self._terminal = None
 
-    def start(self, *flags):
+    def start(self, *flags, wait=True):
+        flags = flags if self.name == "main" else ("--name", self.name, *flags)
         environment = driver_environment(self.settings.model_copy(update={"home": self.home}))
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
@@ -56,7 +60,8 @@ class AgentWorld:
                 stdout=log,
                 stderr=log,
             )
-        self.await_("the agent's heartbeat", lambda: (row := self.mailbox.process()) and row.pid == self.process.pid)
+        if wait:
+            self.await_("its heartbeat", lambda: (row := self.mailbox.process()) and row.pid == self.process.pid)
 
     def tail(self):
         """The end of the agent's and the containers' stderr."""
@@ -85,13 +90,15 @@ class AgentWorld:
             start_new_session=True,
         )
 
-    def command(self, *words, code=0):
+    def command(self, *words, code=0, parse=True):
         """What a command prints in a container; parsed, with --json."""
         self._terminal = self._terminal or self.container(__name__)
         print(json.dumps(words), file=self._terminal.stdin, flush=True)
         found, out, both = json.loads(self._terminal.stdout.readline() or pytest.fail(self.tail()))
         assert found == code, f"{both}\n{self.tail()}"
-        return json.loads(out) if "--json" in words else both
+        if "--json" not in words:
+            return both
+        return json.loads(out) if parse else out
 
     def close(self):
         if self._terminal is not None:

@@ -12,20 +12,11 @@ import psutil
 import pytest
 from sqlalchemy import update
 
-from ops.dagster.incidents import (
-    BACKOFF_MAX_S,
-    POISONED,
-    RUNS_MAX,
-    STEADY_S,
-    STOP_GRACE_S,
-    Decision,
-    SensorState,
-    backoff_s,
-    decide,
-)
+from ops.dagster.incidents import POISONED, STOP_GRACE_S, Decision, SensorState, decide
 from ops.dagster.jobs import recover_pipeline
 from ops.dagster.runs import PIPELINE_TAG, WORKER_TAG
 from ops.drivers.control import PipelineStatus
+from ops.drivers.restarts import BACKOFF_MAX_S, RUNS_MAX, STEADY_S, backoff_s
 from pipelines.metastore.command import put
 from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow
 from pipelines.metastore.validate import PIPELINE

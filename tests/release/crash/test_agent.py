@@ -153,11 +153,12 @@ def test_a_driver_outlives_the_container_of_its_dagster_run(make_world, feed, tm
 
     world.await_("the end of the launch", lambda: not world.mailbox.open_requests())
     os.kill(first, signal.SIGKILL)
-    world.await_("the agent's report", lambda: control.status(world.registry, name).error)
+    process(world, feed)
+    world.await_("the end of the restart", lambda: not world.mailbox.open_requests())
     status, log = finished("recover")
     assert "SUCCESS" == status, log
     assert "died: killed by SIGKILL" in log and "all tasks are open" in log and "totals-0: already up to date" in log
-    process(world, feed)
+    assert "restarted by agent main on " in log and "Gap in output: " in log
     assert [] == differences(feed.bootstrap, name, feed)
 
     assert control.stop(world.settings, world.registry, name)

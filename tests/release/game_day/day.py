@@ -21,7 +21,7 @@ from typing import Any
 
 from infra import tools
 from infra.stack import KAFKA, MONITORING, S3, Stack
-from ops.dagster.incidents import STEADY_S
+from ops.drivers.restarts import STEADY_S
 from ops.local_stack.start import monitored
 from ops.machine.environment import on_local_stack, with_spark
 from pipelines.config.settings import Settings

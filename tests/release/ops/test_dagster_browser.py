@@ -96,10 +96,10 @@ def test_start_snapshot_stop_recover_and_verify_by_clicks(ui, feed, tmp_path):
     settle(ui)
     assert {"stop_pipeline", "recover_pipeline", "verify_pipeline"} <= {run["jobName"] for run in ui.runs()}
 
-    # The open page follows a crash and the sensor's recovery.
+    # The open page follows a crash and the restart, which may be over between two ticks of the sensor.
     await_state(ui, "running")
     detail = ui.page.get_by_text("The driver has pid").first.inner_text()
     os.kill(int(detail.split()[-1].rstrip(".")), signal.SIGKILL)
-    ui.await_metadata("state", "recovering")
+    ui.page.get_by_text("The driver has pid").filter(has_not_text=detail).first.wait_for(timeout=300_000)
     ui.await_metadata("state", "running")
     settle(ui)

@@ -15,7 +15,8 @@ from ops.dagster.jobs import launch_pipeline, recover_pipeline
 from ops.drivers import control, driver_logs
 from ops.machine.environment import settings_now
 from ops.mailbox import client
-from ops.mailbox.tables import DELETE, END, LAUNCH, AgentRow, Mailbox
+from ops.mailbox.tables import DELETE, END, LAUNCH, Mailbox
+from pipelines.metastore.agents import AgentRow
 from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow
 from statestore.errors import FormatUnsupported, InvalidInput, Unavailable, Unrecoverable
 from tests.integration.ops.test_dagster_jobs import failure, run

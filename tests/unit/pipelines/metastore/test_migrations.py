@@ -14,12 +14,14 @@ from alembic.migration import MigrationContext
 from sqlalchemy import Connection, create_engine, inspect, text
 
 import ops.alerts.incidents
+import ops.drivers.restarts
 import ops.mailbox.tables
 import pipelines.metastore.data_starts
 import pipelines.metastore.migrations
 import pipelines.metastore.recomputes
 import pipelines.metastore.registry
 import pipelines.metastore.tables
+from ops.mailbox.group import read_group
 from pipelines.metastore.database import Base, open_database
 from pipelines.metastore.migrations.upgrade import upgrade
 from statestore.errors import FormatUnsupported, InvalidConfig
@@ -30,7 +32,7 @@ assert (
     and pipelines.metastore.recomputes
     and pipelines.metastore.registry
 )
-assert pipelines.metastore.data_starts and ops.mailbox.tables
+assert pipelines.metastore.data_starts and ops.mailbox.tables and ops.drivers.restarts
 
 
 def test_the_migrations_make_the_tables_that_the_program_uses(url: str) -> None:
@@ -54,12 +56,14 @@ def test_tables_from_before_migrations_existed_are_upgraded(url: str) -> None:
             "totals",
             "agents",
             "agent_requests",
+            "assignments",
+            "restarts",
         ):
             connection.execute(text(f"DROP TABLE {table}"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN metrics_port"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN spark_url"))
-        connection.execute(text("ALTER TABLE drivers DROP COLUMN agent"))
-        connection.execute(text("ALTER TABLE drivers DROP COLUMN revision"))
+        for column in ("agent", "revision", "renewals", "is_transient"):
+            connection.execute(text(f"ALTER TABLE drivers DROP COLUMN {column}"))
         connection.execute(text("ALTER TABLE batches DROP COLUMN late_records"))
         connection.execute(text("ALTER TABLE batches DROP COLUMN batches"))
         connection.execute(text("CREATE TABLE pipelines (name VARCHAR(100) PRIMARY KEY)"))
@@ -86,6 +90,24 @@ def test_a_driver_from_before_there_were_agents_has_none(url: str, revision: str
     with closing(pipelines.metastore.registry.Registry(url)) as registry, registry.engine.connect() as connection:
         assert [] == compare_metadata(MigrationContext.configure(connection), Base.metadata)
         assert [(7, "running", "")] == [(row.pid, row.state, row.agent) for row in registry.drivers().values()]
+
+
+def test_a_single_agent_becomes_a_group_of_one_and_keeps_its_pipelines(url: str) -> None:
+    engine, config = create_engine(url), Config()
+    config.set_main_option("script_location", str(Path(pipelines.metastore.migrations.__file__).parent))
+    with engine.begin() as connection:
+        config.attributes["connection"] = connection
+        command.upgrade(config, "0009")
+        connection.execute(text("INSERT INTO agents VALUES ('main', 'h', 5, 1, 2, false)"))
+        columns = "pipeline, agent, pid, process_started, host, state, error, started_at, heartbeat_at, servers"
+        for names in ("'p', 'main'", "'q', ''"):
+            values = f"{names}, 7, 1, 'h', 'running', '', 2, 3, '[]'"
+            connection.execute(text(f"INSERT INTO drivers ({columns}) VALUES ({values})"))
+    engine.dispose()
+    with closing(pipelines.metastore.registry.Registry(url)) as registry:
+        group = read_group(registry, "main")
+    assert ["main"] == list(group.members)
+    assert [("p", "main", [])] == [(row.pipeline, row.agent, row.portable) for row in group.assignments.values()]
 
 
 def test_many_processes_may_open_a_new_database_at_once(url: str) -> None:

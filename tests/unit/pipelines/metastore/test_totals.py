@@ -63,10 +63,10 @@ def test_the_migration_counts_neither_a_backfill_nor_a_dropped_pipeline(registry
     Recomputes(registry.engine).ask("p", "q", from_ms=0, to_ms=1, dry_run=False)
     with registry.engine.begin() as connection:
         connection.execute(text("UPDATE recomputes SET batch = 1"))
-        for table in ("totals", "agents", "agent_requests"):
+        for table in ("totals", "agents", "agent_requests", "assignments", "restarts"):
             connection.execute(text(f"DROP TABLE {table}"))
-        connection.execute(text("ALTER TABLE drivers DROP COLUMN agent"))
-        connection.execute(text("ALTER TABLE drivers DROP COLUMN revision"))
+        for column in ("agent", "revision", "renewals", "is_transient"):
+            connection.execute(text(f"ALTER TABLE drivers DROP COLUMN {column}"))
         connection.execute(text("ALTER TABLE batches DROP COLUMN batches"))
         connection.execute(text("UPDATE alembic_version SET version_num = '0006'"))
     with closing(Registry(url)) as migrated:

@@ -1,0 +1,29 @@
+"""Checks of the agents: that they run, and that the others could take over each pipeline."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ops.doctor.finding import Finding, error, ok, warning
+from ops.mailbox.group import START_HINT, local_checkpoints, problem_of, read_group
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import Registry
+
+
+def agents(settings: Settings, registry: Registry) -> Iterator[Finding]:
+    """One finding for each agent of the configured group, and a warning for each pipeline that cannot move."""
+    group = read_group(registry, settings.agent)
+    if settings.agent and not group.members:
+        yield error("agent", group.problem(), START_HINT)
+    for name, row in group.members.items():
+        pipelines = ", ".join(group.pipelines_of(name))
+        if row.is_running:
+            yield ok("agent", f"{name} is running on {row.host}, with {pipelines or 'no pipeline'}")
+        elif pipelines or group.problem():
+            yield error("agent", problem_of(name, row), START_HINT)
+        else:
+            yield warning("agent", problem_of(name, row), "start it again; it has no running pipeline")
+    for name in sorted(group.wanted) if len(group.members) > 1 else ():
+        if reason := local_checkpoints(registry, group, name):
+            fix = "keep Spark's checkpoints under `checkpoint_url`, on storage that all agents share"
+            yield warning(f"pipeline {name}", f"no other agent can take it over: {reason}", fix)

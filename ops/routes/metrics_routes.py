@@ -1,0 +1,82 @@
+"""The HTTP routes through which Prometheus finds and scrapes drivers, whose own endpoints listen only on loopback."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from urllib.parse import urlsplit
+
+from fastapi import APIRouter, Response
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.registry import Collector
+
+from ops.drivers import control
+from ops.mailbox.group import read_group
+from ops.observability.top import scrape
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import Registry
+from pipelines.metrics.endpoint import local_targets
+from statestore.errors import Unavailable
+
+_TEXT_FORMAT = "text/plain; version=0.0.4; charset=utf-8"
+_SCRAPES_AT_ONCE = 16
+
+
+def metrics_routes(settings: Settings, registry: Registry) -> APIRouter:
+    """Build an agent's routes for its drivers' metrics, and for the discovery of all drivers of its group.
+
+    Scraping needs no database, so the metrics stay available while that is down.
+    """
+    routes = APIRouter()
+
+    @routes.get("/metrics")
+    def all_metrics() -> Response:
+        urls = local_targets(settings.home)
+        with ThreadPoolExecutor(_SCRAPES_AT_ONCE) as threads:
+            pages = {name: page for name, (page, _) in zip(urls, threads.map(scrape, urls.values()), strict=True)}
+        merged = CollectorRegistry()
+        merged.register(_Merged(pages))
+        return Response(generate_latest(merged), media_type=_TEXT_FORMAT)
+
+    @routes.get("/metrics/{pipeline}")
+    def pipeline_metrics(pipeline: str) -> Response:
+        page, trouble = scrape(local_targets(settings.home).get(pipeline))
+        if trouble:
+            raise Unavailable(trouble, pipeline=pipeline)
+        return Response(page, media_type=_TEXT_FORMAT)
+
+    @routes.get("/targets")
+    def targets() -> list[dict[str, Any]]:
+        group, drivers = read_group(registry, settings.agent), registry.drivers()
+        found = []
+        for name, assigned in sorted(group.assignments.items()):
+            url, driver = urlsplit(group.members[assigned.agent].url), drivers.get(name)
+            is_expected = driver is not None and (name in group.wanted or driver.state in control.LIVING)
+            if url.netloc and is_expected and settings.metrics:
+                where = {"__scheme__": url.scheme, "__metrics_path__": f"/metrics/{name}"}
+                labels = {"pipeline": name, "service": settings.service, "agent": assigned.agent}
+                found.append({"targets": [url.netloc], "labels": where | labels})
+        return found
+
+    return routes
+
+
+class _Merged(Collector):
+    """The metrics pages of several drivers, by pipeline, as one page. An empty page is that of a driver that is down."""
+
+    def __init__(self, pages: dict[str, str]) -> None:
+        self._pages = pages
+
+    def collect(self) -> Iterable[Metric]:
+        up = GaugeMetricFamily("rollforward_driver_up", "Whether the agent could scrape it.", labels=["pipeline"])
+        families: dict[str, Metric] = {}
+        for pipeline, page in self._pages.items():
+            up.add_metric([pipeline], float(bool(page)))
+            # Every sample has a `pipeline` label, so those of different drivers do not collide.
+            for family in text_string_to_metric_families(page):
+                if families.setdefault(family.name, family) is not family:
+                    families[family.name].samples += family.samples
+        return [up, *families.values()]

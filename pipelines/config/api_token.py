@@ -1,0 +1,37 @@
+"""The bearer token of the HTTP API and of the agents' endpoints."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from pipelines.config.settings import Settings
+
+TOKEN_VARIABLE = "ROLLFORWARD_API_TOKEN"
+
+
+def api_token(settings: Settings) -> tuple[str, str]:
+    """The API token and its location: the environment, or an owner-only file in the home directory."""
+    given = os.environ.get(TOKEN_VARIABLE, "")
+    if given:
+        return given, f"${TOKEN_VARIABLE}"
+    path = settings.home / "api-token"
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    _create_token(path)
+    return path.read_text(encoding="ascii").strip(), str(path)
+
+
+def _create_token(path: Path) -> None:
+    """Atomically create the token file, unless it exists."""
+    temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
+    try:
+        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
+            file.write(secrets.token_urlsafe(32) + "\n")
+        os.link(temporary, path)
+    except FileExistsError:
+        return
+    finally:
+        temporary.unlink(missing_ok=True)

@@ -1,0 +1,89 @@
+"""The database rows of agents, and of the assignments that say which agent runs each pipeline."""
+
+from __future__ import annotations
+
+import time
+
+from sqlalchemy import JSON, Boolean, ColumnElement, Double, Engine, Integer, String, cast, func, literal, select
+from sqlalchemy.orm import Mapped, Session, mapped_column
+
+from pipelines.metastore.database import Base, writing
+
+SILENT_S = 15.0
+
+
+class AgentRow(Base):
+    """The latest process of the agent with this name.
+
+    Agents with the same `group_name` share pipelines. `heartbeat_at` is by the database's clock, and `stopped` is set
+    on a clean exit. `url` is the agent's HTTP endpoint, if it has one.
+    """
+
+    __tablename__ = "agents"
+    name: Mapped[str] = mapped_column(String(100), primary_key=True)
+    host: Mapped[str] = mapped_column(String(255))
+    pid: Mapped[int] = mapped_column(Integer)
+    process_started: Mapped[float] = mapped_column(Double)
+    heartbeat_at: Mapped[float] = mapped_column(Double)
+    stopped: Mapped[bool] = mapped_column(Boolean)
+    group_name: Mapped[str] = mapped_column(String(100), default="", server_default="")
+    url: Mapped[str] = mapped_column(String(300), default="", server_default="")
+    # The heartbeat's age when `read_agents` loaded the row.
+    silent_s = 0.0
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the agent is running: it has not exited cleanly, and its heartbeat is recent."""
+        return not self.stopped and self.silent_s <= SILENT_S
+
+
+class AssignmentRow(Base):
+    """The agent that runs a pipeline. No other agent's driver can register for it.
+
+    `portable` names the queries on Spark's own engine whose checkpoints any machine can reach. `taken_over` is set by a
+    takeover: the lost driver may return and fence its successor, which is then restarted once.
+    """
+
+    __tablename__ = "assignments"
+    pipeline: Mapped[str] = mapped_column(String(100), primary_key=True)
+    agent: Mapped[str] = mapped_column(String(100))
+    portable: Mapped[list[str]] = mapped_column(JSON, default=list)
+    taken_over: Mapped[bool] = mapped_column(Boolean, default=False)
+
+
+def database_time(dialect: str) -> ColumnElement[float]:
+    """A SQL expression for the database's current Unix time. SQLite's is that of this machine."""
+    if dialect == "postgresql":
+        return cast(func.extract("epoch", func.clock_timestamp()), Double)
+    return literal(time.time(), Double)
+
+
+def read_agents(session: Session, *where: ColumnElement[bool]) -> dict[str, AgentRow]:
+    """The matching agents by name, in that order, each with the age of its heartbeat."""
+    age = database_time(session.get_bind().dialect.name) - AgentRow.heartbeat_at
+    found = {}
+    for row, silent_s in session.execute(select(AgentRow, age).where(*where).order_by(AgentRow.name)):
+        row.silent_s = silent_s
+        found[row.name] = row
+    return found
+
+
+def find_agent(engine: Engine, name: str) -> AgentRow | None:
+    """The latest process of the agent with this name, or None if it has never run with this database."""
+    with Session(engine) as session:
+        return read_agents(session, AgentRow.name == name).get(name)
+
+
+def find_assignment(engine: Engine, pipeline: str) -> AssignmentRow | None:
+    """The row that says which agent runs the pipeline, or None if it has no agent yet."""
+    with Session(engine) as session:
+        return session.get(AssignmentRow, pipeline)
+
+
+def record_checkpoint(engine: Engine, pipeline: str, query: str, *, is_portable: bool) -> None:
+    """Record whether another agent could continue a query that Spark runs as written from the query's checkpoint."""
+    with writing(engine) as connection, Session(connection) as session:
+        row = session.get(AssignmentRow, pipeline)
+        if row is not None:
+            row.portable = sorted({*row.portable, query} if is_portable else set(row.portable) - {query})
+            session.flush()
