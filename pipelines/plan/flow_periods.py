@@ -21,7 +21,8 @@ from pipelines.plan.flow import (
     Read,
     nodes_of,
 )
-from pipelines.plan.periods import TimeGroup, time_of_keys, window_time
+from pipelines.plan.names import WINDOW_BOUNDS
+from pipelines.plan.periods import TimeGroup, epoch_time, time_of_keys, window_time
 from pipelines.plan.query import GroupKey
 from pipelines.plan.trees import tree_of
 from statestore.errors import InvalidInput
@@ -121,8 +122,19 @@ def _copied(expression: str) -> str:
 def _time_of(node: Group, names: dict[str, str]) -> TimeGroup | None:
     if node.window is not None:
         return window_time(own_time=True)
-    keys = [GroupKey(names.get(key.name, key.name), key.expression, key.type) for key in node.inputs[0].key or ()]
-    return time_of_keys(keys, own_time=True)
+    rows = node.inputs[0]
+    keys = [
+        GroupKey(names.get(key.name, key.name), _defined(key.expression, rows.rows), key.type) for key in rows.key or ()
+    ]
+    start = next((key for key in keys if _copied(key.expression) == WINDOW_BOUNDS[0] and key.type == "bigint"), None)
+    return time_of_keys(keys, own_time=True) if start is None else epoch_time(start)
+
+
+def _defined(expression: str, node: Node) -> str:
+    """The expression, or if it copies a column that a subquery computes, that column's expression."""
+    while isinstance(node, Compute) and (name := _copied(expression)):
+        expression, node = next((each.expression for each in node.columns if each.name == name), expression), node.rows
+    return expression
 
 
 def needs_of(stream: Node, span: Span) -> Needs:

@@ -75,6 +75,11 @@ def window_time(*, own_time: bool) -> TimeGroup:
     return TimeGroup(None, 1, own_time, 0, lambda key: int(key[WINDOW_BOUNDS[0]]))
 
 
+def epoch_time(key: GroupKey) -> TimeGroup:
+    """The time of a key that holds epoch milliseconds."""
+    return TimeGroup(f"CAST({key.expression} AS BIGINT)", 1, False, 0, _scaled(key.name, 1))
+
+
 def time_of_keys(group_by: Sequence[GroupKey], *, own_time: bool) -> TimeGroup | None:
     """The time that these grouping keys hold, if any. `own_time` says that ROWTIME is the record's timestamp."""
     for key in group_by:
@@ -111,7 +116,7 @@ def _of_one(key: GroupKey, *, own_time: bool) -> TimeGroup | None:
     if key.type == "date":
         return TimeGroup(f"CAST({key.expression} AS BIGINT) * {DAY_MS}", DAY_MS, False, 0, _scaled(key.name, DAY_MS))
     if key.type == "timestamp":
-        return TimeGroup(f"CAST({key.expression} AS BIGINT)", 1, False, 0, _scaled(key.name, 1))
+        return epoch_time(key)
     if tree.op != "date_format" or tree.operands[1].op != "literal":
         return None
     pattern = _PATTERN.match(str(tree.operands[1].value))

@@ -80,6 +80,27 @@ def sessions(s, u, names):
     return found
 
 
+def busiest(s, u, names):
+    found = defaultdict(lambda: (0, 0))
+    for (_, start), (n, total) in totals(((c, hour(t)[0]), v) for t, c, v in s).items():
+        found[start] = max(found[start][0], n), found[start][1] + total
+    return dict(found)
+
+
+def first_ones(s, u, names):
+    firsts = {(c, v): t for t, c, v in reversed(s)}
+    return totals(((c, *hour(t)), v) for (c, v), t in firsts.items())
+
+
+def with_highest(s, u, names):
+    """A version of an aggregate has the largest time of its rows so far."""
+    versions, newest = [], defaultdict(lambda: (0, 0))
+    for t, c, w in u:
+        newest[c] = max(newest[c][0], t), max(newest[c][1], w)
+        versions.append((newest[c][0], c, str(newest[c][1])))
+    return looked_up(s, u, versions)
+
+
 def by_day(s, u, names):
     rows = (((t // DAY_MS, name), v) for t, c, v in s if (name := name_at(names, c, t)))
     return {key: value for key, value in totals(rows).items() if value[0] > 1}
@@ -103,6 +124,20 @@ QUERIES = {
     "outer": (
         f"CREATE TABLE t AS SELECT s.c, {PAIRS.format('LEFT JOIN')} {HOURLY} GROUP BY s.c;",
         lambda *inputs: joined(*inputs, outer=True),
+    ),
+    "of-finals": (
+        "CREATE TABLE t AS SELECT WINDOWSTART since, MAX(n) most, SUM(total) total "
+        f"FROM (SELECT c, COUNT(*) n, SUM(v) total FROM s {HOURLY} GROUP BY c EMIT FINAL) GROUP BY WINDOWSTART;",
+        busiest,
+    ),
+    "deduplicated": (
+        "CREATE TABLE t AS SELECT c, COUNT(*) n, SUM(v) total FROM (SELECT c, v FROM (SELECT c, v, ROW_NUMBER() OVER "
+        f"(PARTITION BY c, v ORDER BY ROWTIME) place FROM s) WHERE place = 1) {HOURLY} GROUP BY c;",
+        first_ones,
+    ),
+    "latest": (
+        LOOKUP.replace("JOIN b", "JOIN (SELECT c id, CAST(MAX(w) AS STRING) name FROM u GROUP BY c) b"),
+        with_highest,
     ),
     "sessions": (f"CREATE TABLE t AS {SESSIONS};", sessions),
     "final-sessions": (f"CREATE TABLE t AS {SESSIONS} EMIT FINAL;", sessions),
@@ -147,7 +182,7 @@ def closing():
 
 
 def before_the_end(table):
-    return {key: value for key, value in table.items() if "end" not in str(key).lower()}
+    return {key: value for key, value in table.items() if "end" not in str(key).lower() and str(END) not in str(key)}
 
 
 @pytest.mark.parametrize(
@@ -193,6 +228,7 @@ def test_a_backfill_corrects_its_range_and_nothing_else(name):
     def is_inside(key, margin=0):
         if name == "by-day":
             return key[0] in range(2, 6)
+        key = (None, key) if name == "of-finals" else key
         end = key[2] if "sessions" in name else key[1]
         return end >= 2 * unit - margin and key[1] < 6 * unit + margin
 
@@ -323,10 +359,16 @@ def test_a_stream_goes_to_a_named_topic_once(select):
         ("CREATE TABLE t AS SELECT a.id, name FROM a JOIN b ON a.id = b.id;", NONE, "reset"),
         ("CREATE TABLE t AS SELECT id, x FROM a;", NONE, "reset"),
         (
-            "CREATE TABLE t AS SELECT WINDOWSTART since, MAX(n) most "
-            f"FROM (SELECT c, COUNT(*) n FROM s {HOURLY} GROUP BY c EMIT FINAL) GROUP BY WINDOWSTART;",
+            "CREATE TABLE t AS SELECT WINDOWSTART since, SUM(n) total "
+            f"FROM (SELECT c, COUNT(*) n FROM s {HOURLY} GROUP BY c) GROUP BY WINDOWSTART;",
             NONE,
             "table of its own",
+        ),
+        (
+            "CREATE TABLE t AS SELECT day, COUNT(*) n "
+            "FROM (SELECT FORMAT_TIMESTAMP(FROM_UNIXTIME(ROWTIME), 'yyyy-MM-dd') day FROM s) GROUP BY day;",
+            KEYS,
+            "",
         ),
     ],
 )
