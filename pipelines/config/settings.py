@@ -201,7 +201,21 @@ class Settings(BaseSettings):
     )
     store_server_addresses: list[Annotated[str, AfterValidator(urls.check_store_server)]] = Field(
         [],
-        description="Store servers on other machines, each as `tls://host:port`. Default: each driver starts its own.",
+        description="A pool of store servers that all pipelines share, each as `tls://host:port`. Default: each driver "
+        "starts its own.",
+    )
+    store_server_timeout_s: _Wait = Field(
+        5.0,
+        description="A server of the pool that shows no sign of life for this long loses its tasks to the others. One "
+        "that is only busy has `answer_timeout_s`.",
+    )
+    store_server_rejoin_s: Annotated[float, Field(ge=0)] = Field(
+        30.0, description="Running tasks are rebalanced once no server has joined or left the pool for this long."
+    )
+    store_server_memory_bytes: Annotated[int, Field(ge=1024**2, le=_INT_MAX)] | None = Field(
+        None,
+        description="Memory budget of a store server for the caches and buffers of all its tasks. Default: 2 GiB for "
+        "a server of the pool, and none for a driver's own.",
     )
     tasks: Annotated[int, Field(ge=1, le=1024)] = Field(
         4, description="Number of tasks (state partitions) of a newly deployed query."
@@ -237,6 +251,9 @@ class Settings(BaseSettings):
         64 * 1024 * 1024,
         description="Maximum size of the record values of a batch that the driver computes itself. It holds them all "
         "in memory.",
+    )
+    small_batch_tasks: _Positive = Field(
+        32, description="A batch that may have work for more tasks than this goes to Spark, once Spark has started."
     )
     target_batch_s: Annotated[float, Field(gt=0)] = Field(
         1.0, description="Batches are sized to take about this long while the backlog is short."
