@@ -14,10 +14,11 @@ from collections import Counter
 from collections.abc import Generator
 from contextlib import closing
 from dataclasses import replace
+from datetime import UTC, datetime
 from functools import partial
 
 from pipelines.backfill.flow_keys import FlowKeys
-from pipelines.backfill.flow_program import TABLES, ScratchBuilder, has_clock
+from pipelines.backfill.flow_program import TABLES, ScratchBuilder, TableTooYoung, has_clock
 from pipelines.backfill.flow_state import FlowState
 from pipelines.backfill.live import Counts, LiveQuery, Offsets, Request, Steps
 from pipelines.backfill.results import AppendedResults, KeyedResults
@@ -29,13 +30,14 @@ from pipelines.operators.flow.task import NOW
 from pipelines.plan import ON_COMMIT
 from pipelines.plan.backfills import sql_backfill_plan
 from pipelines.plan.flow import Flow, Read, nodes_of
-from pipelines.plan.flow_periods import Needs, Span, flow_time, has_versions, needs_of
+from pipelines.plan.flow_periods import FOR_EVER_MS, Needs, Span, flow_time, has_versions, needs_of
 from pipelines.plan.sql_plan import single_query, sql_plan_of
 from statestore.errors import InvalidInput
 from statestore.rocks.database import Database
 
 # Records this close to the end of their retention count as deleted.
 _RETENTION_MARGIN_MS = 60_000
+_CURRENT_TABLES = "add --current-tables to join with its rows of today"
 
 
 def sql_backfill(request: Request, live: LiveQuery) -> Steps:
@@ -44,10 +46,21 @@ def sql_backfill(request: Request, live: LiveQuery) -> Steps:
     if plan is None:
         raise InvalidInput("a sink follows its table, and has no backfill of its own", query=live.stages[0].query)
     sql_backfill_plan(plan).require(request.options)
-    flow = plan.flow
-    with closing(scratch_database(live.folder)) as database:
-        steps = _stateless(request, live, database) if flow is None else _flow(flow, request, live, database)
-        return (yield from steps)
+    if plan.flow is None:
+        with closing(scratch_database(live.folder)) as database:
+            return (yield from _stateless(request, live, database))
+    flow, too_young = replace(plan.flow, query=replace(plan.query, emission=ON_COMMIT)), set[int]()
+    while True:
+        try:
+            with closing(scratch_database(live.folder / str(len(too_young)))) as database:
+                return (yield from _flow(flow, request, live, database, too_young))
+        except TableTooYoung as error:
+            if not request.options.current_tables:
+                message = "the history of a joined table begins after records of the range"
+                hint = f"start the range later, or {_CURRENT_TABLES}"
+                begins = datetime.fromtimestamp(error.first_ms / 1000, UTC).isoformat(timespec="seconds")
+                raise InvalidInput(message, begins=begins, hint=hint) from None
+            too_young.add(id(error.join))
 
 
 def _stateless(request: Request, live: LiveQuery, database: Database) -> Steps:
@@ -63,23 +76,24 @@ def _stateless(request: Request, live: LiveQuery, database: Database) -> Steps:
     return Counts(stage.tasks, shadow.records, **counts)
 
 
-def _flow(flow: Flow, request: Request, live: LiveQuery, database: Database) -> Steps:
+def _flow(flow: Flow, request: Request, live: LiveQuery, database: Database, too_young: set[int]) -> Steps:
+    """Backfill a flow. The joins with the ids `too_young` look up today's table."""
     last, times = live.stages[-1], range(request.from_ms, request.to_ms)
     position = len(live.stages) - 1
-    flow = replace(flow, query=replace(flow.query, emission=ON_COMMIT))
     time = flow_time(flow)
     if time is None:
         needs = needs_of(flow.rows, Span(times.start, times.stop) if flow.query.timestamp is None else Span())
     else:
         needs = needs_of(time.node.inputs[0].rows, time.rows(times.start, times.stop))
+    has_sessions = time is not None and time.has_sessions
     # A session has no limit to its length, so it takes what there is, and is checked afterwards.
-    streams, kept_from_ms = _streams(flow, needs, live, takes_rest=time is not None and time.has_sessions)
+    streams, kept_from_ms = _streams(flow, needs, live, takes_rest=has_sessions and needs.margin_ms < FOR_EVER_MS)
     if kept_from_ms is not None and times.start < kept_from_ms:
         raise InvalidInput("source records of the time range may have been deleted", hint=deleted_hint(kept_from_ms))
-    tables, current = yield from _tables(flow, needs, request, live)
+    tables, current = yield from _tables(flow, needs, request, live, too_young)
     keys = None if time is None else FlowKeys(flow.query, time, times, kept_from_ms)
     in_range = keys.hold if keys is not None and time is not None and time.node.window is None else None
-    builder = ScratchBuilder(flow, last.on_error, last.tasks, needs, current, live.state, in_range)
+    builder = ScratchBuilder(flow, last.on_error, last.tasks, needs, current, live.state, in_range, times)
     results: AppendedResults | KeyedResults
     if keys is None:
         results = AppendedResults(live, database, position, request)
@@ -117,7 +131,7 @@ def _streams(flow: Flow, needs: Needs, live: LiveQuery, *, takes_rest: bool) -> 
 
 
 def _tables(
-    flow: Flow, needs: Needs, request: Request, live: LiveQuery
+    flow: Flow, needs: Needs, request: Request, live: LiveQuery, too_young: set[int]
 ) -> Generator[None, None, tuple[Pass, set[int]]]:
     """Plan the reading of the tables' history. Also returns the ids of the joins that must look up today's table."""
     starts: Offsets = {}
@@ -126,7 +140,7 @@ def _tables(
     for join in needs.lookups:
         table = join.inputs[1].rows
         inputs = {flow.topics.index(node.source.topic) for node in nodes_of(table) if isinstance(node, Read)}
-        found: Offsets | None = {} if has_versions(table) else None
+        found: Offsets | None = {} if has_versions(table) and id(join) not in too_young else None
         for number in inputs:
             if found is not None:
                 own = yield from live.topics.table_starts(number, needs.spans[id(join)].from_ms)
@@ -139,7 +153,7 @@ def _tables(
             raise InvalidInput(
                 "the history of a joined table may be incomplete",
                 topics=", ".join(flow.topics[number] for number in sorted(inputs)),
-                hint="add --current-tables to join with its rows of today",
+                hint=_CURRENT_TABLES,
             )
     return Pass(frozenset(numbers), starts, {TABLES: 1}), current
 

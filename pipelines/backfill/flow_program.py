@@ -20,16 +20,25 @@ from pipelines.operators.flow.join import JoinStep, join_step
 from pipelines.operators.joins.as_of import AsOfJoin
 from pipelines.operators.keys import codes_of
 from pipelines.plan.flow import AS_OF, STREAM_STREAM, Flow, Group, Join, Read, Stateful, nodes_of
-from pipelines.plan.flow_periods import Needs, Span
+from pipelines.plan.flow_periods import FOR_EVER_MS, Needs, Span
 from pipelines.plan.names import ROWTIME
 
 # A mark of the batches that carry the history of tables. All others carry streams.
 TABLES = "backfill.tables"
-_FOR_EVER_MS = 1 << 61
 # Opens a live task's state, by the stage's position and the task's number.
 OpenState = Callable[[int, int], AbstractContextManager[TaskContext]]
 # Which of these canonical group keys have a time within the range.
 InRange = Callable[[pa.BinaryArray], list[bool]]
+
+
+class TableTooYoung(Exception):
+    """A stream row is older than the first version in the table of `join`, which has the time `first_ms`.
+
+    The table was probably loaded later, and the live query may have matched the row. As of its time it matches nothing.
+    """
+
+    def __init__(self, join: Join, first_ms: int) -> None:
+        self.join, self.first_ms = join, first_ms
 
 
 def has_clock(node: Stateful) -> bool:
@@ -45,6 +54,7 @@ class ScratchBuilder(FlowBuilder):
     current: the ids of the joins that look up the live query's table, which `live_state` opens. Any other lookup gets
         the table's version at each row's time.
     in_range: selects the groups of the last stage, if they are keyed by a date.
+    times: the backfill's range.
     """
 
     def __init__(
@@ -56,9 +66,11 @@ class ScratchBuilder(FlowBuilder):
         current: set[int],
         live_state: OpenState,
         in_range: InRange | None,
+        times: range,
     ) -> None:
         super().__init__(flow, on_error, tasks)
         self._needs, self._current, self._live_state, self._in_range = needs, current, live_state, in_range
+        self._times = Span(times.start, times.stop)
         versioned = (join.inputs[1].rows for join in needs.lookups if id(join) not in current)
         self._histories = {id(node) for table in versioned for node in nodes_of(table)}
 
@@ -71,8 +83,9 @@ class ScratchBuilder(FlowBuilder):
         node, step = self.nodes[position], operator.step
         if id(node) in self._current:
             step = _OverLiveState(step, partial(self._live_state, position))
-        elif any(node is join for join in self._needs.lookups):
+        elif isinstance(node, Join) and any(node is join for join in self._needs.lookups):
             step = _Selected(step, 1, partial(_within, Span(None, self._needs.spans[id(node)].to_ms)))
+            step = step if node.kind == AS_OF else _Covered(step, node, self._times)
         elif self._in_range is not None and position == len(self.nodes) - 1:
             step = _Selected(step, 0, partial(_of_groups, self._in_range))
         operator = replace(operator, step=_Stopped(step), shares_time=False)
@@ -88,7 +101,7 @@ class ScratchBuilder(FlowBuilder):
         if id(node) not in self._current:
             span = self._needs.spans[id(node)]
             # Versions that were replaced before the span are dropped.
-            kept_ms = _FOR_EVER_MS if span.from_ms is None or span.to_ms is None else span.to_ms - span.from_ms
+            kept_ms = FOR_EVER_MS if span.from_ms is None or span.to_ms is None else span.to_ms - span.from_ms
             return join_step(replace(node, kind=AS_OF, retention_ms=kept_ms), (), every_change=False, follows=False)
         step = super().step(position)
         assert isinstance(step, JoinStep)
@@ -151,6 +164,23 @@ class _Selected(_Wrapped):
 
     def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
         return self.step.run([self.select(rows) if at == self.side else rows for at, rows in enumerate(sides)], context)
+
+
+class _Covered:
+    """Runs a lookup, and raises `TableTooYoung` for a row of `span` that its table's history does not reach back to."""
+
+    def __init__(self, step: task.Step, join: Join, span: Span) -> None:
+        self.schema = step.schema
+        self._step, self._join, self._span = step, join, span
+        # Of all tasks, which run one after the other and get the table before the stream.
+        self._first_ms = FOR_EVER_MS
+
+    def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
+        rows, versions = sides
+        self._first_ms = int(versions[ROWTIME].to_numpy().min(initial=self._first_ms))
+        if _within(self._span, rows)[ROWTIME].to_numpy().min(initial=FOR_EVER_MS) < self._first_ms < FOR_EVER_MS:
+            raise TableTooYoung(self._join, self._first_ms)
+        return self._step.run(sides, context)
 
 
 @dataclass(frozen=True)

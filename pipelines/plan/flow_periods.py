@@ -27,6 +27,8 @@ from pipelines.plan.query import GroupKey
 from pipelines.plan.trees import tree_of
 from statestore.errors import InvalidInput
 
+# Longer than any event time, and far from overflow.
+FOR_EVER_MS = 1 << 61
 _SPLIT = "make the aggregation by time a table of its own and backfill that; a query that reads it follows"
 
 
@@ -164,7 +166,7 @@ def _walked(node: Node, span: Span, margin_ms: int) -> Iterator[tuple[Node, Span
         yield from _walked(node.inputs[0].rows, span.widened(size_ms, size_ms), margin_ms + size_ms)
     elif isinstance(node, Rank) and node.first_only and node.ttl_ms is None:
         # Any earlier record may have been its key's first.
-        yield from _walked(node.inputs[0].rows, Span(), 1 << 61)
+        yield from _walked(node.inputs[0].rows, Span(), FOR_EVER_MS)
     elif isinstance(node, Rank):
         raise NoBackfill("query forgets the keys that it has seen at the ends of batches, which no backfill can repeat")
     else:

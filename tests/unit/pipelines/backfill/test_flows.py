@@ -158,7 +158,8 @@ class Events:
         self.s, self.u, self.names = [], [], []
 
     def batch(self, count, *, late=0.25):
-        found = []
+        # Each table's history begins before the streams.
+        found = [] if self.names else [message("b", "first", 1, name="x"), message("u", "first", 1, c="first", w=0)]
         for _ in range(count):
             self.now += self.random.randrange(1, self.step_ms)
             c, kind, value = self.random.choice("abcde"), self.random.random(), self.random.randrange(100)
@@ -282,6 +283,25 @@ def test_a_table_without_its_history_is_joined_only_if_the_user_accepts_its_rows
     counts = live.backfill(0, HOUR_MS, current_tables=True)
     assert (before_the_end(live.table), counts.removed) == ({("new", 0, HOUR_MS): (2, 3)}, 1)
     assert live.output[-1].time_ms < HOUR_MS and live.output[-2].time_ms < HOUR_MS
+
+
+def test_rows_that_matched_a_table_which_was_loaded_later_are_not_removed():
+    live = Live(LOOKUP)
+    live.run([message("b", "a", 9 * DAY_MS, name="x")], [message("s", "k", 5, c="a", v=1)], closing())
+    live.run([message("s", "k", 6, c="a", v=2)])
+    with pytest.raises(InvalidInput, match=r"begins=`1970-01-10.*--current-tables"):
+        live.backfill(0, HOUR_MS)
+    live.backfill(0, HOUR_MS, current_tables=True)
+    assert before_the_end(live.table) == {("x", 0, HOUR_MS): (2, 3)}
+
+
+def test_a_deletion_counts_in_a_table_with_a_time_column():
+    sources = "CREATE TABLE d (id STRING PRIMARY KEY, name STRING, at BIGINT) WITH (kafka_topic='d', format='json', timestamp='at');"
+    live = Live(sources + LOOKUP.replace("JOIN b", "JOIN d b"))
+    live.run([message("d", "a", 7 * DAY_MS, name="x", at=1), message("d", "a", HOUR_MS)])
+    live.run([message("s", "k", time, c="a", v=1) for time in (5, 2 * HOUR_MS)])
+    live.backfill(0, DAY_MS)
+    assert live.table == {("x", 0, HOUR_MS): (1, 1)}
 
 
 def test_an_as_of_join_without_history_takes_todays_row_only_for_times_that_its_store_has_forgotten():
