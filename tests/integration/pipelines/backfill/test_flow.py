@@ -172,7 +172,6 @@ def test_a_month_needs_no_more_than_twice_the_memory_of_a_day(running, record_pr
         with open(f"/proc/{driver.pid}/status") as status:
             peaks += [int(line.split()[1]) for line in status if line.startswith("VmHWM")]
     record_property("peak_kib", peaks)
-    print(peaks, run.pipeline.tail(8))
     assert peaks[1] <= 2 * peaks[0]
     expected = run.data.expected()
     assert {k: v for k, v in run.data.written()[1].items() if k[1] >= FIRST_MS + DAY_MS} == {
