@@ -1,19 +1,19 @@
 """Finds the earliest time in a pipeline's data, from samples of its source topics and its result topics.
 
 The source shows history that no result has yet, such as records before a `reset`. The keys of a SQL table show times
-that the query computes. All of it is read from Kafka or the archive, so this runs on any machine.
+that the query computes. All of it is read from Kafka or the archive, so this runs on any machine. Only Spark can
+compute a script's times, so its driver adds those.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 import structlog
 
 from pipelines.config.settings import Settings
-from pipelines.formats.records import Records
 from pipelines.formats.registry import result_key_codec
 from pipelines.metastore.data_starts import record_start
 from pipelines.metastore.deploy import deployed_queries
@@ -26,11 +26,10 @@ from pipelines.plan.flow_periods import flow_time
 from pipelines.plan.periods import DAY_MS, time_group
 from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.sources.column_timestamps import ColumnTimes
-from pipelines.sources.topic import SourceTopic
+from pipelines.sources.samples import first_records, outer_records, sampled_topic
 from statestore.errors import RollforwardError
 
 log = structlog.get_logger()
-RECORDS_SAMPLED = 1_000
 KEYS_SAMPLED = 20_000
 # A windowed key ends with the window's start.
 _START_BYTES = 8
@@ -67,37 +66,21 @@ def check_start(row: PipelineDefinition, settings: Settings, registry: Registry)
 
 def _source_times(name: str, source: Source | None, settings: Settings) -> Iterator[int]:
     """The event times of the first records of each partition, in Kafka and in the archive."""
-    topic = SourceTopic(name, settings.kafka_config(), accept_loss=False, archive=settings.archive_config())
-    topic.refresh_metadata()
-    begins, ends = topic.begins(), topic.stable_ends()
+    topic = sampled_topic(name, settings)
     column = None if source is None else ColumnTimes(source, topic)
-
-    def times(spans: Mapping[int, tuple[int, int]]) -> Iterator[int]:
-        for block in _blocks(topic, spans, RECORDS_SAMPLED):
-            yield from block.times.to_pylist() if column is None else column.timed(block)[1].tolist()
-
-    yield from times({partition: (begin, ends[partition]) for partition, begin in begins.items()})
-    if any(begins.values()):
-        # An archive file is large, and the partitions of a topic begin at about the same time.
-        older = [(at, span) for at, span in topic.archived().items() if span[0] < begins.get(at, 0)]
-        yield from times(dict(older[:1]))
+    for block in first_records(topic):
+        yield from block.times.to_pylist() if column is None else column.timed(block)[1].tolist()
 
 
 def _key_times(table: SqlPlan, settings: Settings) -> Iterator[int]:
     """The times of a table's first keys, and of its last ones, among which are those that a backfill has just added."""
-    topic = SourceTopic(table.query.output_topic, settings.kafka_config(), accept_loss=False)
-    topic.refresh_metadata()
-    begins, ends, time_of = topic.begins(), topic.stable_ends(), _key_time(table)
-    count = KEYS_SAMPLED // (2 * len(begins)) + 1
-    heads = {partition: (begin, ends[partition]) for partition, begin in begins.items()}
-    tails = {partition: (max(begin + count, end - count), end) for partition, (begin, end) in heads.items()}
-    for spans in (heads, tails):
-        for block in _blocks(topic, spans, count):
-            for key in filter(None, block.keys.unique().to_pylist()):
-                # Another producer may have written the record.
-                with suppress(ValueError, ArithmeticError):
-                    if (time_ms := time_of(key)) is not None:
-                        yield time_ms
+    time_of = _key_time(table)
+    for block in outer_records(sampled_topic(table.query.output_topic, settings), KEYS_SAMPLED):
+        for key in filter(None, block.keys.unique().to_pylist()):
+            # Another producer may have written the record.
+            with suppress(ValueError, ArithmeticError):
+                if (time_ms := time_of(key)) is not None:
+                    yield time_ms
 
 
 def _key_time(table: SqlPlan) -> Callable[[bytes], int | None]:
@@ -109,10 +92,3 @@ def _key_time(table: SqlPlan) -> Callable[[bytes], int | None]:
     assert group is not None
     codec, names = result_key_codec(query), [key.name for key in query.group_by]
     return lambda key: group.of_key(dict(zip(names, codec.read(key), strict=True)))
-
-
-def _blocks(topic: SourceTopic, spans: Mapping[int, tuple[int, int]], count: int) -> Iterator[Records]:
-    """The records at the first `count` offsets of each partition's span."""
-    for partition, (start, end) in spans.items():
-        if start < end:
-            yield from topic.blocks(partition, start, min(end, start + count))

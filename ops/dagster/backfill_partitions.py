@@ -54,10 +54,18 @@ def backfill_partitions(context: dg.SensorEvaluationContext) -> dg.SensorResult:
         starts = DataStarts(registry.engine)
         filled = _publish(context.instance, Recomputes(registry.engine), requests, pipelines, starts)
         schedules = declared_schedules(registry, pipelines)
-    described = {p.name: schedules[p.name].describe() if p.name in schedules else "" for p in pipelines}
+    described = {
+        p.name: [first_day_ms(p, starts), p.name in schedules and schedules[p.name].describe()] for p in pipelines
+    }
     known = json.loads(context.cursor or "{}")
-    moved = any(first_day_ms(pipeline, before) != first_day_ms(pipeline, starts) for pipeline in pipelines)
-    if moved or any(known.get(name, text) != text for name, text in described.items()):
+
+    def has_changed(pipeline: Deployed) -> bool:
+        if pipeline.name in known:
+            return bool(known[pipeline.name] != described[pipeline.name])
+        # A script's driver may have moved the start since the deploy loaded the definitions.
+        return pipeline.script is not None or first_day_ms(pipeline, before) != first_day_ms(pipeline, starts)
+
+    if any(map(has_changed, pipelines)):
         url = Stack(settings.home).status().dagster_url
         if url is None or not reload_definitions(url, timeout_s=_RELOAD_S):
             context.log.info("Partitions or schedules have changed. Reload the definitions to see them.")

@@ -14,6 +14,7 @@ from pydantic import Field
 
 from ops.dagster import markdown
 from ops.dagster.backfill import CHECK, BackfillConfig, check_fields, metadata_of, run_backfill
+from ops.dagster.checks import keep_visible
 from ops.dagster.deployed import Deployed, current, deployed
 from ops.dagster.failure import as_dagster_failure
 from ops.dagster.maintenance import SCHEDULED_TAG
@@ -97,6 +98,9 @@ def _backfill(
             # Not an event of this run: the partition must stay filled when the run is deleted.
             event = dg.AssetMaterialization(result.key, partition=partition, metadata=metadata)
             context.instance.report_runless_asset_event(event)
+        keep_visible(
+            context.instance, dg.AssetCheckResult(asset_key=result.key, check_name=CHECK, **check_fields(done))
+        )
         context.log_event(dg.AssetCheckEvaluation(result.key, CHECK, **check_fields(done)))  # type: ignore[arg-type]
 
 

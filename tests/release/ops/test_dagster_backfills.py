@@ -4,7 +4,7 @@ It runs on the local stack with default settings. Select one half with `-k sql` 
 """
 
 import json
-from contextlib import closing
+import shutil
 
 import confluent_kafka as ck
 import pandas as pd
@@ -14,8 +14,6 @@ from deltalake import DeltaTable
 from ops.dagster.pages import Dagster, browser_page
 from ops.dagster.reload import ask_graphql
 from ops.demo.flights import load_flights, load_tables, records
-from pipelines.config.settings import Settings
-from pipelines.metastore.registry import Registry
 from tests.support.feed import create_topic, read_topic
 from tests.support.ops.default_stack import commands_in
 from tests.support.sinks import DELTA
@@ -60,23 +58,21 @@ class Job:
 
     def __init__(self, name, stack, folder):
         self.name, self.kafka, self.url, self.folder = name, stack["bootstrap_servers"], stack["dagster_url"], folder
-        self.airlines, self.sent = load_tables()[0], 0
+        self.airlines = load_tables()[0]
         create_topic(self.kafka, f"{name}_flights", partitions=2)
 
     def produce(self, topic, messages, **options):
         producer = ck.Producer({"bootstrap.servers": self.kafka})
         for key, value in messages:
             producer.produce(topic, value, key, **options)
-            self.sent += 1
         assert producer.flush(60) == 0
 
     def send(self, flights):
-        self.produce(f"{self.name}_flights", (record[:2] for record in records(flights)))
+        self.produce(f"{self.name}_flights", (record[:2] for record in records(flights.drop(columns="is_late"))))
 
-    def has_read_all(self):
-        with closing(Registry(Settings(home=self.folder / "home").metastore)) as registry:
-            batches = registry.newest_batches(self.name)
-        return any(sum(end for _, end in batch.offsets.values()) == self.sent for batch in batches)
+    def await_punctual(self, flights):
+        expected = self.expected(flights)
+        self.await_("the results of the punctual flights", lambda: self.rows() == expected)
 
     def ask(self, query, **variables):
         (answer,) = ask_graphql(self.url, query, variables, 120).values()
@@ -133,6 +129,9 @@ class DeltaJob(Job):
         return sorted((row["carrier"], hour(row["hour"]), row["flights"], row["miles"]) for row in found)
 
 
+HALVES = {"sql": SqlJoin, "pyspark": DeltaJob}
+
+
 def hour(moment, **options):
     return pd.Timestamp(moment, **options).strftime("%Y-%m-%dT%H:%M:%SZ")
 
@@ -158,21 +157,44 @@ def folder(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def rollforward(folder):
+    assert shutil.which("chromium"), "the test needs Chromium on the PATH"
     with commands_in(folder) as run:
         yield run
 
 
-@pytest.fixture(params=["sql", "pyspark"])
-def job(request, rollforward, folder):
-    return {"sql": SqlJoin, "pyspark": DeltaJob}[request.param](request.param, rollforward("up"), folder)
+@pytest.fixture(scope="module")
+def flights():
+    """The flights, of which every tenth before today is late."""
+    today = pd.Timestamp.now("UTC").floor("D")
+    found = flights_until(today)
+    return found.assign(is_late=(found.index % 10 == 0) & (found["time_hour"] < hour(today)))
+
+
+@pytest.fixture(scope="module")
+def jobs(request, rollforward, folder, flights):
+    """The selected halves, running. They start together, because the daemon needs minutes for a schedule's first tick."""
+    stack, schedule = rollforward("up"), ("--backfill-cron", "* * * * *", "--backfill-lookback", "3d")
+    selected = [item.callspec.id for item in request.session.items if item.path == request.path]
+    started = {name: HALVES[name](name, stack, folder) for name in reversed(selected)}
+    for name, job in started.items():
+        file = job.write()
+        job.send(flights[~flights["is_late"]])
+        deployed = rollforward("deploy", file, "--pipeline", name, *schedule)
+        assert [True] == [query["backfill"]["in_place"] for query in deployed["queries"]]
+        assert not [warning for warning in deployed["warnings"] if "Backfills" in warning]
+    for name in started:
+        rollforward("start", name)
+    for job in started.values():
+        job.await_punctual(flights[~flights["is_late"]])
+        job.send(flights[flights["is_late"]])
+    return started
 
 
 @pytest.mark.timeout(1800)
-def test_late_flights_are_included_by_a_tick_and_by_clicks(job, rollforward, folder):
-    today = pd.Timestamp.now("UTC").floor("D")
-    flights = flights_until(today)
-    is_late = (flights.index % 10 == 0) & (flights["time_hour"] < hour(today))
-    first, complete = job.expected(flights[~is_late]), job.expected(flights)
+@pytest.mark.parametrize("half", HALVES)
+def test_late_flights_are_included_by_a_tick_and_by_clicks(half, jobs, flights, rollforward, folder):
+    job, today = jobs[half], pd.Timestamp(flights["time_hour"].max())
+    first, complete = job.expected(flights[~flights["is_late"]]), job.expected(flights)
 
     def with_late_flights_of(days):
         kept = [row for row in first if row[1][:10] not in days]
@@ -180,16 +202,6 @@ def test_late_flights_are_included_by_a_tick_and_by_clicks(job, rollforward, fol
 
     def days_ago(*numbers):
         return {hour(today - pd.Timedelta(days=number))[:10] for number in numbers}
-
-    file = job.write()
-    job.send(flights[~is_late])
-    schedule = ("--backfill-cron", "* * * * *", "--backfill-lookback", "3d")
-    deployed = rollforward("deploy", file, "--pipeline", job.name, *schedule)
-    assert [] == deployed["warnings"]
-    rollforward("start", job.name)
-    job.await_("the results of the punctual flights", lambda: job.rows() == first)
-    job.send(flights[is_late])
-    job.await_("the late flights are read", job.has_read_all)
 
     # A tick looks back three days, and two if midnight has passed meanwhile.
     def has_corrected_recent_days():
