@@ -1,8 +1,8 @@
 """Run a store server on its own machine: `python -m pipelines.store_server --listen tls://10.0.0.7:9400 --states /data`.
 
-The server hosts the stores of one pipeline and keeps running when its driver restarts. It reads its Kafka and snapshot
-settings as a driver does, from `rollforward.toml` and the environment. Its token, certificate and private key come
-from the ROLLFORWARD_STORE_* environment variables.
+The server hosts stores of any number of pipelines, and keeps running when their drivers restart. It reads its Kafka,
+snapshot and memory settings as a driver does, from `rollforward.toml` and the environment. Its token, certificate and
+private key come from the ROLLFORWARD_STORE_* environment variables.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from statestore.errors import RollforwardError
 from statestore.runtime import logs
 from statestore.server.service import serve
 
+_MEMORY_BYTES = 2 * 1024**3
+
 
 def main() -> None:
     """Parse the command line and run a store server in this process."""
@@ -25,6 +27,7 @@ def main() -> None:
         "--listen", required=True, help="the address that drivers and Spark workers connect to, as tls://host:port"
     )
     parser.add_argument("--states", type=Path, required=True, help="the directory for this machine's stores")
+    parser.add_argument("--health-port", type=int, help="answer HTTP health checks at /healthz on this port")
     arguments = parser.parse_args()
     logs.json_to_stderr()
     try:
@@ -38,8 +41,9 @@ def main() -> None:
             snapshots=settings.snapshot_config(),
             states=arguments.states.absolute(),
             uncommitted=settings.uncommitted_config(),
+            memory_bytes=settings.store_server_memory_bytes or _MEMORY_BYTES,
         )
-        serve(config)
+        serve(config, health_port=arguments.health_port)
     except RollforwardError as error:
         sys.exit(str(error))
 

@@ -110,6 +110,7 @@ class ServerConfig:
     address: the path of a Unix socket, or `tls://host:port`.
     transactions: whether to use Kafka transactions. Turn them off only for comparison.
     states: a standalone server's root directory for stores. If None, the server uses the paths that the driver sends.
+    memory_bytes: the budget for the caches and buffers of all tasks together. If None, only each task's limits apply.
     """
 
     name: str
@@ -120,6 +121,7 @@ class ServerConfig:
     snapshots: SnapshotConfig | None = None
     states: Path | None = None
     uncommitted: UncommittedConfig = field(default_factory=UncommittedConfig)
+    memory_bytes: int | None = None
 
 
 @dataclass(frozen=True)

@@ -154,6 +154,8 @@ REPLACE_POINTS = ("replace.stored", "replace.stopped")
 AGENT_POINTS = ("agent.taken", "launch.spawned", "agent.performed")
 # Around the transaction that takes a pipeline from a lost agent, and before a failed driver's successor is launched.
 TAKEOVER_POINTS = ("takeover.decided", "takeover.moved", "restart.recorded")
+# In the order of a task's planned move within a pool of store servers. The last is in the old server, the others in the driver.
+MOVE_POINTS = ("move.snapshot-taken", "move.opened", "move.closed", "move.discarding")
 CLONE_POINTS = ("clone.deployed", "clone.marked")
 ROLLBACK_POINTS = ("rollback.before-delete",)
 # In the order of a metastore statement. The next two groups are for checkpointing and restoring the command log.
@@ -230,6 +232,7 @@ ALL_POINTS = (
     *EARLIER_VERSION_POINTS,
     *AGENT_POINTS,
     *TAKEOVER_POINTS,
+    *MOVE_POINTS,
     *CLONE_POINTS,
     *ROLLBACK_POINTS,
     *METASTORE_POINTS,

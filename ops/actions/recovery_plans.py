@@ -50,12 +50,13 @@ def plans_of(row: PipelineDefinition, settings: Settings, tell: Progress) -> lis
     snapshot_config = settings.snapshot_config()
     snapshots = None if snapshot_config is None else Snapshots(snapshot_config)
     plans, remote = [], RemoteStores(settings)
-    turns = remote.placement()
     for deployed in deployed_queries(row):
         log = BatchesLog(reader, deployed.batches_topic, tasks=deployed.stage.tasks)
-        for spec in deployed.task_specs(settings.states):
+        specs = deployed.task_specs(settings.states)
+        servers = remote.placement(specs)
+        for spec in specs:
             tell(spec.name, "reading the last commit, the local store and the snapshots")
-            server = next(turns)
+            server = servers.get(spec.name, "")
             stored = _stored(spec, server, remote)
             plan = _plan(spec, log, reader, admin, snapshots, transactions=settings.transactions, stored=stored)
             plans.append({**plan, "server": server} if server else plan)

@@ -1,20 +1,21 @@
-"""The stores on the machines of `store_server_addresses`, for `verify`, `recover --dry-run` and `drop`."""
+"""The stores on the machines of `store_server_addresses`, for `servers`, `verify`, `recover --dry-run` and `drop`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
-from itertools import cycle
 from typing import Any
 
 from pipelines.config.settings import Settings
+from pipelines.driver.servers.placement import place
 from statestore.config import TaskSpec
 from statestore.errors import RollforwardError
 from statestore.integrity.store_check import Comparison
 from statestore.integrity.verification import Mismatch, VerificationResult
 from statestore.local.checkpoint import ChangelogPosition, Checkpoint
-from statestore.server import protocol
-from statestore.server.client import StoreClient, require_answer
+from statestore.server import liveness, protocol
+from statestore.server.client import StoreClient
 
 
 @dataclass(frozen=True)
@@ -29,19 +30,26 @@ class RemoteStore:
 class RemoteStores:
     """A client for the remote store servers.
 
-    `addresses` are those that answer; `unreachable` maps the others to the error.
+    `addresses` are those that answer, and `replies` has their replies to a ping. `unreachable` maps the others to the
+    error.
     """
 
     def __init__(self, settings: Settings) -> None:
-        self.addresses: list[str] = []
+        self.replies: dict[str, dict[str, Any]] = {}
         self.unreachable: dict[str, str] = {}
         self._configured = settings.store_server_addresses
-        for address in self._configured:
-            try:
-                require_answer(address, settings.answer_timeout_s)
-                self.addresses.append(address)
-            except RollforwardError as error:
-                self.unreachable[address] = str(error)
+
+        def ping(address: str) -> dict[str, Any]:
+            timeouts = {"silent_s": settings.store_server_timeout_s, "busy_s": settings.answer_timeout_s}
+            return liveness.ping(StoreClient(address), **timeouts)
+
+        with ThreadPoolExecutor(max_workers=max(1, len(self._configured))) as threads:
+            for address, reply in [(address, threads.submit(ping, address)) for address in self._configured]:
+                try:
+                    self.replies[address] = reply.result()
+                except RollforwardError as error:
+                    self.unreachable[address] = str(error)
+        self.addresses = list(self.replies)
 
     def at(self, address: str, spec: TaskSpec) -> RemoteStore | None:
         """Ask one remote server about the task's store directory. Returns None if the server has none."""
@@ -67,14 +75,16 @@ class RemoteStores:
 
         return max(filter(None, (self.at(address, spec) for address in self.addresses)), key=rank, default=None)
 
-    def placement(self) -> Iterator[str]:
-        """Yield the server to which a new driver assigns each task, in task order.
-
-        Yields empty strings without remote servers.
-        """
-        for turn, address in enumerate(cycle(self._configured or [""])):
-            is_moved = address in self.unreachable and bool(self.addresses)
-            yield self.addresses[turn % len(self.addresses)] if is_moved else address
+    def placement(self, specs: Sequence[TaskSpec]) -> dict[str, str]:
+        """The server on which a new driver would open each task of a stage, by task name. Empty without a pool."""
+        if not self._configured:
+            return {}
+        stored = {}
+        for address in self.addresses:
+            with StoreClient(address, pipeline=specs[0].pipeline) as client:
+                stored[address] = client.stored_tasks()
+        usable = [address for address in self.addresses if not self.replies[address]["drained"]]
+        return place(specs, usable or self.addresses or list(self.unreachable), {}, stored)
 
     def verify(
         self, address: str, spec: TaskSpec, how: Comparison, *, has_committed: bool

@@ -82,6 +82,7 @@ class BatchRunner:
         self._effective = replace(self._stage, on_error=self._stage.on_error or services.settings.on_error)
         self._kafka = services.settings.kafka_config()
         self._small_records = services.settings.small_batch_records
+        self._small_tasks = services.settings.small_batch_tasks
         self._small_bytes = services.settings.small_batch_bytes
         self._sources, self._replays, self._masked = sources, replays, services.masked
         self._servers = services.servers
@@ -168,7 +169,9 @@ class BatchRunner:
 
     def expect(self, offsets: int) -> None:
         """Report the size of the backlog. If it exceeds a small batch, start and warm up Spark in the background."""
-        if self.cold_start_limit is not None and offsets > self.cold_start_limit and not self._warming.locked():
+        if self.cold_start_limit is None or self._warming.locked():
+            return
+        if offsets > self.cold_start_limit or self._has_many_tasks(offsets):
             self._spark.ask()
             warm_up_in_background(f"warm-up of {self._stage.name}", self.warm_up)
 
@@ -197,7 +200,15 @@ class BatchRunner:
         """Whether the batch is small and plain enough to try in the driver process, before using a Spark job."""
         if self.is_sink or planned.refused or planned.recompute is not None or planned.restarts > _RESTARTS_MAX:
             return False
-        return self.may_be_small and count_offsets(planned.ranges) <= self._small_records
+        offsets = count_offsets(planned.ranges)
+        if self._warm.is_set() and self._has_many_tasks(offsets):
+            return False
+        return self.may_be_small and offsets <= self._small_records
+
+    def _has_many_tasks(self, offsets: int) -> bool:
+        """Whether a batch of this size may have work for more tasks than the driver's one process should compute."""
+        runs_all = isinstance(self.runner, ProgramRunner) and self.runner.every_task
+        return self._stage.tasks > self._small_tasks and (runs_all or offsets > self._small_tasks)
 
     def small(self, planned: Planned, tried: int) -> StagedBatch | None:
         """Stage the batch in the driver. Returns None if it is too large for that, or has rows that need Spark.

@@ -33,7 +33,6 @@ from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.layers import GroupCoordinator
 from pipelines.driver.metrics import DriverMetrics
 from pipelines.driver.servers.supervisor import StoreServers
-from pipelines.driver.servers.warm_pool import servers_log
 from pipelines.driver.services import Services
 from pipelines.driver.signals import StopSignals
 from pipelines.driver.sink_wait import SinkWait
@@ -126,18 +125,7 @@ class PipelineDriver:
         self._layers: GroupCoordinator | None = None
         self._sink_wait = SinkWait(settings.sink_wait_s)
         self._work = names.spark_folder(settings.home, pipeline.name)
-        self._servers = StoreServers(
-            pipeline.name,
-            settings.store_servers,
-            settings.states,
-            settings.kafka_config(),
-            transactions=settings.transactions,
-            log_file=servers_log(settings, pipeline.name),
-            snapshots=settings.snapshot_config(),
-            uncommitted=settings.uncommitted_config(),
-            answer_timeout_s=settings.answer_timeout_s,
-            addresses=tuple(settings.store_server_addresses),
-        )
+        self._servers = StoreServers.of(pipeline.name, settings)
         self._servers.on_lost = self._cancel_jobs_at
         self._watchdog = Watchdog(self._servers, answer_timeout_s=settings.answer_timeout_s)
         self._servers.on_opened = self._opened
@@ -491,6 +479,9 @@ class PipelineDriver:
 
     def _opened(self, cause: str, opened: dict[str, Any]) -> None:
         self._metrics.task_opened(opened)
+        if self._state == "running":
+            # Readers find a task's server through the heartbeat.
+            self._heartbeat.beat_now()
         self._heartbeat.report(lambda registry: registry.add_recovery(self.name, cause, opened))
 
     def _done(self, done: BatchDone) -> None:

@@ -213,6 +213,10 @@ class StageDriver:
 
     def run(self, planned: Planned, before_commit: Callable[[StagedBatch], None] = lambda _: None) -> StageRun:
         """Stage, commit and finish a planned batch, with up to `batch_attempts` attempts."""
+        with self.tasks.pinned():
+            return self._run(planned, before_commit)
+
+    def _run(self, planned: Planned, before_commit: Callable[[StagedBatch], None]) -> StageRun:
         attempts = self._settings.batch_attempts
         poisoned, is_replanned, self._searched_s = False, True, 0.0
         small = self.sizer.bytes_of(count_offsets(planned.ranges)) <= self._settings.small_batch_bytes
@@ -295,7 +299,7 @@ class StageDriver:
         Once one task has committed, the others must commit the same offsets. So this is decided before the first commit.
         """
         is_live = planned.recompute is None and not planned.is_replay
-        load = self.tasks.commit_load(planned, staged) if self.may_shorten and is_live else 0.0
+        load = staged.commit_load if self.may_shorten and is_live else 0.0
         if load <= _NEAR_LIMIT:
             return None
         fit = offsets_that_fit(planned, load)
@@ -428,5 +432,4 @@ class StageDriver:
     def close(self) -> None:
         """Close the stage's producer and threads."""
         self.prefetcher.close()
-        self.tasks.close()
         self.batch_log.close()

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextvars import copy_context
+import itertools
+from contextlib import AbstractContextManager
 from typing import Any
 
 import structlog
 
 from pipelines.driver.servers.supervisor import StoreServers
-from pipelines.engine.job import StagedBatch, TaskResult
+from pipelines.engine.job import StagedBatch
 from pipelines.metrics.traces import Traces
-from statestore.errors import Fenced, InvariantBroken, Unavailable
+from statestore.errors import InvariantBroken, Unavailable
 from statestore.failpoints import reach
 from statestore.log.batch_log import Planned
 
@@ -30,46 +30,31 @@ class StageTasks:
         self.epoch = -1
         self._name, self._count = name, count
         self._servers, self._traces = servers, traces
-        self._commits = ThreadPoolExecutor(max_workers=count, thread_name_prefix=f"commit-{name}")
 
-    def commit_load(self, planned: Planned, staged: StagedBatch) -> float:
-        """The longest expected commit time of the batch's tasks, divided by what the transaction timeout allows."""
-        loads = (
-            self._servers.commit_load(f"{self._name}-{each.task}", batch=planned.batch, attempt=each.attempt)
-            if each.load is None
-            else each.load
-            for each in staged.results
-        )
-        return max(loads, default=0.0)
+    def pinned(self) -> AbstractContextManager[object]:
+        """Keep the tasks on their servers during the block. A planned move waits for its end."""
+        return self._servers.pinned(self._name)
 
     def commit(self, planned: Planned, staged: StagedBatch) -> None:
         """Commit the batch, in parallel, on every task that has uncommitted writes for it.
 
         A task that has already committed the batch skips it.
         """
-        # The thread's context holds the batch's trace.
-        waiting = [self._commits.submit(copy_context().run, self._commit, planned, each) for each in staged.results]
-        failures: list[BaseException] = []
-        for number, future in enumerate(as_completed(waiting)):
-            error = future.exception()
-            if error is not None:
-                failures.append(error)
-            elif number == 0:
-                reach("driver.some-committed")
-        fenced = [error for error in failures if isinstance(error, Fenced)]
-        if failures:
-            raise (fenced or failures)[0]
-        reach("driver.all-committed")
+        answered = itertools.count()
 
-    def _commit(self, planned: Planned, result: TaskResult) -> None:
-        task = f"{self._name}-{result.task}"
-        with self._traces.span("commit", batch=planned.batch, task=task):
-            ends = {str(r.slot): r.end for r in planned.ranges}
-            answer = self._servers.commit(
-                task, batch=planned.batch, attempt=result.attempt, plan=planned.plan, ends=ends
-            )
-            if answer["committed_now"]:
-                self._traces.past("apply", answer.get("apply_s", 0.0), batch=planned.batch, task=task)
+        def on_committed(replies: dict[str, dict[str, Any]]) -> None:
+            for task, reply in replies.items():
+                applied = {"apply": reply["apply_s"]} if reply["committed_now"] else {}
+                self._traces.past({"commit": reply["seconds"], **applied}, batch=planned.batch, task=task)
+            if next(answered) == 0:
+                reach("driver.some-committed")
+
+        attempts = {f"{self._name}-{each.task}": each.attempt for each in staged.results}
+        ends = {str(r.slot): r.end for r in planned.ranges}
+        self._servers.commit(
+            self._name, attempts, batch=planned.batch, plan=planned.plan, ends=ends, on_committed=on_committed
+        )
+        reach("driver.all-committed")
 
     def open(self, cause: str) -> None:
         """Open the tasks that are not running."""
@@ -132,7 +117,3 @@ class StageTasks:
         else:
             known = "some tasks may have committed the batch; if so, the rest will commit it after a restart"
         return f"{known}; fix the cause and start the pipeline again"
-
-    def close(self) -> None:
-        """Shut down the commit threads without waiting."""
-        self._commits.shutdown(wait=False)

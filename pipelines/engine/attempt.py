@@ -180,9 +180,7 @@ class _ServerAttempt:
         if not staged.get("is_staged"):
             return None
         reach("worker.staged")
-        return TaskResult(
-            self._task, self._attempt, staged["changed"], staged["late"], staged["dead"], staged.get("load")
-        )
+        return TaskResult(self._task, self._attempt, staged["changed"], staged["late"], staged["dead"], staged["load"])
 
 
 def _runs(offsets: list[int]) -> Iterator[list[int]]:

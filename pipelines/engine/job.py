@@ -10,7 +10,7 @@ class TaskResult:
     """Counts of the writes that one attempt at a batch has buffered in one task, which the driver may commit.
 
     `rows` counts the buffered rows other than dead letters, and `dead` the dead letters. `dropped` counts each late
-    record once for every window that it missed. `load` is the store server's `commit_load`, if that is known.
+    record once for every window that it missed. `load` is the store server's `commit_load`.
     """
 
     task: int
@@ -18,7 +18,7 @@ class TaskResult:
     rows: int
     dropped: int
     dead: int = 0
-    load: float | None = field(default=None, compare=False)
+    load: float = field(default=0.0, compare=False)
 
 
 @dataclass(frozen=True)
@@ -35,6 +35,11 @@ class StagedBatch:
     values: int = 0
     read_bytes: int = 0
     by_spark: bool = True
+
+    @property
+    def commit_load(self) -> float:
+        """The longest expected commit time of the batch's tasks, divided by what the transaction timeout allows."""
+        return max((result.load for result in self.results), default=0.0)
 
     def letters(self, *, is_retry: bool) -> int:
         """How many dead letters the batch has.

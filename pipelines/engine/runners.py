@@ -86,6 +86,7 @@ class ProgramRunner:
     """Computes a query stage's batches, in Spark or in the driver, and leaves their writes for the driver to commit.
 
     `isolates` is true if the stage runs a script's own code, so that the rows on which it fails can be singled out.
+    `every_task` is true if a task runs even in a batch that has no rows for it.
     """
 
     def __init__(self, stage: Stage, program: Program) -> None:
@@ -96,10 +97,10 @@ class ProgramRunner:
         self.is_local = self._form().is_local
         self.isolates = any(segment.user_code is not None for segment in program.spark_segments)
         self._isolating = partial(IsolatingExecutor, program, stage.tasks, stage.output.topic)
-        self._every_task = program.every_task
+        self.every_task = program.every_task
 
     def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
-        if not (batch.parts or self._every_task or attempts.trial):
+        if not (batch.parts or self.every_task or attempts.trial):
             return StagedBatch(0, 0, (), by_spark=False)
         return self._with_fallback(lambda form: form.job.run(session, batch, attempts))
 

@@ -35,7 +35,8 @@ from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken
 from statestore.log.batch_log import Range
 
-RESULTS = pa.schema([("task", pa.int32()), *((name, pa.int64()) for name in ("attempt", "rows", "dropped", "dead"))])
+_COUNTS = [(name, pa.int64()) for name in ("attempt", "rows", "dropped", "dead")]
+RESULTS = pa.schema([("task", pa.int32()), *_COUNTS, ("load", pa.float64())])
 _PROPERTY = "rollforward.batch"
 _ARROW_BYTES, _PACKED_BYTES = "spark.sql.execution.arrow.maxBytesPerBatch", 8 * 1024 * 1024
 ArrowFunction = Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]

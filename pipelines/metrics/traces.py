@@ -3,7 +3,7 @@
     batch              from planning to completion, with the attributes pipeline, query, batch and epoch
       plan
       stage            the Spark job; one span per attempt
-      commit           one span per task: the request to its store server
+      commit           one span per task, with the duration that its store server reports
         apply          the last part of the commit, with the duration that the server reports
       finish
 
@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import TYPE_CHECKING
 
 from pipelines.config.settings import Settings
@@ -36,8 +37,8 @@ class Traces:
         """A span around the block, nested in this thread's current span. An exception is recorded as its error."""
         return nullcontext()
 
-    def past(self, name: str, seconds: float, **attributes: Attribute) -> None:
-        """Record a span that has just ended and lasted `seconds`."""
+    def past(self, nested: Mapping[str, float], **attributes: Attribute) -> None:
+        """Record spans that have just ended, given by name and seconds. Each is nested in the one before it."""
 
     def close(self) -> None:
         """Export the remaining spans."""
@@ -53,10 +54,13 @@ class OtlpTraces(Traces):
     def span(self, name: str, **attributes: Attribute) -> AbstractContextManager[object]:
         return self._tracer.start_as_current_span(name, attributes=_named(attributes))
 
-    def past(self, name: str, seconds: float, **attributes: Attribute) -> None:
-        now = time.time_ns()
-        span = self._tracer.start_span(name, attributes=_named(attributes), start_time=now - int(seconds * 1e9))
-        span.end(now)
+    def past(self, nested: Mapping[str, float], **attributes: Attribute) -> None:
+        now, named = time.time_ns(), _named(attributes)
+        with ExitStack() as spans:
+            for name, seconds in nested.items():
+                start = now - int(seconds * 1e9)
+                span = self._tracer.start_as_current_span(name, attributes=named, start_time=start, end_on_exit=False)
+                spans.callback(spans.enter_context(span).end, now)
 
     def close(self) -> None:
         self._provider.shutdown()

@@ -346,6 +346,10 @@ class Database(Backend):
             "table_readers": sum(self.property(name, "estimate-table-readers-mem") for name in families),
         }
 
+    def resize_cache(self, bytes_max: int) -> None:
+        """Change the size of the block cache, and evict what no longer fits."""
+        self._cache.set_capacity(bytes_max)
+
     def has(self, space: str) -> bool:
         """Whether the column family exists."""
         return space in self._families

@@ -43,7 +43,7 @@ class StoreClient:
     def __init__(self, address: Path | str, *, pipeline: str = "", timeout_s: float | None = None) -> None:
         self._pipeline = pipeline
         self._client = transport.client(address)
-        self._address, self._options = address, transport.options(address, timeout_s)
+        self.address, self._options = address, transport.options(address, timeout_s)
 
     def __enter__(self) -> Self:
         return self
@@ -61,7 +61,7 @@ class StoreClient:
 
     def query_status(self, action: str, *, timeout_s: float) -> dict[str, Any]:
         """Run one read-only Flight action, with a timeout that overrides the client's."""
-        return self._act(action, {}, transport.options(self._address, timeout_s))
+        return self._act(action, {}, transport.options(self.address, timeout_s))
 
     def _act(self, action: str, command: dict[str, Any], options: flight.FlightCallOptions) -> dict[str, Any]:
         with _translated_errors():
@@ -78,10 +78,24 @@ class StoreClient:
         """
         return self.act("open", task=protocol.task_to_fields(spec), epoch=epoch)
 
-    def close_task(self, spec: TaskSpec, epoch: int) -> bool:
-        """Close the task on the server, unless a newer driver has opened it. Returns whether it was closed."""
-        closed: bool = self.act("close", task=spec.name, pipeline=spec.pipeline, epoch=epoch)["closed"]
+    def close_task(self, spec: TaskSpec, epoch: int, *, copied_batch: int | None = None) -> bool:
+        """Close the task on the server, unless a newer driver has opened it. Returns whether it was closed.
+
+        copied_batch: another server has restored the task up to this batch, so this one may delete its store.
+        """
+        task = {"task": spec.name, "pipeline": spec.pipeline, "changelog_id": spec.store.changelog_topic_id}
+        closed: bool = self.act("close", **task, epoch=epoch, copied_batch=copied_batch)["closed"]
         return closed
+
+    def stored_tasks(self) -> dict[str, float]:
+        """The pipeline's tasks that have a store on this server, each with the seconds since it was last opened there."""
+        found: dict[str, float] = self.act("stored")["tasks"]
+        return found
+
+    def task_metrics(self, query: str | None = None) -> list[dict[str, Any]]:
+        """The status and metrics of the pipeline's open tasks, or only of those of the stage `query`."""
+        found: list[dict[str, Any]] = self.act("figures", query=query)["tasks"]
+        return found
 
     def restoring(self) -> list[dict[str, Any]]:
         """The progress of each task that is being restored: `RestoreMeter`'s metrics and the `task` name."""
@@ -99,10 +113,17 @@ class StoreClient:
         """
         return self.act("commit", task=task, epoch=epoch, batch=batch, attempt=attempt, plan=plan, ends=dict(ends))
 
-    def commit_load(self, task: str, *, epoch: int, batch: int, attempt: int) -> float:
-        """The expected duration of a staged attempt's transaction, as a multiple of what the transaction timeout allows."""
-        load: float = self.act("commit-load", task=task, epoch=epoch, batch=batch, attempt=attempt)["load"]
-        return load
+    def commit_tasks(
+        self, attempts: Mapping[str, int], *, epoch: int, batch: int, plan: str, ends: Mapping[str, int]
+    ) -> dict[str, dict[str, Any]]:
+        """Commit a staged attempt of each of several tasks, concurrently and in separate transactions.
+
+        Returns each task's reply as `commit` does, with the commit's duration in `seconds`. An error is raised when all
+        commits have ended, and the others may have succeeded.
+        """
+        command = {"attempts": dict(attempts), "epoch": epoch, "batch": batch, "plan": plan, "ends": dict(ends)}
+        replies: dict[str, dict[str, Any]] = self.act("commit-tasks", **command)["tasks"]
+        return replies
 
     def snapshot(self, task: str) -> dict[str, Any]:
         """Snapshot the task's committed state now, and return a report."""

@@ -1,11 +1,13 @@
-"""Inspects, verifies and deletes a task's directory on a remote store server, on behalf of the command line.
+"""A standalone store server's directory: which stores it holds, and whether the server is drained.
 
-The task does not have to be open on that server.
+The directories are also the record of where tasks were placed. A task does not have to be open to be inspected, verified
+or deleted.
 """
 
 from __future__ import annotations
 
 import shutil
+import time
 from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -14,11 +16,56 @@ from typing import Any
 
 from statestore.config import RocksConfig, ServerConfig, TaskSpec
 from statestore.errors import InvalidInput
+from statestore.failpoints import reach
 from statestore.integrity.store_check import Comparison, StoreCheck
 from statestore.kafka.admin import Admin
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
+from statestore.local.directories import OWNER, staging_folder, sync
 from statestore.recovery import rates
 from statestore.recovery.facts import UNUSABLE, unusable, why_not_opened
+
+# No pipeline can have this name.
+_DRAINED = ".drained"
+
+
+def is_drained(states: Path) -> bool:
+    """Whether the server with this root directory was drained."""
+    return (states / _DRAINED).exists()
+
+
+def set_drained(states: Path, drained: bool) -> None:
+    """Durably record whether the server with this root directory is drained."""
+    states.mkdir(parents=True, exist_ok=True, mode=0o700)
+    if drained:
+        (states / _DRAINED).touch()
+    else:
+        (states / _DRAINED).unlink(missing_ok=True)
+    sync(states)
+
+
+def stored_tasks(folder: Path) -> dict[str, float]:
+    """The tasks that have a store in a pipeline's directory, each with the seconds since it was last opened.
+
+    Every open rewrites the task's lock file. Ages, unlike times, can be compared between machines.
+    """
+    ages = {}
+    for owner in folder.glob(f"*{OWNER}"):
+        with suppress(FileNotFoundError):
+            if owner.with_suffix("").is_dir():
+                ages[owner.stem] = time.time() - owner.stat().st_mtime
+    return ages
+
+
+def discard_store(spec: TaskSpec) -> None:
+    """Delete the store of a closed task that has moved to another server.
+
+    It first gets the name of an unfinished restore, so that a crash cannot leave a part of it to be opened.
+    """
+    unfinished = staging_folder(spec.folder)
+    shutil.rmtree(unfinished, ignore_errors=True)
+    spec.folder.rename(unfinished)
+    reach("move.discarding")
+    shutil.rmtree(unfinished, ignore_errors=True)
 
 
 def stored_version(spec: TaskSpec) -> tuple[Checkpoint | None, str]:

@@ -7,6 +7,7 @@ and is then built again from a scan of the store.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 
 import numpy as np
@@ -29,6 +30,10 @@ _WORDS_MIN = 1 << 18
 _KEYS_PER_WORD = 8
 
 
+def _words_for(keys: int) -> int:
+    return max(_WORDS_MIN, 1 << keys.bit_length())
+
+
 class KeyFilter:
     """Rules out absent keys before they are read from a store. Until it is built, it rules out none. Not thread-safe.
 
@@ -39,20 +44,28 @@ class KeyFilter:
         self._words: _Words | None = None
         self._room = 0
         self._absent = 0
+        self._bytes_max = math.inf
 
     @property
     def bytes(self) -> int:
         """The filter's size in memory."""
         return 0 if self._words is None else self._words.nbytes
 
+    def limit(self, bytes_max: int) -> None:
+        """Build no filter larger than this, and drop the current one if it is."""
+        self._bytes_max = bytes_max
+        if self.bytes > bytes_max:
+            self._words = None
+
     def is_due(self, keys: int) -> bool:
         """Whether it pays to `build` the filter now, for a store of about this many keys."""
-        return self._words is None and keys <= KEYS_MAX and self._absent >= max(keys, ABSENT_MIN)
+        fits = keys <= KEYS_MAX and _words_for(keys) * np.uint64().nbytes <= self._bytes_max
+        return self._words is None and fits and self._absent >= max(keys, ABSENT_MIN)
 
     def build(self, stored: Iterable[pa.BinaryArray], keys: int) -> None:
         """Fill the filter from all keys of a store that has no uncommitted writes. `keys` estimates their number."""
         self._absent = 0
-        words = np.zeros(max(_WORDS_MIN, 1 << keys.bit_length()), np.uint64)
+        words = np.zeros(_words_for(keys), np.uint64)
         room = len(words) * _KEYS_PER_WORD
         for some in stored:
             room -= _add(words, key_hashes(some))

@@ -81,6 +81,14 @@ class EntryCache:
             # Copy the arrays: they may be slices that keep a worker's whole message in memory.
             newest = newest.over(_Run(keys.slice(0, 0), values.slice(0, 0)))
         self._runs.insert(0, newest)
+        self._evict()
+
+    def resize(self, bytes_max: int) -> None:
+        """Change the cache's size, and evict what no longer fits."""
+        self._bytes_max = bytes_max
+        self._evict()
+
+    def _evict(self) -> None:
         # Evict the oldest run first. Otherwise its outdated values would become visible again.
         while self.bytes > self._bytes_max:
             self._runs.pop()

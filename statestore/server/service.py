@@ -3,24 +3,29 @@
     do_exchange  read    keys in, committed states out, batch by batch
                  scan    key ranges in, their committed entries out
                  write   rows in (`staging.SCHEMA`), one acknowledgement when the attempt is complete
-    do_action    open, close, commit-load, commit, snapshot, figures, ping; describe-, verify- and delete-folder
+    do_action    open, close, commit-tasks, commit, commit-load, snapshot, figures, restoring, requests, ping, stored,
+                 drain; describe-, verify- and delete-folder
     do_get       entries of a store, for queries
 
 There is one process per core, because tasks in one process compete for the GIL. See `server/transport.py` for addresses
 and authentication.
 
 A server that a driver starts reads its configuration from the first line of stdin. It exits when stdin closes, so it
-never outlives the driver, and with `EXIT_FENCED` if a newer driver exists. A standalone server outlives drivers.
+never outlives the driver, and with `EXIT_FENCED` if a newer driver exists. A standalone server outlives drivers, and
+serves any number of pipelines.
 """
 
 from __future__ import annotations
 
 import os
+import secrets
 import signal
 import sys
 import threading
+import time
+from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from pathlib import Path
 from queue import SimpleQueue
@@ -44,13 +49,12 @@ from statestore.config import (
 from statestore.errors import EXIT_FENCED, Fenced, InvalidConfig, InvalidInput, RollforwardError, Unavailable
 from statestore.kafka import messages
 from statestore.kafka.reader import Reader
-from statestore.listener import RestoreMeter
-from statestore.log.batch_log import BatchesLog
 from statestore.runtime import allocator, logs
 from statestore.runtime.no_pandas import keep_pandas_out
 from statestore.runtime.open_files import raise_open_files_limit
 from statestore.server import folders, key_filter, protocol, transport
-from statestore.server.fencing import require_newest
+from statestore.server.health import serve_health
+from statestore.server.hosted import HostedTasks
 from statestore.server.snapshotter import Snapshotter
 from statestore.server.staging import SCANNED
 from statestore.server.task import Task
@@ -65,25 +69,36 @@ _QUERY_ROWS = 5_000
 # Shutdown timeouts: first for calls in progress, then for closing the stores. Both usually take less.
 _CALLS_END_S = 3.0
 _STORES_CLOSE_S = 3.0
+_UPKEEP_S = 1.0
+# A standalone server closes the tasks of a driver that has not pinged it for this long: normally, and when drained.
+_ABANDONED_S, _ABANDONED_DRAINED_S = 600.0, 30.0
 
 
 class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
-    """Serves the tasks that the driver opens on it."""
+    """Serves the tasks that drivers open on it."""
 
     def __init__(self, config: ServerConfig) -> None:
         super().__init__(**transport.server_arguments(config.address))
         if not transport.is_remote(config.address):
             Path(config.address).chmod(0o600)
         self._config = config
-        self._tasks: dict[str, Task] = {}
-        self._restoring: dict[str, RestoreMeter] = {}
-        self._open_locks: dict[str, threading.Lock] = {}
+        # Lets a driver notice that the server was restarted between two pings.
+        self._instance = secrets.token_hex(8)
+        self._is_drained = config.states is not None and folders.is_drained(config.states)
         self._reader = Reader(config.kafka)
         self._snapshots = None if config.snapshots is None else Snapshots(config.snapshots)
+        self._tasks = HostedTasks(config, self._reader, self._snapshots)
+        # A thread is started only when none is idle, so no commit waits for another.
+        self._commits = ThreadPoolExecutor(max_workers=2**16, thread_name_prefix="commit")
+        # The number of requests so far, by action or stream type. Concurrent ones may be miscounted.
+        self._requests = Counter[str]()
+        self._closed = threading.Event()
+        if config.states is not None or config.memory_bytes is not None:
+            threading.Thread(target=self._keep_up, name="upkeep", daemon=True).start()
         threading.Thread(target=self._connect, name="connect", daemon=True).start()
         self._snapshotter: Snapshotter | None = None
         if config.snapshots is not None:
-            self._snapshotter = Snapshotter(config.snapshots, lambda: list(self._tasks.values()))
+            self._snapshotter = Snapshotter(config.snapshots, self._tasks.all)
             self._snapshotter.start()
 
     def _connect(self) -> None:
@@ -92,13 +107,21 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         if self._snapshots is not None:
             self._snapshots.connect()
 
+    def _keep_up(self) -> None:
+        while not self._closed.wait(_UPKEEP_S):
+            try:
+                if self._config.states is not None:
+                    self._tasks.close_abandoned(_ABANDONED_DRAINED_S if self._is_drained else _ABANDONED_S)
+                self._tasks.share_memory()
+            except Exception as error:
+                # An uncaught exception would end the thread.
+                log.warning("upkeep of the tasks failed", error=str(error))
+
     def _task(self, command: dict[str, Any]) -> Task:
-        """The task that a command names. Its pipeline must match, if given: task names and epochs are not unique."""
-        name, pipeline = command["task"], command["pipeline"]
-        task = self._tasks.get(name)
-        if task is None or pipeline not in ("", task.spec.pipeline):
-            raise Unavailable("task is not on this server", task=name, pipeline=pipeline, server=self._config.name)
-        return task
+        return self._tasks.find(command["pipeline"], command["task"])
+
+    def _spec(self, command: dict[str, Any]) -> TaskSpec:
+        return self._tasks.localized(protocol.task_from_fields(command["task"]))
 
     def _task_at_epoch(self, command: dict[str, Any]) -> Task:
         """The task that a request names. Raises unless the request's epoch (fencing number) is the one that opened it.
@@ -116,6 +139,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
 
     def do_exchange(self, context: Any, descriptor: Any, reader: Any, writer: Any) -> None:
         command = protocol.loads(descriptor.command)
+        self._requests[command["op"]] += 1
         try:
             task = self._task_at_epoch(command)
             if command["op"] == "read":
@@ -130,6 +154,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
 
     def do_action(self, context: Any, action: Any) -> Iterator[bytes]:
         command = protocol.loads(action.body) if action.body is not None and len(action.body) else {}
+        self._requests[action.type] += 1
         try:
             yield protocol.dumps(**self._act(action.type, command))
         except RollforwardError as error:
@@ -192,41 +217,82 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         writer.write_metadata(protocol.dumps(already=is_committed, **answer))
 
     def _act(self, name: str, command: dict[str, Any]) -> dict[str, Any]:
+        pipeline = command.get("pipeline", "")
         match name:
             case "open":
-                return self._open(command)
+                return self._tasks.open(self._spec(command), command["epoch"])
             case "close":
-                return self._close(command)
+                guards = {name: command.get(name) for name in ("changelog_id", "copied_batch")}
+                return {"closed": self._tasks.close((pipeline, command["task"]), command["epoch"], **guards)}
+            case "commit-tasks":
+                return self._commit_tasks(command)
             case "commit":
-                task = self._task_at_epoch(command)
-                fields = {name: command[name] for name in ("batch", "attempt", "plan", "ends")}
-                now = task.commit(**fields)
-                allocator.release_after_work()
-                return {"committed_now": now, "apply_s": task.apply_s}
+                return self._commit(command)
             case "commit-load":
-                return {
-                    "load": self._task_at_epoch(command).commit_load(batch=command["batch"], attempt=command["attempt"])
-                }
+                # Only drivers of earlier releases ask. The reply to a write has the load.
+                task = self._task_at_epoch(command)
+                return {"load": task.commit_load(batch=command["batch"], attempt=command["attempt"])}
             case "snapshot":
                 return self._snapshot(self._task(command))
             case "figures":
-                return {"pid": os.getpid(), "tasks": [self._task_metrics(task) for task in list(self._tasks.values())]}
+                # A task's metrics wait for its commit, so tasks that were not asked for are left alone.
+                tasks = [task for task in self._tasks.all(pipeline) if command.get("query") in (None, task.spec.query)]
+                return {"pid": os.getpid(), "tasks": [self._task_metrics(task) for task in tasks]}
+            case "requests":
+                return dict(self._requests)
             case "ping":
-                # Takes no lock, so that a task that waits for Kafka does not make the server look dead.
-                return {"pid": os.getpid()}
-            case "describe-folder":
-                return folders.describe_folder(self._with_local_folder(protocol.task_from_fields(command["task"])))
-            case "verify-folder":
-                return folders.verify_folder(
-                    self._with_local_folder(protocol.task_from_fields(command["task"])), self._config, command
-                )
-            case "delete-folder":
-                return self._delete(self._with_local_folder(protocol.task_from_fields(command["task"])))
+                return self._ping(pipeline)
             case "restoring":
-                found = [(task, meter.figures()) for task, meter in list(self._restoring.items())]
-                return {"restoring": [{"task": task, **figures} for task, figures in found if figures is not None]}
+                return {"restoring": self._tasks.restoring(pipeline)}
+            case "stored":
+                return {"tasks": folders.stored_tasks(self._states() / pipeline)}
+            case "drain":
+                folders.set_drained(self._states(), command["drained"])
+                self._is_drained = command["drained"]
+                return {}
+            case "describe-folder":
+                return folders.describe_folder(self._spec(command))
+            case "verify-folder":
+                return folders.verify_folder(self._spec(command), self._config, command)
+            case "delete-folder":
+                return self._tasks.delete(self._spec(command))
             case _:
                 raise InvalidInput("unknown store server action", action=name)
+
+    def _states(self) -> Path:
+        if self._config.states is None:
+            raise InvalidInput("this store server belongs to a driver, not to a pool", server=self._config.name)
+        return self._config.states
+
+    def _ping(self, pipeline: str) -> dict[str, Any]:
+        """Describe the server. Takes no lock, so that a task that waits for Kafka does not make the server look dead."""
+        self._tasks.driver_seen(pipeline)
+        tasks: dict[str, list[str]] = {}
+        for task in self._tasks.all(pipeline):
+            tasks.setdefault(task.spec.pipeline, []).append(task.spec.name)
+        return {
+            "pid": os.getpid(),
+            "instance": self._instance,
+            "drained": self._is_drained,
+            "memory_bytes": self._config.memory_bytes,
+            "tasks": tasks,
+        }
+
+    def _commit_tasks(self, command: dict[str, Any]) -> dict[str, Any]:
+        commits = {
+            task: self._commits.submit(self._commit, {**command, "task": task, "attempt": attempt})
+            for task, attempt in command["attempts"].items()
+        }
+        errors = [error for commit in commits.values() if (error := commit.exception()) is not None]
+        if errors:
+            raise next((error for error in errors if isinstance(error, Fenced)), errors[0])
+        return {"tasks": {task: commit.result() for task, commit in commits.items()}}
+
+    def _commit(self, command: dict[str, Any]) -> dict[str, Any]:
+        task, started = self._task_at_epoch(command), time.monotonic()
+        now = task.commit(**{name: command[name] for name in ("batch", "attempt", "plan", "ends")})
+        allocator.release_after_work()
+        return {"committed_now": now, "apply_s": task.apply_s, "seconds": time.monotonic() - started}
 
     def _snapshot(self, task: Task) -> dict[str, Any]:
         if self._snapshotter is None:
@@ -240,95 +306,6 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         if self._snapshotter is not None:
             figures["snapshot"] = self._snapshotter.figures(task)
         return figures
-
-    def _open(self, command: dict[str, Any]) -> dict[str, Any]:
-        spec = self._with_local_folder(protocol.task_from_fields(command["task"]))
-        # Opens of one task are serialized: a driver may retry a request that is still running, or a newer driver may
-        # send its own.
-        with self._open_locks.setdefault(spec.name, threading.Lock()):
-            return self._open_locked(spec, command)
-
-    def _open_locked(self, spec: TaskSpec, command: dict[str, Any]) -> dict[str, Any]:
-        old = self._tasks.get(spec.name)
-        if old is not None:
-            if old.spec.pipeline != spec.pipeline:
-                raise InvalidConfig(
-                    "store server already hosts a task with this name for another pipeline",
-                    task=spec.name,
-                    server=self._config.name,
-                    pipeline=spec.pipeline,
-                    other=old.spec.pipeline,
-                    hint="give each pipeline its own store servers; restart this server if the other pipeline was dropped",
-                )
-            # Epochs are comparable only within one batches topic. They restart when a pipeline is dropped and
-            # redeployed.
-            if old.spec.store.changelog_topic_id == spec.store.changelog_topic_id:
-                self._require_may_reopen(old, spec, command)
-            del self._tasks[spec.name]
-            old.close()
-        config = self._config
-        task = Task(
-            spec,
-            command["epoch"],
-            config.kafka,
-            config.rocks,
-            transactions=config.transactions,
-            snapshots=self._snapshots,
-            reader=self._reader,
-            uncommitted=config.uncommitted,
-        )
-        meter = self._restoring[spec.name] = RestoreMeter(task=spec.name)
-        try:
-            opened = task.open(meter)
-        finally:
-            del self._restoring[spec.name]
-        self._tasks[spec.name] = task
-        return opened.to_json()
-
-    def _close(self, command: dict[str, Any]) -> dict[str, Any]:
-        """Close a task, unless a newer driver than the caller has opened it or it belongs to another pipeline."""
-        name = command["task"]
-        with self._open_locks.setdefault(name, threading.Lock()):
-            task = self._tasks.get(name)
-            if task is None or task.spec.pipeline != command["pipeline"] or task.epoch > command["epoch"]:
-                return {"closed": False}
-            del self._tasks[name]
-            task.close()
-            return {"closed": True}
-
-    def _delete(self, spec: TaskSpec) -> dict[str, Any]:
-        """Delete a dropped task's store. The task may still be open if its driver was killed."""
-        with self._open_locks.setdefault(spec.name, threading.Lock()):
-            folders.require_dropped(spec, self._config)
-            task = self._tasks.get(spec.name)
-            if task is not None and task.spec.pipeline == spec.pipeline:
-                del self._tasks[spec.name]
-                task.close()
-            return folders.delete_folder(spec)
-
-    def _require_may_reopen(self, old: Task, spec: TaskSpec, command: dict[str, Any]) -> None:
-        """Raise `Fenced` unless the calling driver opened the task itself or is the latest driver.
-
-        This reads the batches topic instead of comparing epochs: they are offsets, so after Kafka was restored the
-        latest driver's may be the lower one. Call it before closing the old task, so that a rejected open leaves the
-        owner's task running.
-        """
-        epoch = command["epoch"]
-        if epoch != old.epoch:
-            require_newest(BatchesLog(self._reader, spec.batches_topic, tasks=spec.tasks), epoch, spec.transactional_id)
-        if epoch < old.epoch:
-            log.warning(
-                "task's previous epoch is no longer in Kafka; reopening it under a lower epoch",
-                task=spec.name,
-                epoch=epoch,
-                lost=old.epoch,
-            )
-
-    def _with_local_folder(self, spec: TaskSpec) -> TaskSpec:
-        """Return the task's spec with its state directory on this machine, in place of the driver's own path."""
-        if self._config.states is None:
-            return spec
-        return replace(spec, folder=self._config.states / spec.pipeline / spec.name)
 
     def _entries(self, task: Task, command: dict[str, Any]) -> Iterator[pa.RecordBatch]:
         if task.committed_batch < command.get("at_least", -1):
@@ -347,9 +324,10 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
 
     def close_tasks(self) -> None:
         """Stop taking snapshots and close every task."""
+        self._closed.set()
         if self._snapshotter is not None:
             self._snapshotter.close()
-        for task in list(self._tasks.values()):
+        for task in self._tasks.all():
             task.close()
 
 
@@ -407,11 +385,15 @@ def config_from_fields(fields: dict[str, Any]) -> ServerConfig:
         transactions=fields["transactions"],
         snapshots=snapshots,
         uncommitted=UncommittedConfig(**fields.get("uncommitted", {})),
+        memory_bytes=fields.get("memory_bytes"),
     )
 
 
-def serve(config: ServerConfig, until: Callable[[], object] | None = None) -> None:
-    """Serve until SIGTERM arrives or `until` returns, then exit the process."""
+def serve(config: ServerConfig, until: Callable[[], object] | None = None, *, health_port: int | None = None) -> None:
+    """Serve until SIGTERM arrives or `until` returns, then exit the process.
+
+    With `health_port`, the server also answers HTTP health checks there.
+    """
     keep_pandas_out()
     allocator.trim_periodically()
     raise_open_files_limit()
@@ -420,6 +402,8 @@ def serve(config: ServerConfig, until: Callable[[], object] | None = None) -> No
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: ended.put(None))
     server = StoreServer(config)
+    if health_port is not None:
+        serve_health(transport.host_of(config.address) or "127.0.0.1", health_port)
 
     def end() -> None:
         assert until is not None

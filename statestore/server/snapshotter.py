@@ -123,11 +123,11 @@ class Snapshotter:
             try:
                 self._take_if_due(task)
             except RollforwardError as error:
-                log.warning("snapshot failed and will be retried", task=task.spec.name, error=str(error))
+                _log_of(task).warning("snapshot failed and will be retried", error=str(error))
                 self._retry_later(task)
             except Exception as error:
                 # The thread must survive any error. Without snapshots, recovery would get slower and slower.
-                log.exception("snapshot failed and will be retried", task=task.spec.name, error=str(error))
+                _log_of(task).exception("snapshot failed and will be retried", error=str(error))
                 self._retry_later(task)
         for latest in (self._latest, self._seen_s, self._not_before_s):
             for gone in set(latest) - set(tasks):
@@ -153,7 +153,7 @@ class Snapshotter:
         if not cause or self._end.is_set():
             return
         with latest.busy:
-            log.info("snapshot is due", task=task.spec.name, cause=cause)
+            _log_of(task).info("snapshot is due", cause=cause)
             self._take(task, latest)
 
     def _look_up(self, task: Task) -> _LatestSnapshot:
@@ -173,7 +173,7 @@ class Snapshotter:
             latest = self._stored(task, task.repository)
             self._remove_stale_copy(copy_folder(task))
             self._latest[task] = latest
-            log.info("snapshots found", task=task.spec.name, newest=latest.batch, prefix=layout.prefix)
+            _log_of(task).info("snapshots found", newest=latest.batch, prefix=layout.prefix)
         return self._latest[task]
 
     def _stored(self, task: Task, repository: Repository) -> _LatestSnapshot:
@@ -221,8 +221,12 @@ class Snapshotter:
             "began_at_ms": began_at_ms,
             "ended_at_ms": now_ms(),
         }
-        log.info("snapshot taken", task=task.spec.name, **latest.last)
+        _log_of(task).info("snapshot taken", **latest.last)
         return taken
+
+
+def _log_of(task: Task) -> Any:
+    return log.bind(pipeline=task.spec.pipeline, task=task.spec.name)
 
 
 def copy_folder(task: Task) -> Path:

@@ -37,6 +37,7 @@ from statestore.local.directory_lock import FolderLock
 from statestore.log.batch_log import POSITION, BatchesLog, CommitRecord, StreamProgress, encode
 from statestore.rocks.errors import is_corruption
 from statestore.runtime.clock import Moment, now_ms
+from statestore.server import memory
 from statestore.server.attempts import OpenAttempts, StagedAttempt
 from statestore.server.commit_records import RecordSender
 from statestore.server.commit_time import CommitTimeEstimator
@@ -90,6 +91,10 @@ class Task:
         self._kafka = kafka
         self._rocks = rocks
         self._uncommitted = uncommitted or UncommittedConfig()
+        self._unlimited = (self._rocks, self._uncommitted)
+        # The size of each part of the task's memory share: as the server wants it, and as the store has it.
+        self._wanted_part: int | None = None
+        self._part: int | None = None
         self._transactions = transactions
         # The tasks of one process share a Kafka connection.
         self._reader = reader or Reader(kafka)
@@ -184,6 +189,8 @@ class Task:
             stream_time_ms=self.order.stream_time_ms,
             with_digest=self.digest is not None,
         )
+        self._part = None
+        self._apply_memory_limit()
         self.committed_batch = -1 if self._position is None else self._position.batch
         self._position_end = self._result_partitions = 0
         self.steps.begin(self._position, self._database.checkpoint())
@@ -222,6 +229,25 @@ class Task:
     def store(self) -> AutoTransaction:
         """The open transaction of the task's stores. Raises `Unavailable` unless running."""
         return self._running.transaction
+
+    # Memory.
+
+    def limit_memory(self, part_bytes: int) -> None:
+        """Limit each of the task's caches and buffers to this size. Never waits: a busy task does it at its next batch."""
+        self._wanted_part = part_bytes
+        if part_bytes != self._part and self._lock.acquire(blocking=False):
+            try:
+                self._apply_memory_limit()
+            finally:
+                self._lock.release()
+
+    def _apply_memory_limit(self) -> None:
+        part = self._wanted_part
+        if part is not None and part != self._part:
+            self._rocks, self._uncommitted = memory.limited(*self._unlimited, part)
+            if self._store is not None:
+                self._store.limit_memory(self._rocks, self._uncommitted, part)
+            self._part = part
 
     # Reading and staging.
 
@@ -307,6 +333,7 @@ class Task:
         """
         with self._lock:
             self._require_token(token, "rows were computed from an outdated store version")
+            self._apply_memory_limit()
             new = StagedAttempt(
                 batch, attempt, token, order, folder=self.spec.folder, bytes_max=self._uncommitted.bytes_max
             )

@@ -76,11 +76,13 @@ class TaskStore:
         stream_time_ms: int,
         with_digest: bool,
     ) -> None:
-        self._database = database
+        self._database, self._spec = database, spec
         self._placement = Placement(spec.store)
         self._mechanisms = Mechanisms(spec.store, uncommitted)
         self._bytes_max = uncommitted.bytes_max
         self._log_bytes_max = rocks.log_bytes_max
+        # With a memory budget, the size limit of the memtables and of the key filter.
+        self._part_bytes: int | None = None
         self._with_digest = with_digest
         secondary = database.secondary_store(spec.store.name, min(COPY_BYTES_MAX, uncommitted.bytes_max // 4))
         self.transaction = AutoTransaction(secondary, uncommitted_bytes_max=uncommitted.bytes_max)
@@ -118,6 +120,20 @@ class TaskStore:
     def close(self) -> None:
         """Drop the uncommitted writes. The database stays open."""
         self.transaction.close()
+
+    def limit_memory(self, rocks: RocksConfig, uncommitted: UncommittedConfig, part_bytes: int) -> None:
+        """Resize the caches and buffers to these settings, and limit the memtables and the key filter to `part_bytes`."""
+        self._part_bytes, self._bytes_max = part_bytes, uncommitted.bytes_max
+        self._mechanisms = Mechanisms(self._spec.store, uncommitted)
+        self._hashes = CommittedHashes(uncommitted.bytes_max)
+        self._cache.resize(rocks.entry_cache_bytes)
+        self._filter.limit(part_bytes)
+        self._database.database.resize_cache(rocks.block_cache_bytes)
+        if self._has_excess_memtables():
+            Thread(target=self._flush, name="flush", daemon=True).start()
+
+    def _has_excess_memtables(self) -> bool:
+        return self._part_bytes is not None and self._database.database.memory()["memtables"] > self._part_bytes
 
     # Reading.
 
@@ -280,7 +296,7 @@ class TaskStore:
             self._database.commit_in_steps(self.transaction, checkpoint)
         else:
             self.transaction.commit(*self._database.entries(checkpoint))
-        if fills_log:
+        if fills_log or self._has_excess_memtables():
             Thread(target=self._flush, name="flush", daemon=True).start()
         if self._keys is not None:
             self._keys = max(0, self._keys + written.keys_added)

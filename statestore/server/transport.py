@@ -15,8 +15,11 @@ from __future__ import annotations
 
 import hmac
 import os
+import socket
+import ssl
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import pyarrow.flight as flight
 
@@ -36,6 +39,32 @@ def is_remote(address: Path | str) -> bool:
 def may_listen(address: Path | str) -> bool:
     """False if the address is a Unix socket whose file is gone. A remote address always gives True."""
     return is_remote(address) or Path(address).exists()
+
+
+def host_of(address: str) -> str:
+    """The host name or IP address in a TLS address."""
+    return urlsplit(address).hostname or ""
+
+
+def shakes_hands(address: Path | str, timeout_s: float) -> bool:
+    """Whether the process at a TLS address answers a handshake in time. A Unix socket always gives True.
+
+    The kernel accepts TCP connections for a suspended process too, so connecting alone shows nothing.
+    """
+    if not is_remote(address):
+        return True
+    context = ssl.create_default_context(cafile=_secret(CA, "the store servers' CA certificate"))
+    context.set_alpn_protocols(["h2"])
+    url = urlsplit(str(address))
+    try:
+        with socket.create_connection((url.hostname, url.port or 0), timeout_s) as connection:
+            context.wrap_socket(connection, server_hostname=url.hostname).close()
+    except ssl.SSLCertVerificationError:
+        # It has answered. gRPC makes its own check of the certificate before any request.
+        return True
+    except OSError:
+        return False
+    return True
 
 
 def _secret(name: str, what: str) -> str:

@@ -1,6 +1,6 @@
 """`python -m tests.benchmarks.sizing`: what a query costs at several numbers of tasks, however little data it has.
 
-The query is one aggregation over 10,000 keys, with the default settings, except that Spark starts when it is needed. Each
+The query is one aggregation over 10,000 keys, with its batches computed first in the driver and then in Spark. Each
 size prints one line of JSON. The broker is the one that ROLLFORWARD_TEST_KAFKA names, or else a new local one.
 """
 
@@ -15,6 +15,7 @@ import statistics
 import tempfile
 import time
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
@@ -30,13 +31,15 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import deploy
 from pipelines.metastore.registry import BatchRow, Registry
 from statestore.kafka.admin import Admin
+from statestore.server.client import StoreClient
 from tests.support.feed import SQL, Feed, create_topic, differences
 from tests.support.pipeline import members, settings_for
 from tests.support.waiting import await_
 
 KEYS = 10_000
-# Enough for every one of 128 tasks to have rows in every batch.
-BATCH_RECORDS = 2_000
+# Enough for every one of 256 tasks to have rows in every batch.
+BATCH_RECORDS = 4_000
+_IN_DRIVER = {"spark_start": "when-needed", "small_batch_tasks": 1024}
 _MB = 1e6
 
 
@@ -71,20 +74,35 @@ class Run:
         assert row is not None
         return {"driver": [psutil.Process(self.pid)], "servers": [psutil.Process(each["pid"]) for each in row.servers]}
 
-    def _cpu_s(self) -> float:
-        return sum(sum(each.cpu_times()[:2]) for group in self._processes().values() for each in group)
+    def _cpu_s(self) -> Counter[str]:
+        groups = self._processes().items()
+        return Counter({name: sum(sum(each.cpu_times()[:2]) for each in group) for name, group in groups})
 
-    def batch_ms(self, records: int, rounds: int) -> dict[str, int]:
-        """Medians over batches that took all the records at once, and the CPU time of the driver and the store servers."""
-        before = self._cpu_s()
+    def _requests(self) -> Counter[str]:
+        row, total = self.registry.driver(self.name), Counter[str]()
+        assert row is not None
+        for server in row.servers:
+            with StoreClient(server["socket"]) as client:
+                total.update(client.act("requests"))
+        del total["requests"]
+        return total
+
+    def batch_ms(self, records: int, rounds: int) -> dict[str, object]:
+        """Medians over batches that took all the records at once, and CPU time and store server requests per batch.
+
+        `cpu` is of the driver's Python process and the store servers, and `driver_cpu` of the former alone.
+        """
+        first, requests, cpu_s = self.registry.newest_batches(self.name)[0].batch, self._requests(), self._cpu_s()
         rows = [self.batch(records) for _ in range(rounds)]
-        cpu_s = (self._cpu_s() - before) / rounds
-        rows = [row for row in rows if row.records == records] or rows
+        cpu_s, requests, batches = self._cpu_s() - cpu_s, self._requests() - requests, rows[-1].batch - first
+        rows = [row for row in rows if row.records == records and row.batches == 1] or rows
         return {
             "batch": round(1000 * statistics.median(row.seconds for row in rows)),
             "commit": round(1000 * statistics.median(row.commit_seconds for row in rows)),
-            "cpu": round(1000 * cpu_s),
-            "batches": len(rows),
+            "cpu": round(1000 * sum(cpu_s.values()) / batches),
+            "driver_cpu": round(1000 * cpu_s["driver"] / batches),
+            "requests": {kind: round(count / batches, 1) for kind, count in requests.items()},
+            "batches": batches,
         }
 
     def footprint(self) -> dict[str, object]:
@@ -113,7 +131,7 @@ def _seconds(*steps: Callable[[], object]) -> float:
     return round(time.monotonic() - began, 1)
 
 
-def measure(run: Run, rounds: int, *, spark: bool) -> Iterator[tuple[str, object]]:
+def measure(run: Run, rounds: int, *, spark: bool, restarts: bool) -> Iterator[tuple[str, object]]:
     """Starts and recoveries are timed up to the commit of a first batch."""
 
     def batch() -> None:
@@ -125,15 +143,16 @@ def measure(run: Run, rounds: int, *, spark: bool) -> Iterator[tuple[str, object
     yield "every_task_ms", run.batch_ms(BATCH_RECORDS, rounds)
     yield "one_task_ms", run.batch_ms(1, rounds // 2)
     yield "footprint", run.footprint()
-    run.kill()
-    yield "restart_s", _seconds(run.start, batch)
-    run.kill()
-    shutil.rmtree(run.settings.states)
-    yield "restore_s", _seconds(run.start, batch)
+    if restarts:
+        run.kill()
+        yield "restart_s", _seconds(run.start, batch)
+        run.kill()
+        shutil.rmtree(run.settings.states)
+        yield "restore_s", _seconds(run.start, batch)
     if spark:
         run.kill()
         run.start(small_batch_records=0, spark_start="at-once")
-        run.batch_ms(BATCH_RECORDS, 2)
+        _seconds(batch, batch)
         yield "every_task_in_spark_ms", run.batch_ms(BATCH_RECORDS, rounds // 2)
     yield "differences", differences(run.settings.bootstrap_servers, run.name, run.feed)[:3]
 
@@ -153,15 +172,16 @@ def _broker(folder: Path) -> Iterator[str]:
 def main() -> None:
     """Measure each size in turn."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--tasks", type=int, nargs="+", default=[4, 32, 128])
+    parser.add_argument("--tasks", type=int, nargs="+", default=[4, 64, 256])
     parser.add_argument("--rounds", type=int, default=10, help="batches per median")
     parser.add_argument(
         "--spark", action=argparse.BooleanOptionalAction, default=True, help="also time Spark's batches"
     )
+    parser.add_argument("--restarts", action=argparse.BooleanOptionalAction, default=True, help="also time restarts")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="rollforward-bench-") as folder, _broker(Path(folder)) as kafka:
         for tasks in options.tasks:
-            settings = settings_for(Path(folder, str(tasks)), kafka, tasks=tasks, spark_start="when-needed")
+            settings = settings_for(Path(folder, str(tasks)), kafka, tasks=tasks, **_IN_DRIVER)
             warm_up(settings)
             figures: dict[str, object] = {"tasks": tasks}
             with ExitStack() as cleanup:
@@ -169,7 +189,7 @@ def main() -> None:
                 cleanup.callback(_remove, run)
                 # A run that fails or is interrupted still prints what it has measured.
                 cleanup.callback(lambda figures=figures: print(json.dumps(figures), flush=True))
-                for name, value in measure(run, options.rounds, spark=options.spark):
+                for name, value in measure(run, options.rounds, spark=options.spark, restarts=options.restarts):
                     figures[name] = value
 
 

@@ -3,25 +3,45 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Callable
-from concurrent.futures import wait
+from collections.abc import Callable, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, InvalidStateError, ThreadPoolExecutor, wait
+from contextlib import suppress
 from contextvars import copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
+
+import structlog
 
 from pipelines.spark.background import run_in_background
-from statestore.errors import Unavailable
+from statestore.config import TaskSpec
+from statestore.errors import Fenced, RollforwardError, Unavailable
 from statestore.server.client import StoreClient
 
+log = structlog.get_logger()
 LOST = -1
-# While waiting for a remote server's response, how often to check whether the server was marked as lost.
-_POLL_S = 0.2
 Answer = TypeVar("Answer")
+# A thread is started only when none is idle, so no call waits for another.
+_CALLS = ThreadPoolExecutor(max_workers=2**16, thread_name_prefix="server-call")
 
 
-@dataclass
+def in_parallel(calls: Sequence[Callable[[], Answer]]) -> list[Answer]:
+    """Make calls to several servers at once, and return their results in order.
+
+    An error is raised only when all calls have ended. `Fenced` takes precedence.
+    """
+    if len(calls) == 1:
+        return [calls[0]()]
+    # The thread's context holds the batch's trace.
+    answers = [_CALLS.submit(copy_context().run, call) for call in calls]
+    errors = [error for answer in answers if (error := answer.exception()) is not None]
+    if errors:
+        raise next((error for error in errors if isinstance(error, Fenced)), errors[0])
+    return [answer.result() for answer in answers]
+
+
+@dataclass(eq=False)
 class LocalServer:
     """A store server that is a child process of the driver. It exits when its standard input is closed."""
 
@@ -66,16 +86,20 @@ class LocalServer:
         Path(self.address).unlink(missing_ok=True)
 
 
-@dataclass
+@dataclass(eq=False)
 class RemoteServer:
     """A store server on another machine, which the driver cannot kill.
 
-    If it keeps working after `abandon`, Kafka fences its transactions.
+    If it keeps working after `abandon`, Kafka fences its transactions. `instance` identifies its process. `is_drained`
+    and `open_tasks`, the names of this pipeline's tasks there, are from its latest ping.
     """
 
     address: str
     client: StoreClient
-    lost: bool = False
+    instance: str = ""
+    is_drained: bool = False
+    open_tasks: frozenset[str] = frozenset()
+    _lost: Future[Any] = field(default_factory=Future)
 
     @property
     def name(self) -> str:
@@ -88,28 +112,32 @@ class RemoteServer:
 
     def exit_code(self, *, wait_s: float = 0.0) -> int | None:
         """Return the pseudo exit code `LOST` once the remote server has been marked as lost, and None before."""
-        return LOST if self.lost else None
+        return LOST if self._lost.done() else None
 
     def ask(self, question: Callable[[], Answer]) -> Answer:
-        """Make a blocking call to the server. Raises `Unavailable` if `abandon` is called meanwhile.
+        """Make a blocking call to the server. Raises `Unavailable` if it is lost, or as soon as it is.
 
         A call to a frozen or partitioned machine may never return, so it runs in a thread that can be abandoned. It is
         harmless if the server executes it later: a newer request has either fenced it, or learns that it succeeded.
         """
-        answer = run_in_background(f"ask-{self.address}", partial(copy_context().run, question))
-        while not wait([answer], timeout=_POLL_S).done:
-            if self.lost:
-                raise Unavailable("store server is not responding", server=self.address)
-        return answer.result()
+        if not self._lost.done():
+            answer = run_in_background(f"ask-{self.address}", partial(copy_context().run, question))
+            if answer in wait([answer, self._lost], return_when=FIRST_COMPLETED).done:
+                return answer.result()
+        raise Unavailable("store server is not responding", server=self.address)
+
+    def release(self, spec: TaskSpec, epoch: int, *, copied_batch: int | None = None) -> None:
+        """Close a task on the server, as `StoreClient.close_task` does. A failure is only logged."""
+        try:
+            self.ask(partial(self.client.close_task, spec, epoch, copied_batch=copied_batch))
+        except RollforwardError as error:
+            fields = {"pipeline": spec.pipeline, "task": spec.name, "server": self.address, "error": str(error)}
+            log.warning("could not close the task on its store server", **fields)
 
     def abandon(self) -> None:
-        """Mark the server as lost. Pending calls fail."""
-        self.lost = True
+        """Mark the server as lost. Pending calls fail, and the connection closes when the last of them has ended."""
+        with suppress(InvalidStateError):
+            self._lost.set_result(None)
 
-    def disconnect(self) -> None:
-        """Mark the server as lost and close the connection."""
-        self.abandon()
-        self.client.close()
 
-    def await_end(self, timeout_s: float) -> None:
-        """Do nothing: a remote server keeps running."""
+Server = LocalServer | RemoteServer

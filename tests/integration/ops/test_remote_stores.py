@@ -44,7 +44,7 @@ class Machines:
         self.addresses = [f"tls://127.0.0.1:{free_port()}" for _ in range(2)]
         self.folders, self.name = [folder / "first", folder / "second"], name
         self.world = ScriptWorld(settings, name, folder / "project")
-        # With an odd number of tasks, the second stage begins on the second server.
+        # With an odd number of tasks, one server has more of each stage.
         self.settings = settings.model_copy(update={"store_server_addresses": self.addresses, "tasks": 3})
         self._environment = driver_environment(self.settings)
         command = [sys.executable, "-m", "pipelines.store_server"]
@@ -114,14 +114,15 @@ def test_the_commands_reach_the_stores_of_every_stage(machines):
     left = RemoteStores(machines.settings).delete(specs)
     assert [True, True] == ["changelog still exists" in reason for reason in left.values()]
 
-    lost = specs[4].name
+    on_first = [task for task, (server, _) in placed.items() if server == machines.addresses[0]]
+    lost = on_first[0]
     shutil.rmtree(machines.folders[0] / name / lost)
     skipped = machines.command("verify", name, code=1)["skipped"]
     assert [(lost, "no store server has it")] == [(each["task"], each["reason"]) for each in skipped]
 
     machines.servers[1].kill()
     machines.servers[1].wait()
-    assert 5 == len(machines.command("verify", name)["skipped"])
+    assert len(specs) - len(on_first) + 1 == len(machines.command("verify", name)["skipped"])
     planned = machines.planned()
     assert {machines.addresses[0]} == {server for server, _ in planned.values()}
     assert planned == machines.run()

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 from statestore.config import RocksConfig, ServerConfig
-from statestore.errors import Fenced, InvalidConfig, Unavailable
+from statestore.errors import Fenced, InvalidInput, Unavailable
 from statestore.server.client import StoreClient
 from statestore.server.service import StoreServer
 from statestore.server.staging import EMIT_NOTHING, SCHEMA
@@ -99,36 +99,52 @@ def test_a_redeployed_pipeline_starts_again_with_low_epochs(
     # It has a new batches topic, so the old epochs are not comparable.
     client.open_task(replace(again.spec, pipeline=world.spec.pipeline), epoch)
     stage(client, epoch, b"again")
+    assert not client.close_task(world.spec, newest)
     assert commit(client, epoch)
     assert stored(client, epoch) == bytes(8) + b"again"
     again.close()
 
 
-def test_a_task_of_another_pipeline_with_the_same_name_is_not_used(
+def test_tasks_of_two_pipelines_with_the_same_name_are_independent(
     world: TaskWorld, client: StoreClient, kafka: str, tmp_path: Path
 ) -> None:
     epoch = world.start_driver()
     client.open_task(world.spec, epoch)
     other = TaskWorld(kafka, f"{world.spec.pipeline}-other", tmp_path / "other", None)
     assert (epoch, world.spec.name) == (other.start_driver(), other.spec.name)
-    with pytest.raises(InvalidConfig, match="for another pipeline"):
-        client.open_task(other.spec, epoch)
-    assert not client.close_task(other.spec, epoch)
-    with StoreClient(tmp_path / "s.sock", pipeline=other.spec.pipeline, timeout_s=30) as others:
-        for request in (
-            lambda: commit(others, epoch),
-            lambda: stage(others, epoch, b"other"),
-            lambda: others.snapshot("q-0"),
-        ):
-            with pytest.raises(Unavailable, match="not on this server"):
-                request()
-        with pytest.raises(Unavailable, match="not on this server"):
-            list(others.entries("q-0", isolation="read_committed"))
-    stage(client, epoch, b"own")
-    assert commit(client, epoch)
-    assert client.close_task(world.spec, epoch)
-    client.open_task(other.spec, epoch)
+    own, others = (StoreClient(tmp_path / "s.sock", pipeline=each.spec.pipeline) for each in (world, other))
+    assert not others.close_task(other.spec, epoch)
+    assert ({}, []) == (others.stored_tasks(), others.task_metrics())
+    with pytest.raises(Unavailable, match="not on this server"):
+        list(others.entries("q-0", isolation="read_committed"))
+    stage(own, epoch, b"own")
+    others.open_task(other.spec, epoch)
+    stage(others, epoch, b"other")
+    assert commit(others, epoch)
+    assert [[-1], [0]] == [[task["batch"] for task in each.task_metrics("q")] for each in (own, others)]
+    with pytest.raises(InvalidInput, match="several pipelines"):
+        commit(client, epoch)
+    # The other pipeline's new driver neither fences this one, nor discards what it has staged.
+    newer = other.start_driver()
+    others.open_task(other.spec, newer)
+    assert stored(others, newer) == bytes(8) + b"other"
+    assert others.close_task(other.spec, newer)
+    assert commit(own, epoch)
+    assert stored(own, epoch) == bytes(8) + b"own"
     other.close()
+
+
+def test_a_moved_store_is_deleted_only_if_its_copy_is_as_new(world: TaskWorld, client: StoreClient) -> None:
+    epoch = world.start_driver()
+    client.open_task(world.spec, epoch)
+    stage(client, epoch, b"one")
+    assert commit(client, epoch)
+    own = StoreClient(client.address, pipeline=world.spec.pipeline)
+    for copied_batch, left in ((None, ["q-0"]), (-1, ["q-0"]), (0, [])):
+        assert client.close_task(world.spec, epoch, copied_batch=copied_batch)
+        assert left == list(own.stored_tasks())
+        client.open_task(world.spec, epoch)
+    assert stored(client, epoch).endswith(b"one")
 
 
 def test_only_the_owning_driver_or_a_newer_one_can_close_a_task(world: TaskWorld, client: StoreClient) -> None:

@@ -115,6 +115,8 @@ class Cluster:
             "spark_conf": {"spark.executor.memory": "600m", "spark.executor.cores": "1"},
             "store_server_addresses": self.addresses,
             "answer_timeout_s": 5.0,
+            # Tasks stay where a failure has put them. test_pool.py covers their return.
+            "store_server_rejoin_s": 3600.0,
             "tasks": 2,
         }
         return settings.model_copy(update=changed)

@@ -32,7 +32,7 @@ def task(server: StoreServer, tmp_path: Path) -> Task:
     folder.mkdir(parents=True)
     spec = TaskSpec("p", "q", 0, 1, "p-q-batches", "p-q", "p-dead", StoreSpec("q", "p-q-changelog", "id"), folder)
     task = Task(spec, 1, NOBODY, RocksConfig(), transactions=True, reader=server._reader)
-    server._tasks[spec.name] = task
+    server._tasks._tasks[spec.pipeline, spec.name] = task
     return task
 
 

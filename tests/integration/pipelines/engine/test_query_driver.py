@@ -82,7 +82,7 @@ def test_an_abort_reports_no_commits_only_when_that_is_certain(chain_of, figures
 
     (driver,) = chain_of(figures).stages
     driver.batch_runner.stage = lambda _planned: StagedBatch(10, 0, (TaskResult(0, 0, 1, 0),))
-    driver.services.servers.commit, driver.services.servers.commit_load = commit, lambda *_, **__: 0.0
+    driver.services.servers.commit = commit
     with pytest.raises(Unavailable) as given_up:
         driver.run(PLANNED)
     assert given_up.value.hint == f"{known}; fix the cause and start the pipeline again"

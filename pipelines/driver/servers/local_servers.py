@@ -1,0 +1,144 @@
+"""The store servers that a driver starts on its own machine.
+
+A server reads its configuration from standard input and exits when that closes, so it never outlives the driver, even
+one that was killed. A dead server is replaced by a pre-started process. An unresponsive one is killed, which fails all
+pending calls to it, and is then replaced too.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import subprocess
+import time
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import structlog
+
+from pipelines.config import names
+from pipelines.driver.servers.handle import LocalServer, in_parallel
+from pipelines.driver.servers.warm_pool import WarmPool
+from pipelines.host.processes import runs
+from statestore.config import RocksConfig
+from statestore.errors import EXIT_FENCED, Fenced, Unavailable
+from statestore.server import protocol
+from statestore.server.client import StoreClient, require_answer
+
+log = structlog.get_logger()
+_START_S = 30.0
+_MIN_CLOSE_S = 0.1
+
+
+class LocalServers:
+    """`count` server processes. `servers` has their handles, and None for one that is not started.
+
+    `config` holds the JSON fields of their `ServerConfig`. The caller serializes `refresh`, `keep_spare` and `close`.
+    """
+
+    def __init__(
+        self,
+        pipeline: str,
+        count: int,
+        states: Path,
+        config: dict[str, Any],
+        *,
+        log_file: Path,
+        modules: tuple[str, ...],
+        answer_timeout_s: float,
+    ) -> None:
+        self.servers: list[LocalServer | None] = [None] * count
+        self._pipeline, self._config, self._log_file = pipeline, config, log_file
+        self._answer_timeout_s = answer_timeout_s
+        self._prefix = names.socket_prefix(states, pipeline)
+        self._numbers = itertools.count()
+        self._warm_pool = WarmPool(log_file, modules)
+
+    def launch(self) -> None:
+        """Pre-start the processes, so that their imports are done when tasks are opened."""
+        self._warm_pool.keep(len(self.servers))
+
+    def keep_spare(self) -> None:
+        """Keep one pre-started process ready to replace a dead server."""
+        self._warm_pool.keep(1)
+
+    def has_dead(self) -> bool:
+        """Whether a server has exited and is not replaced yet."""
+        return any(server is not None and server.exit_code() is not None for server in self.servers)
+
+    def refresh(self) -> None:
+        """Start every server that is not running. Raises `Fenced` if one has exited because of a newer driver."""
+        for number, server in enumerate(self.servers):
+            if server is not None:
+                code = server.exit_code()
+                if code is None:
+                    continue
+                log.warning("store server died", pipeline=self._pipeline, server=server.name, exit_code=code)
+                server.disconnect()
+                self.servers[number] = None
+                if code == EXIT_FENCED:
+                    raise Fenced("a store server was fenced by a newer driver", server=server.name)
+            self.servers[number] = self._start()
+
+    def _start(self) -> LocalServer:
+        number = next(self._numbers)
+        name = f"{self._pipeline}-{os.getpid()}-{number}"
+        socket = names.socket_folder() / f"{self._prefix}-{os.getpid()}-{number}.sock"
+        socket.unlink(missing_ok=True)
+        config = protocol.dumps(name=name, address=str(socket), rocks=asdict(RocksConfig()), **self._config)
+        process = self._warm_pool.take(config)
+        return LocalServer(name, str(socket), self._connect(process, socket), process)
+
+    def _connect(self, process: subprocess.Popen[bytes], socket: Path) -> StoreClient:
+        deadline = time.monotonic() + _START_S
+        while time.monotonic() < deadline:
+            if process.poll() is not None:
+                raise Unavailable("store server did not start", exit_code=process.returncode, log=self._log_file)
+            if socket.exists():
+                try:
+                    require_answer(socket, self._answer_timeout_s)
+                    return StoreClient(socket, pipeline=self._pipeline)
+                except Unavailable as error:
+                    log.debug("waiting for the store server to start", error=str(error))
+            time.sleep(0.02)
+        process.kill()
+        raise Unavailable("timed out waiting for the store server to start", log=self._log_file, seconds=_START_S)
+
+    def kill_unresponsive(self) -> None:
+        """Ping all servers, and kill those that do not respond. Their uncommitted work runs again."""
+        living = [server for server in self.servers if server is not None and server.exit_code() is None]
+        in_parallel([partial(self._kill_if_unresponsive, server) for server in living])
+
+    def _kill_if_unresponsive(self, server: LocalServer) -> None:
+        try:
+            server.client.query_status("ping", timeout_s=self._answer_timeout_s)
+        except Unavailable as error:
+            if server.exit_code() is None:
+                log.error(
+                    "store server stopped responding and will be replaced",
+                    pipeline=self._pipeline,
+                    server=server.name,
+                    seconds=self._answer_timeout_s,
+                    error=str(error),
+                )
+                server.abandon()
+
+    def close(self, timeout_s: float) -> None:
+        """Stop the servers, and kill those that take longer than `timeout_s`."""
+        deadline = time.monotonic() + timeout_s
+        living = [server for server in self.servers if server is not None]
+        self.servers = [None] * len(self.servers)
+        for server in living:
+            server.disconnect()
+        for server in living:
+            server.await_end(max(_MIN_CLOSE_S, deadline - time.monotonic()))
+        self._warm_pool.close()
+
+    def sweep(self) -> None:
+        """Remove sockets that killed drivers of this pipeline have left behind."""
+        for socket in names.socket_folder().glob(f"{self._prefix}-*.sock"):
+            owner = int(socket.stem.split("-")[1])
+            if not runs(owner):
+                socket.unlink(missing_ok=True)

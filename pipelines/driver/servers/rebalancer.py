@@ -1,0 +1,124 @@
+"""Moves running tasks within a pool of store servers: off a drained server, and to a new or returning one.
+
+    1 snapshot   the old server takes a snapshot while batches go on, so that little is left to replay
+    2 open       between two batches of the stage, the new server fences the old one and restores the store
+    3 switch     the driver uses the new server from now on
+    4 close      the old server closes the task. It deletes its store, unless it is drained and so may get the task back
+
+The committed state is in Kafka at every step, so a crash needs no special recovery. If step 2 fails, the task stays.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import structlog
+
+from pipelines.driver.servers import placement
+from pipelines.driver.servers.assignments import Assignment, Assignments
+from pipelines.driver.servers.handle import RemoteServer
+from pipelines.driver.servers.pool import ServerPool
+from pipelines.spark.background import run_in_background
+from statestore.errors import RollforwardError
+from statestore.failpoints import reach
+
+log = structlog.get_logger()
+# A failed move has interrupted the stage, so it is not repeated at once.
+_RETRY_S = 60.0
+
+
+class Rebalancer:
+    """Moves one driver's tasks in the background.
+
+    rejoin_s: except from a drained server, no task moves until the pool has been unchanged for this long.
+    workers: runs the snapshots and restores, and limits how many run at once.
+    on_opened: called with the cause and the recovery report of each task that has moved.
+    """
+
+    def __init__(
+        self,
+        pool: ServerPool,
+        assignments: Assignments,
+        *,
+        rejoin_s: float,
+        workers: Executor,
+        on_opened: Callable[[str, dict[str, Any]], None],
+    ) -> None:
+        self._pool, self._assignments, self._rejoin_s = pool, assignments, rejoin_s
+        self._workers, self._on_opened = workers, on_opened
+        self._moving: dict[str, Future[None]] = {}
+        self._not_before: dict[str, float] = {}
+
+    def poll(self) -> None:
+        """Start the moves that are due, and close tasks on servers that no longer own them. Never waits."""
+        for stage, moving in list(self._moving.items()):
+            if moving.done():
+                self._moving.pop(stage).result()
+        self._close_strays()
+        for stage, tasks in self._assignments.by_stage().items():
+            if stage not in self._moving and time.monotonic() >= self._not_before.get(stage, 0) and self._due(tasks):
+                self._moving[stage] = run_in_background(f"move of {stage}", partial(self._move_stage, stage))
+
+    def _close_strays(self) -> None:
+        """Close the tasks that a server still has open because it was lost while they moved."""
+        for server in self._pool.answering():
+            names, server.open_tasks = server.open_tasks, frozenset()
+            for task in filter(None, map(self._assignments.get, names)):
+                home = None if task.server is None else self._pool.servers[task.server]
+                if task.opened_on is home and home not in (None, server) and task.spec.query not in self._moving:
+                    run_in_background(f"close of {task.spec.name}", partial(server.release, task.spec, task.epoch))
+
+    def _due(
+        self, tasks: list[Assignment], stored: placement.Stored | None = None
+    ) -> list[tuple[Assignment, RemoteServer, RemoteServer]]:
+        """The moves that a stage needs, each with its old and new server. None while one of its tasks is not open."""
+        servers = {server.address: server for server in self._pool.answering()}
+        usable = [address for address, server in servers.items() if not server.is_drained]
+        current = {task.spec.name: at for task in tasks for at, server in servers.items() if task.opened_on is server}
+        if not usable or len(current) < len(tasks):
+            return []
+        moves = placement.moves([task.spec for task in tasks], usable, current, stored or {})
+        is_settled = time.monotonic() - self._pool.changed_at >= self._rejoin_s
+        found = [
+            (task, servers[current[name]], servers[moves[name]]) for task in tasks if (name := task.spec.name) in moves
+        ]
+        return [(task, old, new) for task, old, new in found if is_settled or old.is_drained]
+
+    def _move_stage(self, stage: str) -> None:
+        try:
+            stored = self._pool.stored()
+            self._each(self._snapshot, self._due(self._assignments.all(stage), stored))
+            reach("move.snapshot-taken")
+            with self._assignments.pinned(stage):
+                self._each(self._move, self._due(self._assignments.all(stage), stored))
+        except RollforwardError as error:
+            # The stage's next batch finds out for itself if the driver is fenced or a server is gone.
+            log.warning("could not move tasks; will retry", query=stage, error=str(error), retry_s=_RETRY_S)
+            self._not_before[stage] = time.monotonic() + _RETRY_S
+
+    def _each(self, step: Callable[..., None], moves: list[tuple[Assignment, RemoteServer, RemoteServer]]) -> None:
+        steps = [self._workers.submit(step, *move) for move in moves]
+        for error in [each.exception() for each in steps]:
+            if error is not None:
+                raise error
+
+    def _snapshot(self, task: Assignment, old: RemoteServer, _new: RemoteServer) -> None:
+        # Snapshots may be turned off, and the task may have committed nothing. The move works without one.
+        with suppress(RollforwardError):
+            old.ask(partial(old.client.snapshot, task.spec.name))
+
+    def _move(self, task: Assignment, old: RemoteServer, new: RemoteServer) -> None:
+        spec, cause = task.spec, "a store server was drained" if old.is_drained else "the store servers were rebalanced"
+        opened = new.ask(partial(new.client.open_task, spec, task.epoch))
+        reach("move.opened")
+        if self._assignments.swap(task, replace(task, server=self._pool.addresses.index(new.address), opened_on=new)):
+            log.info("task moved", pipeline=spec.pipeline, task=spec.name, old=old.address, new=new.address)
+            self._on_opened(cause, opened)
+            old.release(spec, task.epoch, copied_batch=None if old.is_drained else opened["batch"])
+            reach("move.closed")

@@ -1,0 +1,183 @@
+"""The tasks that are open on one store server. They may belong to several pipelines.
+
+A task's name is unique only within its pipeline, so everything here is keyed by both.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import structlog
+
+from statestore.config import ServerConfig, TaskSpec
+from statestore.errors import InvalidInput, Unavailable
+from statestore.kafka.reader import Reader
+from statestore.listener import RestoreMeter
+from statestore.log.batch_log import BatchesLog
+from statestore.server import folders, memory
+from statestore.server.fencing import require_newest
+from statestore.server.task import Task
+from statestore.snapshots.service import Snapshots
+
+log = structlog.get_logger()
+# The pipeline and the task's name.
+_Key = tuple[str, str]
+
+
+def _key(spec: TaskSpec) -> _Key:
+    return spec.pipeline, spec.name
+
+
+class HostedTasks:
+    """Opens, finds and closes a server's tasks. Thread-safe, and no pipeline's call waits for another's task.
+
+    Where a method takes a pipeline's name, an empty one matches every pipeline.
+    """
+
+    def __init__(
+        self,
+        config: ServerConfig,
+        reader: Reader,
+        snapshots: Snapshots | None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._config, self._reader, self._snapshots, self._clock = config, reader, snapshots, clock
+        self._tasks: dict[_Key, Task] = {}
+        self._restoring: dict[_Key, RestoreMeter] = {}
+        self._locks: dict[_Key, threading.Lock] = {}
+        # When each pipeline's driver last pinged this server or opened a task on it.
+        self._seen_s: dict[str, float] = {}
+
+    def all(self, pipeline: str = "") -> list[Task]:
+        """The pipeline's open tasks."""
+        return [task for task in list(self._tasks.values()) if pipeline in ("", task.spec.pipeline)]
+
+    def find(self, pipeline: str, name: str) -> Task:
+        """The open task of this name. Raises `Unavailable` if there is none, and `InvalidInput` if there are several."""
+        if (task := self._tasks.get((pipeline, name))) is not None:
+            return task
+        found = [task for task in self.all(pipeline) if task.spec.name == name]
+        if len(found) > 1:
+            raise InvalidInput("several pipelines have a task of this name", task=name, hint="name the pipeline")
+        if not found:
+            raise Unavailable("task is not on this server", task=name, pipeline=pipeline, server=self._config.name)
+        return found[0]
+
+    def restoring(self, pipeline: str) -> list[dict[str, Any]]:
+        """The progress of each of the pipeline's tasks that is being restored."""
+        meters = [(name, meter) for (owner, name), meter in list(self._restoring.items()) if pipeline in ("", owner)]
+        return [{"task": name, **figures} for name, meter in meters if (figures := meter.figures()) is not None]
+
+    def localized(self, spec: TaskSpec) -> TaskSpec:
+        """The task's spec with its directory on this machine, in place of the driver's own path."""
+        if self._config.states is None:
+            return spec
+        return replace(spec, folder=self._config.states / spec.pipeline / spec.name)
+
+    def _lock(self, key: _Key) -> threading.Lock:
+        """The lock that serializes the opens and closes of one task.
+
+        A driver may retry a request that is still running, or a newer driver may send its own.
+        """
+        return self._locks.setdefault(key, threading.Lock())
+
+    def open(self, spec: TaskSpec, epoch: int) -> dict[str, Any]:
+        """Take over the task in Kafka and recover its store, replacing the task if it is open. Returns a report."""
+        key, config = _key(spec), self._config
+        self.driver_seen(spec.pipeline)
+        with self._lock(key):
+            old = self._tasks.get(key)
+            if old is not None:
+                # Epochs are comparable only within one batches topic. They restart when a pipeline is dropped and
+                # redeployed.
+                if old.spec.store.changelog_topic_id == spec.store.changelog_topic_id:
+                    self._require_may_reopen(old, spec, epoch)
+                self._tasks.pop(key).close()
+            task = Task(
+                spec,
+                epoch,
+                config.kafka,
+                config.rocks,
+                transactions=config.transactions,
+                snapshots=self._snapshots,
+                reader=self._reader,
+                uncommitted=config.uncommitted,
+            )
+            meter = self._restoring[key] = RestoreMeter(task=spec.name)
+            try:
+                self._share_memory([task])
+                opened = task.open(meter)
+                self._tasks[key] = task
+            finally:
+                del self._restoring[key]
+            return opened.to_json()
+
+    def _require_may_reopen(self, old: Task, spec: TaskSpec, epoch: int) -> None:
+        """Raise `Fenced` unless the calling driver opened the task itself or is the latest driver.
+
+        This reads the batches topic instead of comparing epochs: they are offsets, so after Kafka was restored the
+        latest driver's may be the lower one. Call it before closing the old task, so that a rejected open leaves the
+        owner's task running.
+        """
+        if epoch != old.epoch:
+            require_newest(BatchesLog(self._reader, spec.batches_topic, tasks=spec.tasks), epoch, spec.transactional_id)
+        if epoch < old.epoch:
+            log.warning(
+                "task's previous epoch is no longer in Kafka; reopening it under a lower epoch",
+                pipeline=spec.pipeline,
+                task=spec.name,
+                epoch=epoch,
+                lost=old.epoch,
+            )
+
+    def close(self, key: _Key, epoch: int, *, changelog_id: str | None, copied_batch: int | None) -> bool:
+        """Close a task, unless a newer driver or a later pipeline of the same name has opened it.
+
+        copied_batch: another server has restored the task up to this batch. The store is deleted unless it holds more.
+        """
+        with self._lock(key):
+            task = self._tasks.get(key)
+            if task is None or task.epoch > epoch or changelog_id not in (None, task.spec.store.changelog_topic_id):
+                return False
+            self._tasks.pop(key).close()
+            if copied_batch is not None and task.committed_batch <= copied_batch and self._config.states is not None:
+                folders.discard_store(task.spec)
+            return True
+
+    def delete(self, spec: TaskSpec) -> dict[str, Any]:
+        """Delete a dropped task's store. The task may still be open if its driver was killed."""
+        with self._lock(_key(spec)):
+            folders.require_dropped(spec, self._config)
+            if (task := self._tasks.pop(_key(spec), None)) is not None:
+                task.close()
+            return folders.delete_folder(spec)
+
+    def driver_seen(self, pipeline: str) -> None:
+        """Note that the pipeline has a running driver."""
+        self._seen_s[pipeline] = self._clock()
+
+    def close_abandoned(self, after_s: float) -> None:
+        """Close the tasks of pipelines whose driver has not been seen for this long. Their stores are kept."""
+        for task in self.all():
+            key = _key(task.spec)
+            if self._clock() - self._seen_s[task.spec.pipeline] > after_s and self._lock(key).acquire(blocking=False):
+                try:
+                    if self._tasks.get(key) is task:
+                        log.info("closing a task without a driver", pipeline=task.spec.pipeline, task=task.spec.name)
+                        self._tasks.pop(key).close()
+                finally:
+                    self._lock(key).release()
+
+    def share_memory(self) -> None:
+        """Give every open task its share of the server's memory budget, if there is one."""
+        self._share_memory(self.all())
+
+    def _share_memory(self, tasks: list[Task]) -> None:
+        if self._config.memory_bytes is not None:
+            part = memory.part_bytes(self._config.memory_bytes, len(self._tasks) + len(self._restoring))
+            for task in tasks:
+                task.limit_memory(part)
