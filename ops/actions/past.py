@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from ops.drivers import control
 from ops.machine.environment import Progress
 from pipelines.admin.rewind import Rewound, chosen, one_by_one, rewind
+from pipelines.admin.stages import abort_open, stages_of
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedQuery
 from pipelines.metastore.embedded import require_current
 from pipelines.metastore.registry import STOPPED, Registry
 from statestore.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
 
 
 def rewind_all(
@@ -31,13 +37,21 @@ def rewind_all(
         require_stopped(settings, registry, pipeline)
     found = chosen(registry.pipeline(pipeline), query, batch)
     if not dry_run and len(found) > 1:
+        for one in found:
+            abort_open(stages_of(one, registry), settings)
         # Dry-run all queries first, so that none is changed if one is rejected.
         rewind_all(registry, settings, pipeline, query, batch=batch, at_ms=at_ms, dry_run=True, tell=tell)
 
     def rewound(one: DeployedQuery) -> Rewound:
-        return rewind(one, settings, registry, batch=batch, at_ms=at_ms, dry_run=dry_run, tell=tell)
+        return rewind(one, settings, registry, batch=batch, at_ms=at_ms, dry_run=dry_run, tell=tell, spark=_session)
 
     return [rewound(one) for one in found] if dry_run else one_by_one(found, rewound)
+
+
+def _session() -> SparkSession:
+    from ops.machine.testing import session
+
+    return session()
 
 
 def require_stopped(settings: Settings, registry: Registry, pipeline: str, *, hint: str = "") -> None:

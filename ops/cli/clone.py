@@ -18,6 +18,7 @@ def register(app: typer.Typer) -> None:
     app.command(
         epilog="[bold]rollforward clone flights --as what_if[/]\n\n"
         "[bold]rollforward clone flights --as yesterday --at 2026-03-01T12:00:00 --stopped[/]\n\n"
+        "[bold]rollforward clone job --as trial --destination /lake/orders=/lake/orders_trial[/]\n\n"
         "If the command is interrupted, run it again to resume, or remove the partial copy with `rollforward drop`."
     )(clone)
 
@@ -27,26 +28,60 @@ def clone(
     name: Annotated[str, typer.Option("--as", metavar="NAME", help="Name of the copy.")],
     at_batch: AtBatch = None,
     at: At = None,
+    destination: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="OLD=NEW",
+            help="Write to NEW instead of the original's topic, path, table or SINK.TABLE. Repeatable.",
+        ),
+    ] = None,
+    env: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=VALUE", help="Give a script's copy another value of this variable. Repeatable."),
+    ] = None,
+    allow_custom_writes: Annotated[
+        bool,
+        typer.Option(
+            "--allow-custom-writes",
+            help="Run a script's foreachBatch, foreach and connector sinks. Only their DataFrame writes to a named "
+            "topic, path or table are redirected.",
+        ),
+    ] = False,
     stopped: Annotated[bool, typer.Option("--stopped", help="Do not start the copy.")] = False,
     json: Json = False,
 ) -> None:
     """Copy a pipeline with its state under a new name, and start the copy.
 
-    The copy reads the same source topics, from where the copied batch ended, and writes to its own topics. The original
-    is not changed and may keep running.
+    The copy reads the same source topics, from where the copied batch ended, and writes to its own topics. Every
+    destination that the pipeline names needs a new one. The original is not changed and may keep running.
     """
     require_one(at_batch, at)
     from ops.actions.past import require_stopped
     from ops.drivers import control
     from pipelines.admin.clone import clone as make
+    from pipelines.admin.clone_script import ScriptOptions
 
+    destinations, options = (
+        _pairs(destination, "--destination"),
+        ScriptOptions(_pairs(env, "--env"), allow_custom_writes),
+    )
     settings = settings_of_here()
     with registry_of(settings) as registry, progress(f"Cloning {pipeline}") as tell:
         row = registry.pipeline(pipeline)
         if registry.find(name) is not None:
             hint = f"choose another name; if that pipeline is this copy, `rollforward start {name}` resumes it"
             require_stopped(settings, registry, name, hint=hint)
-        made = make(row, name, settings, registry, batch=at_batch, at_ms=time_ms(at), tell=tell)
+        made = make(
+            row,
+            name,
+            settings,
+            registry,
+            batch=at_batch,
+            at_ms=time_ms(at),
+            tell=tell,
+            destinations=destinations,
+            options=options,
+        )
         # Mark it as running last, or Dagster could start an incomplete copy.
         pid = None if stopped else control.start(settings, registry, name, on_progress=tell)
     if json:
@@ -61,3 +96,15 @@ def clone(
         say(f"Pipeline {name} is ready. Start it with: rollforward start {name}")
     else:
         say(f"Pipeline {name} is running (driver {pid}). Watch it with: rollforward status")
+
+
+def _pairs(given: list[str] | None, option: str) -> dict[str, str]:
+    """Split each text at an `=`. Paths such as `day=1` have more; those of --destination are split at the middle one."""
+    found = {}
+    for parts in (text.split("=") for text in given or ()):
+        at = len(parts) // 2 if option == "--destination" else 1
+        left, right = "=".join(parts[:at]), "=".join(parts[at:])
+        if len(parts) < 2 or not left or left in found or (option == "--destination" and (len(parts) % 2 or not right)):
+            raise typer.BadParameter("write each once, with `=` between its two parts", param_hint=option)
+        found[left] = right
+    return found

@@ -18,15 +18,12 @@ from statestore.store import Isolation
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    import pyarrow as pa
     from pyspark.sql import SparkSession
 
     from pipelines.config.settings import Settings
     from pipelines.metastore.deploy import DeployedQuery
-    from pipelines.metastore.registry import Registry
     from pipelines.reads.as_of import PastVersion
-    from pipelines.reads.script_store import AggregateReader
-    from pipelines.reads.store_reader import Row, StoreReader
+    from pipelines.reads.store_reader import Row
 
 _TABLE_ROWS = 1000
 
@@ -61,38 +58,42 @@ def query(
     limit: Annotated[
         int | None, typer.Option(min=1, help="Maximum number of rows. Default: 1,000 in a table, all with --json.")
     ] = None,
+    open_windows: Annotated[
+        bool,
+        typer.Option(
+            "--open-windows",
+            help="For sessions, EMIT FINAL and windows after a join: read the open windows, with their values so far.",
+        ),
+    ] = False,
     at_batch: AtBatch = None,
     at: At = None,
     json: Json = False,
 ) -> None:
-    """Read a table's state by key, by key range, or in full.
+    """Read a SQL table, or the state of a script's aggregate or processor, by key, by key range, or in full.
 
-    Rows come task by task, ordered by the bytes of their keys. With --json, each row is one line.
+    Rows come task by task, or partition by partition. With --json, each row is one line.
     """
     if sum((key is not None, lower is not None or upper is not None, everything)) != 1:
         raise typer.BadParameter("use exactly one of --key, --from with --to, and --all")
     if (lower is None) != (upper is None):
         raise typer.BadParameter("use --from and --to together")
     require_one(at_batch, at)
-    from pipelines.reads.keys import range_bound, typed_key
+    from pipelines.reads.readers import open_reader, scan_range
     from pipelines.reads.store_names import find_any_store
 
     settings = settings_of_here()
     with registry_of(settings) as registry, ExitStack() as stack:
         deployed = find_any_store(registry, store)
+        if lower is not None and registry.pipeline(deployed.pipeline).script is not None:
+            raise typer.BadParameter("a script's keys have no order; use --key or --all")
         past = stack.enter_context(_past(deployed, settings, at_batch, time_ms(at)))
-        if deployed.sql is None:
-            if lower is not None:
-                raise typer.BadParameter("a script's keys have no order; use --key or --all")
-            aggregate = _aggregate_reader(deployed, settings, registry, past, isolation)
-            rows = aggregate.scan() if key is None else aggregate.find(key)
-        elif key is not None:
-            rows = _reader(deployed, settings, registry, past).find(typed_key(deployed.query, key), isolation)
+        reader = open_reader(
+            deployed, settings, registry, _session, isolation=isolation, past=past, open_windows=open_windows
+        )
+        if lower is not None and upper is not None:
+            rows = scan_range(reader, lower, upper)
         else:
-            low, high = (text if text is None else range_bound(deployed.query, text) for text in (lower, upper))
-            rows = _reader(deployed, settings, registry, past).scan(low, high, isolation)
-        if deployed.sql is not None:
-            rows = _with_computed(deployed, islice(rows, limit))
+            rows = reader.scan() if key is None else reader.find(key)
         if json:
             for row in islice(rows, limit):
                 answer(row.to_json())
@@ -118,40 +119,10 @@ def _past(
         yield version
 
 
-def _reader(deployed: DeployedQuery, settings: Settings, registry: Registry, past: PastVersion | None) -> StoreReader:
-    from pipelines.reads.as_of import PastReader
-    from pipelines.reads.store_reader import StoreReader
-
-    return StoreReader(deployed, settings, registry) if past is None else PastReader(past, settings)
-
-
-def _with_computed(deployed: DeployedQuery, rows: Iterator[Row]) -> Iterator[Row]:
-    from pipelines.reads.stored_table import with_computed
-
-    return with_computed(deployed.query, rows, _session)
-
-
 def _session() -> SparkSession:
     from ops.machine.testing import session
 
     return session()
-
-
-def _aggregate_reader(
-    deployed: DeployedQuery, settings: Settings, registry: Registry, past: PastVersion | None, isolation: Isolation
-) -> AggregateReader:
-    from pipelines.reads.script_store import AggregateReader
-    from pipelines.reads.store_names import aggregate_of
-    from pipelines.reads.store_reader import StoredEntries, entries_of
-
-    specs = deployed.task_specs(settings.states)
-
-    def entries(task: int, **bounds: str | None) -> Iterator[pa.RecordBatch]:
-        if past is None:
-            return StoredEntries(settings, registry).entries(specs[task], isolation, **bounds)
-        return entries_of(past.task(specs[task]), specs[task].store, **bounds)
-
-    return AggregateReader(aggregate_of(deployed) or {}, len(specs), entries, _session)
 
 
 def _show(rows: Iterator[Row], limit: int | None) -> None:

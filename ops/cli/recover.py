@@ -41,7 +41,8 @@ def recover(
     shows why each strategy fails, starts nothing, and exits with 1.
 
     With --to-batch or --at, rewinds a stopped pipeline instead. When you start it, it reprocesses the source records
-    since that point. Existing results stay in their topics until they are overwritten.
+    since that point. The table of a join, session, subquery, ranking or final result goes back too. Other results stay
+    in their topics until they are overwritten.
     """
     require_one(to_batch, at)
     if to_batch is not None or at is not None:
@@ -68,8 +69,16 @@ def _rewind(
         answer({"pipeline": pipeline, "dry_run": dry_run, "queries": [one.to_json() for one in done]})
         return
     table(
-        ("query", "rewound to batch", "new batch", "offsets to reprocess", "keys written", "keys deleted"),
-        [(one.query, one.batch, one.as_batch, one.offsets_again, one.puts, one.deletes) for one in done],
+        (
+            "query",
+            "rewound to batch",
+            "new batch",
+            "offsets to reprocess",
+            "keys written",
+            "keys deleted",
+            "results corrected",
+        ),
+        [(one.query, one.batch, one.as_batch, one.offsets_again, one.puts, one.deletes, one.corrected) for one in done],
     )
     if not dry_run:
         say(f"Rewound. Continue from there with: rollforward start {pipeline}")

@@ -48,13 +48,16 @@ def query_routes(settings: Settings) -> APIRouter:
         result = read_only(parsed, body.properties, settings, registry_of(request, settings), _spark)
         return StreamingResponse(_lines(result), media_type="application/x-ndjson")
 
-    @routes.get("/pipelines/{name}/tables/{table}/row", summary="Look up a key in a table's store")
+    @routes.get("/pipelines/{name}/tables/{table}/row", summary="Look up a key in a table, or in a script's state")
     def row(
         name: str,
         table: str,
         request: Request,
         key: Annotated[str, Query(description="The key's value, or a JSON list for a key of several columns.")],
         isolation: Isolation = Isolation.READ_COMMITTED,
+        open_windows: Annotated[
+            bool, Query(description="Return the windows that are still open, with their values so far.")
+        ] = False,
     ) -> Response:
         """Returns a list of the table's rows for one key: none or one, or one for each window."""
         from pipelines.console.look_up import LookUps
@@ -62,7 +65,7 @@ def query_routes(settings: Settings) -> APIRouter:
         state = request.app.state
         if not hasattr(state, "look_ups"):
             state.look_ups = LookUps(settings, registry_of(request, settings), _spark)
-        rows = state.look_ups.rows(name, table, key, isolation)
+        rows = state.look_ups.rows(name, table, key, isolation, open_windows=open_windows)
         return Response(dump(rows), media_type="application/json")
 
     return routes

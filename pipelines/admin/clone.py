@@ -1,31 +1,38 @@
 """Copies a pipeline as of an earlier batch into a new one with its own topics, ids and groups. The original is only
 read.
 
-    0 check    every query's state at that batch can be rebuilt, so that a rejected clone leaves no partial copy
-    1 deploy   the same SQL under the new name. The definition names its origin, and a query with an origin does not
-               start until its batch log marks the copy as complete
+    0 check    the clone writes nowhere that the original does, and every query's state at that batch can be rebuilt.
+               So a rejected clone leaves no partial copy
+    1 deploy   the same SQL or script under the new name, with its new destinations. The definition names its origin,
+               and a query with an origin does not start until its batch log marks the copy as complete
     2 own      fence the clone's driver and task ids, and record in its batch log what is being copied
     3 copy     rebuild the state from the original's snapshots, and commit it in one transaction: the stores, the
                tasks' commit records, the "done" record, the source offsets and the completion mark
 
-A stateless query has no store, so only its source offsets are copied. If the command is killed before a query's
-transaction commits, nothing of that query is copied: run `clone` again to resume, or `drop` to remove the clone.
+A stateless query has no store, so only its source offsets are copied. A SQL sink starts at the beginning of the clone's
+result topic. If the command is killed before a stage's transaction commits, nothing of that stage is copied: run `clone`
+again to resume, or `drop` to remove the clone.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from pipelines.admin.rewind import chosen, one_by_one, ranges_of
+from pipelines.admin.clone_script import ScriptClone, ScriptOptions
+from pipelines.admin.clone_sql import clone_sql
+from pipelines.admin.rewind import one_by_one, ranges_of
 from pipelines.admin.stages import StageState, content_of, internal_end, rewrite_of
+from pipelines.config import names
 from pipelines.config.settings import Settings
+from pipelines.delivery.stage import DELIVERY
 from pipelines.metastore.deploy import DeployedQuery, deployed_chains, deployed_queries, log_of, require_unchanged
 from pipelines.metastore.embedded import deploy
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan import Query
+from pipelines.plan.sink import SQL_SINK
 from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_point_in_time_reads
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
@@ -35,6 +42,7 @@ from statestore.log.batch_log import (
     COPIED,
     COPYING,
     ORIGIN,
+    PARTIAL,
     PLAN_PREFIX,
     Planned,
     Range,
@@ -70,33 +78,45 @@ def clone(
     batch: int | None,
     at_ms: int | None,
     tell: Progress = lambda _step, _detail: None,
+    destinations: Mapping[str, str] | None = None,
+    options: ScriptOptions | None = None,
 ) -> list[Cloned]:
     """Create or complete the clone `name`, without starting it.
 
-    Raises `InvalidInput` or `OutOfReach` if that is impossible.
+    `destinations` maps the topics, paths and tables that the original names to the clone's. Raises `InvalidInput` or
+    `OutOfReach` if the clone is impossible.
     """
-    if not row.sql:
-        hint = "deploy the script under another name, with other output topics"
-        raise InvalidInput("a PySpark script cannot be cloned: it names its own sinks", pipeline=row.name, hint=hint)
-    firsts, chains, originals = chosen(row, None, batch), deployed_chains(row), deployed_queries(row)
-    if name == row.name:
-        raise InvalidInput("a clone needs a different name from its original", pipeline=name)
-    _require_independent(originals)
-    for original in originals:
+    if names.require_name(name, "pipeline") == row.name:
+        raise InvalidInput("a clone needs a different name from its original", pipeline=name, hint="change --as")
+    chains, is_new = deployed_chains(row), registry.find(name) is None
+    firsts = [stages[0] for stages in chains.values() if stages[0].stage.kind != SQL_SINK]
+    _require_independent(row)
+    if row.sql and options not in (None, ScriptOptions()):
+        hint = "leave them out for a SQL pipeline"
+        raise InvalidInput("--env and --allow-custom-writes are for PySpark scripts", pipeline=row.name, hint=hint)
+    sql = row.sql and clone_sql(row, name, destinations or {}, settings)
+    script = None if sql else ScriptClone(row, name, settings, registry, destinations or {}, options or ScriptOptions())
+    queries = (
+        [first.stage.query for first in firsts] if sql else [each["name"] for each in (row.script or {})["queries"]]
+    )
+    if batch is not None and len(queries) > 1:
+        message = "batch numbers are per query, and this pipeline has several queries"
+        raise InvalidInput(message, queries=", ".join(queries), hint="give a time with --at instead")
+    for original in deployed_queries(row):
         require_point_in_time_reads(original, settings, store=False)
         require_unchanged(original, Admin(settings.kafka_config()))
-    if registry.find(name) is None:
-        # Check only for a new clone: queries that an earlier run has copied no longer need their past state.
-        for stages in chains.values():
-            _look(stages, settings, batch, at_ms, tell)
-    # A stateless query has a task for each partition of its source, whatever the settings say.
-    tasks = min((each.stage.tasks for each in originals if not each.stage.stateless), default=settings.tasks)
-    made, _ = deploy(row.sql, name, settings.model_copy(update={"tasks": tasks}), registry, origin=row.name)
+    starts = () if script is None else script.spark_starts(batch, at_ms)
+    # Check only for a new clone: queries that an earlier run has copied no longer need their past state.
+    for first in firsts if is_new else ():
+        _look(chains[first.stage.query], settings, batch, at_ms, tell)
+    made = _deploy_sql(row, sql, name, settings, registry) if script is None else script.deploy(starts)
     reach("clone.deployed")
-    copies = deployed_queries(made)
-    for original, copy in zip(originals, copies, strict=True):
-        _require_alike(original, copy)
-    copy_of = {copy.stage.name: copy for copy in copies}
+    copy_of = {copy.stage.name: copy for copy in deployed_queries(made)}
+    for original in deployed_queries(row):
+        if original.stage.kind == SQL_SINK:
+            _mark_sink(copy_of[original.stage.name], row.name, settings)
+        else:
+            _require_alike(original, copy_of.get(original.stage.name))
 
     def copied(first: DeployedQuery) -> Cloned:
         stages, done = chains[first.stage.query], list[Cloned]()
@@ -107,14 +127,45 @@ def clone(
             wanted = done[0].batch, None
         return replace(done[-1], keys=sum(each.keys for each in done))
 
-    return one_by_one(firsts, copied)
+    return [*one_by_one(firsts, copied), *(Cloned(each.query, each.batch, 0, copied_now=is_new) for each in starts)]
+
+
+def _deploy_sql(
+    row: PipelineDefinition, sql: str, name: str, settings: Settings, registry: Registry
+) -> PipelineDefinition:
+    # A stateless query has a task for each partition of its source, whatever the settings say.
+    stateful = (each.stage.tasks for each in deployed_queries(row) if not each.stage.stateless)
+    own = settings.model_copy(update={"tasks": min(stateful, default=settings.tasks)})
+    return deploy(sql, name, own, registry, origin=row.name)[0]
+
+
+def _mark_sink(sink: DeployedQuery, origin: str, settings: Settings) -> None:
+    """Let the SQL sink of a clone start. It has nothing to copy."""
+    if sink.origin:
+        with closing(rewrite_of(sink, settings)) as rewrite:
+            rewrite.take()
+            rewrite.own({ORIGIN: encode_fields(state=COPIED, pipeline=origin, batch=-1, keys=0)})
 
 
 def _wanted(
     stages: Sequence[DeployedQuery], settings: Settings, batch: int | None, at_ms: int | None
 ) -> tuple[int | None, int | None]:
-    """The batch or time at which to copy each stage of a query. Several stages are all copied at one common batch."""
-    return (batch, at_ms) if len(stages) == 1 else (common_batch(stages, settings, batch=batch, at_ms=at_ms), None)
+    """The batch or time at which to copy each stage of a query. Several stages are all copied at one common batch.
+
+    A script's sink gets a trigger's rows at its end, and until then they are in a topic that is not copied. So such a
+    query is copied at a batch that ends a trigger. Raises `InvalidInput` if `batch` does not.
+    """
+    if len(stages) == 1:
+        return batch, at_ms
+    found, last = common_batch(stages, settings, batch=batch, at_ms=at_ms), stages[-1]
+    while (
+        last.stage.kind == DELIVERY and (done := log_of(last, settings).done_record(found)) and PARTIAL in done.progress
+    ):
+        found -= 1
+    if batch not in (None, found):
+        hint = f"choose batch {found}, which ends one" if found >= 0 else "choose a later batch that ends one"
+        raise InvalidInput("the batch is in the middle of a trigger", query=last.stage.query, batch=batch, hint=hint)
+    return found, None
 
 
 def _look(
@@ -138,7 +189,11 @@ def _starting_point(
     """
     now, admin = version.cut.driver.planned, Admin(settings.kafka_config())
     if now is None or version.cut.batch < 0:
-        raise InvalidInput("no batch had been committed at that point", query=copy.stage.query)
+        raise InvalidInput(
+            "no batch had been committed at that point",
+            query=copy.stage.query,
+            hint="choose a later time, or run the pipeline first",
+        )
     state = StageState.of(version, settings)
     ranges = internal_end(copy, admin) if copy.stage.upstream else ranges_of(version, now, admin)
     return ranges, state
@@ -202,34 +257,31 @@ class _Copying:
         return Cloned(stage.query, batch, keys, copied_now=True)
 
 
-def _require_independent(stages: Sequence[DeployedQuery]) -> None:
-    """Reject a pipeline that has an external sink, or a query that reads another's result.
+def _require_independent(row: PipelineDefinition) -> None:
+    """Reject a pipeline with a query that reads another's result.
 
     A clone's result topics start empty, so such a query would miss the earlier results.
     """
-    plans = [deployed.stage for deployed in stages]
-    if external := [stage.query for stage in plans if not stage.output.topic]:
-        raise InvalidInput(
-            "a pipeline with an external sink cannot be cloned: both would write to it",
-            queries=", ".join(external),
-            hint="deploy the statements under another name, with another sink",
-        )
-    results = {stage.output.topic for stage in plans if not stage.output.internal}
+    plans = [each.stage for each in deployed_queries(row) if each.stage.kind != SQL_SINK]
+    records = (row.script or {}).get("queries", ())
+    results = {stage.output.topic for stage in plans if not stage.output.internal} | {q["topic"] for q in records}
     readers = [stage.query for stage in plans if any(source.topic in results for source in stage.inputs)]
-    if readers:
+    if readers := readers + [query["name"] for query in records if results & set(query["topics"])]:
         raise InvalidInput(
             "queries that read each other's results cannot be cloned",
-            queries=", ".join(readers),
-            hint="the clone's result topics would start empty; deploy the statements under another name instead",
+            queries=", ".join(dict.fromkeys(readers)),
+            hint="the clone's result topics would start empty; deploy it under another name with other destinations instead",
         )
 
 
-def _require_alike(original: DeployedQuery, copy: DeployedQuery) -> None:
+def _require_alike(original: DeployedQuery, copy: DeployedQuery | None) -> None:
     """Raise `InvalidInput` if a cloned pipeline's query plan differs from that of the pipeline it was copied from.
 
     The SQL is the same, but it may resolve differently now.
     """
-    if original.sql is not None and copy.sql is not None:
+    if copy is None:
+        different = ["stages"]
+    elif original.sql is not None and copy.sql is not None:
         different = _differences(original.sql, copy.sql)
     else:
         fields = ["name", "kind", "tasks", "stores", "state_schema", *([] if copy.stage.upstream else ["inputs"])]
@@ -239,7 +291,7 @@ def _require_alike(original: DeployedQuery, copy: DeployedQuery) -> None:
             "the clone's plan differs from the original's",
             query=original.stage.query,
             differs=", ".join(different),
-            hint="drop the clone",
+            hint="drop the clone, and clone again or deploy the pipeline under another name",
         )
 
 

@@ -84,7 +84,11 @@ def reset(
     stages, admin = stages_of(deployed, registry), Admin(settings.kafka_config())
     first, name = stages[0], deployed.stage.query
     if not settings.transactions:
-        raise InvalidInput("a query without transactions cannot be reset", query=name)
+        raise InvalidInput(
+            "a query without transactions cannot be reset",
+            query=name,
+            hint="set `transactions = true`, or drop the pipeline and deploy it again",
+        )
     for each in stages:
         require_unchanged(each, admin)
     hint = "stop and drop the downstream queries, then deploy them again afterwards"
@@ -126,7 +130,13 @@ def _target_ranges(
     for slot in target.offsets or ():
         if not 0 <= split_slot(slot)[0] < len(inputs):
             known = ", ".join(f"{number}: {source.topic}" for number, source in enumerate(inputs))
-            raise InvalidInput("query has no such input", query=first.stage.query, at=slot_label(slot), inputs=known)
+            raise InvalidInput(
+                "query has no such input",
+                query=first.stage.query,
+                at=slot_label(slot),
+                inputs=known,
+                hint="write --offset INPUT:PARTITION=OFFSET with one of the listed numbers",
+            )
     for number, source in enumerate(inputs):
         topic = _source(source.topic, admin)
         mine = replace(target, offsets=of_input(target.offsets or {}, number))
@@ -143,7 +153,9 @@ def _require_possible(
     for r in () if before is None else before.ranges:
         if not any(is_same_id(r.topic_id, each) for each in present):
             raise Unrecoverable(
-                "source topic was deleted and recreated, so the stored offsets are no longer valid", topic=r.topic
+                "source topic was deleted and recreated, so the stored offsets are no longer valid",
+                topic=r.topic,
+                hint="drop the pipeline and deploy it again",
             )
     if only_new and before is not None and (before.batch > 0 or any(r.end > r.start for r in before.ranges)):
         raise InvalidInput(
@@ -158,7 +170,9 @@ def _require_possible(
 def _source(name: str, admin: Admin) -> Topic:
     found = admin.describe([name]).get(name)
     if found is None:
-        raise InvalidConfig("source topic does not exist", topic=name)
+        raise InvalidConfig(
+            "source topic does not exist", topic=name, hint="create it, then drop the pipeline and deploy it again"
+        )
     return found
 
 
@@ -187,6 +201,9 @@ def target_offsets(topic: Topic, target: Target, admin: Admin, archive: ObjectsC
                 offset=offset,
                 first=firsts.get(partition),
                 end=ends.get(partition),
+                hint="give an offset from `first` to `end`"
+                if partition in begins
+                else f"the topic has the partitions 0 to {topic.partitions - 1}",
             )
     return wanted
 

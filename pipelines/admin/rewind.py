@@ -4,36 +4,57 @@ Kafka is only appended to. The rewind commits a new batch whose state equals the
 the changelog, new commit records for the tasks, and the old source offsets. So the stores stay consistent with Kafka,
 and batch numbers only increase.
 
-The result topic is not changed. Every key that differs was updated by records after those offsets. The query reads them
-again, so it rewrites the key's latest result; until then the topic is ahead of the store. A rewind is therefore
-rejected if another query reads the results, if the source records are gone, if a replay could process them differently
-(`require_rewritable`), or if a replay would not reproduce some later results (`_require_results_again`).
+A flow's result table is corrected in the transaction of its last stage, so that it is the table of that batch
+(`corrections.py`). A result stream keeps its records, and gets them again.
 
-A script's query has no such guarantee. As after restoring an older Spark checkpoint, its results since the batch remain
-and are written again.
+The result topic of a single-stage aggregation is not changed. Every key that differs was updated by records after those
+offsets. The query reads them again, so it rewrites the key's latest result; until then the topic is ahead of the store.
+Such a query is rejected if a replay could process the records differently (`require_rewritable`).
+
+Any rewind is rejected if another query would count the results twice, if the source records are gone, or if a replay
+would not reproduce some later results (`_require_results_again`).
+
+A script's results since the batch remain and are written again, as after restoring an older Spark checkpoint.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
 from typing import Any, TypeVar
 
+import structlog
+
+from pipelines.admin.corrections import reference_corrections, result_partitions, row_corrections, window_corrections
 from pipelines.admin.stages import QueryRewrite, StageState, content_of, stages_of
 from pipelines.config.settings import Settings
 from pipelines.delivery.stage import DELIVERY
-from pipelines.metastore.deploy import DeployedQuery, deployed_chains, deployed_queries, require_unchanged
+from pipelines.engine.flow.table import ResultRecord, stored_table
+from pipelines.metastore.deploy import DeployedQuery, deployed_chains, require_unchanged
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan import ON_COMMIT, Query
 from pipelines.plan.sink import SQL_SINK
+from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_point_in_time_reads
-from statestore.errors import InvalidInput, RollforwardError, Unrecoverable
+from pipelines.reads.expressions import Spark
+from statestore.errors import InvalidInput, RollforwardError, Unavailable, Unrecoverable
 from statestore.kafka.admin import Admin, is_same_id
+from statestore.kafka.reader import Reader
 from statestore.log.batch_log import PARTIAL, Planned, Range, slot_of
+from statestore.runtime.clock import now_ms
+from statestore.server.rewrite import Correction
 
 Progress = Callable[[str, str], None]
 Done = TypeVar("Done")
+log = structlog.get_logger()
+_CLONE_HINT = "clone the pipeline at that batch instead"
+_READERS_HINT = f"drop the downstream queries and deploy them again afterwards, or {_CLONE_HINT}"
+_ON_SPARK_HINT = (
+    "a query on Spark keeps its position in its checkpoint; to read its input again, give it a new queryName, "
+    "checkpointLocation and startingOffsets, and deploy it with --replace"
+)
+_RESET_HINT = "start over with `rollforward reset`"
 
 
 @dataclass(frozen=True)
@@ -41,7 +62,8 @@ class Rewound:
     """The result of a rewind. The state of `batch` was committed as the new batch `as_batch`, which is None for a dry
     run.
 
-    `offsets_again` is the number of source offsets to reprocess. `puts` and `deletes` count keys.
+    `offsets_again` is the number of source offsets to reprocess. `puts` and `deletes` count keys in the stores, and
+    `corrected` the rows of the result table that were put back or deleted.
     """
 
     query: str
@@ -50,6 +72,7 @@ class Rewound:
     offsets_again: int
     puts: int = 0
     deletes: int = 0
+    corrected: int = 0
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -63,18 +86,25 @@ def chosen(row: PipelineDefinition, query: str | None, batch: int | None) -> lis
     """
     chains = deployed_chains(row)
     if not chains:
-        raise InvalidInput("pipeline has no query that keeps its state in Rollforward's stores", pipeline=row.name)
+        raise InvalidInput(
+            "pipeline has no query that keeps its state in Rollforward's stores",
+            pipeline=row.name,
+            hint=_ON_SPARK_HINT,
+        )
     # A SQL sink follows its query's results through a reset or rewind, so it is selected only by name.
     firsts = {name: stages[0] for name, stages in chains.items()}
     found = [first for name, first in firsts.items() if query == name or (not query and first.stage.kind != SQL_SINK)]
     known = ", ".join(chains)
     if not found:
-        raise InvalidInput("pipeline has no such query", query=query, queries=known)
+        is_on_spark = any(each["name"] == query for each in (row.script or {}).get("queries", ()))
+        if is_on_spark:
+            raise InvalidInput("query runs on Spark as written", query=query, hint=_ON_SPARK_HINT)
+        raise InvalidInput("pipeline has no such query", query=query, queries=known, hint="use one of the listed names")
     if batch is not None and len(found) > 1:
         raise InvalidInput(
             "batch numbers are per query, and this pipeline has several queries",
             queries=known,
-            hint="choose one with --query",
+            hint="choose one with --query, or give a time with --at",
         )
     return found
 
@@ -106,18 +136,23 @@ def rewind(
     at_ms: int | None,
     dry_run: bool = False,
     tell: Progress = lambda _step, _detail: None,
+    spark: Spark | None = None,
 ) -> Rewound:
-    """Rewind a stopped pipeline's query. Raises `InvalidInput` or `OutOfReach` if that is not possible."""
+    """Rewind a stopped pipeline's query. Raises `InvalidInput` or `OutOfReach` if that is not possible.
+
+    `spark` is called only to correct a table whose last expressions Arrow does not cover.
+    """
     stages, admin = stages_of(deployed, registry), Admin(settings.kafka_config())
     first, name = stages[0], deployed.stage.query
+    if first.stage.kind == SQL_SINK:
+        hint = f"rewind the query that it copies, or run `rollforward reset {first.pipeline} --query {name}`"
+        raise InvalidInput("query cannot be rewound", query=name, reason="it writes a sink", hint=hint)
     for each in stages:
-        require_point_in_time_reads(each, settings, store=each.sql is not None)
+        require_point_in_time_reads(each, settings, store=False)
         require_unchanged(each, admin)
-    if (sql := stages[-1].sql) is not None:
+    if (sql := stages[-1].sql) is not None and not sql.stateless:
         require_rewritable(sql, source_partitions=_partitions(sql.source.topic, admin))
-    elif registry.pipeline(first.pipeline).sql:
-        raise _not_rewritable(name, "replay may interleave its sources differently, and leave stale results")
-    require_no_reader(stages[-1], registry, hint="clone the pipeline at that batch instead")
+    require_no_reader(stages[-1], registry, hint=_READERS_HINT, except_of_tables=True)
     with ExitStack() as stack:
         rewrite = stack.enter_context(closing(QueryRewrite(stages, settings)))
         if not dry_run:
@@ -130,7 +165,7 @@ def rewind(
         ]
         now, batch = versions[0].cut.driver.planned, versions[0].cut.batch
         if now is None:
-            raise InvalidInput("no batch has been committed yet", query=name)
+            raise InvalidInput("no batch has been committed yet", query=name, hint="there is nothing to rewind")
         ranges = ranges_of(versions[0], now, admin)
         _require_results_again(versions[0], now, ranges)
         ends = {r.slot: r.end for r in ranges}
@@ -147,11 +182,41 @@ def rewind(
         planned = Planned(rewrite.batch, first.stage.fingerprint, ranges, floor=now.next_floor, cut=now.cut)
         tell(name, "taking ownership of its tasks")
         rewrite.own("rewind")
+        corrections = _corrections(versions, rewrite, admin, spark)
         tell(name, "writing the changed keys")
         written = []
         for number, of_stage, its_plan in rewrite.last_first(planned):
-            written += states[number].commit(of_stage, stages[number], contents[number], its_plan, {})
-        return Rewound(name, batch, planned.batch, again, sum(w.puts for w in written), sum(w.deletes for w in written))
+            results = corrections if number == len(stages) - 1 else []
+            written += states[number].commit(of_stage, stages[number], contents[number], its_plan, {}, results)
+        puts, deletes = sum(w.puts for w in written), sum(w.deletes for w in written)
+        return Rewound(name, batch, planned.batch, again, puts, deletes, len(corrections))
+
+
+def _corrections(
+    versions: Sequence[PastVersion], rewrite: QueryRewrite, admin: Admin, spark: Spark | None
+) -> list[Correction]:
+    """The records that take a flow's result table back to the stages' `versions`; none for any other result.
+
+    The query's tasks must be fenced, so that the stores and the topic no longer change.
+    """
+    last = versions[-1]
+    table, topic = stored_table(last.deployed.stage, spark), last.deployed.stage.output.topic
+    if table is None:
+        return []
+    partitions = _partitions(topic, admin)
+    if not partitions:
+        raise Unavailable("result topic does not exist", topic=topic, hint="create it again, and reset the query")
+    if table.window is not None:
+        reader, begins = Reader(admin.config), admin.begins(topic, partitions=partitions)
+        chunks = (chunk for number, begin in begins.items() for chunk in reader.read(topic, number, start=begin))
+        written = (ResultRecord(r.key, r.value, r.timestamp_ms) for chunk in chunks for r in chunk if r.key is not None)
+        records = window_corrections(table, written, last.stores(), last.stream_times())
+    else:
+        records = row_corrections(table, rewrite.stores(-1), last.stores())
+    if (at := table.references_stage) is not None:
+        records += reference_corrections(table, rewrite.stores(at), versions[at].stores())
+    numbers = result_partitions(table, records, partitions)
+    return [(number, *record) for number, record in zip(numbers, records, strict=True)]
 
 
 def require_rewritable(query: Query, *, source_partitions: int) -> None:
@@ -174,8 +239,7 @@ def require_rewritable(query: Query, *, source_partitions: int) -> None:
 
 
 def _not_rewritable(query: str, why: str) -> InvalidInput:
-    hint = "clone the pipeline at that batch instead"
-    return InvalidInput("query cannot be rewound", query=query, reason=why, hint=hint)
+    return InvalidInput("query cannot be rewound", query=query, reason=why, hint=_CLONE_HINT)
 
 
 def _require_results_again(version: PastVersion, now: Planned, ranges: tuple[Range, ...]) -> None:
@@ -191,7 +255,9 @@ def _require_results_again(version: PastVersion, now: Planned, ranges: tuple[Ran
             query=version.deployed.stage.query,
             batch=version.cut.batch,
             reason=why,
-            hint="clone the pipeline at that batch instead",
+            hint=f"choose a later batch, or {_CLONE_HINT}"
+            if version.cut.batch < now.next_floor
+            else f"let it catch up first, or {_CLONE_HINT}",
         )
 
 
@@ -217,20 +283,30 @@ def _partitions(topic: str, admin: Admin) -> int:
     return 0 if found is None else found.partitions
 
 
-def require_no_reader(deployed: DeployedQuery, registry: Registry, *, hint: str) -> None:
-    """Raise `InvalidInput` if another query reads this one's results, since it would receive them twice."""
-    readers = [
-        f"{row.name}.{other.stage.query}"
-        for row in registry.pipelines()
-        for other in deployed_queries(row)
-        if other.stage.kind != SQL_SINK
-        and any(source.topic == deployed.stage.output.topic for source in other.stage.inputs)
-    ]
+def require_no_reader(
+    deployed: DeployedQuery, registry: Registry, *, hint: str, except_of_tables: bool = False
+) -> None:
+    """Raise `InvalidInput` if another query reads this one's results, since it would receive them twice.
+
+    except_of_tables: accept a SQL query that reads only tables, if the same holds for its own readers. Its results
+        depend only on the current rows.
+    """
+    chains = [stages for row in registry.pipelines() for stages in deployed_chains(row).values()]
+    topics, readers = [deployed.stage.output.topic], list[str]()
+    for topic in topics:
+        for stages in chains:
+            first, last = stages[0].stage, stages[-1].stage
+            if first.kind == SQL_SINK or all(source.topic != topic for source in first.inputs):
+                continue
+            if not except_of_tables or (plan := sql_plan_of(last)) is None or plan.streams:
+                readers.append(f"{stages[0].pipeline}.{first.query}")
+            elif last.output.topic not in topics:
+                topics.append(last.output.topic)
     if readers:
         raise InvalidInput(
             "downstream queries would read the results twice",
             query=deployed.stage.query,
-            readers=", ".join(readers),
+            readers=", ".join(dict.fromkeys(readers)),
             hint=hint,
         )
 
@@ -250,7 +326,9 @@ def _input_ranges(version: PastVersion, now: Planned, admin: Admin, number: int,
     recorded = {r.topic_id for r in now.ranges if r.input == number}
     if found is None or not recorded or not all(is_same_id(each, found.topic_id) for each in recorded):
         raise Unrecoverable(
-            "source topic is missing or was recreated, so the stored offsets are no longer valid", topic=source
+            "source topic is missing or was recreated, so the stored offsets are no longer valid",
+            topic=source,
+            hint="deploy the pipeline under another name",
         )
     by_slot = version.cut.ends()
     ends = {p: by_slot.get(str(slot_of(number, p)), 0) for p in range(found.partitions)}
@@ -272,6 +350,45 @@ def _input_ranges(version: PastVersion, now: Planned, admin: Admin, number: int,
             partition=partition,
             wanted=ends.get(partition, 0),
             first=begin,
+            hint=f"choose a later batch, or {_RESET_HINT}",
         )
+    _require_table_changes(
+        version, admin, source, {r.partition: (ends[r.partition], r.end) for r in now.ranges if r.input == number}
+    )
     # A partition that was added after the batch starts at offset 0.
     return tuple(Range(source, found.topic_id, p, ends[p], ends[p], number) for p in sorted(begins))
+
+
+def _require_table_changes(
+    version: PastVersion, admin: Admin, topic: str, spans: Mapping[int, tuple[int, int]]
+) -> None:
+    """Raise `InvalidInput` if compaction may have removed a tombstone that the state of a past batch has yet to see.
+
+    `spans` are the offsets to read again, by partition. A gap in them may also be a transaction's marker, so it counts
+    only once the batch is older than the topic's settings protect.
+    """
+    plan = sql_plan_of(version.deployed.stage)
+    if plan is None or plan.stateless or topic not in plan.tables or not admin.is_compacted(topic):
+        return
+    configs, age_ms = admin.configs(topic), now_ms() - version.cut.committed_ms()
+    may_lack_tombstones = age_ms > int(configs["delete.retention.ms"])
+    may_lack_versions = bool(plan.streams) and age_ms > int(configs["min.compaction.lag.ms"])
+    reader = Reader(admin.config)
+    if not (may_lack_tombstones or may_lack_versions) or all(
+        sum(map(len, reader.read(topic, number, start=start, end=end))) == end - start
+        for number, (start, end) in spans.items()
+        if start < end
+    ):
+        return
+    if may_lack_tombstones:
+        raise InvalidInput(
+            "compaction may have removed deletions from a source table, so deleted rows could come back",
+            topic=topic,
+            batch=version.cut.batch,
+            hint=f"choose a batch that is younger than the topic's delete.retention.ms, or {_RESET_HINT}",
+        )
+    log.warning(
+        "compaction may have removed versions of a table's rows, so a stream may match other versions than before",
+        query=plan.query.name,
+        topic=topic,
+    )

@@ -6,19 +6,24 @@ ahead of the one before it. The driver rejects that, so the query cannot run unt
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from pipelines.config import names
 from pipelines.config.settings import Settings
+from pipelines.engine.flow.program import flow_program
 from pipelines.metastore.deploy import DeployedQuery, deployed_chains, log_of
 from pipelines.metastore.registry import Registry
+from pipelines.operators.flow.stored import Stores, named_stores
+from pipelines.plan.flow import SQL_FLOW
 from pipelines.reads.as_of import PastVersion
 from statestore.errors import Unavailable, Unrecoverable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import DONE, Done, Planned, Range, StreamProgress, encode
-from statestore.server.rewrite import Rewrite, Rewritten
+from statestore.server.rewrite import Correction, Rewrite, Rewritten
 from statestore.snapshots.service import Snapshots
 from statestore.store import Entry
 from statestore.timetravel.task_version import OutOfReach
@@ -41,6 +46,13 @@ def rewrite_of(deployed: DeployedQuery, settings: Settings) -> Rewrite:
         plan=deployed.stage.fingerprint,
         snapshots=None if snapshots is None else Snapshots(snapshots),
     )
+
+
+def abort_open(stages: Sequence[DeployedQuery], settings: Settings) -> None:
+    """Abort any transaction that a killed command left open for a stopped query, which would block reading its history."""
+    for deployed in stages:
+        with closing(rewrite_of(deployed, settings)) as rewrite:
+            rewrite.take()
 
 
 def internal_end(deployed: DeployedQuery, admin: Admin) -> tuple[Range, ...]:
@@ -78,6 +90,10 @@ class StageState:
         done: Done | None = cut.driver.finished
         if done is not None and done.batch != cut.batch and done.progress:
             done = log_of(deployed, settings).done_record(cut.batch)
+        if done is None and deployed.stage.kind == SQL_FLOW:
+            # A flow's tasks note their largest event times. The next batch derives the rest from those.
+            notes = [cut.notes().get(task, {}) for task in range(deployed.stage.tasks)]
+            done = Done(cut.batch, flow_program(deployed.stage).clock.progress({}, {}, notes))
         if done is None:
             hint = "choose a more recent batch; watermarks are kept until Kafka compacts the batches topic"
             raise OutOfReach("the watermark at this batch is no longer known", batch=cut.batch, hint=hint)
@@ -90,11 +106,14 @@ class StageState:
         content: Mapping[int, Iterator[Entry]],
         planned: Planned,
         records: Mapping[bytes, bytes],
+        corrections: Iterable[Correction] = (),
     ) -> list[Rewritten]:
         """Commit new store entries (`content`) with these stream times, counters and watermarks, as batch `planned`."""
         records = {**records, DONE: encode(Done(planned.batch, self.progress))}
         group = names.group(deployed.pipeline, deployed.stage.name)
-        return rewrite.commit(content, planned, records, group, orders=self.orders, notes=self.notes)
+        return rewrite.commit(
+            content, planned, records, group, orders=self.orders, notes=self.notes, corrections=corrections
+        )
 
 
 def content_of(version: PastVersion, tasks: int) -> dict[int, Iterator[Entry]]:
@@ -134,6 +153,11 @@ class QueryRewrite:
                     query=deployed.stage.query,
                     hint="stop the pipeline and try again",
                 )
+
+    def stores(self, stage: int) -> list[Stores]:
+        """The committed named stores of each task of the stage at this index. Call `own` first."""
+        rewrite = self._rewrites[stage]
+        return [named_stores(partial(rewrite.entries, spec.number)) for spec in rewrite.specs]
 
     @property
     def batch(self) -> int:

@@ -22,7 +22,7 @@ from pipelines.plan import Column as PlanColumn
 from pipelines.plan import GroupKey, Query
 from pipelines.plan.names import WINDOW_BOUNDS
 from pipelines.plan.types import parse_type
-from pipelines.reads.keys import stored_keys
+from pipelines.reads.keys import Key, stored_keys
 from pipelines.sql.codes import Code
 from pipelines.sql.error import Refusal, reject
 from pipelines.sql.parser.nodes import Between, Binary, Column, Connective, In, IsNull, Node, unwrapped
@@ -61,14 +61,20 @@ class Condition:
 
 def key_bytes(query: Query, conditions: Sequence[Condition]) -> list[bytes] | None:
     """The serialized store keys that a pull query's conditions restrict it to; None if the store must be scanned."""
+    keys = key_values(query, conditions)
+    return None if keys is None else stored_keys(query, keys)
+
+
+def key_values(query: Query, conditions: Sequence[Condition]) -> list[Key] | None:
+    """The keys that a pull query's conditions restrict it to; None if they do not, or if those are too many."""
     given = {c.column: c.values for c in reversed(conditions) if c.values is not None}
     keys = query.group_by
-    if any(key.name not in given for key in keys):
+    if not keys or any(key.name not in given for key in keys):
         return None
     fitting = [list(dict.fromkeys(_fitting(key, given[key.name]))) for key in keys]
     if prod(map(len, fitting)) > LOOKUPS_MAX:
         return None
-    return stored_keys(query, list(product(*fitting)))
+    return list(product(*fitting))
 
 
 def key_ranges(query: Query, conditions: Sequence[Condition]) -> list[Bounds]:

@@ -1,19 +1,15 @@
-"""Looks up the rows of one key in a table's state store, without parsing any SQL."""
+"""Looks up the rows of one key in a table or in a script's state, without parsing any SQL."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 from pipelines.config.settings import Settings
-from pipelines.metastore.deploy import sql_queries
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.plan import Query
 from pipelines.reads.expressions import Spark
-from pipelines.reads.keys import typed_key
-from pipelines.reads.store_reader import Row, StoreReader
-from pipelines.reads.stored_table import completing
+from pipelines.reads.readers import RowReader, open_reader
+from pipelines.reads.store_names import instead_of_store, stores_of
 from pipelines.sql.codes import Code
 from pipelines.sql.error import invalid_input
 from statestore.store import Isolation
@@ -25,13 +21,13 @@ _TABLES_MAX = 256
 class _Table:
     """A cached reader of one table.
 
-    `deployed` is the pipeline's list of stages, which is compared to detect a redeploy.
+    `deployed` is the pipeline's list of stages, which is compared to detect a redeploy. `columns` are the value columns
+    to return, if the reader has others too.
     """
 
     deployed: object
-    query: Query
-    reader: StoreReader
-    completed: Callable[[Iterator[Row]], Iterator[Row]]
+    reader: RowReader
+    columns: tuple[str, ...] | None
 
 
 class LookUps:
@@ -39,28 +35,30 @@ class LookUps:
 
     def __init__(self, settings: Settings, registry: Registry, spark: Spark) -> None:
         self._settings, self._registry, self._spark = settings, registry, spark
-        self._tables: dict[tuple[str, str], _Table] = {}
+        self._tables: dict[tuple[str, str, Isolation, bool], _Table] = {}
 
-    def rows(self, pipeline: str, table: str, key: str, isolation: Isolation) -> list[dict[str, Any]]:
+    def rows(
+        self, pipeline: str, table: str, key: str, isolation: Isolation, *, open_windows: bool = False
+    ) -> list[dict[str, Any]]:
         """Look up a table's rows for one key, which is given as a string.
 
-        Raises `InvalidInput` if the pipeline has no such aggregation.
+        With `open_windows`, they are the windows that a flow still stores. Raises `InvalidInput` if the pipeline has no
+        such table, aggregate or processor.
         """
-        definition, name = self._registry.pipeline(pipeline), table.lower()
-        found = self._tables.get((pipeline, name))
+        definition, cached = self._registry.pipeline(pipeline), (pipeline, table.lower(), isolation, open_windows)
+        found = self._tables.get(cached)
         if found is None or found.deployed != definition.queries:
             if len(self._tables) >= _TABLES_MAX:
                 self._tables.clear()
-            found = self._tables[pipeline, name] = self._table(definition, table)
-        entries = found.reader.find(typed_key(found.query, key), isolation)
+            found = self._tables[cached] = self._table(definition, table, isolation, open_windows)
         return [
-            row.key | {each.name: row.value[each.name] for each in found.query.outputs}
-            for row in found.completed(entries)
+            row.key | (row.value if found.columns is None else {name: row.value[name] for name in found.columns})
+            for row in found.reader.find(key)
             if row.passes_having is not False
         ]
 
-    def _table(self, definition: PipelineDefinition, table: str) -> _Table:
-        stores = {each.query.name: each for each in sql_queries(definition) if not each.query.stateless}
+    def _table(self, definition: PipelineDefinition, table: str, isolation: Isolation, open_windows: bool) -> _Table:
+        stores = stores_of(definition)
         deployed = stores.get(table.lower())
         if deployed is None:
             raise invalid_input(
@@ -68,7 +66,10 @@ class LookUps:
                 "pipeline has no such table with a store",
                 table=table,
                 stores=", ".join(stores) or "none",
-                hint="read other tables with SELECT",
+                hint=instead_of_store([definition], table.lower()),
             )
-        reader = StoreReader(deployed, self._settings, self._registry)
-        return _Table(definition.queries, deployed.query, reader, completing(deployed.query, self._spark))
+        reader = open_reader(
+            deployed, self._settings, self._registry, self._spark, isolation=isolation, open_windows=open_windows
+        )
+        columns = None if deployed.sql is None else tuple(each.name for each in deployed.sql.outputs)
+        return _Table(definition.queries, reader, columns)

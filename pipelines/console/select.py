@@ -8,17 +8,20 @@ from itertools import chain, islice
 from typing import Any
 
 from pipelines.config.settings import Settings
+from pipelines.console.conditions import key_values
 from pipelines.console.pull import Pull, plan_pull
 from pipelines.console.push import Chunk, StatefulPush, limited, printed
 from pipelines.console.result import Result
+from pipelines.formats.decode import PLACES
 from pipelines.formats.records import Records
 from pipelines.formats.registry import as_result
 from pipelines.metastore.deploy import DeployedQuery, deployed_queries
 from pipelines.metastore.registry import Registry
 from pipelines.plan.sink import SQL_SINK
 from pipelines.reads.expressions import Spark
-from pipelines.reads.result_table import ResultTable, TableRead, newest_records
+from pipelines.reads.result_table import ResultTable, newest_records
 from pipelines.reads.store_reader import StoreReader
+from pipelines.reads.table_reader import TableReader
 from pipelines.reads.topic_rows import RowDecoder, TopicTail
 from pipelines.sql.codes import Code
 from pipelines.sql.error import reject
@@ -70,7 +73,7 @@ class Selects:
         if writer is not None and pull.query is not None:
             rows = pull.rows(StoreReader(writer, self.settings, self.registry), isolation, self.spark)
         else:
-            rows = self._of_topic(pull, relation, writer)
+            rows = self._of_records(pull, relation, writer, isolation)
         return Result(columns=pull.names, rows=rows)
 
     def _writer(self, relation: Relation) -> DeployedQuery | None:
@@ -80,13 +83,18 @@ class Selects:
         writers = (each for each in stages if each.stage.kind != SQL_SINK)
         return next((each for each in writers if each.stage.output.topic == relation.source.topic), None)
 
-    def _of_topic(self, pull: Pull, relation: Relation, writer: DeployedQuery | None) -> Iterator[tuple[Any, ...]]:
+    def _of_records(
+        self, pull: Pull, relation: Relation, writer: DeployedQuery | None, isolation: Isolation
+    ) -> Iterator[tuple[Any, ...]]:
         kafka, source = self.settings.kafka_config(), relation.source
         records: Iterable[Records]
         if writer is not None:
             source = as_result(source)
             table = ResultTable(relation.name, source, writer)
-            records = TableRead(table, kafka, timeout_s=self.settings.request_timeout_s).records()
+            reader = TableReader(table, self.settings, self.registry, self.spark, isolation=isolation)
+            # Only the topic has the rows' partitions and offsets.
+            needs_topic = bool(set(PLACES) & set(pull.schema.names))
+            records = reader.records(None if needs_topic else key_values(reader.query, pull.conditions))
         else:
             records = TopicTail(kafka, source.topic, from_beginning=True, headers=bool(source.headers)).to_end()
             records = newest_records(records, source) if relation.kind == t.TABLE else records

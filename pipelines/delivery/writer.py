@@ -14,6 +14,7 @@ class Writer:
     format: a data source name, or `foreachBatch` or `foreach`, whose function or writer object is `function`.
     trigger: the keyword arguments of `trigger`.
     table: the argument of `toTable`.
+    replaced_checkpoint: in a clone, the script's `checkpointLocation`. It still identifies the query, but is not used.
     """
 
     format: str
@@ -25,3 +26,4 @@ class Writer:
     trigger: Mapping[str, Any] = field(default_factory=dict)
     function: Any = None
     table: str | None = None
+    replaced_checkpoint: str = ""

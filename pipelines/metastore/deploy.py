@@ -117,7 +117,8 @@ def deployed_queries(row: PipelineDefinition) -> list[DeployedQuery]:
             stage_from_json(q["plan"]),
             q["batches_topic_id"],
             q["changelog_topic_id"],
-            row.origin,
+            # A query that was added to a clone has no origin.
+            q.get("origin", row.origin),
             q.get("internal_topic_id", ""),
         )
         for q in row.queries

@@ -43,6 +43,8 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
     changes: list[Change] = []
     if body is not None and "script" in body and statement.replaces:
         return _replaced(pipeline, body, job, snapshot, resources)
+    if body is not None and statement.origin:
+        raise InvalidInput("another pipeline already has this name", pipeline=pipeline, hint="choose another name")
     if body is not None:
         require_same_code(pipeline, body.get("script"), job.script)
     elif statement.kind != DEPLOY_JOB:
@@ -79,6 +81,9 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
         "sources": [{"name": topic, "topic": topic} for topic in read],
         "script": {**body["script"], "queries": [*kept, *added]},
     }
+    if statement.origin:
+        # Set last, because a query that is added to a clone does not count as copied.
+        body["origin"] = statement.origin
     return Accepted((put(PIPELINE, pipeline, body), *changes, *kept_topics([*read, *written], snapshot)), names)
 
 

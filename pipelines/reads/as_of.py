@@ -7,8 +7,9 @@ stores are not touched. Each reader deletes the folders that killed readers have
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -18,7 +19,9 @@ from pipelines.config.home import in_home
 from pipelines.config.settings import Settings
 from pipelines.host.processes import remove_left
 from pipelines.metastore.deploy import DeployedQuery
-from pipelines.reads.store_reader import StoreReader, entries_of
+from pipelines.metastore.registry import Registry
+from pipelines.operators.flow.stored import Stores, named_stores
+from pipelines.reads.store_reader import StoredEntries, StoreReader, entries_of
 from statestore.config import RocksConfig, TaskSpec
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
@@ -31,6 +34,8 @@ from statestore.timetravel.query_history import QueryVersion, read_query_version
 from statestore.timetravel.task_version import OutOfReach
 
 Progress = Callable[[str, str], None]
+# Returns a task's stored entries: the one of `key`, or those from `lower` to `upper`. Keys are in hexadecimal.
+Entries = Callable[..., Iterator[pa.RecordBatch]]
 _PIN_LIFE_S = 3_600.0
 
 
@@ -68,12 +73,20 @@ class PastVersion:
                 raise self.cut.out_of_reach(error) from error
         return self._open[spec.name]
 
-    def entries(self, spec: TaskSpec) -> Iterator[Entry]:
-        """All entries of the task's store, in key order.
+    def entries(self, spec: TaskSpec, lower: bytes | None = None, upper: bytes | None = None) -> Iterator[Entry]:
+        """The entries of the task's store, in key order: all, or those between two keys, both inclusive.
 
         For a windowed store, this includes windows past their retention.
         """
-        return Placement(spec.store).scan(self.task(spec).database)
+        return Placement(spec.store).scan(self.task(spec).database, lower=lower, upper=upper)
+
+    def stores(self) -> list[Stores]:
+        """Each task's named stores."""
+        return [named_stores(partial(self.entries, past.spec)) for past in self.cut.tasks]
+
+    def stream_times(self) -> list[int]:
+        """Each task's stream time in ms; -1 for one that has none."""
+        return [self.stream_time_ms(past.spec) for past in self.cut.tasks]
 
     def stream_time_ms(self, spec: TaskSpec) -> int:
         """The task's stream time as of the selected past batch, or -1 if it does not affect what can be read."""
@@ -131,6 +144,26 @@ def past_version(
             version.close()
 
 
+def task_entries(
+    deployed: DeployedQuery, settings: Settings, registry: Registry, isolation: Isolation, past: PastVersion | None
+) -> Entries:
+    """A function that reads the entries of the stage's tasks: the current ones, or those of the batch `past`."""
+    specs, current = deployed.task_specs(settings.states), StoredEntries(settings, registry)
+
+    def entries(task: int, **bounds: str | None) -> Iterator[pa.RecordBatch]:
+        if past is None:
+            return current.entries(specs[task], isolation, **bounds)
+        return entries_of(past.task(specs[task]), specs[task].store, **bounds)
+
+    return entries
+
+
+def entry_pairs(chunks: Iterable[pa.RecordBatch]) -> Iterator[Entry]:
+    """The keys and stored values in what `task_entries` reads."""
+    for chunk in chunks:
+        yield from zip(chunk.column(0).to_pylist(), chunk.column(1).to_pylist(), strict=True)
+
+
 def common_batch(stages: Sequence[DeployedQuery], settings: Settings, *, batch: int | None, at_ms: int | None) -> int:
     """The given batch, or else the newest batch that all stages had finished at `at_ms`, which defaults to now."""
     if batch is not None:
@@ -146,13 +179,16 @@ def require_point_in_time_reads(deployed: DeployedQuery, settings: Settings, *, 
     """Raise `InvalidInput` if point-in-time reads are impossible: transactions are off, or a stateless query's `store`
     is wanted.
     """
-    why = ""
     if store and deployed.stage.stateless:
-        why = "a stateless query has no store"
+        why, hint = "a stateless query has no store", "read its current results with SELECT in `rollforward sql`"
     elif not settings.transactions:
         why = "point-in-time reads need transactions, which are turned off"
-    if why:
-        raise InvalidInput("query does not support point-in-time reads", query=deployed.stage.query, reason=why)
+        hint = (
+            "set `transactions = true`; until then, deploy the pipeline under another name to process its input again"
+        )
+    else:
+        return
+    raise InvalidInput("query does not support point-in-time reads", query=deployed.stage.query, reason=why, hint=hint)
 
 
 @contextmanager

@@ -2,8 +2,13 @@
 
 A query's tasks commit a batch one by one, so a reader could see one task after batch n and another before it. Each task
 is consistent by itself, but their sum is not: money moved between accounts in two tasks could be missing. So the read
-works like a seqlock over the batches topic. It is valid if the newest planned batch was done before the read, and is
-still the newest planned one afterwards. Otherwise it is retried.
+
+    1 notes each task's commit record
+    2 scans each task's store, which is then at that commit or a later one
+    3 waits until the batch that is planned now is done: no scan has seen a later one
+    4 applies each task's changelog from the noted commit up to that batch
+
+Applying a record that the scan has already seen does no harm. The read needs no pause between two batches.
 
 A view has all records of a batch or none. Batches end at each partition's last stable offset, so records that a
 producer writes to one partition in one transaction are in the same batch, unless a batch limit
@@ -13,15 +18,22 @@ producer writes to one partition in one transaction are in the same batch, unles
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedQuery
 from pipelines.metastore.registry import Registry
-from pipelines.reads.store_reader import Row, StoreReader
+from pipelines.reads.as_of import entry_pairs
+from pipelines.reads.store_reader import Row, StoredEntries, StoreReader
+from statestore.config import TaskSpec
 from statestore.errors import Unavailable
 from statestore.kafka.reader import Reader
-from statestore.log.batch_log import BatchesLog
+from statestore.local.placement import Placement
+from statestore.log.batch_log import BatchesLog, LoggedCommit
+from statestore.recovery.replay import stored_entries
+from statestore.server.service import entry_batches
+from statestore.store import Entry, Isolation
 
 _PAUSE_S = 0.02
 
@@ -42,40 +54,67 @@ class ConsistentReader:
     """Reads one query's store as of one batch."""
 
     def __init__(self, deployed: DeployedQuery, settings: Settings, registry: Registry) -> None:
-        self._query, self._tasks = deployed.query.name, deployed.query.tasks
-        self._reader = StoreReader(deployed, settings, registry)
-        self._log = BatchesLog(Reader(settings.kafka_config()), deployed.batches_topic, tasks=deployed.query.tasks)
-
-    def _idle_batch(self) -> tuple[int, dict[int, int]] | None:
-        """The newest planned batch and its end offsets if it is done, or None while it is in progress."""
-        log = self._log.driver_log()
-        if log.planned is None:
-            return -1, {}
-        ends = {r.partition: r.end for r in log.planned.ranges}
-        return (log.planned.batch, ends) if log.planned.batch <= log.done else None
-
-    def _committed(self) -> list[int]:
-        """Each task's last committed batch. A fenced server keeps answering from an older one until it notices."""
-        positions = (self._log.position(task) for task in range(self._tasks))
-        return [-1 if position is None else position.batch for position in positions]
+        self._query, self._specs = deployed.query.name, deployed.task_specs(settings.states)
+        self._store, self._stored = StoreReader(deployed, settings, registry), StoredEntries(settings, registry)
+        self._reader = Reader(settings.kafka_config())
+        self._log = BatchesLog(self._reader, deployed.batches_topic, tasks=deployed.query.tasks)
 
     def read(self, *, timeout_s: float) -> View:
-        """Read the entries of all tasks of a store as of the same finished batch, retrying if a batch runs meanwhile.
+        """Read the entries of all tasks of a store as of the same finished batch.
 
-        Raises `Unavailable` on timeout, or if a store server is down.
+        Raises `Unavailable` if a batch stays unfinished for `timeout_s`, or if a store server is down or behind.
         """
-        deadline = time.monotonic() + timeout_s
-        while time.monotonic() < deadline:
-            before = self._idle_batch()
-            if before is not None:
-                rows = tuple(self._reader.scan_committed(self._committed()))
-                if self._idle_batch() == before:
-                    batch, ends = before
-                    return View(batch, rows, ends)
+        before = [self._log.positions(spec.number)[-1:] for spec in self._specs]
+        # A fenced server keeps answering from an older batch until it notices.
+        floors = [noted[0].position.batch if noted else -1 for noted in before]
+        scans = [
+            dict(entry_pairs(self._stored.entries(spec, Isolation.READ_COMMITTED, floor)))
+            for spec, floor in zip(self._specs, floors, strict=True)
+        ]
+        batch, ends = self._next_finished(timeout_s)
+        rows: list[Row] = []
+        for spec, noted, entries in zip(self._specs, before, scans, strict=True):
+            for chunk in entry_batches(self._advanced(spec, entries, noted[0] if noted else None, batch)):
+                rows += self._store.rows(chunk)
+        return View(batch, tuple(rows), ends)
+
+    def _next_finished(self, timeout_s: float) -> tuple[int, dict[int, int]]:
+        """Wait until the batch that is planned now is done. Returns the newest finished batch and its end offsets."""
+        deadline, log = time.monotonic() + timeout_s, self._log.driver_log()
+        wanted = -1 if log.planned is None else log.planned.batch
+        while log.done < wanted:
+            if time.monotonic() > deadline:
+                raise Unavailable(
+                    "could not get a consistent view, because a batch is unfinished",
+                    query=self._query,
+                    seconds=timeout_s,
+                    hint="wait longer; if the pipeline is down, start it so that it finishes the batch",
+                )
             time.sleep(_PAUSE_S)
-        raise Unavailable(
-            "could not get a consistent view between two batches",
-            query=self._query,
-            seconds=timeout_s,
-            hint="retry, or increase batch_interval_s",
-        )
+            log = self._log.driver_log()
+        if log.planned is None:
+            return -1, {}
+        is_done = log.planned.batch == log.done
+        return log.done, {r.partition: r.end if is_done else r.start for r in log.planned.ranges}
+
+    def _advanced(
+        self, spec: TaskSpec, entries: dict[bytes, bytes], noted: LoggedCommit | None, batch: int
+    ) -> Iterator[Entry]:
+        """A task's entries after `batch`, in key order, given those of any batch from the commit `noted` up to it."""
+        commits = self._log.positions(spec.number, start=0 if noted is None else noted.offset)
+        known = [each.position for each in commits if each.position.batch <= batch]
+        if not all(each.follows for each in commits[noted is not None :]) or (noted is not None and not known):
+            raise Unavailable("the batches topic was compacted during the read", task=spec.name, hint="try again")
+        if not known:
+            return iter(())
+        last = known[-1]
+        name, topic = spec.store.name, spec.store.changelog_topic
+        start, end = 0 if noted is None else noted.position.stores[name].offset, last.stores[name].offset
+        for chunk in self._reader.read(topic, spec.number, start=start, end=end) if start < end else ():
+            for key, value in stored_entries(chunk):
+                if value is None:
+                    entries.pop(key, None)
+                else:
+                    entries[key] = value
+        now = -1 if last.order is None else last.order.stream_time_ms
+        return Placement(spec.store).readable(iter(sorted(entries.items())), now)

@@ -7,7 +7,7 @@ the topic is known to lie between two batches.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -34,6 +34,8 @@ from statestore.kafka.blocks import BlockReader
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import BatchesLog
 
+# Says which of a topic's keys are wanted. A null key must not be.
+Keep = Callable[[pa.BinaryArray], pa.BooleanArray]
 _PAUSE_S = 0.05
 _CHUNK_ROWS = 20_000
 _COLUMNS = ("keys", "values", "offsets", "times")
@@ -87,8 +89,8 @@ def find_table(row: PipelineDefinition, definitions: Definitions, name: str) -> 
 class _Newest:
     """Collects Kafka records, and keeps the newest of each key. Each partition's records must be added in order."""
 
-    def __init__(self, source: Source) -> None:
-        self._row_keys = RowKeys(source)
+    def __init__(self, source: Source, keep: Keep | None = None) -> None:
+        self._row_keys, self._keep = RowKeys(source), keep
         self._kept: list[pa.RecordBatch] = []
         self._compacted = 0
 
@@ -97,7 +99,8 @@ class _Newest:
         columns |= {"row": self._row_keys(records.keys), "partition": partitions(records)}
         headers = records.header_lists
         columns["headers"] = pa.nulls(len(records), HEADERS) if headers is None else headers
-        self._kept.append(pa.record_batch(columns).cast(_KEPT).filter(records.keys.is_valid()))
+        wanted = records.keys.is_valid() if self._keep is None else self._keep(records.keys)
+        self._kept.append(pa.record_batch(columns).cast(_KEPT).filter(wanted))
         if sum(map(len, self._kept)) > 2 * self._compacted + 10 * _CHUNK_ROWS:
             self._kept = self._last_in_each_partition().to_batches()
             self._compacted = sum(map(len, self._kept))
@@ -156,14 +159,26 @@ class TableRead:
     `batch` is the committed batch that the rows reflect, or -1 if none has been committed.
     """
 
-    def __init__(self, table: ResultTable, kafka: KafkaConfig, *, timeout_s: float) -> None:
-        """Read the table's result topic. Raises `Unavailable` if a batch stays partly committed for `timeout_s`."""
+    def __init__(
+        self,
+        table: ResultTable,
+        kafka: KafkaConfig,
+        *,
+        timeout_s: float,
+        partitions: Callable[[int], Iterable[int]] = range,
+        keep: Keep | None = None,
+    ) -> None:
+        """Read the table's result topic. Raises `Unavailable` if a batch stays partly committed for `timeout_s`.
+
+        To read only some keys, `partitions` gives their partitions for a number of partitions, and `keep` selects them.
+        """
         self._table, self._kafka, self._admin = table, kafka, Admin(kafka)
         topic = table.source.topic
         found = self._admin.describe([topic]).get(topic)
         if found is None:
-            raise Unavailable("result topic does not exist", topic=topic)
-        self._newest, self._ends = _Newest(table.source), dict.fromkeys(range(found.partitions), 0)
+            raise Unavailable("result topic does not exist", topic=topic, hint="create it again, and reset the query")
+        self._newest, self._ends = _Newest(table.source, keep), dict.fromkeys(range(found.partitions), 0)
+        self._partitions = sorted(partitions(found.partitions))
         # Choose the end offsets last. During a long read, compaction could replace a record before them by one after
         # them.
         self._read_to(self._admin.stable_ends(topic, partitions=found.partitions))
@@ -173,8 +188,8 @@ class TableRead:
     def _read_to(self, ends: dict[int, int]) -> None:
         topic = self._table.source.topic
         begins = self._admin.begins(topic, partitions=len(self._ends))
-        for number, read in self._ends.items():
-            start = max(read, begins[number])
+        for number in self._partitions:
+            start = max(self._ends[number], begins[number])
             for block in BlockReader(self._kafka).read_once(topic, number, start=start, end=ends[number]):
                 self._newest.add(block)
         self._ends = ends
@@ -215,10 +230,19 @@ class TableRead:
 
         Raises `DataCorrupted` for a record that does not decode, such as one from another producer.
         """
-        decode, schema = decoder(self._table.source, (), lambda *_: None), self._table.schema
-        for rows in decode(self.records()):
-            errors = rows.column("__error").drop_null()
-            if len(errors):
-                topic = self._table.source.topic
-                raise DataCorrupted("result topic holds a record that is no row", topic=topic, error=errors[0].as_py())
-            yield rows.select(schema.names).cast(schema)
+        schema = self._table.schema
+        return (rows.select(schema.names).cast(schema) for rows in decoded(self._table.source, self.records()))
+
+
+def decoded(source: Source, records: Iterable[Records]) -> Iterator[pa.RecordBatch]:
+    """Decode the records of a table's result topic. Raises `DataCorrupted` for one that is no row of the table."""
+    for rows in decoder(source, (), lambda *_: None)(records):
+        errors = rows.column("__error").drop_null()
+        if len(errors):
+            raise DataCorrupted(
+                "result topic holds a record that is no row",
+                topic=source.topic,
+                error=errors[0].as_py(),
+                hint="SELECT in `rollforward sql` skips such records",
+            )
+        yield rows

@@ -17,6 +17,7 @@ import pyarrow.compute as pc
 from pipelines.operators.buffers import Buffers
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.event_time import Watermarks
+from pipelines.reads.as_of import Entries
 from pipelines.reads.store_reader import Row
 from pipelines.scripts.catalyst import evaluate_buffers, wire
 from pipelines.scripts.catalyst.layouts import buffer_layouts
@@ -29,8 +30,6 @@ from statestore.layouts.named import prefix_end, store_prefix
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
-# Returns a task's stored entries: the one of `key`, or those from `lower` to `upper`. Keys are in hexadecimal.
-Entries = Callable[..., Iterator[pa.RecordBatch]]
 # Functions whose result is the first field of their buffer.
 _FIRST_FIELD = {"count", "sum", "min", "max", "first", "last", "any_value", "max_by", "min_by"}
 
@@ -81,25 +80,10 @@ class AggregateReader:
     def _typed(self, text: str) -> dict[int, pa.Array]:
         """Convert a key that a user typed into the stored values of the grouping columns, by column position."""
         places = [at for at in range(len(self._names)) if not _is_window(self._types[at])]
-        names = [self._names[at] for at in places]
         if not places:
             raise InvalidInput("this aggregate has no key other than its window", hint="use --all")
-        try:
-            given = json.loads(text, parse_float=str)
-        except ValueError:
-            given = text
-        if isinstance(given, dict) and given.keys() == set(names):
-            given = [given[name] for name in names]
-        elif len(places) == 1 and not (isinstance(given, list) and len(given) == 1):
-            given = [given if isinstance(given, str) else text]
-        try:
-            if not isinstance(given, list):
-                raise TypeError(text)
-            typed = {at: pa.array([value]).cast(self._types[at]) for at, value in zip(places, given, strict=True)}
-        except (ValueError, TypeError, OverflowError, pa.ArrowException):
-            columns = ", ".join(f"{self._names[at]} ({self._types[at]})" for at in places)
-            raise InvalidInput("invalid key", key=text, hint=f"write it as a JSON list of {columns}") from None
-        return {at: value.view(self._buffers.schema.types[at]) for at, value in typed.items()}
+        typed = typed_columns(text, [self._names[at] for at in places], [self._types[at] for at in places])
+        return {at: value.view(self._buffers.schema.types[at]) for at, value in zip(places, typed, strict=True)}
 
     def _rows(self, chunk: pa.RecordBatch, wanted: Mapping[int, pa.Array]) -> Iterator[Row]:
         chunk = chunk.filter(pc.equal(pc.binary_slice(chunk.column(0), 0, len(self._prefix)), self._prefix))
@@ -142,6 +126,28 @@ class AggregateReader:
                 return [column.to_pylist() for column in evaluate_buffers(self._session(), sql, arguments, buffers)]
             start += call["fields"]
         return results
+
+
+def typed_columns(text: str, names: Sequence[str], types: Sequence[pa.DataType]) -> list[pa.Array]:
+    """Convert a key that a user typed into one value for each of a script's key columns. Raises `InvalidInput`.
+
+    It is the value itself, or a JSON list or object for several columns.
+    """
+    try:
+        given = json.loads(text, parse_float=str)
+    except ValueError:
+        given = text
+    if isinstance(given, dict) and given.keys() == set(names):
+        given = [given[name] for name in names]
+    elif len(names) == 1 and not (isinstance(given, list) and len(given) == 1):
+        given = [given if isinstance(given, str) else text]
+    try:
+        if not isinstance(given, list):
+            raise TypeError(text)
+        return [pa.array([value]).cast(kind) for kind, value in zip(types, given, strict=True)]
+    except (ValueError, TypeError, OverflowError, pa.ArrowException):
+        columns = ", ".join(f"{name} ({kind})" for name, kind in zip(names, types, strict=True))
+        raise InvalidInput("invalid key", key=text, hint=f"write it as a JSON list of {columns}") from None
 
 
 def _averages(totals: Sequence[Any], counts: Sequence[int], kind: pa.DataType) -> list[Any]:

@@ -1,14 +1,20 @@
-"""Finds a store by its name, among the tables of SQL pipelines and the aggregates of scripts."""
+"""Finds a store by its name, among the tables of SQL pipelines and the aggregates and processors of scripts."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from pipelines.metastore.deploy import DeployedQuery, deployed_queries, sql_queries
-from pipelines.metastore.registry import Registry
-from pipelines.reads.store_reader import find_store
+import structlog
+
+from pipelines.metastore.deploy import DeployedQuery, deployed_chains
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.plan.sink import SQL_SINK
+from pipelines.plan.sql_plan import result_query
+from pipelines.plan.stage import SCRIPT
 from statestore.errors import InvalidInput
+
+log = structlog.get_logger()
 
 
 def aggregate_of(deployed: DeployedQuery) -> Mapping[str, Any] | None:
@@ -17,35 +23,64 @@ def aggregate_of(deployed: DeployedQuery) -> Mapping[str, Any] | None:
     return definition.get("aggregate") if isinstance(definition, dict) else None
 
 
-def script_stores(registry: Registry) -> dict[tuple[str, str], DeployedQuery]:
-    """The stages of scripts that have an aggregation, by pipeline and store name.
+def processor_of(deployed: DeployedQuery) -> Mapping[str, Any] | None:
+    """The metadata about its stateful processor that a deployed PySpark stage's definition holds, or None."""
+    definition = deployed.stage.definition
+    return definition.get("processor") if isinstance(definition, dict) else None
 
-    A query's last aggregation has the query's name. An earlier one has its stage's name, or `<query>-s1` in the first
-    stage.
+
+def stores_of(row: PipelineDefinition) -> dict[str, DeployedQuery]:
+    """The stages of a pipeline that can be read by key, by store name.
+
+    A SQL table has its query's name. So has a script query's last aggregation or, if it has none, its last processor.
+    Any other has its stage's name, or `<query>-s1` in the first stage.
     """
-    found: dict[tuple[str, str], DeployedQuery] = {}
-    for deployed in (each for row in registry.pipelines() for each in deployed_queries(row) if aggregate_of(each)):
-        place = (deployed.pipeline, deployed.stage.query)
-        if earlier := found.get(place):
-            found[place[0], earlier.stage.name if earlier.stage.upstream else f"{place[1]}-s1"] = earlier
-        found[place] = deployed
+    found: dict[str, DeployedQuery] = {}
+    for name, stages in deployed_chains(row).items():
+        if (query := result_query(stages[-1].stage)) is not None and (query.changelog or not query.stateless):
+            found[name] = stages[-1]
+        processors = [each for each in stages if _has_processor(each)]
+        if readable := [*processors, *(each for each in stages if aggregate_of(each))]:
+            found |= {each.stage.name if each.stage.upstream else f"{name}-s1": each for each in readable[:-1]}
+            found[name] = readable[-1]
     return found
 
 
 def find_any_store(registry: Registry, store: str) -> DeployedQuery:
-    """Find the store named `store` or `pipeline.store`, among both SQL tables and the aggregations of PySpark scripts."""
+    """Find the store named `store` or `pipeline.store`. Raises `InvalidInput` if it is unknown or ambiguous."""
     pipeline, _, name = store.rpartition(".")
-    scripts = script_stores(registry)
-    found = [(place[0], each) for place, each in scripts.items() if place[1] == name and pipeline in ("", place[0])]
-    if not found:
-        return find_store(registry, store, [".".join(place) for place in scripts])[1]
-    found += [
-        (row.name, each)
-        for row in registry.pipelines()
-        for each in sql_queries(row)
-        if each.query.store == name and pipeline in ("", row.name)
-    ]
+    rows = registry.pipelines()
+    known = {f"{row.name}.{own}": each for row in rows for own, each in stores_of(row).items()}
+    asked = [row for row in rows if pipeline in ("", row.name)]
+    found = {full: known[full] for row in asked if (full := f"{row.name}.{name}") in known}
+    # Earlier releases read only aggregations, so a name that they found must keep its meaning.
+    older = {full: each for full, each in found.items() if each.sql is not None or aggregate_of(each)}
+    if len(found) > len(older) == 1:
+        log.warning("several stores have this name", reading=next(iter(older)), stores=", ".join(found))
+        found = older
     if len(found) > 1:
-        known = ", ".join(f"{owner}.{name}" for owner, _ in found)
-        raise InvalidInput("store name is ambiguous", store=store, stores=known, hint="use one of the listed names")
-    return found[0][1]
+        stores = ", ".join(found)
+        raise InvalidInput("store name is ambiguous", store=store, stores=stores, hint="use one of the listed names")
+    if not found:
+        raise InvalidInput(
+            "store does not exist", store=store, stores=", ".join(known) or "none", hint=instead_of_store(asked, name)
+        )
+    return next(iter(found.values()))
+
+
+def instead_of_store(rows: Iterable[PipelineDefinition], name: str) -> str:
+    """What to do about a name that is no store of these pipelines."""
+    for row in rows:
+        stages = deployed_chains(row).get(name)
+        if stages is not None and stages[0].stage.kind == SQL_SINK:
+            return f"{name} writes a sink; read its table in the sink, or the SQL table that it copies"
+        if stages is not None and row.sql:
+            return f"{name} is a stream; read it with SELECT in `rollforward sql`"
+        if any(query["name"] == name for query in (row.script or {}).get("queries", ())):
+            return f"{name} has no aggregation or processor in Rollforward's stores; read its sink instead"
+    return "use one of the listed names"
+
+
+def _has_processor(deployed: DeployedQuery) -> bool:
+    stage = deployed.stage
+    return stage.kind == SCRIPT and any(store.name.startswith("processor-") for store in stage.stores)

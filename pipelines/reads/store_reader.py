@@ -7,7 +7,7 @@ that agent, which does the same there.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -17,15 +17,15 @@ import pyarrow.compute as pc
 
 from pipelines.config.settings import Settings
 from pipelines.formats.result_keys import decode_key
-from pipelines.metastore.deploy import DeployedQuery, sql_queries
-from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.deploy import DeployedQuery
+from pipelines.metastore.registry import Registry
 from pipelines.operators.aggregate.aggregation import Aggregation, python_values
 from pipelines.plan import Aggregate, Query
 from pipelines.reads.agent_reads import agent_with_stores, read_entries
 from pipelines.reads.keys import Key, same_key, stored_keys
 from statestore.columnar.murmur3 import task_of
 from statestore.config import RocksConfig, StoreSpec, TaskSpec
-from statestore.errors import InvalidInput, Unavailable
+from statestore.errors import Unavailable
 from statestore.kafka.reader import Reader
 from statestore.layouts import window
 from statestore.layouts.bounds import within
@@ -57,27 +57,6 @@ class Row:
     def to_json(self) -> dict[str, Any]:
         having = {} if self.passes_having is None else {"passes_having": self.passes_having}
         return {"key": self.key, "value": self.value, "time_ms": self.time_ms, **having}
-
-
-def find_store(registry: Registry, store: str, also: Sequence[str] = ()) -> tuple[PipelineDefinition, DeployedQuery]:
-    """Find the pipeline and query that own the store named `store` or `pipeline.store`.
-
-    Raises `InvalidInput` if it is unknown or ambiguous. The error lists the known stores and the names in `also`.
-    """
-    pipeline, _, name = store.rpartition(".")
-    found = [
-        (row, deployed)
-        for row in registry.pipelines()
-        for deployed in sql_queries(row)
-        if deployed.query.store == name and pipeline in ("", row.name)
-    ]
-    if len(found) == 1:
-        return found[0]
-    known = ", ".join(
-        [*(f"{row.name}.{d.query.store}" for row in registry.pipelines() for d in sql_queries(row)), *also]
-    )
-    problem = "store name is ambiguous" if found else "store does not exist"
-    raise InvalidInput(problem, store=store, stores=known or "none", hint="use one of the listed names")
 
 
 class StoredEntries:
@@ -190,7 +169,7 @@ class StoreReader:
             yield from self._between(spec, key, key, isolation)
             return
         for chunk in self._entries(spec, isolation, key=key.hex()):
-            yield from self._rows(chunk)
+            yield from self.rows(chunk)
 
     def scan(self, lower: bytes | None, upper: bytes | None, isolation: Isolation) -> Iterator[Row]:
         """Entries between two keys, both included, task by task; in key order within a task."""
@@ -201,19 +180,13 @@ class StoreReader:
         """All entries of one task, from a single consistent version of its store."""
         yield from self._between(self._specs[number], None, None, isolation)
 
-    def scan_committed(self, batches: Sequence[int]) -> Iterator[Row]:
-        """All committed entries. Raises `Unavailable` if a task's server is behind that task's entry in `batches`."""
-        for spec, batch in zip(self._specs, batches, strict=True):
-            for chunk in self._stored.entries(spec, Isolation.READ_COMMITTED, batch):
-                yield from self._rows(chunk)
-
     def _between(self, spec: TaskSpec, lower: bytes | None, upper: bytes | None, isolation: Isolation) -> Iterator[Row]:
         low, high = lower, upper
         if self._query.window is not None:
             low, high = window.range_bounds(lower, upper, MAX_TIME_MS)
         bounds = {name: None if at is None else at.hex() for name, at in (("lower", low), ("upper", high))}
         for chunk in self._entries(spec, isolation, **bounds):
-            yield from self._rows(self._of_keys(chunk, lower, upper))
+            yield from self.rows(self._of_keys(chunk, lower, upper))
 
     def _of_keys(self, chunk: pa.RecordBatch, lower: bytes | None, upper: bytes | None) -> pa.RecordBatch:
         """Drop entries whose key is outside the bounds. The byte range of a windowed scan can include other keys."""
@@ -225,7 +198,8 @@ class StoreReader:
     def _entries(self, spec: TaskSpec, isolation: Isolation, **bounds: str | None) -> Iterator[pa.RecordBatch]:
         return self._stored.entries(spec, isolation, **bounds)
 
-    def _rows(self, chunk: pa.RecordBatch) -> Iterator[Row]:
+    def rows(self, chunk: pa.RecordBatch) -> Iterator[Row]:
+        """Decode keys and stored values of the query's store."""
         # Skip internal entries, such as a source table's rows and the elements of sets.
         chunk = chunk.filter(pc.invert(are_local(chunk.column(0))))
         times, states = self._aggregation.decode(chunk.column(1))

@@ -61,11 +61,6 @@ class StoredTable:
         return self._computed(pa.record_batch(columns, schema=self._schema)).rename_columns(self._names)
 
 
-def with_computed(query: Query, entries: Iterator[Row], spark: Spark) -> Iterator[Row]:
-    """Yield an aggregation's state store entries with all of the query's SELECT columns added to their `value`."""
-    return completing(query, spark)(entries)
-
-
 def completing(query: Query, spark: Spark) -> Callable[[Iterator[Row]], Iterator[Row]]:
     """Prepare a reusable function that adds the computed columns of the query's table to its store entries."""
     stored = {column_of(aggregate, query) for aggregate in query.aggregates}

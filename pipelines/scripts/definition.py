@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from pipelines.plan.stage import Stage
 from statestore.errors import InvalidInput
@@ -15,6 +15,8 @@ ROLLFORWARD, SPARK = "rollforward", "spark"
 EXACTLY_ONCE = "exactly-once"
 # Where a stateful query starts if Spark has left a checkpoint for it.
 CHECKPOINT, EARLIEST, LATEST = "checkpoint", "earliest", "latest"
+# Sinks that write nothing outside the driver.
+HARMLESS_SINKS = ("console", "memory", "noop")
 
 
 class ScriptFailed(InvalidInput):
@@ -76,6 +78,61 @@ class QueryRecord:
         return ": ".join(filter(None, (self.guarantee, self.guarantee_reason)))
 
 
+class QueryStart(NamedTuple):
+    """Where a clone continues a query that Spark runs: after the original's `batch`, at each topic's `ends`."""
+
+    query: str
+    batch: int
+    ends: tuple[tuple[str, tuple[int, ...]], ...]
+
+
+@dataclass(frozen=True)
+class Cloning:
+    """How the clone of a script differs from its original.
+
+    redirects: pairs of an old and a new topic, path or table. A clone of a clone adds its own to those of its original.
+    allows_custom_writes: it may run sinks that name no such destination.
+    """
+
+    redirects: tuple[tuple[tuple[str, str], ...], ...]
+    allows_custom_writes: bool = False
+    starts: tuple[QueryStart, ...] = ()
+
+    def covers(self, given: str) -> bool:
+        """Whether the clone has a destination for this one of the script."""
+        return any(_is_within(self._moved(given), new) for _, new in self.redirects[-1])
+
+    def destination(self, given: str) -> str:
+        """The clone's topic, path or table for this one of the script. Raises `InvalidInput` if it has none."""
+        if not self.covers(given):
+            raise InvalidInput(
+                "the clone has no destination of its own for a write",
+                destination=given,
+                hint=f"drop the clone, and clone again with --destination {given}=NEW",
+            )
+        return self._moved(given)
+
+    def require_custom(self, kind: str) -> None:
+        """Raise `InvalidInput` unless the clone may write to a sink of this format that names no destination."""
+        if not self.allows_custom_writes and kind.lower() not in HARMLESS_SINKS:
+            raise InvalidInput(
+                "the clone cannot redirect a write that names no topic, path or table",
+                format=kind,
+                hint="if it does not reach the original's data, drop the clone and clone again with --allow-custom-writes",
+            )
+
+    def _moved(self, given: str) -> str:
+        for redirects in self.redirects:
+            # The longest match, which is the last in sorted order.
+            matches = [new + given[len(old) :] for old, new in sorted(redirects) if _is_within(given, old)]
+            given = matches[-1] if matches else given
+        return given
+
+
+def _is_within(destination: str, outer: str) -> bool:
+    return f"{destination}/".startswith(f"{outer}/") and ".." not in destination[len(outer) :].split("/")
+
+
 @dataclass(frozen=True)
 class Script:
     """A deployed script.
@@ -83,6 +140,7 @@ class Script:
     code: the fingerprint of its `files` and arguments.
     variables: names of the environment variables that it was deployed with.
     tasks, require, start_from, deterministic: as at `rollforward deploy`. They also apply to queries that start later.
+    cloning: set if the pipeline is a clone.
     """
 
     file: str
@@ -95,19 +153,24 @@ class Script:
     start_from: str = ""
     deterministic: bool = False
     queries: tuple[QueryRecord, ...] = ()
+    cloning: Cloning | None = None
 
     def to_json(self) -> dict[str, Any]:
         """The script as JSON, as the metastore returns it: with lists for tuples."""
         plain: dict[str, Any] = json.loads(json.dumps(asdict(self)))
+        if self.cloning is None:
+            del plain["cloning"]
         return plain
 
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> Script:
         """Rebuild a deployed script's definition from its JSON form in the metastore."""
-        parts = {
+        parts: dict[str, Any] = {
             "packages": Packages(**_tupled(fields["packages"])),
             "queries": tuple(QueryRecord(**_tupled(query)) for query in fields["queries"]),
         }
+        if cloning := _tupled(fields.get("cloning")):
+            parts["cloning"] = Cloning(**{**cloning, "starts": tuple(QueryStart(*each) for each in cloning["starts"])})
         return cls(**{**_tupled(fields), **parts})
 
 

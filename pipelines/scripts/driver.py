@@ -40,6 +40,7 @@ from pipelines.scripts.host import Host
 from pipelines.scripts.intercept import intercept_process, intercept_queries
 from pipelines.scripts.launcher import Launcher
 from pipelines.scripts.live import LiveQuery, Queries
+from pipelines.scripts.redirects import redirect_writes
 from pipelines.spark.background import run_in_background
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
 from statestore.failpoints import reach
@@ -136,6 +137,7 @@ class ScriptDriver(PipelineDriver):
         )
         intercept_process(context, self._queries)
         intercept_queries(self._queries, self._start_query, self._secrets.learn)
+        redirect_writes(script.cloning)
         program.run_main(bundle, program.enter(bundle, folder, archives[1:]))
 
     def _variables(self) -> dict[str, str]:

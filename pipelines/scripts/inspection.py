@@ -34,6 +34,7 @@ from pipelines.scripts.intercept import intercept_process, intercept_queries
 from pipelines.scripts.libraries import is_installed
 from pipelines.scripts.live import LiveQuery, Queries
 from pipelines.scripts.planner import PlannedQuery, Planner
+from pipelines.scripts.redirects import redirect_writes, redirected
 from pipelines.scripts.spark_options import without_included
 from statestore.errors import InvalidInput, RollforwardError
 
@@ -128,6 +129,7 @@ class Inspector:
         self._loaded = set(sys.modules)
         intercept_process(self._context, self._queries)
         intercept_queries(self._queries, self._start, self._secrets.learn)
+        redirect_writes(None if self._deployed is None else self._deployed.cloning)
         sleep = time.sleep
 
         # Under the same name, so that a UDF that has imported it is pickled with a reference and not with this object.
@@ -193,7 +195,8 @@ class Inspector:
         raise AssertionError
 
     def _plan(self, frame: DataFrame, writer: Writer) -> LiveQuery:
-        _, _, planner = self._first = self._first or self._describe()
+        _, script, planner = self._first = self._first or self._describe()
+        writer = redirected(script.cloning, frame.sparkSession, writer)
         planned = planner.plan(frame, writer, self._queries)
         self._planned.append(planned)
         self._notices += planned.notices
@@ -222,6 +225,7 @@ class Inspector:
             script = replace(
                 script,
                 tasks=deployed.tasks,
+                cloning=deployed.cloning,
                 queries=deployed.queries,
                 require=request.require or deployed.require,
                 start_from=request.start_from or deployed.start_from,

@@ -24,6 +24,7 @@ log = structlog.get_logger()
 Ends = dict[str, tuple[int, ...]]
 Options = Mapping[str, str]
 LATEST_OFFSET, EARLIEST_OFFSET = -1, -2
+_BY_TIME = ("startingtimestamp", "startingoffsetsbytimestamp")
 
 
 class LatestOffsets:
@@ -64,8 +65,23 @@ class LatestOffsets:
             return frame
         return with_source_option(frame, "startingOffsets", starting_offsets)
 
+    def continued(self, frame: DataFrame, ends: Ends) -> DataFrame:
+        """Return the DataFrame with its Kafka sources starting at the offsets `ends`, whatever their options say.
+
+        Spark ignores them if the query has a checkpoint. A partition that `ends` lacks is read from its beginning.
+        """
+
+        def starting_offsets(options: Options) -> str:
+            starts = {}
+            for topic in self._topics(frame, options):
+                known, count = dict(enumerate(ends.get(topic, ()))), len(self._offsets(topic, self._admin.ends))
+                starts[topic] = {str(number): known.get(number, EARLIEST_OFFSET) for number in range(count)}
+            return json.dumps(starts)
+
+        return with_source_option(frame, "startingOffsets", starting_offsets, without=_BY_TIME)
+
     def _starts_at_latest(self, options: Options) -> bool:
-        if options.keys() & {"startingtimestamp", "startingoffsetsbytimestamp"}:
+        if options.keys() & set(_BY_TIME):
             return False
         given = _json_option(options, "startingoffsets").values()
         is_latest = options.get("startingoffsets", LATEST).strip().lower() == LATEST

@@ -36,6 +36,7 @@ from pipelines.scripts.definition import SPARK, QueryRecord, Script
 from pipelines.scripts.latest import Ends, engine_starts
 from pipelines.scripts.live import LiveQuery, Queries
 from pipelines.scripts.planner import PlannedQuery, Planner, checkpoint_root, is_recoverable, own_checkpoint
+from pipelines.scripts.redirects import redirected
 from pipelines.scripts.running import EngineQuery, SparkQuery
 from pipelines.scripts.session import job_session
 from pipelines.scripts.unfinished import find_unfinished
@@ -99,6 +100,7 @@ class Launcher:
 
     def plan(self, frame: DataFrame, writer: Writer) -> PlannedQuery:
         """Plan a script's streaming query, for Rollforward's engine or else for Spark's. Nothing is registered."""
+        writer = redirected(self._script.cloning, frame.sparkSession, writer)
         with self._planner.lock:
             self._planner.latest.ends = self._shared_latest()
             return self._planner.plan(frame, writer, self._queries)
@@ -219,7 +221,15 @@ class Launcher:
 
     def _on_spark(self, frame: DataFrame, planned: PlannedQuery, native: DataStreamWriter) -> LiveQuery:
         name, writer, session = planned.record.name, planned.writer, frame.sparkSession
-        if (pinned := self._planner.latest.pinned(frame, self._first_offsets(planned.record))) is not frame:
+        cloning, latest = self._script.cloning, self._planner.latest
+        start = next((each for each in cloning.starts if each.query == name), None) if cloning else None
+        pinned = (
+            latest.continued(frame, dict(start.ends))
+            if start
+            else latest.pinned(frame, self._first_offsets(planned.record))
+        )
+        # In a clone, the script's own writer has the original's destination.
+        if pinned is not frame or cloning is not None:
             native = stream_writer(pinned, writer)
             if writer.trigger:
                 native.trigger(**writer.trigger)

@@ -173,8 +173,8 @@ class Code(StrEnum):
     )
     NOT_QUERYABLE = (
         auto(),
-        "A key look-up names a table that has no state store.",
-        "Read the table with SELECT.",
+        "A key look-up names a stream, or a script's query that has no aggregate or processor.",
+        "Read a stream with SELECT, and a script's results in its sink.",
     )
     NO_QUERY = auto(), "A pipeline file contains no query.", "Add CREATE ... AS SELECT or INSERT INTO ... SELECT."
     NO_VALUE_COLUMNS = (

@@ -191,6 +191,10 @@ class Placement:
         dead = set() if stream_time_ms < 0 else set(self.expired(spaces, stream_time_ms))
         scans = [source.scan(space, lower=lower, upper=upper) for space in spaces if space not in dead]
         entries = scans[0] if len(scans) == 1 else merge(*scans, key=lambda entry: entry[0])
+        return self.readable(entries, stream_time_ms)
+
+    def readable(self, entries: Iterator[Entry], stream_time_ms: int) -> Iterator[Entry]:
+        """The entries without the windows that are out of retention at this stream time; all if it is negative."""
         if self._segments is None or stream_time_ms < 0:
             return entries
         readable = self._segments.readable_from(stream_time_ms)

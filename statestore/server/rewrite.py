@@ -5,7 +5,8 @@
     1 own      commit "driver started" and take over every task's transactional id, fencing older drivers and servers
     2 open     recover every task's store, to get the state that is committed now
     3 write    in one transaction of the driver's id: each task's changed keys to its changelog and its commit record
-               for the new batch; "planned" and "done" for that batch; the consumer group's source offsets
+               for the new batch; any corrections of the results; "planned" and "done" for that batch; the consumer
+               group's source offsets
     4 commit   from here on the new state is the committed one
 
 A crash before step 4 changes only the epoch. The next driver finds the local stores one batch behind, and replays the
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 import struct
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from statestore.checksums.checksum import ChecksumIterator
@@ -60,6 +61,8 @@ from statestore.store import Entry, Isolation
 _TRANSACTION_MS = 15 * 60 * 1000
 _TIME = struct.Struct(">q")
 Change = tuple[bytes, bytes | None]
+# A record for the result topic: its partition, key, value or None, and timestamp in ms.
+Correction = tuple[int, bytes, bytes | None, int]
 
 
 @dataclass(frozen=True)
@@ -132,6 +135,14 @@ class Rewrite:
         reach("rewrite.opened")
         return self._log.driver_log()
 
+    def entries(self, task: int, lower: bytes | None = None, upper: bytes | None = None) -> Iterator[Entry]:
+        """The committed entries of a task's store between two keys, both inclusive. Call `own` first.
+
+        For a windowed store this includes windows that have expired but are not yet deleted.
+        """
+        committed = TransactionView(self._tasks[task].store, Isolation.READ_COMMITTED)
+        return Placement(self.specs[task].store).scan(committed, lower=lower, upper=upper)
+
     def commit(
         self,
         versions: Mapping[int, Iterator[Entry]],
@@ -141,6 +152,7 @@ class Rewrite:
         *,
         orders: Mapping[int, StreamProgress] | None = None,
         notes: Mapping[int, dict[str, int]] | None = None,
+        corrections: Iterable[Correction] = (),
     ) -> list[Rewritten]:
         """Commit new contents for all of a query's stores in one Kafka transaction, as the batch `planned`.
 
@@ -148,6 +160,7 @@ class Rewrite:
         records: further records for the driver's partition of the batches topic.
         orders: each task's new stream time and late-record count; None for a query that does not track stream time.
         notes: the named integers that each task's operators keep in its commit record.
+        corrections: records for the result topic.
 
         These are steps 3 and 4 of this module. Raises `Unavailable` if the transaction did not commit, or `Fenced`.
         """
@@ -162,6 +175,10 @@ class Rewrite:
             for task in self._tasks:
                 number = task.spec.number
                 done.append(self._write(task, versions[number], planned, orders.get(number), (notes or {}).get(number)))
+            for partition, key, value, time_ms in corrections:
+                topic = self.specs[0].output_topic
+                self._producer.produce(topic, key=key, value=value, partition=partition, timestamp_ms=time_ms)
+                reach("rewrite.in-produce")
             if self._clears_topic:
                 self._clear_topic(self.specs[0].output_topic)
             self._to_driver({PLANNED: encode(planned), DONE: encode_fields(batch=planned.batch), **records})
@@ -232,10 +249,8 @@ class Rewrite:
         def delivered(offset: int) -> None:
             next_offset[0] = max(next_offset[0], offset + 1)
 
-        # For a windowed store this includes windows that have expired but are not yet deleted.
-        committed = TransactionView(task.store, Isolation.READ_COMMITTED)
         digest = ChecksumIterator(as_sent(version))
-        for key, value in differences(Placement(store).scan(committed), digest):
+        for key, value in differences(self.entries(spec.number), digest):
             state = None if value is None else value[timestamped.SIZE :]
             timestamp_ms = now_ms() if value is None else _TIME.unpack_from(value)[0]
             self._producer.produce(

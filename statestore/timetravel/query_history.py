@@ -29,6 +29,7 @@ log = structlog.get_logger()
 # How many of a task's snapshots are read before the wanted batch, to build from, and after it, for their history.
 _BEFORE = 3
 _AFTER = 2
+_LATER = "choose a later batch or time"
 
 
 class QueryVersion:
@@ -41,7 +42,8 @@ class QueryVersion:
         self.driver = driver
         self.batch = self._batch_at(at_ms) if batch is None else batch
         if self.batch > driver.done:
-            raise InvalidInput("batch is not finished", batch=self.batch, newest=driver.done)
+            hint = "choose the `newest` batch or an earlier one" if driver.done >= 0 else "run the pipeline first"
+            raise InvalidInput("batch is not finished", batch=self.batch, newest=driver.done, hint=hint)
 
     def _batch_at(self, at_ms: int | None) -> int:
         """The latest batch that no task committed after the time `at_ms`; the latest finished batch if that is None."""
@@ -54,7 +56,11 @@ class QueryVersion:
         if len(later) == len(steps) and any(BEGIN not in task.history.steps for task in self.tasks):
             oldest = min(steps, key=lambda step: step.at_ms)
             raise OutOfReach(
-                "time is before the oldest known batch", at_ms=at_ms, oldest_ms=oldest.at_ms, oldest=oldest.batch
+                "time is before the oldest known batch",
+                at_ms=at_ms,
+                oldest_ms=oldest.at_ms,
+                oldest=oldest.batch,
+                hint=_LATER,
             )
         return min(later) - 1
 
@@ -70,11 +76,16 @@ class QueryVersion:
         """
         return self._newest().batch
 
+    def committed_ms(self) -> int:
+        """When a task last committed, at or before the selected past batch; 0 if none had."""
+        steps = (task.history.at(self.batch) for task in self.tasks)
+        return max((step.at_ms for step in steps if step is not None), default=0)
+
     def _newest(self) -> HistoryEntry:
         steps = [step for task in self.tasks if (step := task.history.at(self.batch)) is not None]
         newest = max(steps, key=lambda step: step.batch, default=None)
         if newest is None or not newest.ends:
-            raise OutOfReach("source offsets of this batch are no longer known", batch=self.batch)
+            raise OutOfReach("source offsets of this batch are no longer known", batch=self.batch, hint=_LATER)
         return newest
 
     def require_known(self) -> None:
@@ -99,7 +110,9 @@ class QueryVersion:
         found = {past.spec.number: self.order(past.spec.number) for past in self.tasks}
         orders = {number: order for number, order in found.items() if order is not None}
         if unknown := found.keys() - orders.keys():
-            raise OutOfReach("stream time at this batch is no longer known", batch=self.batch, tasks=sorted(unknown))
+            raise OutOfReach(
+                "stream time at this batch is no longer known", batch=self.batch, tasks=sorted(unknown), hint=_LATER
+            )
         return orders
 
     def notes(self) -> dict[int, dict[str, int]]:

@@ -18,7 +18,7 @@ from pyspark.sql import DataFrame, DataFrameWriter, DataFrameWriterV2, SparkSess
 from pipelines.delivery.writes.base import Write
 
 Handler = Callable[[Write], None]
-_FORMAT_CALLS = {"parquet", "orc", "json", "csv", "text", "xml"}
+FORMAT_CALLS = {"parquet", "orc", "json", "csv", "text", "xml"}
 _LAYOUT_CALLS = {"partitionBy", "bucketBy", "sortBy", "clusterBy"}
 _V2_MODES = {
     "append": "append",
@@ -37,7 +37,7 @@ def capturing(session: SparkSession, handler: Handler) -> Iterator[None]:
     other threads.
     """
     with _installing:
-        _install()
+        install()
     _this_thread.handler = _by_session[id(session)] = handler
     try:
         yield
@@ -51,7 +51,8 @@ def _handler_of(frame: DataFrame) -> Handler | None:
 
 
 @cache
-def _install() -> None:
+def install() -> None:
+    """Patch PySpark's writers, once per process. They behave as before outside `capturing`."""
     for kind, attribute in ((DataFrameWriter, "_jwrite"), (DataFrameWriterV2, "_jwriter")):
         kind.__init__ = _intercepting(kind.__init__, attribute)  # type: ignore[method-assign]
 
@@ -130,7 +131,7 @@ class _StandIn:
         write = self._write
         if write.table is not None:
             return replace(write, mode=_V2_MODES[method]) if method in _V2_MODES else None
-        if method == "save" or method in _FORMAT_CALLS:
+        if method == "save" or method in FORMAT_CALLS:
             options = write.options | ({"path": arguments[0]} if arguments else {})
             return replace(write, format=write.format if method == "save" else method, options=options)
         if method == "jdbc":

@@ -213,6 +213,15 @@ class GroupStep:
         staged.seal()
         staged.flush()
 
+    def stored_rows(self, keys: pa.BinaryArray, values: pa.BinaryArray) -> pa.RecordBatch:
+        """The output rows that these entries of the store `groups` stand for. Values have their timestamps."""
+        times, states = self._aggregation.decode(values)
+        columns = {ROWTIME: times, **self._aggregation.results(states), **no_origin(len(keys), times.to_numpy())}
+        if self._node.window is not None:
+            starts = _starts(keys)
+            columns |= {START: pa.array(starts), END: window_ends(starts, self._node.window.size_ms)}
+        return self._rows(keys, columns)
+
     def _rows(self, stored: pa.BinaryArray, columns: dict[str, pa.Array]) -> pa.RecordBatch:
         keys = identity = stored
         if self._node.window is not None:

@@ -22,7 +22,7 @@ from pipelines.operators.flow.ranked_store import RankedStore
 from pipelines.operators.flow.rows import assembled, key_columns, no_origin, origin_of, schema_of, tombstones, with_meta
 from pipelines.operators.flow.task import idle_keys
 from pipelines.operators.flow.top_rows import Changes, merge_top_rows, row_orders
-from pipelines.operators.keys import delimited, joined
+from pipelines.operators.keys import Ints, delimited, joined
 from pipelines.operators.row_codec import RowCodec
 from pipelines.plan.flow import Rank
 from pipelines.plan.names import ROWTIME
@@ -54,9 +54,13 @@ class RankStep:
         """
         return not (self.every_change or self.node.inputs[0].is_table or self.node.ttl_ms is not None)
 
+    @property
+    def _codec(self) -> RowCodec:
+        (rows,) = self.node.inputs
+        return RowCodec(schema_of(rows.kept), [*map(schema_of, rows.layouts)])
+
     def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
-        (rows,), node, store = sides, self.node, RankedStore(self.node, context)
-        codec = RowCodec(schema_of(node.inputs[0].kept), [*map(schema_of, node.inputs[0].layouts)])
+        (rows,), node, store, codec = sides, self.node, RankedStore(self.node, context), self._codec
         ranking = _Ranking(node, store)
         if len(rows):
             orders = row_orders(node, rows, rows[ROW] if node.inputs[0].is_table else store.serials(len(rows)))
@@ -112,6 +116,11 @@ class RankStep:
         changed = {identity: new for identity, new in current.items() if new != stored[identity]}
         places.put(pa.array(list(changed), pa.binary()), pa.array(changed.values(), pa.binary()))
         return olds
+
+    def stored_rows(self, keys: pa.BinaryArray, numbers: Ints, values: pa.BinaryArray, times: Ints) -> pa.RecordBatch:
+        """The output rows for stored rows, given with their keys, ranks and times."""
+        changes = Changes(np.full(len(keys), -1), keys, numbers, values)
+        return self._rows(changes, self._codec, {ROWTIME: times, **no_origin(len(keys), times)})
 
     def _rows(self, changes: Changes, codec: RowCodec, origin: dict[str, pa.Array]) -> pa.RecordBatch:
         node, keys, numbers, values = self.node, changes.keys, pa.array(changes.numbers), changes.values

@@ -120,6 +120,10 @@ class SessionStep:
         if self.node.final:
             yield self._rows(closed.filter(exists), found.drop_null(), no_origin(int(exists.sum()), deadlines[exists]))
 
+    def stored_rows(self, keys: pa.BinaryArray, values: pa.BinaryArray) -> pa.RecordBatch:
+        """The output rows that these entries of the store `groups` stand for."""
+        return self._rows(keys, values, no_origin(len(keys), number_at(keys, 8)))
+
     def _rows(self, stored: pa.BinaryArray, values: pa.BinaryArray, origin: dict[str, pa.Array]) -> pa.RecordBatch:
         keys, starts, ends = pc.binary_slice(stored, 4, -16), number_at(stored, 16), number_at(stored, 8)
         identity = concatenated(keys, encode_keys([pa.array(starts), pa.array(ends)], len(keys)))

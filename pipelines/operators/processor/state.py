@@ -56,7 +56,7 @@ class _State:
             self._table.put(element, None)
 
     def _is_live(self, stored: bytes) -> bool:
-        return not 0 < _NUMBER.unpack_from(stored)[0] <= self._now_ms
+        return is_live(stored, self._now_ms)
 
     def _read(self, element: bytes) -> Values | None:
         stored = self._table.get(element)
@@ -83,6 +83,11 @@ class _State:
             index.add(np.full(len(written), self._now_ms + self.variable.ttl_ms), pa.array(written, pa.binary()))
         self._table.flush()
         return has_more
+
+
+def is_live(stored: bytes, now_ms: int) -> bool:
+    """Whether a variable's stored value has no TTL, or one that has not passed at this time."""
+    return not 0 < _NUMBER.unpack_from(stored)[0] <= now_ms
 
 
 def expiry_store(variable: Variable) -> str:

@@ -15,7 +15,8 @@ def _sortable(time_ms: int) -> bytes:
     return (time_ms + 2**63).to_bytes(_WIDTH, "big")
 
 
-def _time(raw: bytes) -> int:
+def timer_time(raw: bytes) -> int:
+    """The time in ms with which these bytes of a timer store's key begin."""
     return int.from_bytes(raw[:_WIDTH], "big") - 2**63
 
 
@@ -45,7 +46,7 @@ class Timers:
 
     def listed(self) -> list[int]:
         """The times of the current group's timers."""
-        return [_time(element) for element, _ in self._table.items()]
+        return [timer_time(element) for element, _ in self._table.items()]
 
     def is_set(self, time_ms: int) -> bool:
         """Whether a timer that `due` returned has not been deleted since."""
@@ -60,16 +61,16 @@ class Timers:
         if self.earliest_ms <= until_ms:
             bounds = pa.array([_sortable(self.earliest_ms), _sortable(until_ms + 1)], pa.binary())
             keys = self._by_time.scan(bounds[:1], bounds[1:], most + 1).column("key").to_pylist()
-            found, has_more = {(_time(key), key[_WIDTH:]) for key in keys[:most]}, len(keys) > most
+            found, has_more = {(timer_time(key), key[_WIDTH:]) for key in keys[:most]}, len(keys) > most
             later = keys[most:] or self._by_time.scan(bounds[1:], pa.nulls(1, pa.binary()), 1).column("key").to_pylist()
-            self.earliest_ms = _time(later[0]) if later else NEVER
+            self.earliest_ms = timer_time(later[0]) if later else NEVER
         # New timers must not overtake stored ones that wait for the next batch.
         last_ms = min(until_ms, self.earliest_ms)
         for group, element, value in self._table.changes():
             if value is None:
-                found.discard((_time(element), group))
-            elif _time(element) <= last_ms:
-                found.add((_time(element), group))
+                found.discard((timer_time(element), group))
+            elif timer_time(element) <= last_ms:
+                found.add((timer_time(element), group))
         return sorted(found), has_more
 
     def flush(self) -> None:
@@ -78,6 +79,6 @@ class Timers:
         keys = pa.array([element + group for group, element, _ in changes], pa.binary())
         self._by_time.put(keys, pa.array([value for _, _, value in changes], pa.binary()))
         self._table.flush()
-        self.earliest_ms = min([self.earliest_ms, *(_time(at) for _, at, value in changes if value is not None)])
+        self.earliest_ms = min([self.earliest_ms, *(timer_time(at) for _, at, value in changes if value is not None)])
         if self.earliest_ms != self._notes.get(self._note, NEVER):
             self._notes[self._note] = self.earliest_ms

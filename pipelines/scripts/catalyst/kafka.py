@@ -31,16 +31,18 @@ def kafka_sources(frame: DataFrame) -> list[dict[str, str]]:
     return [options for options in map(_kafka_options, leaves) if options is not None]
 
 
-def with_source_option(frame: DataFrame, name: str, value_of: Callable[[dict[str, str]], str | None]) -> DataFrame:
+def with_source_option(
+    frame: DataFrame, name: str, value_of: Callable[[dict[str, str]], str | None], without: Sequence[str] = ()
+) -> DataFrame:
     """Return the DataFrame with the option `name` set to `value_of(options)` on each of its Kafka sources.
 
-    A source for which that is None is left unchanged.
+    A source for which that is None is left unchanged. Any other loses the options `without`, given in lower case.
     """
     plan, changed = frame._jdf.queryExecution().analyzed(), {}
     for leaf in jvm.items(plan.collectLeaves()):
         if (options := _kafka_options(leaf)) is not None and (value := value_of(options)) is not None:
             given = leaf.extraOptions().asCaseSensitiveMap()
-            kept = {key: text for key, text in given.items() if key.lower() != name.lower()}
+            kept = {key: text for key, text in given.items() if key.lower() not in (name.lower(), *without)}
             fields = {leaf.productElementName(at): leaf.productElement(at) for at in range(leaf.productArity())}
             fields["extraOptions"] = jvm.sql_class("util.CaseInsensitiveStringMap")({**kept, name: value})
             changed[leaf] = leaf.copy(*fields.values())

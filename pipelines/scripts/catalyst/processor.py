@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -168,8 +169,26 @@ def _cut(child: Plan, cutter: Cutter, call: _Call, output: list[Attribute]) -> S
         delayed=None if operator.output_time is None else lambda watermark_ms: watermark_ms,
         static=tuple(static),
         runs_user_code=True,
+        details={"processor": described(operator)},
     )
     return cutter.after(node, output)
+
+
+def described(operator: Process) -> dict[str, Any]:
+    """Describe a processor's state as JSON, so that it can be read without the script."""
+    key = StructType()
+    for number, each in enumerate(operator.key, 1):
+        # Spark names a computed column after its expression, whose literals may be secrets.
+        is_usable = re.fullmatch(r"[\w .-]+", each.name) and each.name not in key.names
+        key.add(each.name if is_usable else f"key_{number}", each.dataType)
+    variables = [
+        {"name": name, "store": each.store, "kind": each.kind, "value": wire.schema_json(each.value)}
+        | ({} if each.key is None else {"key": wire.schema_json(each.key)})
+        for name, each in operator.variables.items()
+    ]
+    is_group_state = isinstance(operator.processor, GroupFunction)
+    timers = "" if operator.time_mode == NO_TIME or is_group_state else timer_stores(operator.name)[0]
+    return {"key": wire.schema_json(key), "variables": variables, "timers": timers, "group_state": is_group_state}
 
 
 def _zone(session: SparkSession) -> str:

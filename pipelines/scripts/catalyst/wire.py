@@ -14,7 +14,7 @@ from typing import Any
 
 import pyarrow as pa
 from pyspark.sql.pandas.types import from_arrow_type, to_arrow_type
-from pyspark.sql.types import _parse_datatype_json_value
+from pyspark.sql.types import StructType, _parse_datatype_json_value
 
 from pipelines.operators.base import BatchTime
 from pipelines.scripts.catalyst import jvm
@@ -36,6 +36,11 @@ def column_name(position: int) -> str:
 def type_json(column: Expression) -> Any:
     """The column's type in Spark's JSON form, without nullability and metadata. Fields keep their names."""
     return _plain(json.loads(column.dataType().json()))
+
+
+def schema_json(schema: StructType) -> Any:
+    """A schema in Spark's JSON form, without nullability, metadata and user-defined types."""
+    return _plain(schema.jsonValue())
 
 
 def _plain(kind: Any) -> Any:

@@ -36,14 +36,16 @@ class Desk:
     def deploy(self, text, suffix=""):
         execute(deploy_script(text.replace("@", self.name), self.name + suffix), self.settings)
 
-    def run(self, pipeline=None, *, keep_servers=False):
-        """Run each query to the end of its input, in the order of the file."""
+    def run(self, pipeline=None, *, keep_servers=False, only=""):
+        """Run each query to the end of its input, in the order of the file; or `only` one."""
         name = pipeline or self.name
         if name not in self.services:
             self.services[name] = services_of(self.settings, name)
             self.services[name].servers.launch()
         try:
             for query, stages in deployed_chains(self.registry.pipeline(name)).items():
+                if only not in ("", query):
+                    continue
                 chain = self.chains[query] = Chain([(each, None) for each in stages], self.services[name])
                 chain.launch(until_end=True)
                 assert chain.join(120)

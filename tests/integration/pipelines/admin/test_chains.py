@@ -1,6 +1,8 @@
 """Reset, rewind and the read-only commands, on a script's query with two inputs and two stages."""
 
+from base64 import b64encode
 from contextlib import closing
+from functools import partial
 
 import pytest
 
@@ -12,7 +14,7 @@ from ops.actions.reset import reset_all
 from ops.actions.verification import verify_pipeline
 from ops.doctor.kafka import pipelines as doctor_findings
 from ops.observability.health import table_findings
-from pipelines.admin import clone as clone_module
+from pipelines.admin.clone import clone
 from pipelines.admin.reset import Target
 from pipelines.engine.runners import ProgramRunner
 from pipelines.metastore.deploy import deployed_queries
@@ -20,6 +22,7 @@ from pipelines.metastore.drift import find_drift
 from pipelines.metastore.embedded import execute, metastore
 from pipelines.metastore.registry import BatchRow, Registry
 from pipelines.metastore.statement import Job, deploy_job, drop_pipeline
+from pipelines.scripts.bundle import MAIN, Bundle
 from pipelines.scripts.definition import ROLLFORWARD, QueryRecord, Script
 from statestore import failpoints
 from statestore.errors import InvalidInput, InvariantBroken
@@ -35,11 +38,26 @@ class Deployed(ChainWorld):
     def deploy_as(self, name, mode="append"):
         stages = two_stages(name, self.sources, f"{name}-out")
         query = QueryRecord(
-            "q", ROLLFORWARD, "", "", "", "", "", tuple(self.sources), f"{name}-out", mode, stages=("q_1", "q")
+            "q",
+            ROLLFORWARD,
+            "",
+            "",
+            f"kafka {name}-out",
+            "",
+            "",
+            tuple(self.sources),
+            f"{name}-out",
+            mode,
+            stages=("q_1", "q"),
         )
-        script = Script("job.py", "0" * 64, queries=(query,)).to_json()
-        execute(deploy_job(name, Job(script, tuple(stage for stage, _ in stages))), self.settings)
-        row = self.registry.pipeline(name)
+        bundle = Bundle({MAIN: b""}, (), "/job.py", "/", {})
+        script = Script("job.py", bundle.fingerprint, queries=(query,)).to_json()
+        job = Job(script, tuple(stage for stage, _ in stages), b64encode(bundle.packed()).decode())
+        execute(deploy_job(name, job), self.settings)
+        return self.deployed(name)
+
+    def deployed(self, name):
+        row, stages = self.registry.pipeline(name), two_stages(name, self.sources, f"{name}-out")
         runners = [ProgramRunner(stage, program) for stage, program in stages]
         return row, list(zip(deployed_queries(row), runners, strict=True))
 
@@ -107,21 +125,20 @@ def test_a_rewind_restores_the_stores_notes_and_offsets_of_all_stages(world):
 
 
 @pytest.mark.full
-def test_a_clone_has_one_batch_in_all_stages_though_it_was_interrupted(world, monkeypatch):
+def test_a_clone_has_one_batch_in_all_stages_though_it_was_interrupted(world):
     name = f"{world.name}_copy"
-    with pytest.raises(InvalidInput, match="script cannot be cloned"):
-        clone_module.clone(world.row, name, world.settings, world.registry, batch=None, at_ms=None)
-    # Stands in for SQL whose planner makes these stages.
-    row = type(world.row)(**{**vars(world.row), "sql": "two stages"})
-    made, stages = world.deploy_as(name)
-    monkeypatch.setattr(clone_module, "deploy", lambda *_, **__: (made, True))
+    make = partial(clone, world.row, name, world.settings, world.registry, batch=None, at_ms=None)
+    with pytest.raises(InvalidInput, match="would write where the original does"):
+        make()
     failpoints.arm(world.points, "clone.marked", passes=1)
     with pytest.raises(Killed):
-        clone_module.clone(row, name, world.settings, world.registry, batch=None, at_ms=None)
+        make(destinations={world.output: f"{name}-out"})
     world.batch("a", "b")
-    (done,) = clone_module.clone(row, name, world.settings, world.registry, batch=None, at_ms=None)
+    with pytest.raises(InvalidInput, match="already exists with other destinations"):
+        make(destinations={world.output: f"{name}-other"})
+    (done,) = make(destinations={world.output: f"{name}-out"})
     assert ("q", 1) == (done.query, done.batch)
-    world.name, world.stages, world.output = name, stages, f"{name}-out"
+    world.name, world.stages, world.output = name, world.deployed(name)[1], f"{name}-out"
     world.release_stores()
     world.run()
     assert (["a=5", "b=3"], 8) == (world.results(), world.seen())

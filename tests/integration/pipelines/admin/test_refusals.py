@@ -182,7 +182,7 @@ def test_an_error_of_a_later_query_names_those_that_are_done(two: Written) -> No
 
 
 def test_validation_comes_before_any_change(two: Written) -> None:
-    """A dry run rejects what the real run would: here, a stateless query."""
+    """A dry run rejects what the real run would: here, a query whose results another one counts."""
     stateless = chosen(two.row, "large", None)[0]
-    with pytest.raises(InvalidInput, match="query does not support point-in-time reads"):
+    with pytest.raises(InvalidInput, match="downstream queries would read the results twice"):
         rewind(stateless, two.settings, two.registry, batch=0, at_ms=None, dry_run=True)

@@ -47,7 +47,8 @@ def test_a_deployed_file_is_seen_and_read(desk):
         row = f"/pipelines/{desk.name}/tables/totals/row"
         assert [{"SHOP": "a", "C": 2, "TWICE": 10}] == http.get(row, params={"key": "a"}).json()
         assert [] == http.get(row, params={"key": "b"}).json()
-        assert "NOT_QUERYABLE" in http.get(row.replace("totals", "copied"), params={"key": "a"}).text
+        assert [{"SHOP": "a", "ODD": 11}] == http.get(row.replace("totals", "copied"), params={"key": "a"}).json()
+        assert "NOT_QUERYABLE" in http.get(row.replace("totals", "orders"), params={"key": "a"}).text
         answer = http.post("/query", json={"statement": "SELECT n FROM orders WHERE n > 1 EMIT CHANGES LIMIT 1"})
         assert [{"columns": ["N"]}, {"row": {"N": 4}}, {"rows": 1}] == list(map(json.loads, answer.text.split()))
         assert 400 == http.post("/query", json={"statement": "DROP TABLE totals"}).status_code

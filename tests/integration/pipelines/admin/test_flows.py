@@ -1,0 +1,128 @@
+"""Rewinds and reads of SQL flows, through the command line."""
+
+import json
+import shutil
+from collections import Counter
+
+import pytest
+from fastapi.testclient import TestClient
+
+from ops.routes.query_routes import query_routes
+from pipelines.admin import rewind
+from pipelines.metastore.api import create_app
+from statestore.kafka.producer import TransactionalProducer
+from statestore.log.batch_log import BatchesLog
+from tests.support.console.fixtures import desk
+from tests.support.flow_desk import QUERIES, FlowDesk, in_order
+
+__all__ = ["desk"]
+TOKEN = "a-token-of-16-chars"
+TABLES = [name for name in QUERIES if name != "pairs"]
+
+
+def rewound(desk, *words):
+    return {each["query"]: each for each in json.loads(desk.cli("recover", "@", *words, "--json"))["queries"]}
+
+
+def selected(desk, text):
+    result = desk.result(text)
+    return in_order(dict(zip(result.columns, row, strict=True)) for row in result.rows)
+
+
+def test_a_rewind_takes_a_table_of_sessions_back_and_a_restart_forward_again(desk):
+    flows = FlowDesk(desk, ["visits"])
+    then, earlier = flows.advance(40), flows.table("visits")
+    flows.advance()
+    later = flows.table("visits")
+    assert rewound(desk, "--at", then)["visits"]["corrected"] > 0
+    assert later != earlier == flows.table("visits")
+    desk.run()
+    assert later == flows.table("visits")
+    assert selected(desk, "SELECT * FROM visits WHERE k = 'p';") == flows.query("visits", "--key", "p") != []
+
+
+@pytest.mark.full
+def test_every_kind_of_flow_is_rewound_though_its_watermarks_were_compacted(desk, monkeypatch):
+    # A query that reads only tables follows the corrections.
+    flows = FlowDesk(desk, QUERIES, "CREATE TABLE shown AS SELECT k, n + 1 AS m FROM recent;")
+    then = flows.advance(40)
+    earlier, before = {name: flows.table(name) for name in TABLES}, Counter(flows.records("@-pairs"))
+    flows.advance(70)
+    later, after = {name: flows.table(name) for name in [*TABLES, "shown"]}, Counter(flows.records("@-pairs"))
+    assert [] == [name for name in TABLES if earlier[name] == later[name]]
+    assert {None} == {each["as_batch"] for each in rewound(desk, "--at", then, "--dry-run").values()}
+    assert later["visits"] == flows.table("visits")
+    monkeypatch.setattr(BatchesLog, "done_record", lambda *_: None)
+    done = rewound(desk, "--at", then)
+    assert set(TABLES) == {name for name, each in done.items() if each["corrected"]}
+    assert earlier == {name: flows.table(name) for name in TABLES}
+    desk.run()
+    assert later == {name: flows.table(name) for name in later}
+    assert after + (after - before) == Counter(flows.records("@-pairs")) != after
+    assert [] == flows.records("@-dead-letters")
+
+
+@pytest.mark.full
+def test_a_rewind_is_rejected_if_a_stream_reads_the_table_or_deletions_may_be_compacted(desk, monkeypatch):
+    flows = FlowDesk(
+        desk, ["recent", "located"], "CREATE STREAM seen AS SELECT u.k, n FROM u JOIN recent r ON u.k = r.k;"
+    )
+    then = flows.advance(40)
+    producer = TransactionalProducer(flows.kafka, desk.name)
+    producer.init()
+    producer.begin()
+    producer.produce(f"{desk.name}_a", key=b'"p"', value=None, partition=0, timestamp_ms=250)
+    producer.commit()
+    producer.close()
+    flows.advance()
+    told = desk.cli("recover", "@", "--at", then, "--query", "recent", code=1)
+    assert "read the results twice" in told and "drop the downstream queries" in told
+    flows.admin.configure(f"{desk.name}_a", {"cleanup.policy": "compact", "min.compaction.lag.ms": str(2**60)})
+    assert rewound(desk, "--at", then, "--query", "located", "--dry-run")
+    monkeypatch.setattr(rewind, "now_ms", lambda: 2**50)
+    told = desk.cli("recover", "@", "--at", then, "--query", "located", code=1)
+    assert "deleted rows could come back" in told and "delete.retention.ms" in told
+
+
+@pytest.mark.full
+def test_what_is_read_by_key_equals_the_result_topic(desk):
+    flows = FlowDesk(desk, QUERIES)
+    then = flows.advance(40)
+    earlier = {name: selected(desk, f"SELECT * FROM {name};") for name in TABLES}
+    flows.send(70)
+    desk.run(keep_servers=True)
+    now = {name: selected(desk, f"SELECT * FROM {name};") for name in TABLES}
+    app = create_app(desk.settings, TOKEN, query_routes(desk.settings))
+    with TestClient(app, headers={"Authorization": f"Bearer {TOKEN}"}) as http:
+
+        def looked_up(name, **given):
+            return in_order(http.get(f"/pipelines/{desk.name}/tables/{name}/row", params=given).json())
+
+        for name in TABLES:
+            assert now[name] == flows.query(name, "--all") != [], name
+            assert earlier[name] == flows.query(name, "--all", "--at", then), name
+        for name in ("visits", "closed", "named", "recent"):
+            for key in ("p", "t", "absent"):
+                wanted = [row for row in now[name] if row["K"] == key]
+                assert wanted == flows.query(name, "--key", key) == looked_up(name, key=key), name
+                assert wanted == selected(desk, f"SELECT * FROM {name} WHERE k = '{key}';"), name
+            wanted = [row for row in earlier[name] if row["K"] == "q"]
+            assert wanted == flows.query(name, "--key", "q", "--at", then), name
+        assert [row for row in now["best"] if (row["K"], row["PLACE"]) == ("p", 2)] == looked_up("best", key='["p", 2]')
+        assert [row for row in now["visits"] if row["K"] in "qr"] == flows.query("visits", "--from", "q", "--to", "r")
+
+        # The open windows of a final result are those that it writes when time moves on.
+        opened = flows.query("closed", "--all", "--open-windows")
+        key = opened[0]["K"]
+        assert [row for row in opened if row["K"] == key] == looked_up("closed", key=key, open_windows=True)
+        sessions = flows.query("visits", "--key", key, "--open-windows")
+        assert sessions and all(row in now["visits"] for row in sessions)
+        assert "is a stream; read it with SELECT" in http.get(f"/pipelines/{desk.name}/tables/pairs/row?key=p").text
+    flows.sent = -2
+    flows.advance()
+    assert in_order([*now["closed"], *opened]) == flows.query("closed", "--all")
+    assert "is a stream; read it with SELECT" in desk.cli("query", "pairs", "--all", code=1)
+    assert "without that option" in desk.cli("query", "recent", "--all", "--open-windows", code=1)
+    # Without the stores, the topic answers.
+    shutil.rmtree(desk.settings.states)
+    assert selected(desk, "SELECT * FROM recent;") == flows.query("recent", "--key", "end") != []
