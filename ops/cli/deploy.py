@@ -62,6 +62,7 @@ def deploy(
     require: deploy_script.Require = None,
     start_from: deploy_script.StartFrom = None,
     deterministic: deploy_script.Deterministic = False,
+    time_columns: deploy_script.TimeColumns = None,
     replace: deploy_changes.Replace = False,
     dry_run: deploy_changes.DryRun = False,
 ) -> None:
@@ -82,15 +83,15 @@ def deploy(
     backfill = schedule.from_options(
         cron, lookback, timezone, tables, prefix="--backfill-", current_tables=current_tables
     )
-    for_script = (arguments, py_files, files, env, require, start_from, deterministic)
+    for_script = (arguments, py_files, files, env, require, start_from, deterministic, time_columns)
     if file.suffix.lower() == ".py":
         request = dataclasses.replace(deploy_script.request_of(pipeline, file, *for_script), replaces=replace)
         deploy_script.deploy(request, json=json, dry_run=dry_run, backfill=backfill)
         return
     # `--require` is allowed, because every SQL pipeline is exactly-once.
-    if any((arguments, py_files, files, env, start_from, deterministic)):
+    if any((arguments, py_files, files, env, start_from, deterministic, time_columns)):
         raise typer.BadParameter(
-            "arguments, --py-files, --files, --env, --start-from and --deterministic need a .py file"
+            "arguments, --py-files, --files, --env, --start-from, --deterministic and --time-column need a .py file"
         )
     sql = read_text(file)
     settings = settings_of_here()

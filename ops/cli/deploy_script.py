@@ -63,6 +63,14 @@ Deterministic = Annotated[
         help="Declare that the script's UDFs and static tables give the same result on a retry. This saves a stage.",
     ),
 ]
+TimeColumns = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--time-column",
+        metavar="[QUERY=]COLUMN",
+        help="The column of a script's result that a backfill's range applies to. Repeat it for several queries.",
+    ),
+]
 
 
 def request_of(
@@ -75,6 +83,7 @@ def request_of(
     require: Guarantee | None,
     start_from: Start | None,
     deterministic: bool,
+    time_columns: list[str] | None = None,
 ) -> Request:
     """Build the deploy request from the options. Raises `typer.BadParameter`."""
     from pipelines.scripts.definition import Request
@@ -94,6 +103,7 @@ def request_of(
         str(require or ""),
         str(start_from or ""),
         deterministic,
+        time_columns=tuple(time_columns or ()),
     )
 
 
@@ -107,6 +117,7 @@ def _paths(lists: list[str] | None, option: str) -> tuple[Path, ...]:
 
 def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: BackfillSchedule | None = None) -> None:
     """Deploy the script and report how each of its queries will run."""
+    from ops.actions.backfill import plans_of
     from ops.actions.earliest import check_start
     from ops.scripts.deploy import deploy_script, script_changes
     from pipelines.scripts import shared_variables
@@ -124,10 +135,14 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
             deploy_changes.switch(settings, registry, before)
         scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
     script, dagster = done.script, schedule.reload_dagster(settings) if done.changed else ""
+    plans = plans_of(done.row)
     if json:
         shown = script.to_json()
         queries = [{"query": query.pop("name"), **query} for query in shown.pop("queries")]
-        queries = [{**query, "steps": done.evaluation.get(query["query"])} for query in queries]
+        queries = [
+            {**query, "steps": done.evaluation.get(query["query"]), "backfill": plans[query["query"]].to_json()}
+            for query in queries
+        ]
         about: dict[str, object] = {
             "queries": queries,
             "script": shown,
@@ -148,7 +163,7 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
         where = "encrypted in the snapshot storage" if shared_variables.is_enabled(settings) else "on this machine only"
         say(f"Variables, saved {where}: {', '.join(script.variables)}")
     for query in script.queries:
-        say("\n" + describe(query, done.evaluation.get(query.name, "")))
+        say("\n" + describe(query, done.evaluation.get(query.name, ""), plans[query.name].describe()))
     say()
     for notice in done.notices:
         say(f"Notice: {notice}.")
@@ -159,8 +174,8 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
         say(f"Next: rollforward start {pipeline}")
 
 
-def describe(query: QueryRecord, steps: str = "") -> str:
-    """Format the deploy report of a PySpark query: where it and its `steps` run, its state, sink and guarantee."""
+def describe(query: QueryRecord, steps: str = "", backfill: str = "") -> str:
+    """Format the deploy report of a PySpark query: where it and its `steps` run, its state, sink, guarantee and backfill."""
     lines = {"runs on": query.runs_on, "state": query.state, "sink": query.sink, "guarantee": query.guarantees}
-    lines |= {"steps": steps} if steps else {}
+    lines |= {label: text for label, text in (("steps", steps), ("backfill", backfill)) if text}
     return "\n".join([f"Query {query.name}", *(f"  {label:<11}{text}" for label, text in lines.items())])

@@ -99,4 +99,5 @@ def _request(folder: Path, name: str, entry: Entry, replace: bool) -> Request:
         entry.deterministic,
         replaces=replace,
         directory=folder,
+        time_columns=(entry.time_column,) if isinstance(entry.time_column, str) else tuple(entry.time_column),
     )

@@ -15,7 +15,7 @@ from pipelines.metastore.schedules import BackfillSchedule, parse_schedule
 from statestore.errors import InvalidInput
 
 MANIFEST = "pipelines.toml"
-_FOR_SCRIPTS = {"arguments", "py_files", "files", "env", "start_from", "deterministic", "schedule"}
+_FOR_SCRIPTS = {"arguments", "py_files", "files", "env", "start_from", "deterministic", "time_column", "schedule"}
 
 
 class _Table(BaseModel):
@@ -55,6 +55,7 @@ class Entry(_Table):
     require: Literal["", "exactly-once"] = ""
     start_from: Literal["", "earliest", "checkpoint", "latest"] = ""
     deterministic: bool = False
+    time_column: str | list[str] = []
 
     @property
     def is_script(self) -> bool:

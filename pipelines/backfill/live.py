@@ -2,7 +2,8 @@
 
 A backfill is a generator that the query's thread resumes between live batches. So the live query stands still from one
 `yield` to the next, and may move at each. The backfill yields None after a step of work, or `Corrections` to commit as
-a batch of their own. Nothing records its progress: after a crash it starts again, and finds fewer differences.
+a batch of their own. Empty ones say that it has committed to a sink itself. Nothing records its progress:
+after a crash it starts again, and finds fewer differences.
 """
 
 from __future__ import annotations

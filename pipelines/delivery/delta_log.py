@@ -36,6 +36,7 @@ class Commit:
 
     changes_rows: False if it only rearranges them, as OPTIMIZE does.
     rows: how many it wrote, if the log says.
+    operation: such as WRITE or DELETE. `note` is its `userMetadata`.
     """
 
     added: frozenset[str]
@@ -43,6 +44,8 @@ class Commit:
     applications: frozenset[str]
     changes_rows: bool
     rows: int | None
+    operation: str = ""
+    note: str = ""
 
     @classmethod
     def parse(cls, lines: bytes) -> Commit:
@@ -56,7 +59,8 @@ class Commit:
         rows = (about.get("operationMetrics") or {}).get("numOutputRows")
         changes_rows = bool((values("add", "dataChange") | values("remove", "dataChange")) - {False})
         files = values("add", "path"), values("remove", "path")
-        return cls(*files, values("txn", "appId"), changes_rows, None if rows is None else int(rows))
+        described = about.get("operation", ""), about.get("userMetadata", "")
+        return cls(*files, values("txn", "appId"), changes_rows, None if rows is None else int(rows), *described)
 
 
 def commits_since(session: SparkSession, table: Any, application: str) -> list[Commit]:

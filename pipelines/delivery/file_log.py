@@ -100,7 +100,7 @@ class FileLog:
 
 def last_written(session: SparkSession, writer: Writer, checkpoint: str) -> int:
     """The last batch that Spark's file or Delta sink holds of the query with this checkpoint; -1 if there is none."""
-    kind, path = _target(session, writer)
+    kind, path = sink_target(session, writer)
     if path is not None and kind == "delta" and (metadata := Folder(session, checkpoint).read("metadata")):
         return committed_version(delta_table(session, path=path), json.loads(metadata)["id"])
     if path is not None and is_file_format(kind) and Folder(session, path).exists(_LOG):
@@ -108,7 +108,8 @@ def last_written(session: SparkSession, writer: Writer, checkpoint: str) -> int:
     return -1
 
 
-def _target(session: SparkSession, writer: Writer) -> tuple[str, str | None]:
+def sink_target(session: SparkSession, writer: Writer) -> tuple[str, str | None]:
+    """The format of a stream sink, and its path if it has one. An existing table has its own."""
     about = {} if writer.table is None else describe_table(session, writer.table)
     return about.get("Provider", writer.format).lower(), about.get("Location", writer.options.get("path"))
 
@@ -119,7 +120,7 @@ def require_no_skipping(session: SparkSession, writer: Writer, checkpoint: str) 
         return
     planned = max((int(name) for name in Folder(session, checkpoint).names("offsets") if name.isdecimal()), default=-1)
     if last > planned:
-        kind, path = _target(session, writer)
+        kind, path = sink_target(session, writer)
         hint = "use the checkpointLocation of the job that wrote the folder, or write to an empty folder"
         if kind == "delta":
             hint = "the checkpoint is older than the table; restore its newest copy, or choose a new checkpointLocation"

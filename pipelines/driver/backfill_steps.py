@@ -129,7 +129,7 @@ class BackfillSteps:
         whole = Recompute(asked.id, asked.next_ms, asked.to_ms, ())
         corrections: Corrections | None = None
         try:
-            while not corrections and time.monotonic() < deadline and not self._first.stopping.is_set():
+            while corrections is None and time.monotonic() < deadline and not self._first.stopping.is_set():
                 corrections = next(begun.steps)
                 corrections = None if asked.dry_run else corrections
         except StopIteration as stop:
@@ -141,7 +141,7 @@ class BackfillSteps:
         if runs:
             begun.batch = runs[0].planned.batch
             reach("backfill.corrected")
-        self.requests.release(asked, has_progressed=bool(runs))
+        self.requests.release(asked, has_progressed=corrections is not None)
         return runs
 
     def _begin(self, asked: RecomputeRow) -> _Begun:

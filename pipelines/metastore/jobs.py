@@ -66,7 +66,9 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
         if statement.kind != DEPLOY_JOB
     }
     kept = [{**query, **reported.get(query["name"], {})} for query in body["script"]["queries"]]
-    if not added and not changes and kept == body["script"]["queries"]:
+    script = {**body["script"], "queries": [*kept, *added]}
+    script = _with_backfills(script, job.script) if statement.kind == DEPLOY_JOB else script
+    if not changes and script == body["script"]:
         return Accepted(())
     names = tuple(query["name"] for query in added)
     written = [query["topic"] for query in added if query["topic"]]
@@ -79,12 +81,21 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
     body = {
         **with_changes(pipeline, body, started, partial(resources.create_topics, pipeline)),
         "sources": [{"name": topic, "topic": topic} for topic in read],
-        "script": {**body["script"], "queries": [*kept, *added]},
+        "script": script,
     }
     if statement.origin:
         # Set last, because a query that is added to a clone does not count as copied.
         body["origin"] = statement.origin
     return Accepted((put(PIPELINE, pipeline, body), *changes, *kept_topics([*read, *written], snapshot)), names)
+
+
+def _with_backfills(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[str, Any]:
+    """The script with the time columns and backfill plans of a later deploy of the same code."""
+    plans = {
+        query["name"]: {"backfill": query["backfill"]} for query in deployed_again["queries"] if query.get("backfill")
+    }
+    columns = {field: value for field, value in deployed_again.items() if field == "time_columns"}
+    return {**script, **columns, "queries": [{**query, **plans.get(query["name"], {})} for query in script["queries"]]}
 
 
 def _replaced(
@@ -109,8 +120,9 @@ def _replaced(
     for topic in written:
         require_writable(topic, snapshot)
     body = with_changes(pipeline, old, stage_changes(old, job.stages), partial(resources.create_topics, pipeline))
-    if body == old and all(old["script"][field] == value for field, value in job.script.items() if field != "queries"):
-        return Accepted(())
+    same = _with_backfills(old["script"], job.script)
+    if body == old and all(same[field] == value for field, value in job.script.items() if field != "queries"):
+        return Accepted(() if same == old["script"] else (put(PIPELINE, pipeline, {**old, "script": same}),))
     records = [*records, *(query for name, query in before.items() if name not in names and not query["stages"])]
     read = sorted({topic for query in records for topic in query["topics"]})
     sources = [{"name": topic, "topic": topic} for topic in read]

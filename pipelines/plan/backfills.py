@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from pipelines.plan.backfill_reads import BackfillReads, flow_reads, query_reads
+from pipelines.plan.destinations import parse_destination
 from pipelines.plan.flow_periods import NoBackfill, flow_time
 from pipelines.plan.names import WINDOW_BOUNDS
 from pipelines.plan.periods import DAY_MS, HOUR_MS, TimeGroup, require_time_group
@@ -48,6 +49,7 @@ class BackfillPlan:
     unit_ms: a time range consists of whole units, which are hours or days.
     reason, hint: why the result cannot be corrected in place, and what to do instead.
     time_column: the result's column that a range applies to, for a window or a script's query that has one.
+    needs_time_column: with another time column, the result might be corrected in place.
     reads: what a backfill in place needs to be kept. It is derived from the query, and never stored.
     """
 
@@ -57,6 +59,7 @@ class BackfillPlan:
     reason: str = ""
     hint: str = ""
     time_column: str = ""
+    needs_time_column: bool = False
     reads: BackfillReads = field(default_factory=BackfillReads, compare=False, repr=False)
 
     @property
@@ -87,10 +90,13 @@ class BackfillPlan:
 
     def require(self, options: BackfillOptions) -> None:
         """Raise `InvalidInput` unless the query can be backfilled with these options."""
+        if options.destination:
+            parse_destination(options.destination)
         if self.method == KEYS and options.destination:
             hint = "leave out --into; --dry-run shows what would change"
             raise InvalidInput("a result that is keyed by time is corrected in place", query=self.name, hint=hint)
-        if not self.is_in_place and not (self.method == DESTINATION and options.destination):
+        has_option = options.destination or (self.needs_time_column and options.time_column)
+        if not self.is_in_place and not (self.method == DESTINATION and has_option):
             raise InvalidInput(self.reason, query=self.name, hint=self.hint)
 
 
@@ -153,7 +159,10 @@ def chosen_backfills(
         if name not in plans:
             raise InvalidInput("pipeline has no such table", query=name[:100], hint=f"choose from: {', '.join(plans)}")
     wanted = (RANGE, DESTINATION) if options.destination else (KEYS, RANGE)
-    found = [plans[name] for name in names] or [plan for plan in plans.values() if plan.method in wanted]
+    able = (
+        plan for plan in plans.values() if plan.method in wanted or (plan.needs_time_column and options.time_column)
+    )
+    found = [plans[name] for name in names] or list(able)
     for plan in found or list(plans.values())[:1]:
         plan.require(options)
     if options.destination and len(found) > 1:

@@ -47,6 +47,7 @@ class QueryRecord:
     repeated_writes: kind, target and count of the writes that a retried batch repeated, and so may have duplicated.
     latest_offsets: the topics that it reads from `latest`, each with its end offsets when the query was registered.
         None if an earlier release registered it.
+    backfill: the fields of its `BackfillPlan`. Empty if an earlier release registered it.
     """
 
     name: str
@@ -66,6 +67,7 @@ class QueryRecord:
     writes: tuple[tuple[str, str, str, str], ...] = ()
     repeated_writes: tuple[tuple[str, str, int], ...] = ()
     latest_offsets: tuple[tuple[str, tuple[int, ...]], ...] | None = None
+    backfill: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
     @property
     def runs_on(self) -> str:
@@ -139,6 +141,7 @@ class Script:
 
     code: the fingerprint of its `files` and arguments.
     variables: names of the environment variables that it was deployed with.
+    time_columns: the values of `--time-column`.
     tasks, require, start_from, deterministic: as at `rollforward deploy`. They also apply to queries that start later.
     cloning: set if the pipeline is a clone.
     """
@@ -154,12 +157,15 @@ class Script:
     deterministic: bool = False
     queries: tuple[QueryRecord, ...] = ()
     cloning: Cloning | None = None
+    time_columns: tuple[str, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
         """The script as JSON, as the metastore returns it: with lists for tuples."""
         plain: dict[str, Any] = json.loads(json.dumps(asdict(self)))
         if self.cloning is None:
             del plain["cloning"]
+        if not self.time_columns:
+            del plain["time_columns"]
         return plain
 
     @classmethod
@@ -192,6 +198,7 @@ class Request:
     deterministic: bool = False
     replaces: bool = False
     directory: Path | None = None
+    time_columns: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

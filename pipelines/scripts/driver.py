@@ -74,6 +74,7 @@ class ScriptDriver(PipelineDriver):
             hurries=until_end,
         )
         self._queries.on_wait = self._launcher.waits
+        self._launcher.backfills.is_requested = self._heartbeat.is_requested
         self._is_replaced = self._has_finished = self._was_cut_short = self._is_at_end = False
         self._start_error: RollforwardError | None = None
 

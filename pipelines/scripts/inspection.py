@@ -26,6 +26,7 @@ from pipelines.delivery.writer import Writer
 from pipelines.metastore.jobs import require_same_code
 from pipelines.plan.stage import Stage
 from pipelines.scripts import program, variables
+from pipelines.scripts.backfill.analysis import ScriptQuery, require_used, with_backfill
 from pipelines.scripts.bundle import Bundle, collect
 from pipelines.scripts.context import ScriptContext
 from pipelines.scripts.definition import Inspection, Packages, Request, Script
@@ -108,6 +109,7 @@ class Inspector:
                 file=self._request.script,
                 hint="it must call writeStream.start() or toTable(); its output is above",
             )
+        require_used(self._request.time_columns, self._planned)
         bundle, script, _ = self._first
         script = replace(script, queries=tuple(each.record for each in self._planned))
         stages = tuple(stage for each in self._planned for stage in each.stages)
@@ -198,11 +200,14 @@ class Inspector:
         _, script, planner = self._first = self._first or self._describe()
         writer = redirected(script.cloning, frame.sparkSession, writer)
         planned = planner.plan(frame, writer, self._queries)
+        if planned.is_new or self._request.replaces or self._request.time_columns:
+            query = ScriptQuery(self._request.pipeline, script, self._settings, frame, planned)
+            planned = with_backfill(query, self._secrets)
         self._planned.append(planned)
         self._notices += planned.notices
-        query = LiveQuery(self._queries, planned.record, writer.query_name, planned.record.name)
-        self._queries.add(query)
-        return query
+        live = LiveQuery(self._queries, planned.record, writer.query_name, planned.record.name)
+        self._queries.add(live)
+        return live
 
     def _describe(self) -> tuple[Bundle, Script, Planner]:
         """Collect the PySpark script's files and settings for deployment, and create the planner for its queries.
@@ -236,6 +241,7 @@ class Inspector:
                 script = replace(script, packages=deployed.packages)
             require_same_code(request.pipeline, deployed.to_json(), script.to_json())
             script = replace(deployed, variables=script.variables, require=request.require or deployed.require)
+        script = replace(script, time_columns=request.time_columns or (deployed.time_columns if deployed else ()))
         planner = Planner(
             request.pipeline, script, self._stored, self._settings, self._secrets, replaces=request.replaces
         )

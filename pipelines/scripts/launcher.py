@@ -12,6 +12,7 @@ import structlog
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming import DataStreamWriter
 
+from pipelines.backfill.live import Backfill
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.file_log import require_no_skipping
 from pipelines.delivery.guarantees import is_callback
@@ -32,6 +33,7 @@ from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages
 from pipelines.metastore.statement import Job, add_query
 from pipelines.metastore.validate import PIPELINE
+from pipelines.scripts.backfill.service import ScriptBackfills
 from pipelines.scripts.definition import SPARK, QueryRecord, Script
 from pipelines.scripts.latest import Ends, engine_starts
 from pipelines.scripts.live import LiveQuery, Queries
@@ -90,6 +92,7 @@ class Launcher:
         with registry.engine.connect() as connection:
             retired = retired_stages(Snapshot(connection).get(PIPELINE, row.name) or {})
         self._planner = Planner(row.name, script, retired | stored, self._settings, secrets)
+        self.backfills = ScriptBackfills(row, script, registry, self._settings, secrets)
         self.writes = WriteReports(row.name, script, self._settings)
         self.reports_writes = True
         # The queries on Spark's own engine whose checkpoints are on this machine only.
@@ -117,12 +120,13 @@ class Launcher:
         for notice in planned.notices:
             log.warning(notice)
         if planned.is_new:
-            self._register(planned)
+            self._register(planned := self.backfills.recorded(frame, planned))
+        self.backfills.finish_exchange(frame, planned)
         record = planned.record
         log.info("starting query", query=record.name, engine=record.engine, guarantee=record.guarantee)
         if planned.compiled is None:
             return self._on_spark(frame, planned, native)
-        return self._on_engine(frame.sparkSession, planned)
+        return self._on_engine(frame, planned)
 
     def finish_batch(self, session: SparkSession, planned: PlannedQuery, stages: int) -> None:
         """Finish the batch that a query left unfinished, by running only the query's first `stages` stages.
@@ -182,6 +186,7 @@ class Launcher:
         planned: PlannedQuery,
         on_done: Callable[[BatchDone], None],
         count: int | None = None,
+        backfill: Backfill | None = None,
     ) -> Chain:
         """Build the object that runs the query's stages in order, or only its first `count` stages."""
         name, writer, compiled = planned.record.name, planned.writer, planned.compiled
@@ -199,13 +204,16 @@ class Launcher:
         settings = self._settings.model_copy(update={"accept_loss": accepts_loss or self._settings.accept_loss})
         frozen = job_session(session)
         services = replace(self._services, settings=settings, spark=_ScriptSpark(lambda: frozen))
-        return Chain(stages, services, on_done)
+        if backfill is None:
+            return Chain(stages, services, on_done)
+        return Chain(stages, services, on_done, self.backfills.requests(name), backfill=backfill)
 
-    def _on_engine(self, session: SparkSession, planned: PlannedQuery) -> LiveQuery:
+    def _on_engine(self, frame: DataFrame, planned: PlannedQuery) -> LiveQuery:
         name, writer = planned.record.name, planned.writer
         identity = f"{self._row.name}/{self._deployment}/{name}"
         query = EngineQuery(self._queries, planned.record, writer.query_name, identity, self._on_batch)
-        chain = self._chain(session, planned, query.batch_done)
+        backfill = self.backfills.on_engine(frame, planned, self._deployed[name][-1], lambda: chain.require_newest())
+        chain: Chain = self._chain(frame.sparkSession, planned, query.batch_done, backfill=backfill)
         self._chains.append(chain)
 
         def close() -> None:
@@ -255,6 +263,7 @@ class Launcher:
             )
         query = SparkQuery(self._queries, planned.record, started, session.sparkContext, self._secrets)
         query.run(self._on_batch, callback.close if callback else lambda: None)
+        self.backfills.on_spark(frame, planned, started, lambda: query.isActive)
         return query
 
     def _record_checkpoint(self, query: str, location: str | None) -> None:

@@ -93,10 +93,19 @@ def continuation(
         return 0 if checkpoint is None else checkpoint.next_batch, {}
     if checkpoint.has_state and start_from != CHECKPOINT:
         return checkpoint.next_batch + 1, {}
-    return checkpoint.next_batch, {
-        str(slot_of(number, int(partition))): end
+    return checkpoint.next_batch, {str(slot): end for slot, end in _by_slot(inputs, checkpoint.planned).items()}
+
+
+def committed_positions(inputs: Sequence[StageInput], checkpoint: SparkCheckpoint) -> dict[int, int]:
+    """The offsets after the last batch that Spark has committed, by input partition."""
+    return _by_slot(inputs, checkpoint.sources)
+
+
+def _by_slot(inputs: Sequence[StageInput], sources: Sequence[SourceOffsets]) -> dict[int, int]:
+    return {
+        slot_of(number, int(partition)): offset
         for number in range(len(inputs))
-        for partition, end in _of_input(inputs, number, checkpoint.planned).items()
+        for partition, offset in _of_input(inputs, number, sources).items()
     }
 
 

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from pyspark.sql import DataFrame
     from pyspark.sql.types import StructType
 
+    from pipelines.scripts.catalyst.nodes import Node
+
 
 @dataclass(frozen=True)
 class QueryRequest:
@@ -57,11 +59,14 @@ class CompiledQuery:
     source_options: the Kafka source options of each input of the first stage, in lower case. They may hold secrets.
     delivered: None if the last stage writes the script's Kafka sink. Otherwise the schema of the rows that it writes to
         its internal topic (as output port 0), from which a further stage passes them to a Spark sink.
+    plan: the Catalyst plan that was cut into `nodes`, which are the stateful operators and last the sink.
     """
 
     stages: tuple[tuple[Stage, Program], ...]
     source_options: tuple[Mapping[str, str], ...] = field(repr=False)
     delivered: StructType | None = None
+    plan: Any = field(default=None, repr=False, compare=False)
+    nodes: tuple[Node, ...] = field(default=(), repr=False, compare=False)
 
     @property
     def evaluation(self) -> str:

@@ -40,7 +40,12 @@ class _Destination:
 
     @property
     def write_id(self) -> str:
-        return hashlib.sha256(f"{self.kind}\n{self.name}\n{self.slot}".encode()).hexdigest()[:16]
+        return write_id(self.kind, self.name, self.slot)
+
+
+def write_id(kind: str, name: str, slot: int) -> str:
+    """The id under which a destination records a function's first, second or later append to it."""
+    return hashlib.sha256(f"{kind}\n{name}\n{slot}".encode()).hexdigest()[:16]
 
 
 @dataclass(frozen=True)

@@ -42,7 +42,7 @@ class Rows:
     @cached_property
     def _totals(self) -> tuple[int, str]:
         values = [
-            F.isnull(field.name) if position in self.stamps else _hash([(F.col(field.name), field.dataType)])
+            F.isnull(field.name) if position in self.stamps else hash_of([(F.col(field.name), field.dataType)])
             for position, field in enumerate(self._stored.schema)
         ]
         total = F.sum(F.xxhash64(F.lit(0), *values).cast("decimal(20,0)"))
@@ -77,7 +77,7 @@ class Rows:
         types = [field.dataType for field in self.frame.schema]
 
         def hashes(frame: DataFrame) -> DataFrame:
-            return _numbered(frame).select(_hash((F.col(f"c{n}").cast(types[n]), types[n]) for n in self.comparable))
+            return _numbered(frame).select(hash_of((F.col(f"c{n}").cast(types[n]), types[n]) for n in self.comparable))
 
         return bool(self.comparable) and hashes(self.frame).exceptAll(hashes(stored)).isEmpty()
 
@@ -92,7 +92,7 @@ def _numbered(frame: DataFrame) -> DataFrame:
     return frame.toDF(*(f"c{number}" for number in range(len(frame.columns))))
 
 
-def _hash(columns: Iterable[tuple[Column, DataType]]) -> Column:
+def hash_of(columns: Iterable[tuple[Column, DataType]]) -> Column:
     """Hash the columns, working around Spark's hash, which ignores nulls, rejects maps and may follow a string's
     collation.
     """

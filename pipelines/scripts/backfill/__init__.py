@@ -1,0 +1,7 @@
+"""Backfills of a PySpark script's queries, on top of the general backfill (`pipelines/backfill`).
+
+analysis    decides how a query can be backfilled, from its plan (`lineage`, `keyed`) and its sink (`appends`)
+run         recomputes the range, corrects open `state`, and then the results
+spool       holds recomputed rows on disk; `delta`, `files` and `jdbc` replace a `slice` of them in a sink
+service     connects all that to the driver; `on_spark` does so for a query that Spark runs
+"""

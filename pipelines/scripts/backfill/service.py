@@ -1,0 +1,126 @@
+"""Connects the backfills of a script's queries to the driver that runs them."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from functools import partial
+
+from pyspark.sql import DataFrame
+from pyspark.sql.streaming import StreamingQuery
+
+from pipelines.backfill.live import Backfill, LiveQuery, Request, Steps
+from pipelines.config.settings import Settings
+from pipelines.delivery.file_log import sink_target
+from pipelines.delivery.guarantees import is_file_format
+from pipelines.delivery.hadoop import Folder
+from pipelines.delivery.stage import identity_of
+from pipelines.driver.backfills import BackfillRequests
+from pipelines.metastore.deploy import DeployedQuery
+from pipelines.metastore.recomputes import Recomputes
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.scripts.backfill.analysis import ScriptQuery, with_backfill
+from pipelines.scripts.backfill.on_spark import Execution, SparkBackfills
+from pipelines.scripts.backfill.run import Surroundings, script_backfill
+from pipelines.scripts.backfill.sink_log import SinkLog
+from pipelines.scripts.catalyst import jvm
+from pipelines.scripts.definition import Script
+from pipelines.scripts.planner import PlannedQuery, own_checkpoint
+from pipelines.scripts.session import job_session
+from pipelines.scripts.variables import Secrets
+from pipelines.spark.background import run_in_background
+from statestore.errors import Fenced
+
+
+class ScriptBackfills:
+    """The backfills of one script's queries. The driver sets `is_requested`, which says whether a query has a request."""
+
+    def __init__(
+        self, row: PipelineDefinition, script: Script, registry: Registry, settings: Settings, secrets: Secrets
+    ) -> None:
+        self.is_requested: Callable[[str], bool] = lambda _query: False
+        self._row, self._script, self._registry, self._settings, self._secrets = (
+            row,
+            script,
+            registry,
+            settings,
+            secrets,
+        )
+
+    def recorded(self, frame: DataFrame, planned: PlannedQuery) -> PlannedQuery:
+        """The planned query, with its backfill plan in its record."""
+        script = replace(self._script, time_columns=self._time_columns())
+        return with_backfill(ScriptQuery(self._row.name, script, self._settings, frame, planned), self._secrets)
+
+    def finish_exchange(self, frame: DataFrame, planned: PlannedQuery) -> None:
+        """Before a query starts: finish what a killed backfill has left in the log of its file sink."""
+        session = frame.sparkSession
+        kind, path = sink_target(session, planned.writer)
+        if path is not None and is_file_format(kind):
+            SinkLog(session, Folder(session, path, planned.writer.options)).finish()
+
+    def requests(self, query: str) -> BackfillRequests:
+        """The requests of a query."""
+        rows, row = Recomputes(self._registry.engine), self._row
+        return BackfillRequests(rows, row.name, query, lambda: self.is_requested(query), row.deployed_at)
+
+    def on_engine(
+        self, frame: DataFrame, planned: PlannedQuery, last: DeployedQuery, fence: Callable[[], None]
+    ) -> Backfill:
+        """The backfill function of a query on our engine, whose `last` stage is given. Its thread calls it between batches."""
+        identity = identity_of(last.batches_topic, last.batches_topic_id)
+        return partial(self._backfill, self._query(frame, planned), [identity], nullcontext, fence)
+
+    def on_spark(
+        self, frame: DataFrame, planned: PlannedQuery, started: StreamingQuery, is_active: Callable[[], bool]
+    ) -> None:
+        """Take the requests of a query that Spark runs, in the background."""
+        query, execution = self._query(frame, planned), Execution(started._jsq)
+        identities = [identity_of(f"{query.pipeline}/{query.name}", started.id), started.id]
+        backfill = partial(self._backfill, query, identities, execution.held, self._require_newest)
+        backfills = SparkBackfills(
+            query, execution, self.requests(query.name), backfill, self._require_newest, self._secrets.masked
+        )
+        run_in_background(f"backfills-{query.name}", partial(backfills.serve, is_active))
+
+    def _query(self, frame: DataFrame, planned: PlannedQuery) -> ScriptQuery:
+        # The script may change its session's settings after it has started the query.
+        session, plan = job_session(frame.sparkSession), frame._jdf.queryExecution().analyzed()
+        frozen = DataFrame(jvm.sql_class("classic.Dataset").ofRows(session._jsparkSession, plan), session)
+        return ScriptQuery(self._row.name, self._script, self._settings, frozen, planned)
+
+    def _backfill(
+        self,
+        query: ScriptQuery,
+        identities: Sequence[str],
+        held: Callable[[], AbstractContextManager[object]],
+        fence: Callable[[], None],
+        request: Request,
+        live: LiveQuery,
+    ) -> Steps:
+        session = query.frame.sparkSession
+        # A job that was moved from Spark has written under the id in its checkpoint.
+        location = own_checkpoint(session, query.planned.writer)
+        if location is not None and (metadata := Folder(session, location).read("metadata")):
+            identities = [*identities, json.loads(metadata)["id"]]
+        around = Surroundings(
+            self._time_columns(), identities, self._written_topics(), held, fence, self._secrets.masked
+        )
+        return script_backfill(query, around, request, live)
+
+    def _time_columns(self) -> tuple[str, ...]:
+        return tuple((self._registry.pipeline(self._row.name).script or {}).get("time_columns", ()))
+
+    def _written_topics(self) -> list[str]:
+        queries = [query for row in self._registry.pipelines() for query in (row.script or {}).get("queries", ())]
+        seen = (target for query in queries for kind, target, *_ in query.get("writes", ()) if kind == "kafka")
+        return [*(query["topic"] for query in queries if query["topic"]), *(each.rpartition(" ")[2] for each in seen)]
+
+    def _require_newest(self) -> None:
+        row = self._registry.driver(self._row.name)
+        if row is not None and (row.pid, row.host) != (os.getpid(), socket.gethostname()):
+            raise Fenced("a newer driver has taken over the pipeline", pipeline=self._row.name)

@@ -1,0 +1,162 @@
+"""Exchanges files in the log of Spark's file sink, `_spark_metadata`, in one step.
+
+Readers take the newest compacted batch of that log and all later ones. No entry can remove a file. So:
+
+    1 note the files that come and go in `_rollforward/backfill/exchange.json`
+    2 add empty batches up to the next compacted one
+    3 commit: add that batch, with all files but the old ones
+    4 delete the data files of step 1 that the log does not list, and the note
+
+A query on our engine continues after the log's last id. One that Spark runs would skip the added ids, so before step 4
+the list is copied to the batches that were there before, and the added ones are deleted, newest first. `finish` does
+all that follows the commit, and runs again before the query starts.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any
+from urllib.parse import unquote, urlparse
+
+import structlog
+from py4j.protocol import Py4JJavaError
+from pyspark.sql import SparkSession
+
+from pipelines.delivery.hadoop import OWN_FOLDER, Folder
+from statestore.errors import InvalidInput
+from statestore.failpoints import reach
+
+log = structlog.get_logger()
+LOG, WORK = "_spark_metadata", f"{OWN_FOLDER}/backfill"
+_NOTE = f"{WORK}/exchange.json"
+_EMPTY = b"v1"
+# For the readers that listed the log before the commit, and are reading its batches.
+_GRACE_S = 1.0
+_RETRY_S = 5.0
+
+
+class SinkLog:
+    """The log of the file sink in `folder`. Files are named by their URLs, as the log has them."""
+
+    def __init__(self, session: SparkSession, folder: Folder) -> None:
+        self._session, self._folder = session, folder
+        self._java: Any = session._jvm
+
+    def _opened(self) -> Any:
+        sinks = self._java.org.apache.spark.sql.execution.streaming.sinks
+        return sinks.FileStreamSinkLog(
+            1, self._session._jsparkSession, self._folder.url(LOG), self._java.scala.Option.empty()
+        )
+
+    def _batches(self) -> tuple[list[str], list[str]]:
+        """The names of the batches that readers take now, and of the next ones up to a compacted one."""
+        interval, last = self._opened().compactInterval(), self.last()
+        first, end = max(0, (last + 1) // interval * interval - 1), ((last + 1) // interval + 1) * interval
+        names = [f"{each}.compact" if (each + 1) % interval == 0 else str(each) for each in range(first, end)]
+        return names[: last + 1 - first], names[last + 1 - first :]
+
+    def last(self) -> int:
+        """The log's last batch id; -1 if it has none."""
+        found = self._opened().getLatestBatchId() if self._folder.exists(LOG) else None
+        return int(found.get()) if found is not None and found.isDefined() else -1
+
+    def _entries(self, batches: Iterable[str]) -> dict[str, bytes]:
+        """The lines of these batches, by the path of their file."""
+        found: dict[str, bytes] = {}
+        for name in batches:
+            if (content := self._folder.read(f"{LOG}/{name}")) is None:
+                raise InvalidInput(f"the sink's {LOG} lacks a batch", batch=name)
+            found |= {path_of(json.loads(line)["path"]): line for line in content.splitlines()[1:]}
+        return found
+
+    def exchange(
+        self, old: Collection[str], new: Mapping[str, str], fence: Callable[[], None], *, keeps_ids: bool
+    ) -> None:
+        """Unlist the files with the URLs `old`, and list the `new` ones, which are moved from their key to their value.
+
+        With `keeps_ids` the log ends with the same batch afterwards.
+        """
+        folder, (valid, added) = self._folder, self._batches()
+        entries, moved = self._entries(valid), {name: self._url(name) for name in new.values()}
+        note = {"version": 1, "files": [*old, *moved.values()], "valid": valid, "added": added if keeps_ids else []}
+        fence()
+        self._write(_NOTE, json.dumps(note).encode(), overwrite=True)
+        try:
+            for name in added[:-1]:
+                self._write(f"{LOG}/{name}", _EMPTY)
+            for url in old:
+                del entries[path_of(url)]
+            for staged, name in new.items():
+                folder.move(staged, name)
+                size, modified_ms = folder.size_and_time(name) or (0, 0)
+                status = {"path": moved[name], "size": size, "isDir": False, "modificationTime": modified_ms}
+                entries[name] = json.dumps(
+                    {**status, "blockReplication": 1, "blockSize": 2**25, "action": "add"}
+                ).encode()
+            fence()
+            reach("reload.before-commit")
+            self._write(f"{LOG}/{added[-1]}", b"\n".join((_EMPTY, *entries.values())))
+            reach("reload.committed")
+            time.sleep(_GRACE_S)
+        except Exception:
+            self._finish_surely(fence)
+            raise
+        self._finish_surely(fence)
+
+    def _finish_surely(self, fence: Callable[[], None]) -> None:
+        """Finish, however long the file system is unavailable: the query must not write before that."""
+        while True:
+            try:
+                return self.finish(fence)
+            except (Py4JJavaError, OSError) as error:
+                log.warning("could not finish a backfill's exchange of files; retrying", error=type(error).__name__)
+                time.sleep(_RETRY_S)
+
+    def finish(self, fence: Callable[[], None] = lambda: None) -> None:
+        """Complete an exchange that has committed, or undo one that has not. The query must not be writing."""
+        folder = self._folder
+        fence()
+        if (content := folder.read(_NOTE)) is None:
+            return
+        note = json.loads(content)
+        added = [f"{LOG}/{name}" for name in note["added"]]
+        if added and self._is_untouched(added):
+            if (listed := folder.read(added[-1])) is not None:
+                for at, name in enumerate(note["valid"]):
+                    self._write(f"{LOG}/{name}", _EMPTY if at else listed, overwrite=True)
+                    reach("reload.in-restore")
+            for name in reversed(added):
+                fence()
+                folder.delete(name)
+                reach("reload.in-trim")
+        listed_now = self._entries(self._batches()[0])
+        for url in note["files"]:
+            if path_of(url) not in listed_now:
+                folder.delete(path_of(url).removeprefix(path_of(self._url("")) + "/"))
+        folder.delete(_NOTE)
+
+    def _is_untouched(self, added: list[str]) -> bool:
+        """Whether no query has written a batch since the exchange began, as a job outside Rollforward may have."""
+        last = int(added[-1].rpartition("/")[2].removesuffix(".compact"))
+        return self.last() <= last and all(self._folder.read(name) in (None, _EMPTY) for name in added[:-1])
+
+    def _url(self, name: str) -> str:
+        return str(self._java.org.apache.hadoop.fs.Path(self._folder.url(name)).toUri().toString())
+
+    def _write(self, name: str, content: bytes, *, overwrite: bool = False) -> None:
+        """Create a file so that it appears complete or not at all."""
+        path = self._java.org.apache.hadoop.fs.Path(self._folder.url(name))
+        stream = self._opened().fileManager().createAtomic(path, overwrite)
+        try:
+            stream.write(content)
+        except BaseException:
+            stream.cancel()
+            raise
+        stream.close()
+
+
+def path_of(url: str) -> str:
+    """The path in a file's URL, which is the same however the URL is spelled."""
+    return unquote(urlparse(url).path)

@@ -1,0 +1,125 @@
+"""A slice of a time range, whose rows are replaced in one commit, and its comparison with a sink."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Protocol
+
+from pyspark.sql import Column, DataFrame, Window
+from pyspark.sql import functions as F
+
+from pipelines.delivery.writes.rows import hash_of
+from pipelines.scripts.backfill.time_column import DAY_S, TimeColumn, quoted
+from statestore.errors import InvalidInput
+
+BY_HAND = "if these rows are the query's, delete the range's rows yourself and run the backfill again"
+
+
+@dataclass(frozen=True)
+class Slice:
+    """The rows whose `time` is in `seconds`.
+
+    compared: the names of the columns by which two rows are equal.
+    earliest_s: the time of the query's earliest result, if that is known.
+    fence: raises `Fenced` if another driver has taken over.
+    """
+
+    seconds: range
+    time: TimeColumn
+    compared: Sequence[str]
+    dry_run: bool = False
+    earliest_s: int | None = None
+    fence: Callable[[], None] = lambda: None
+
+    @property
+    def condition(self) -> str:
+        """The Spark SQL condition for the slice's rows."""
+        return self.time.between(self.seconds.start, self.seconds.stop)
+
+    def of(self, stored: DataFrame) -> DataFrame:
+        """The slice's rows in a sink. Raises `InvalidInput` if the sink has no such time column."""
+        found = TimeColumn.find(stored.schema, self.time.name)
+        if found is None or found.kind != self.time.kind:
+            raise InvalidInput(f"the sink has no column {self.time.name} of the result's type, {self.time.kind}")
+        return stored.where(self.condition)
+
+
+class Sink(Protocol):
+    """A sink whose rows can be replaced. With `margin_s`, it needs the rows of that many seconds before a slice too."""
+
+    margin_s: int
+
+    def replace(self, wanted: DataFrame, part: Slice) -> Counter[str]:
+        """Make the slice hold these rows, in one commit if they differ. Returns the counts of a `Difference`."""
+        ...
+
+
+class Difference:
+    """Compares a slice's recomputed rows with those in a sink, counting duplicates.
+
+    `counts` has the numbers of `added`, `removed` and `equal` rows, and as `keys` that of all recomputed ones.
+    """
+
+    def __init__(self, wanted: DataFrame, known: DataFrame, part: Slice) -> None:
+        def side(frame: DataFrame, is_wanted: int, *more: Column) -> DataFrame:
+            present = {name.lower() for name in frame.columns}
+            compared = [(at, name) for at, name in enumerate(part.compared) if name.lower() in present]
+            columns = (F.col(quoted(name)).alias(f"c{at}") for at, name in compared)
+            return frame.select(
+                *columns, *more, F.lit(is_wanted).alias("wanted"), F.expr(part.time.sql).alias("seconds")
+            )
+
+        # The union gives both sides the wider of their types, and nulls for the columns and fields that one lacks.
+        both = side(wanted, 1, F.struct("*").alias("row")).unionByName(side(known, 0), allowMissingColumns=True)
+        fields = [both.schema[f"c{at}"] for at in range(len(part.compared))]
+        hashed = hash_of((F.col(each.name), each.dataType) for each in fields)
+        self._rows = both.select(hashed.alias("hash"), "wanted", "seconds", "row")
+        is_outside = f"(seconds BETWEEN {part.seconds.start} AND {part.seconds.stop - 1}) IS NOT TRUE"
+        sums = self._rows.groupBy("hash", "seconds").agg(F.sum("wanted").alias("own"), F.expr("sum(1 - wanted) AS had"))
+        self._differing = sums.where("own != had")
+        (found,) = sums.selectExpr(
+            "coalesce(sum(own), 0) AS keys",
+            "coalesce(sum(greatest(own - had, 0)), 0) AS added",
+            "coalesce(sum(greatest(had - own, 0)), 0) AS removed",
+            "min(IF(had > own, seconds, NULL)) AS oldest",
+            f"count_if({is_outside}) AS outside",
+        ).collect()
+        self.added, self.removed = found["added"], found["removed"]
+        self.counts = Counter(keys=found["keys"], added=self.added, removed=self.removed)
+        self.counts["equal"] = found["keys"] - self.added
+        if found["outside"]:
+            raise InvalidInput("the sink does not store the time column exactly enough", column=part.time.name)
+        if self.removed:
+            require_recomputable(found["oldest"], part.earliest_s)
+
+    @property
+    def missing(self) -> DataFrame:
+        """The recomputed rows that the sink lacks."""
+        had = F.sum(1 - F.col("wanted")).over(Window.partitionBy("hash"))
+        number = F.row_number().over(Window.partitionBy("hash", "wanted").orderBy("wanted"))
+        return (
+            self._rows.select("wanted", "row", (number > had).alias("lacks"))
+            .where("wanted = 1 AND lacks")
+            .select("row.*")
+        )
+
+    def in_changed_seconds(self, rows: DataFrame, time: TimeColumn) -> DataFrame:
+        """Those of the rows whose time is in a second for which the two sides differ."""
+        changed = self._differing.select(F.col("seconds").alias("__seconds"))
+        return rows.join(changed, F.expr(time.sql) == F.col("__seconds"), "left_semi")
+
+
+def require_recomputable(surplus_s: int, earliest_s: int | None) -> None:
+    """Raise `InvalidInput` if a surplus row is of a day before the query's earliest result.
+
+    It is then probably history that was loaded from elsewhere, and that the topics never had.
+    """
+    if earliest_s is not None and surplus_s // DAY_S < earliest_s // DAY_S:
+        day = datetime.fromtimestamp(earliest_s, UTC).date()
+        raise InvalidInput(
+            "the range has results that are older than all that the topics give, and a backfill would delete them",
+            hint=f"start the backfill at {day} or later",
+        )

@@ -1,0 +1,225 @@
+"""Replacing a slice of rows in Delta, in files and in databases."""
+
+from collections import Counter
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+from pyspark.sql import functions as F
+
+from pipelines.delivery.callback import GuardedCallback
+from pipelines.delivery.delta_log import committed_version, delta_table
+from pipelines.delivery.hadoop import Folder
+from pipelines.scripts.backfill import sink_log
+from pipelines.scripts.backfill.appends import Append
+from pipelines.scripts.backfill.delta import DeltaSink
+from pipelines.scripts.backfill.files import FileSink
+from pipelines.scripts.backfill.jdbc import JdbcSink
+from pipelines.scripts.backfill.on_spark import Execution
+from pipelines.scripts.backfill.sink_log import SinkLog
+from pipelines.scripts.backfill.slices import Slice
+from pipelines.scripts.backfill.time_column import TIMESTAMP, TimeColumn
+from pipelines.scripts.catalyst import jvm
+from statestore.errors import Fenced, InvalidInput, Unavailable
+from tests.support.waiting import await_
+
+pytestmark = pytest.mark.full
+DAY_S = 1_767_225_600
+# Row n is at n times ten minutes, so the slice has the rows 6 to 11.
+SLICE = Slice(range(DAY_S + 3600, DAY_S + 7200), TimeColumn("ts", ("ts",), TIMESTAMP), ["ts", "n", "odd"])
+COLUMNS = (f"timestamp_seconds({DAY_S} + n * 600) AS ts", "n", "string(n % 2) AS odd", "uuid() AS loaded")
+
+
+@pytest.fixture(autouse=True)
+def no_grace(monkeypatch):
+    monkeypatch.setattr(sink_log, "_GRACE_S", 0)
+
+
+def rows(session, numbers):
+    return session.createDataFrame([(n,) for n in numbers], "n long").coalesce(1).selectExpr(*COLUMNS)
+
+
+def numbers(frame):
+    return sorted(n for (n,) in frame.select("n").collect())
+
+
+def replaced(session, sink, wanted, **fields):
+    with jvm.active(session):
+        counts = sink.replace(rows(session, wanted), replace(SLICE, **fields))
+    return counts["added"], counts["removed"], counts["equal"]
+
+
+def fenced():
+    raise Fenced("replaced")
+
+
+def check_replacing(session, sink, current, version):
+    """The sink holds the rows 4, 5, 6, 7, 7 and 12."""
+    before = version()
+    assert replaced(session, sink, [6, 7, 8, 8], dry_run=True) == (2, 1, 2)
+    with pytest.raises(Fenced):
+        replaced(session, sink, [6, 7, 8, 8], fence=fenced)
+    with pytest.raises(InvalidInput, match="older than all"):
+        replaced(session, sink, [], earliest_s=DAY_S + 86_400)
+    assert (current(), version()) == ([4, 5, 6, 7, 7, 12], before)
+    assert replaced(session, sink, [6, 7, 8, 8]) == (2, 1, 2)
+    assert replaced(session, sink, [6, 7, 8, 8, 8, 11]) == (2, 0, 4)
+    before = version()
+    assert replaced(session, sink, [6, 7, 8, 8, 8, 11]) == (0, 0, 6)
+    assert (current(), version()) == ([4, 5, 6, 7, 8, 8, 8, 11, 12], before)
+
+
+def test_delta(session, tmp_path):
+    path = str(tmp_path / "table")
+
+    def append(some, **options):
+        rows(session, some).write.save(path, "delta", "append", **options)
+
+    def current():
+        return numbers(session.read.format("delta").load(path))
+
+    append([4, 5, 6, 7, 7, 12], txnAppId="live", txnVersion=3)
+    sink = DeltaSink(session, path, "p/q", ["live"], {})
+    check_replacing(session, sink, current, lambda: len(list((tmp_path / "table/_delta_log").glob("*.json"))))
+    assert committed_version(delta_table(session, path=path), "live") == 3
+
+    # A driver that is replaced just after its last check.
+    with pytest.raises(Unavailable, match="another writer changed"):
+        replaced(session, sink, [6], fence=lambda: append([9], txnAppId="live", txnVersion=4))
+    append([10])
+    with pytest.raises(InvalidInput, match="rows of another writer"):
+        replaced(session, sink, [6])
+    with pytest.raises(InvalidInput, match="streaming query writes"):
+        replaced(session, DeltaSink(session, path, "p/other", (), {}), [6])
+    assert current() == [4, 5, 6, 7, 8, 8, 8, 9, 10, 11, 12]
+
+
+@pytest.mark.parametrize("kind", ["delta", "parquet"])
+def test_a_destination_is_created_and_then_replaced(session, tmp_path, kind):
+    path = str(tmp_path / "new place")
+    sink = DeltaSink(session, path, "p/q", (), {})
+    if kind == "parquet":
+        sink = FileSink(session, path, Append(kind, {}), keeps_ids=False)
+        sink.claim("p/q", dry_run=False)
+        with pytest.raises(InvalidInput, match="other files"):
+            sink.claim("p/other", dry_run=False)
+    assert [replaced(session, sink, each) for each in ([6, 7], [7, 8])] == [(2, 0, 0), (1, 1, 1)]
+    assert numbers(session.read.format(kind).load(path)) == [7, 8]
+
+
+class FileQuery:
+    """Spark's own query with a file sink, whose log is compacted every third batch."""
+
+    def __init__(self, session, folder, kind, partition_by=()):
+        self.session, self.path, self._kind = session.newSession(), folder / "out put", kind
+        self.session.conf.set("spark.sql.streaming.fileSink.log.compactInterval", "3")
+        self._source = folder / "in"
+        self._source.mkdir()
+        stream = self.session.readStream.text(str(self._source)).selectExpr("bigint(value) AS n").selectExpr(*COLUMNS)
+        writer = stream.coalesce(1).writeStream.option("checkpointLocation", str(folder / "checkpoint"))
+        self.query = (
+            writer.partitionBy(*partition_by).start(str(self.path), kind)
+            if partition_by
+            else writer.start(str(self.path), kind)
+        )
+        self.sink = FileSink(self.session, str(self.path), Append(kind, {}, None, partition_by), keeps_ids=True)
+        self.log = SinkLog(self.session, Folder(self.session, str(self.path)))
+
+    def send(self, *some, waits=True):
+        (self._source / "_new").write_text("".join(f"{n}\n" for n in some))
+        (self._source / "_new").rename(self._source / f"{some[0]}.txt")
+        if waits:
+            self.query.processAllAvailable()
+
+    def current(self):
+        return numbers(self.session.read.format(self._kind).load(str(self.path)))
+
+    def files(self):
+        return {each for each in self.path.rglob("part-*") if "_rollforward" not in each.parts}
+
+    def close(self):
+        self.query.stop()
+
+
+@pytest.mark.parametrize(("kind", "partition_by"), [("parquet", ("odd",)), ("json", ()), ("orc", ())])
+def test_files_keep_the_batch_ids_of_sparks_query(session, tmp_path, kind, partition_by):
+    with closing(FileQuery(session, tmp_path, kind, partition_by)) as live:
+        for batch in ([4], [5, 6], [7], [12, 7]):
+            live.send(*batch)
+        with Execution(live.query._jsq).held():
+            live.send(20, waits=False)
+            check_replacing(live.session, live.sink, live.current, live.files)
+            assert live.log.last() == 3
+        live.query.processAllAvailable()
+        live.send(21)
+        assert live.current() == [4, 5, 6, 7, 8, 8, 8, 11, 12, 20, 21]
+        assert len(live.files()) == len(live.session.read.format(kind).load(str(live.path)).inputFiles())
+
+
+def test_a_kill_leaves_the_old_or_the_new_files_and_the_next_start_restores_the_batch_ids(session, tmp_path, kill_at):
+    with closing(FileQuery(session, tmp_path, "parquet")) as live:
+        for batch in ([4], [5, 6], [7], [12, 7]):
+            live.send(*batch)
+        points, inside = ("before-commit", "committed", "in-restore", "in-trim"), [6, 7, 7]
+        for number, point in enumerate(points, 8):
+            kill_at(f"reload.{point}", lambda number=number: replaced(live.session, live.sink, [number]))
+            inside = inside if point == "before-commit" else [number]
+            assert live.current() == [4, 5, *inside, 12], point
+            live.log.finish()
+            assert (live.current(), live.log.last()) == ([4, 5, *inside, 12], 3), point
+        assert len(live.files()) == len(live.session.read.parquet(str(live.path)).inputFiles())
+        live.send(20)
+        assert live.current() == [4, 5, 11, 12, 20]
+
+
+def test_a_query_is_held_between_two_batches(session, tmp_path):
+    seen = Counter()
+
+    def slow(batch, number):
+        seen[number] += 1
+        batch.count()
+        seen[number] += 1
+
+    writer = (
+        session.readStream.format("rate-micro-batch").option("rowsPerBatch", 1).load().writeStream.foreachBatch(slow)
+    )
+    query = writer.start(checkpointLocation=str(tmp_path))
+    try:
+        for _ in range(3):
+            with Execution(query._jsq).held():
+                before = seen.copy()
+                session.range(1000).repartition(2).count()
+                assert (seen, set(seen.values())) == (before, {2})
+                assert (tmp_path / "commits" / str(max(seen))).exists()
+            await_("another batch", lambda before=before: len(seen) > len(before))
+    finally:
+        query.stop()
+
+
+def test_a_database(session, database, unique, kill_at):
+    database.sql(f"CREATE TABLE {unique} (ts timestamp(0) NULL, n bigint, odd varchar(5), loaded varchar(40))")
+    options = {**database.jdbc, "dbtable": unique}
+
+    def append(some, owner):
+        with closing(
+            GuardedCallback(lambda batch, _: batch.write.save(None, "jdbc", "append", **options), owner=owner)
+        ) as live:
+            live.run(rows(session, some), 5, owner + unique[:20])
+
+    def current():
+        return [n for (n,) in database.sql(f"SELECT n FROM {unique} ORDER BY n")]
+
+    append([4, 5, 6, 7, 7, 12], "p/q")
+    sink = JdbcSink(session, Append("jdbc", options), "p/q", "p/q" + unique[:20])
+    kill_at("reload.before-commit", lambda: replaced(session, sink, [6]))
+    check_replacing(session, sink, current, lambda: sorted(database.sql(f"SELECT loaded FROM {unique}")))
+    # The live batch is still in the ledger, and a time that the column rounds is no difference.
+    assert database.sql(f"SELECT max(batch_id) FROM rollforward_writes WHERE identity_id = 'p/q{unique[:20]}'") == [
+        (5,)
+    ]
+    exact = rows(session, [6, 7, 8, 8, 8, 11]).withColumn("ts", F.expr("ts + INTERVAL 0.2 SECONDS"))
+    assert sink.replace(exact, SLICE)["equal"] == 6
+    append([9], "p/other")
+    with pytest.raises(InvalidInput, match="p/other"):
+        replaced(session, sink, [6])
+    assert not database.sql("SELECT 1 FROM information_schema.tables WHERE table_name LIKE 'rollforward_stage%'")

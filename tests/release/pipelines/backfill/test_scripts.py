@@ -1,0 +1,255 @@
+"""Backfills of a deployed PySpark script with Kafka, the command line and kills. Results must equal pandas."""
+
+import json
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import confluent_kafka as ck
+import pandas as pd
+import psutil
+import pyarrow.parquet as pq
+import pytest
+from deltalake import DeltaTable
+
+from ops.actions.backfill import backfill, periods_of
+from ops.demo.flights import load_flights
+from pipelines.plan.backfills import BackfillOptions
+from pipelines.plan.periods import DAY_MS
+from statestore.errors import InvalidInput
+from statestore.failpoints import arm, is_armed
+from tests.support.databases import POSTGRES_DRIVER
+from tests.support.delivery.fixtures import postgres  # noqa: F401
+from tests.support.pipeline import PipelineUnderTest
+from tests.support.scripts import ScriptWorld
+from tests.support.sinks import DELTA, DELTA_OPTIONS
+
+FIRST_MS = int(pd.Timestamp("2013-01-01", tz="UTC").timestamp()) * 1000
+JOB = f"""
+import json, os, sys
+from pyspark.sql import SparkSession, functions as F
+version, *queries = sys.argv[1:]
+options = {{**{DELTA_OPTIONS}, "spark.jars.packages": "{DELTA},{POSTGRES_DRIVER}", "spark.sql.shuffle.partitions": "2"}}
+spark = SparkSession.builder.config(map=options).getOrCreate()
+kafka, topic = {{"kafka.bootstrap.servers": os.environ["BROKERS"]}}, os.environ["TOPIC"]
+login = json.loads(os.environ["DATABASE"])
+flights = (spark.readStream.format("kafka").load(**kafka, subscribe=topic, startingOffsets="earliest")
+    .selectExpr("from_json(string(value), 'id long, ts timestamp, origin string, miles long') AS f").select("f.*"))
+if version == "bug":
+    flights = flights.where("id % 7 > 0").withColumn("miles", F.expr("IF(origin = 'JFK', 0, miles)"))
+sums = flights.withWatermark("ts", "3 hours").groupBy(F.window("ts", "1 hour"), "origin").agg(F.sum("miles").alias("miles"))
+sums = sums.selectExpr("window.start AS hour", "origin", "miles")
+records = sums.selectExpr("to_json(struct(hour, origin)) AS key", "string(miles) AS value")
+
+def save(batch, _):
+    batch.write.jdbc(login["url"], topic, "append", login)
+
+def custom(batch, number):
+    print(number, batch.count(), file=open("calls", "a"))
+
+writers = {{
+    "hourly": sums.writeStream.format("delta").option("path", "hourly"),
+    "hourly_files": sums.writeStream.format("parquet").option("path", "hourly_files"),
+    "keyed": records.writeStream.format("kafka").outputMode("update").options(**kafka, topic=topic + "-out"),
+    "lake": flights.writeStream.format("delta").option("path", "lake"),
+    "files": flights.withColumn("loaded", F.now()).writeStream.format("parquet").option("path", "files"),
+    "saved": flights.writeStream.foreachBatch(save),
+    "custom": flights.writeStream.foreachBatch(custom),
+}}
+for name in queries:
+    writers[name].queryName(name).start()
+spark.streams.awaitAnyTermination()
+"""
+
+
+class Flights(ScriptWorld):
+    """The script `JOB` with some of its queries, and the first days of real flights."""
+
+    def __init__(self, settings, name, folder, points, queries, database=None, days=3):
+        super().__init__(settings, name, folder)
+        self.admin.configure(name, {"retention.ms": "-1"})
+        self.queries, self.points, self.database, self.sent, self.driver = queries, points, database, [], None
+        self.variables["DATABASE"] = json.dumps(database.jdbc if database else {})
+        flights = load_flights().reset_index(names="id").rename(columns={"distance": "miles"})
+        flights["ts"] = pd.to_datetime(flights["time_hour"], utc=True).dt.as_unit("ms").astype("int64")
+        self.flights = flights[flights["ts"] < FIRST_MS + days * DAY_MS].sort_values("ts", kind="stable")
+        self.write("job.py", JOB)
+
+    def start(self, version, *flags):
+        """Deploys the version, and starts a driver. Returns what deploy has printed."""
+        if self.driver is not None:
+            self.driver.stop()
+            self.command("stop", self.name)
+            self.driver.close()
+        said = self.deploy(*flags, "--", version, *self.queries).stdout
+        self.driver = PipelineUnderTest(self.settings, self.name, None, {"ROLLFORWARD_FAILPOINTS": str(self.points)})
+        self.driver.start()
+        return said
+
+    def produce(self, flights):
+        producer = ck.Producer({"bootstrap.servers": self.settings.bootstrap_servers, "linger.ms": 50})
+        for row in flights.itertuples():
+            value = {"id": row.id, "ts": row.time_hour, "origin": row.origin, "miles": row.miles}
+            producer.produce(self.name, json.dumps(value), partition=row.id % 2)
+            producer.poll(0)
+        assert producer.flush(60) == 0
+        self.sent.append(flights)
+
+    def feed(self, flights):
+        """Produces the flights, and waits until every query has delivered them."""
+        self.produce(flights)
+
+        def has_all():
+            ends = {
+                row.query: sum(end for _, end in row.offsets.values())
+                for row in self.registry.newest_batches(self.name)
+            }
+            return all(ends.get(query) == sum(map(len, self.sent)) for query in self.queries)
+
+        self.driver.await_("the input is processed", has_all)
+
+    def backfill(self, query, days=(0, 3), dry_run=False, **options):
+        """Runs a backfill, and restarts the driver whenever it dies. Returns its counts."""
+        options, (from_ms, to_ms) = BackfillOptions(**options), (FIRST_MS + day * DAY_MS for day in days)
+        (plan,) = periods_of(self.registry, self.name, query, options)
+        given = {"from_ms": from_ms, "to_ms": to_ms, "dry_run": dry_run, "options": options}
+        with ThreadPoolExecutor() as pool:
+            result = pool.submit(backfill, self.registry, self.name, plan, **given, timeout_s=200, await_driver=True)
+            self.driver.await_("the backfill", result.done)
+        return Counter(result.result().counts)
+
+    def expected(self, query):
+        flights = pd.concat(self.sent)
+        flights = flights[flights["id"] >= 0]
+        if query.startswith(("hourly", "keyed")):
+            return _counted(flights.groupby(["ts", "origin"], as_index=False)["miles"].sum())
+        return _counted(flights[["ts", "origin", "miles"]])
+
+    def stored(self, query, folder=None):
+        """The sink's rows, as programs other than Spark read them."""
+        path = folder or self.folder / query
+        if query == "keyed":
+            last = {each.key: each.value for each in self.records(f"{self.name}-out")}
+            rows = pd.DataFrame([{**json.loads(key), "miles": int(value)} for key, value in last.items() if value])
+        elif query == "saved":
+            rows = pd.DataFrame(
+                self.database.sql(f"SELECT ts, origin, miles FROM {self.name}"), columns=["ts", "origin", "miles"]
+            )
+        elif (path / "_delta_log").exists():
+            rows = pq.read_table(DeltaTable(path).file_uris()).to_pandas()
+        else:
+            rows = pq.read_table(path).to_pandas()
+        times = pd.to_datetime(rows["ts" if "ts" in rows else "hour"], utc=True).dt.as_unit("ms").astype("int64")
+        return _counted(rows.assign(ts=times)[["ts", "origin", "miles"]].query(f"ts < {FIRST_MS + 40 * DAY_MS}"))
+
+    def close_windows(self):
+        self.feed(self.flights[:1].assign(id=-1, time_hour="2013-03-01T00:00:00Z"))
+
+    def require_pandas(self, *queries):
+        for query in queries:
+            self.driver.await_(
+                f"{query} equals pandas", lambda query=query: self.stored(query) == self.expected(query), 20
+            )
+
+    def close(self):
+        if self.driver is not None:
+            self.driver.close()
+        self.registry.close()
+
+
+def _counted(frame):
+    return Counter(map(tuple, frame.itertuples(index=False)))
+
+
+@pytest.fixture
+def flights(settings, unique, tmp_path, points):
+    made = []
+
+    def make(*queries, settings=settings, **options):
+        made.append(Flights(settings, unique, tmp_path / "project", points, queries, **options))
+        return made[0]
+
+    yield make
+    for each in made:
+        each.close()
+
+
+def test_late_flights_reach_delta_files_and_kafka_through_a_kill(flights):
+    world = flights("hourly", "hourly_files", "keyed")
+    rows = world.flights
+    world.produce(rows[rows["id"] % 10 > 0])
+    said = world.start("fixed")
+    assert said.count("by hour of hour") == 3
+    world.feed(rows[:0])
+    world.feed(rows[:1].assign(miles=0))
+    world.feed(rows[rows["id"] % 10 == 0])
+    counted = world.backfill("hourly", dry_run=True)
+    arm(world.points, "reload.before-commit")
+    assert world.backfill("hourly") == counted
+    assert counted["added"] and counted["removed"] and not is_armed(world.points, "reload.before-commit")
+    version, again = DeltaTable(world.folder / "hourly").version(), world.backfill("hourly")
+    assert (again["equal"], DeltaTable(world.folder / "hourly").version()) == (again["keys"], version)
+    assert world.backfill("hourly_files")["removed"] == counted["removed"]
+    assert world.backfill("keyed")["changed"]
+    world.close_windows()
+    world.require_pandas(*world.queries)
+
+
+def test_days_are_reloaded_after_a_bug_fix_while_spark_runs_the_queries(flights, postgres, tmp_path):  # noqa: F811
+    world = flights("lake", "saved", "custom", database=postgres)
+    rows = world.flights
+    world.produce(rows[:-300])
+    assert "only to another destination: the foreachBatch function" in world.start("bug", "--time-column", "ts")
+    world.feed(rows[:0])
+    assert world.start("fixed", "--replace").count("by hour of ts") == 2
+    for query, some in (("lake", rows[-300:-200]), ("saved", rows[-200:-100])):
+        world.produce(some)
+        assert world.backfill(query)["removed"]
+    world.feed(rows[-100:])
+    world.require_pandas("lake", "saved")
+
+    with pytest.raises(InvalidInput, match="--into"):
+        world.backfill("custom")
+    calls, topic = (world.folder / "calls").read_text(), f"{world.name}-again"
+    for destination in (f"parquet:{tmp_path / 'again'}", topic):
+        assert [world.backfill("custom", destination=destination)["added"] for _ in range(2)] == [len(rows), 0]
+    assert world.stored("custom", tmp_path / "again") == world.expected("custom")
+    assert sorted(json.loads(each.value)["id"] for each in world.records(topic)) == sorted(rows["id"])
+    assert (world.folder / "calls").read_text() == calls
+
+
+def test_kills_while_spark_writes_files_lose_and_repeat_no_row(flights):
+    world = flights("files")
+    rows = world.flights
+    world.produce(rows[:-400])
+    world.start("bug", "--time-column", "ts")
+    world.feed(rows[:0])
+    world.start("fixed", "--replace")
+    for day, point in enumerate(("reload.held", "reload.committed", "reload.in-trim")):
+        world.produce(rows[-400 + 100 * day : -300 + 100 * day])
+        arm(world.points, point, passes=int(point == "reload.held"))
+        world.backfill("files", (day, day + 1))
+        assert not is_armed(world.points, point)
+    world.feed(rows[-100:])
+    world.require_pandas("files")
+    assert world.backfill("files")["equal"] == len(rows)
+
+
+def test_a_month_needs_no_more_than_twice_the_memory_of_a_day(flights, settings):
+    world = flights("lake", settings=settings.model_copy(update={"max_records_per_batch": 1000}), days=31)
+    world.produce(world.flights)
+    world.start("bug", "--time-column", "ts")
+    world.feed(world.flights[:0])
+    world.start("fixed", "--replace")
+    peaks = []
+    for days in ((0, 1), (0, 31)):
+        with ThreadPoolExecutor() as pool:
+            result, peak = pool.submit(world.backfill, "lake", days), 0
+            while not result.done():
+                driver = psutil.Process(world.driver.process.pid)
+                peak = max(peak, sum(each.memory_info().rss for each in (driver, *world.driver.jvms())))
+                wait([result], 0.1)
+        peaks.append(peak)
+    print(f"peak memory in MiB for a day and a month: {[each >> 20 for each in peaks]}")
+    assert result.result()["slices"] > 2
+    assert peaks[1] <= 2 * peaks[0]
+    world.require_pandas("lake")

@@ -1,0 +1,87 @@
+"""The parts of a script's backfill that need neither Spark nor Kafka."""
+
+import linecache
+import textwrap
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from pipelines.metastore.jobs import decide_job
+from pipelines.metastore.statement import Job, deploy_job
+from pipelines.metastore.validate import PIPELINE
+from pipelines.plan.backfills import DESTINATION, NONE, RANGE, BackfillOptions, backfill_plans, chosen_backfills
+from pipelines.plan.destinations import parse_destination
+from pipelines.scripts.backfill.appends import write_expression
+from pipelines.scripts.definition import SPARK, QueryRecord, Script
+from statestore.errors import InvalidInput
+
+WRITE = 'batch.write.format("delta").mode("append").save(PATH)'
+
+
+@pytest.mark.parametrize(
+    ("body", "only_appends"),
+    [
+        (WRITE, True),
+        (f'"""Saves."""\nlog.info("batch %d of %d rows", number, batch.count())\n{WRITE}', True),
+        (f"if batch.isEmpty():\n    print('none')\n    return\n{WRITE}", True),
+        ('if not batch.isEmpty():\n    batch.write.jdbc(LOGIN["url"], f"{SCHEMA}.t", "append", {**LOGIN})', True),
+        (f"{WRITE}\n{WRITE}", False),
+        (f"if number % 2:\n    {WRITE}", False),
+        (f"if batch.isEmpty():\n    clear()\n    return\n{WRITE}", False),
+        (f"cursor.execute('TRUNCATE t')\n{WRITE}", False),
+        (f"print(batch.collect())\n{WRITE}", False),
+        (f"batch = batch.distinct()\n{WRITE}", False),
+        (f"try:\n    {WRITE}\nexcept Exception:\n    pass", False),
+        (WRITE.replace("batch", "batch.where('x')"), False),
+        (WRITE.replace("batch", "other"), False),
+        (WRITE.replace("PATH", 'f"/{number}"'), False),
+        (WRITE.replace("PATH", "today()"), False),
+    ],
+)
+def test_a_function_counts_as_an_append_only_if_its_source_shows_no_other_effect(monkeypatch, body, only_appends):
+    source, names = f"def save(batch, number):\n{textwrap.indent(body, '    ')}\n", {}
+    monkeypatch.setitem(linecache.cache, "job.py", (len(source), None, source.splitlines(keepends=True), "job.py"))
+    exec(compile(source, "job.py", "exec"), names)
+    assert (write_expression(names["save"]) is not None) == only_appends
+
+
+def test_a_destination_is_a_topic_or_a_path_without_secrets():
+    good = ("orders.v2", "delta:/lake/t", "parquet:s3a://bucket/t", "delta:abfss://box@account.example/t")
+    assert [parse_destination(each).kind for each in good] == ["topic", "delta", "parquet", "delta"]
+    for each in ("delta:t", "csv:/t", "/t", "delta:s3a://key:s3cret@bucket/t", "parquet:wasbs://a/t?sig=s3cret"):
+        with pytest.raises(InvalidInput, match="must be a topic") as raised:
+            parse_destination(each)
+        assert "s3cret" not in str(raised.value)
+
+
+OLD = QueryRecord("out", SPARK, "", "", "delta /t", "exactly-once", "")
+UNTIMED = replace(OLD, backfill={"method": DESTINATION, "reason": "no time", "needs_time_column": True})
+TIMED = replace(OLD, backfill={"method": RANGE, "time_column": "ts"})
+
+
+def test_a_request_may_name_the_time_column_that_a_deploy_did_not():
+    plans = backfill_plans((), Script("job.py", "code", queries=(UNTIMED,)).to_json())
+    with pytest.raises(InvalidInput, match="no time"):
+        chosen_backfills(plans)
+    assert chosen_backfills(plans, options=BackfillOptions(time_column="ts")) == [plans["out"]]
+
+
+@pytest.mark.parametrize("replaces", [False, True])
+def test_deploying_the_same_code_again_stores_its_time_columns_and_is_no_new_revision(replaces):
+    released = Script("job.py", "code", queries=(OLD,)).to_json()
+    del released["queries"][0]["backfill"]
+    assert "time_columns" not in released
+    assert Script.from_json(released).queries == (OLD,)
+    assert backfill_plans((), released)["out"].method == NONE
+    body = {"sql": "", "sources": [], "queries": [], "deployed_at": 1.0, "script": released}
+    again = Script("job.py", "code", queries=(TIMED,), time_columns=("ts",))
+    statement = deploy_job("p", Job(again.to_json(), ()), replaces=replaces)
+
+    def changes(stored):
+        snapshot = Mock(get=lambda kind, _name: stored if kind == PIPELINE else None)
+        return decide_job(statement, statement.job, snapshot, Mock()).changes
+
+    (change,) = changes(body)
+    assert (Script.from_json(change.body["script"]), "revision" in change.body) == (again, False)
+    assert changes(change.body) == ()
