@@ -15,6 +15,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import time
 from pathlib import Path
 
 import psutil
@@ -27,6 +28,7 @@ log = structlog.get_logger()
 _MODULE = "statestore.server"
 # The boot time has a resolution of one second. A process id is not reused that quickly.
 _START_TOLERANCE_S = 1.5
+_EXIT_S, _POLL_S = 10.0, 0.01
 
 
 def _file(folder: Path) -> Path:
@@ -96,15 +98,37 @@ def kill_zombie(folder: Path) -> bool:
         about = json.loads(_file(folder).read_text())
         process = psutil.Process(about["pid"])
         same = abs(_started_s(process) - about["started_s"]) <= _START_TOLERANCE_S
-        if not same or _MODULE not in " ".join(process.cmdline()) or process.pid == os.getpid():
+        if not same or process.pid == os.getpid():
             return False
-        log.warning("killing an orphaned store server that holds the store's lock", pid=process.pid, folder=str(folder))
-        process.kill()
-        process.wait(timeout=10)
+        # A process that is exiting has no command line, and may still hold the lock.
+        if command := _command(process):
+            if _MODULE not in command:
+                return False
+            log.warning(
+                "killing an orphaned store server that holds the store's lock", pid=process.pid, folder=str(folder)
+            )
+            process.kill()
+        return _await_exit(process)
     except psutil.NoSuchProcess:
         return True
     except (FileNotFoundError, ValueError, KeyError, psutil.Error):
         return False
+
+
+def _command(process: psutil.Process) -> str:
+    try:
+        return " ".join(process.cmdline())
+    except psutil.ZombieProcess:
+        return ""
+
+
+def _await_exit(process: psutil.Process) -> bool:
+    """Wait until a killed process has closed its files. An orphan may never be reaped, as in a container without an init."""
+    deadline = time.monotonic() + _EXIT_S
+    while process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1:
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(_POLL_S)
     return True
 
 

@@ -88,6 +88,21 @@ def test_a_zombie_is_killed_and_the_lock_is_released(folder: Path, zombie: psuti
     assert not zombie.is_running() or zombie.status() == psutil.STATUS_ZOMBIE
 
 
+def test_a_holder_that_nobody_reaps_is_not_waited_for(
+    folder: Path, zombie: psutil.Process, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def of_another_parent(*_: object) -> None:
+        raise ChildProcessError
+
+    with monkeypatch.context() as orphaned:
+        orphaned.setattr(os, "waitpid", of_another_parent)
+        assert kill_zombie(folder)
+        # The next task of the same server finds it dead already.
+        assert kill_zombie(folder)
+    assert psutil.STATUS_ZOMBIE == zombie.status()
+    FolderLock(folder).close()
+
+
 @pytest.mark.parametrize("moved_s", [-86_400, -1, 1, 30])
 def test_a_zombie_is_recognized_after_the_clock_was_changed(
     folder: Path, zombie: psutil.Process, monkeypatch: pytest.MonkeyPatch, moved_s: int
