@@ -26,7 +26,7 @@ from statestore.log.batch_log import (
     PLANNED,
     BatchesLog,
     Done,
-    DriverLog,
+    DriverProgress,
     Planned,
     encode,
     encode_fields,
@@ -56,7 +56,7 @@ class BatchLogWriter:
         self._producer: TransactionalProducer | None = None
         self._log = log.bind(pipeline=deployed.pipeline, query=self._stage.name)
 
-    def own(self) -> DriverLog:
+    def own(self) -> DriverProgress:
         """Fence earlier drivers of the stage, and return the state that they left in the batches topic.
 
         Raises `InvalidConfig` for an incomplete clone.
@@ -74,7 +74,7 @@ class BatchLogWriter:
         Until that record is written, an older driver whose producer is fenced sees no successor and initializes the
         transactional id again. So a failed commit is retried, unless another driver has begun to start meanwhile.
         """
-        starts = [self._reader.driver_log(uncommitted=True).epoch]
+        lowest, starts = self._reader.next_epoch(), list[int]()
         attempt = 0
         while True:
             attempt += 1
@@ -88,17 +88,22 @@ class BatchLogWriter:
                 self._producer.commit()
                 return starts[-1]
             except (ProducerFatal, TransactionAborted) as error:
-                if attempt == self._attempts or self._reader.driver_log(uncommitted=True).epoch not in starts:
+                if attempt == self._attempts or self._has_rival(lowest, starts):
                     raise
                 self._log.warning("could not commit the driver's start record", attempt=attempt, error=str(error))
                 self._producer.close()
 
-    def _read_log(self) -> DriverLog:
+    def _has_rival(self, lowest: int, own: list[int]) -> bool:
+        """Whether the newest start record is another driver's, at the offset `lowest` or later."""
+        newest = self._reader.newest_epoch(uncommitted=True)
+        return newest >= lowest and newest not in own
+
+    def _read_log(self) -> DriverProgress:
         """Read the driver's partition of the batches topic, and raise unless its last start record is this driver's.
 
         Mistaking the log for empty would restart the query from the beginning.
         """
-        found = self._reader.driver_log()
+        found = self._reader.driver_progress(is_clone=bool(self._origin))
         if found.epoch > self.epoch:
             self.require_newest()
         if found.epoch != self.epoch:
@@ -107,7 +112,7 @@ class BatchLogWriter:
             )
         return found
 
-    def _require_copied(self, found: DriverLog) -> None:
+    def _require_copied(self, found: DriverProgress) -> None:
         """Reject an incomplete clone. A clone is defined before its stores and source offsets are copied."""
         origin = found.origin.get("pipeline", self._origin)
         if origin and found.origin.get("state") != COPIED:
@@ -117,6 +122,10 @@ class BatchLogWriter:
                 origin=origin,
                 hint="run `rollforward clone` again, or drop the clone",
             )
+
+    def plan_texts(self) -> dict[str, str]:
+        """The stage's present and earlier plans by hash. This reads the whole driver partition."""
+        return self._reader.driver_log().plans
 
     def plan(self, planned: Planned) -> None:
         """Commit the batch's "planned" record to the batches topic."""

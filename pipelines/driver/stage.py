@@ -51,7 +51,7 @@ from pipelines.spark.session import SparkNotStarted
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
-from statestore.log.batch_log import Done, DriverLog, Planned, Range, Recompute, count_offsets
+from statestore.log.batch_log import Done, Planned, Range, Recompute, count_offsets
 from statestore.runtime.clock import now_ms
 
 log = structlog.get_logger()
@@ -97,8 +97,7 @@ class StageDriver:
     ) -> None:
         self.deployed, self.stage = deployed, deployed.stage
         self.stopping, self.aborted = stopping, aborted
-        # What earlier drivers left, the newest planned batch and the newest finished one.
-        self.past = DriverLog(-1, None, -1, {})
+        # The newest planned batch and the newest finished one.
         self.newest: Planned | None = None
         self.done = Done()
         # Why a sink cannot accept the current batch; empty if it is not blocked.
@@ -145,14 +144,14 @@ class StageDriver:
         """Take ownership of the stage by fencing earlier drivers, and assign its tasks to the store servers."""
         self.sources.refresh_metadata()
         self._refresh_size_limits()
-        self.past = self.batch_log.own()
+        past = self.batch_log.own()
         epoch = self.batch_runner.epoch = self.tasks.epoch = self.batch_log.epoch
         self.log = self.log.bind(epoch=epoch)
-        self.done = self.past.finished
-        if self.past.planned is not None:
-            self._advance_to(self.past.planned)
-            self.sources.require_same(self.past.planned)
-        self.log.info("took ownership of the query", newest_batch=self.batch, done=self.past.done)
+        self.done = past.finished
+        if past.planned is not None:
+            self._advance_to(past.planned)
+            self.sources.require_same(past.planned)
+        self.log.info("took ownership of the query", newest_batch=self.batch, done=self.done.batch)
         self.services.servers.assign(self.deployed.task_specs(self._settings.states), epoch)
 
     def track_partitions(self) -> None:

@@ -26,7 +26,7 @@ def earlier_runner(driver: StageDriver, plan: str, batch: int) -> Runner:
 
     Raises `Unrecoverable` if that plan is missing, or belongs to another version of the PySpark script.
     """
-    text = driver.past.plans.get(plan)
+    text = driver.batch_log.plan_texts().get(plan)
     if text is None:
         raise Unrecoverable("plan of an unfinished batch is missing", plan=plan, batch=batch)
     earlier = stage_from_json(text)
@@ -65,8 +65,9 @@ def following(before: StageDriver | None, driver: StageDriver) -> Iterator[None]
 def _needed_plan(before: StageDriver, driver: StageDriver) -> str | None:
     if before.newest is None or before.newest.plan == before.batch_log.hash:
         return None
-    text = before.past.plans.get(before.newest.plan)
-    return plan_for_rows(None if text is None else _version(stage_from_json(text)), driver.past.plans, driver.stage)
+    text = before.batch_log.plan_texts().get(before.newest.plan)
+    version = None if text is None else _version(stage_from_json(text))
+    return plan_for_rows(version, driver.batch_log.plan_texts(), driver.stage)
 
 
 def plan_for_rows(version: object, plans: Mapping[str, str], stage: Stage) -> str | None:

@@ -115,10 +115,10 @@ def _committed_log(deployed: DeployedQuery, settings: Settings) -> DriverLog:
     kafka, tasks = settings.kafka_config(), deployed.stage.tasks
     admin = Admin(kafka)
     end, stable = (ask(deployed.batches_topic, partitions=tasks + 1)[tasks] for ask in (admin.ends, admin.stable_ends))
-    if end == stable:
-        return log_of(deployed, settings).driver_log()
-    with closing(BatchLogWriter(deployed, kafka, attempts=settings.batch_attempts)) as batch_log:
-        return batch_log.own()
+    if end != stable:
+        with closing(BatchLogWriter(deployed, kafka, attempts=settings.batch_attempts)) as batch_log:
+            batch_log.own()
+    return log_of(deployed, settings).driver_log()
 
 
 def _may_have_committed(deployed: DeployedQuery, past: DriverLog, settings: Settings) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
@@ -35,6 +35,8 @@ from statestore.kafka.connection import (
 from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone, list_offsets
 
 _REPLAY_CHUNK = 10_000
+# The length of the tail in which `Reader.newest` looks for needed keys first.
+TAIL_OFFSETS = 256
 
 
 class Record(NamedTuple):
@@ -200,11 +202,31 @@ class Reader(LogBounds):
             yield self._records(topic, messages)
 
     def newest(
-        self, topic: str, partitions: Sequence[int], *, uncommitted: bool = False
+        self,
+        topic: str,
+        partitions: Sequence[int],
+        *,
+        uncommitted: bool = False,
+        needed: Mapping[int, Set[bytes]] | None = None,
     ) -> dict[int, dict[bytes, Record]]:
-        """The latest record of each key, by partition. Only committed records count, unless `uncommitted` is set."""
-        found: dict[int, dict[bytes, Record]] = {partition: {} for partition in partitions}
-        spans = {n: _Span(*span) for n, span in self.begins_and_ends(topic, partitions).items()}
+        """The latest record of each key, by partition. Only committed records count, unless `uncommitted` is set.
+
+        With `needed`, only the tail of a partition is read if that has all the partition's needed keys. Other keys
+        may then be missing.
+        """
+        bounds = self.begins_and_ends(topic, partitions)
+        if needed is None:
+            return self._newest_in(topic, bounds, uncommitted)
+        tails = {n: (max(first, end - TAIL_OFFSETS), end) for n, (first, end) in bounds.items()}
+        found = self._newest_in(topic, tails, uncommitted)
+        whole = {n: span for n, span in bounds.items() if span != tails[n] and not found[n].keys() >= needed[n]}
+        return found | self._newest_in(topic, whole, uncommitted)
+
+    def _newest_in(
+        self, topic: str, bounds: Mapping[int, tuple[int, int]], uncommitted: bool
+    ) -> dict[int, dict[bytes, Record]]:
+        found: dict[int, dict[bytes, Record]] = {partition: {} for partition in bounds}
+        spans = {n: _Span(*span) for n, span in bounds.items()}
         isolation = "read_uncommitted" if uncommitted else "read_committed"
         for messages in self._consumed(topic, spans, isolation, _REPLAY_CHUNK):
             newest = found[messages[0].partition()]  # type: ignore[index]

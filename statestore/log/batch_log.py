@@ -15,6 +15,9 @@ shared one, a server killed in mid-commit would hide the newest driver until its
 writes its keys in its own transactions. A task's server writes the commit record in the batch's transaction, so it
 exists exactly when the batch's output does.
 
+Compaction keeps transaction markers for `delete.retention.ms`, so a busy stage's partitions can hold millions. The
+reads that a driver's start needs therefore look at the tail first.
+
 Version 2 added inputs, the batch's time and the fields of "done" besides its number. Version 3 added triggers. Records
 of older versions are read with defaults.
 """
@@ -22,7 +25,7 @@ of older versions are read with defaults.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
@@ -276,6 +279,16 @@ class LoggedCommit:
 
 
 @dataclass(frozen=True)
+class DriverProgress:
+    """What a driver resumes from: the fields of `DriverLog` without the plan texts."""
+
+    epoch: int
+    planned: Planned | None
+    finished: Done
+    origin: dict[str, Any]
+
+
+@dataclass(frozen=True)
 class DriverLog:
     """The driver's latest records in the batch log: its epoch, the planned and finished batches, and the plan texts.
 
@@ -354,20 +367,32 @@ class BatchesLog:
         self.driver_partition = tasks
         self._reader = reader
 
-    def _newest(self, partition: int, *, uncommitted: bool = False) -> dict[bytes, Record]:
-        return self._reader.newest(self.topic, [partition], uncommitted=uncommitted)[partition]
+    def _newest(
+        self, partition: int, needed: Set[bytes] | None = None, *, uncommitted: bool = False
+    ) -> dict[bytes, Record]:
+        wanted = None if needed is None else {partition: needed}
+        return self._reader.newest(self.topic, [partition], uncommitted=uncommitted, needed=wanted)[partition]
 
-    def newest_epoch(self) -> int:
+    def newest_epoch(self, *, uncommitted: bool = False) -> int:
         """Epoch of the newest driver that started; -1 if none ever did."""
-        return _epoch(self._newest(self.driver_partition))
+        return _epoch(self._newest(self.driver_partition, {DRIVER}, uncommitted=uncommitted))
+
+    def next_epoch(self) -> int:
+        """The lowest epoch that a driver can get if it starts from now on."""
+        return self._reader.begin_and_end(self.topic, self.driver_partition)[1]
 
     def position(self, task: int, *, uncommitted: bool = False) -> CommitRecord | None:
         """The task's commit record, or None if it never committed. Call after `init_transactions` of the task's id."""
-        return self._position_in(self._newest(task, uncommitted=uncommitted))
+        return self._position_in(self._newest(task, {POSITION}, uncommitted=uncommitted))
+
+    def done(self, *, uncommitted: bool = False) -> int:
+        """The newest finished batch; -1 if there is none."""
+        return self._done_in(self._newest(self.driver_partition, {DONE}, uncommitted=uncommitted))
 
     def task_progress(self, task: int) -> TaskProgress:
         """Fetch the newest driver's epoch, the newest finished batch and the task's commit record in one read."""
-        newest = self._reader.newest(self.topic, [self.driver_partition, task])
+        needed = {self.driver_partition: {DRIVER, DONE}, task: {POSITION}}
+        newest = self._reader.newest(self.topic, list(needed), needed=needed)
         driver = newest[self.driver_partition]
         return TaskProgress(_epoch(driver), self._done_in(driver), self._position_in(newest[task]))
 
@@ -425,12 +450,23 @@ class BatchesLog:
         found = (_done(record, self.topic) for record in reversed(records) if record.key == DONE)
         return next((done for done in found if done.batch == batch), None)
 
+    def driver_progress(self, *, is_clone: bool) -> DriverProgress:
+        """Read what a driver resumes from. Call after `init_transactions` of the driver's id.
+
+        Unless `is_clone` is set, an origin record may be missed if a batch was planned and finished after it.
+        """
+        needed = {DRIVER, PLANNED, DONE, ORIGIN} if is_clone else {DRIVER, PLANNED, DONE}
+        found = self._driver_log_of(self._newest(self.driver_partition, needed))
+        return DriverProgress(found.epoch, found.planned, found.finished, found.origin)
+
     def driver_log(self, *, uncommitted: bool = False) -> DriverLog:
         """Read the driver's latest records from the batch log. Call after `init_transactions` of the driver's id.
 
         With `uncommitted`, open and aborted transactions are included, for observers that must not block.
         """
-        newest = self._newest(self.driver_partition, uncommitted=uncommitted)
+        return self._driver_log_of(self._newest(self.driver_partition, uncommitted=uncommitted))
+
+    def _driver_log_of(self, newest: Mapping[bytes, Record]) -> DriverLog:
         finished = _done(newest[DONE], self.topic) if DONE in newest else Done()
         return DriverLog(
             epoch=newest[DRIVER].offset if DRIVER in newest else -1,

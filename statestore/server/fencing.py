@@ -32,7 +32,7 @@ def require_newest_nonblocking(log: BatchesLog, epoch: int, who: str) -> None:
     new producer with the same id aborts it. So this first reads uncommitted, and does the blocking read only if that
     shows a different epoch.
     """
-    if log.driver_log(uncommitted=True).epoch != epoch:
+    if log.newest_epoch(uncommitted=True) != epoch:
         require_newest(log, epoch, who)
 
 

@@ -89,7 +89,7 @@ class MemoryLogs:
             yield wanted[at : at + 3]
 
     def newest(
-        self, topic: str, partitions: Sequence[int], *, uncommitted: bool = False
+        self, topic: str, partitions: Sequence[int], *, uncommitted: bool = False, needed: object = None
     ) -> dict[int, dict[bytes, Record]]:
         """The last record of each key."""
         return {

@@ -60,6 +60,16 @@ def test_newest_records_of_several_partitions(config: KafkaConfig, topic: str) -
     assert values(reader.newest(topic, [1])) == {1: {}}
 
 
+@pytest.mark.parametrize("tail", [1, 2, 3, 4, 12, 100])
+def test_needed_keys_are_found_in_the_tail_or_before_it(
+    config: KafkaConfig, topic: str, monkeypatch: pytest.MonkeyPatch, tail: int
+) -> None:
+    monkeypatch.setattr("statestore.kafka.reader.TAIL_OFFSETS", tail)
+    reader, needed = Reader(config), {0: {b"k"}, 1: {b"k"}, 2: {b"j", b"missing"}}
+    assert values(reader.newest(topic, [0, 1, 2], needed=needed)) == {0: {b"k": b"4"}, 1: {}, 2: {b"j": b"0"}}
+    assert values(reader.newest(topic, [0], needed=needed, uncommitted=True)) == {0: {b"k": b"5"}}
+
+
 def test_a_reused_consumer_reads_one_log_after_another(
     config: KafkaConfig, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -108,7 +108,7 @@ class RecordedTopic:
     def __init__(self, messages):
         self._messages = messages
 
-    def newest(self, topic, partitions, uncommitted=False):
+    def newest(self, topic, partitions, uncommitted=False, needed=None):
         found = {partition: {} for partition in partitions}
         for message in self._messages:
             if message["partition"] in found:

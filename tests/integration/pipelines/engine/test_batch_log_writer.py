@@ -14,8 +14,9 @@ from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.embedded import deploy
 from pipelines.metastore.registry import Registry
 from statestore.errors import Fenced, Unavailable
+from statestore.kafka import reader
 from statestore.kafka.producer import ProducerFatal, TransactionalProducer
-from statestore.log.batch_log import Done, Planned, Range
+from statestore.log.batch_log import PLAN_PREFIX, Done, Planned, Range, TaskProgress
 from tests.support.feed import SQL, create_topic
 
 
@@ -90,7 +91,7 @@ def test_an_entry_whose_producer_is_lost_does_not_wait_for_its_own_transaction(
     monkeypatch.setattr(TransactionalProducer, "send_offsets", once)
     journal.finish(planned, Done(0))
     assert lost
-    assert 0 == journal._read_log().done
+    assert 0 == journal._read_log().finished.batch
 
 
 @pytest.mark.parametrize("failing", ["require_newest_nonblocking", "TransactionalProducer"])
@@ -112,4 +113,33 @@ def test_an_entry_can_be_written_after_its_lost_producer_could_not_be_replaced(
             journal.plan(planned)
     journal.plan(planned)
     journal.finish(planned, Done(0))
-    assert 0 == journal._read_log().done
+    assert 0 == journal._read_log().finished.batch
+
+
+def test_a_driver_resumes_from_the_tail_of_a_long_log_and_still_finds_old_plans(
+    journal: BatchLogWriter, new_journal: Callable[[], BatchLogWriter], unique: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reader, "TAIL_OFFSETS", 12)
+    journal._in_transaction(lambda _: journal._put(PLAN_PREFIX + b"old", b"text"))
+    for batch in range(6):
+        planned = Planned(batch, journal.hash, (Range(unique, "id", 0, batch, batch + 1),))
+        journal.plan(planned)
+        if batch < 5:
+            journal.finish(planned, Done(batch))
+    # The start record is no longer in the tail.
+    journal.require_newest()
+    starts, assign = [], reader._assign
+
+    def noting(consumer, topic, spans):
+        starts.extend(span.next for span in spans.values())
+        assign(consumer, topic, spans)
+
+    monkeypatch.setattr(reader, "_assign", noting)
+    newer = new_journal()
+    found = newer.own()
+    assert (planned, Done(4)) == (found.planned, found.finished)
+    assert TaskProgress(newer.epoch, 4, None) == newer._reader.task_progress(0)
+    with pytest.raises(Fenced):
+        journal.require_newest()
+    assert min(starts) > newer.epoch - 12
+    assert {"old", journal.hash} == newer.plan_texts().keys()
