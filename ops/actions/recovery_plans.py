@@ -1,7 +1,8 @@
 """Computes every task's recovery plan read-only, without owning, fencing or stopping the task.
 
 Commit records are read without `init_transactions`, so an open transaction counts as uncommitted. The task's store
-server, which does initialize its producer, may find one more committed batch.
+server, which does initialize its producer, may find one more committed batch. A killed driver's open transactions last
+until the next one starts, so reads end at the last stable offset instead of waiting for them.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from pipelines.metastore.registry import PipelineDefinition
 from statestore.config import TaskSpec
 from statestore.errors import Unrecoverable
 from statestore.kafka.admin import Admin
-from statestore.kafka.reader import Reader
+from statestore.kafka.reader import Reader, StableReader
 from statestore.local.checkpoint import Checkpoint
 from statestore.log.batch_log import BatchesLog, CommitRecord
 from statestore.recovery.checks import has_state_ahead, require_no_lost_commits
@@ -46,19 +47,19 @@ def plans_of(row: PipelineDefinition, settings: Settings, tell: Progress) -> lis
         return list(client.ask_configured(settings, PLAN, row.name, tell, request_timeout_s=settings.request_timeout_s))
     config = settings.kafka_config()
     admin, reader = Admin(config), Reader(config)
+    stable = StableReader(config, reader)
     admin.check()
     snapshot_config = settings.snapshot_config()
     snapshots = None if snapshot_config is None else Snapshots(snapshot_config)
     plans, remote = [], RemoteStores(settings)
     for deployed in deployed_queries(row):
-        log = BatchesLog(reader, deployed.batches_topic, tasks=deployed.stage.tasks)
         specs = deployed.task_specs(settings.states)
         servers = remote.placement(specs)
         for spec in specs:
             tell(spec.name, "reading the last commit, the local store and the snapshots")
             server = servers.get(spec.name, "")
             stored = _stored(spec, server, remote)
-            plan = _plan(spec, log, reader, admin, snapshots, transactions=settings.transactions, stored=stored)
+            plan = _plan(spec, reader, stable, admin, snapshots, transactions=settings.transactions, stored=stored)
             plans.append({**plan, "server": server} if server else plan)
     return plans
 
@@ -78,8 +79,8 @@ def _stored(spec: TaskSpec, server: str, remote: RemoteStores) -> tuple[Checkpoi
 
 def _plan(
     spec: TaskSpec,
-    log: BatchesLog,
     reader: Reader,
+    stable: Reader,
     admin: Admin,
     snapshots: Snapshots | None,
     *,
@@ -89,11 +90,15 @@ def _plan(
     checkpoint, problem = stored or stored_version(spec)
     asked = Moment()
     local_batch = None if checkpoint is None else checkpoint.batch
-    position = log.position(spec.number)
+    log, stable_log = (BatchesLog(each, spec.batches_topic, tasks=spec.tasks) for each in (reader, stable))
+    position = stable_log.position(spec.number)
+    if local_batch is not None and local_batch > (-1 if position is None else position.batch):
+        # A running task may have applied a batch whose commit marker the broker has yet to write.
+        position = log.position(spec.number)
     try:
-        found = collect_facts(spec, reader, admin, position, checkpoint, problem, asked)
+        found = collect_facts(spec, reader, admin, position, checkpoint, problem, asked, commits_reader=stable)
         # Read uncommitted, so as not to wait for the driver's open transaction. The value only says where to look.
-        done = log.driver_log(uncommitted=True).done
+        done = log.done(uncommitted=True)
         found = with_finished_batch(found, spec, reader, done, transactions=transactions)
         if snapshots is None:
             found = replace(found, snapshots_problem="snapshots are turned off")
@@ -104,7 +109,7 @@ def _plan(
         return _unrecoverable(spec, error, all_rejected(error), position, local_batch)
     try:
         if position is None:
-            require_no_records(spec, reader, found.changelog_first)
+            require_no_records(spec, stable, found.changelog_first)
         return {**plan_recovery(spec, found).to_json(), "local_batch": local_batch}
     except Unrecoverable as error:
         ways = all_strategies(spec, found) or all_rejected(error)

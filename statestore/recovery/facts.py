@@ -127,11 +127,14 @@ def collect_facts(
     checkpoint: Checkpoint | None,
     problem: str,
     read_at: Moment,
+    *,
+    commits_reader: Reader | None = None,
 ) -> RecoveryFacts:
     """Gather what planning a store's recovery needs from Kafka and the local disk, such as the changelog's offsets.
 
     `with_finished_batch` and `with_snapshots` add the rest. `read_at` must have been taken before the commit record
-    `position` was read. Raises `Unrecoverable` if the changelog topic is missing.
+    `position` was read. `commits_reader` replaces `reader` for the batches topic. Raises `Unrecoverable` if the
+    changelog topic is missing.
     """
     topic = spec.store.changelog_topic
     topics = admin.describe([topic, spec.batches_topic])
@@ -154,7 +157,7 @@ def collect_facts(
         read_at.at_ms,
         batches_topic_id="" if batches is None else batches.topic_id if has_ids else NO_TOPIC_ID,
         leftovers=(str(new),) if new.exists() else (),
-        positions=_positions_since(spec, reader, checkpoint, position),
+        positions=_positions_since(spec, commits_reader or reader, checkpoint, position),
         rates=load_rates(spec.folder.parent),
         read_at=read_at,
     )

@@ -11,14 +11,13 @@ import pytest
 from ops.actions.recovery_plans import UNRECOVERABLE, _plan
 from statestore.config import StoreSpec, TaskSpec
 from statestore.local.checkpoint import ChangelogPosition
-from statestore.log.batch_log import DONE, POSITION, BatchesLog, CommitRecord, encode, encode_fields
+from statestore.log.batch_log import DONE, POSITION, CommitRecord, encode, encode_fields
 from tests.support.memory_log import MemoryLogs
 
 
 def planned(folder: Path, logs: MemoryLogs, *, transactions: bool = True) -> dict[str, Any]:
     spec = TaskSpec("p", "q", 0, 1, "batches", "out", "dead", StoreSpec("s", "changes", "c"), folder / "0")
-    log = BatchesLog(logs, "batches", tasks=1)  # type: ignore[arg-type]
-    return _plan(spec, log, logs, logs, None, transactions=transactions)  # type: ignore[arg-type]
+    return _plan(spec, logs, logs, logs, None, transactions=transactions)  # type: ignore[arg-type]
 
 
 def logs_of(batches: int, *, with_position: int) -> MemoryLogs:
