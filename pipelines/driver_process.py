@@ -1,6 +1,6 @@
 """Entry point of the detached driver process.
 
-It launches the JVM and the store servers first, and imports the driver while they start.
+It launches the store servers first, and imports the driver while they start.
 """
 
 from __future__ import annotations
@@ -56,19 +56,18 @@ def main() -> None:
 
 
 def run(name: str, *, until_end: bool, is_script: bool = False) -> None:
-    """Launch the JVM, run the pipeline and print its totals as JSON. Raises the error that stopped the pipeline, if
-    any.
+    """Run the pipeline and print its totals as JSON. Raises the error that stopped the pipeline, if any.
 
-    The JVM is not launched here for a script, or if Spark is configured to start on demand.
+    The JVM is launched here only for SQL that runs to the end of its input or has no small batches. Otherwise it would
+    delay the first results after a crash.
     """
     settings = load_settings()
     allocator.trim_periodically()
     work = spark_folder(settings.home, require_name(name, "pipeline"))
-    if settings.spark_start == AT_ONCE and not is_script:
+    if settings.spark_start == AT_ONCE and not is_script and (until_end or not settings.small_batch_records):
         jvm.launch(settings, work)
     try:
         launch_early(settings, name)
-        # These imports take about as long as the JVM's startup, so the two overlap.
         with permanent_imports():
             from statestore.runtime.no_pandas import keep_pandas_out
 

@@ -69,6 +69,8 @@ _ABORT_S = 0.5
 # The supervision interval during startup, in a run to the end of the input, and in a continuous run. The last is long
 # to keep an idle driver cheap: a query that finds a dead server replaces it itself.
 _STARTING_S, _UNTIL_END_S, _RUNNING_S = 0.02, 0.1, 0.5
+# If opening the tasks takes longer than this, Spark starts meanwhile, for the backlog that builds up.
+_SLOW_OPEN_S = 2.0
 # The store servers' shutdown timeout, by the number of stop requests received.
 _SERVERS_S = {0: 10.0, 1: 10.0, 2: 1.0, 3: 0.1}
 
@@ -203,9 +205,6 @@ class PipelineDriver:
     def _start(self) -> None:
         settings, chains = self._settings, deployed_chains(self._row)
         self._prepare()
-        # Spark takes longest to start, and owning, recovering and small batches do not need it.
-        if settings.spark_start == AT_ONCE:
-            self._spark.ask()
         services = Services(settings, self._servers, self._spark, self._traces)
         layers = self._layers = GroupCoordinator(self._row, settings, self._registry, until_end=self._until_end)
         for name, stages in chains.items():
@@ -232,9 +231,12 @@ class PipelineDriver:
         Returns False if a stop is requested first: recovery can take minutes, and the next start repeats it.
         """
         opening = run_in_background("opening tasks", partial(self._servers.ensure, "start"))
+        slow_from = time.monotonic() + _SLOW_OPEN_S
         while not wait([opening], timeout=_STARTING_S).done:
             if self._stop.is_set():
                 return False
+            if time.monotonic() > slow_from:
+                self._start_spark_ahead()
         opening.result()
         return True
 
@@ -243,9 +245,21 @@ class PipelineDriver:
         over = [each for each in self._startups if each.done()]
         for each in over:
             each.result()
-        if len(over) == len(self._startups) and not self._spark.is_awaited:
+        if len(over) < len(self._startups):
+            return
+        self._start_spark_ahead()
+        if not self._spark.is_awaited:
             self._state = "running"
             self._heartbeat.beat_now()
+
+    def _start_spark_ahead(self) -> None:
+        """Start Spark before a batch needs it, if the settings say so.
+
+        This waits until the queries have resumed, because a starting JVM would take the CPU from their first batches.
+        A query that needs Spark starts it earlier.
+        """
+        if self._settings.spark_start == AT_ONCE:
+            self._spark.ask()
 
     def _spark_is_up(self, session: SparkSession) -> None:
         self._application.watch(session.sparkContext)

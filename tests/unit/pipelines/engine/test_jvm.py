@@ -113,7 +113,7 @@ def test_a_driver_that_fails_early_leaves_no_files(machine: Settings, tmp_path: 
     }
     # A private TMPDIR, since other tests' drivers use the shared one. Its path is short because of sockets.
     with tempfile.TemporaryDirectory(prefix="rf-") as temporary:
-        found = run("-m", "pipelines.driver_process", "unknown", TMPDIR=temporary, **environment)
+        found = run("-m", "pipelines.driver_process", "unknown", "--until-end", TMPDIR=temporary, **environment)
         assert EXIT_FAILED == found.returncode
         (sockets,) = Path(temporary).glob("rollforward-*")
         assert not list((home / "spark").iterdir())

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import signal
 import socket
+from concurrent.futures import Future
+from contextlib import closing
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
 from pipelines.config.settings import Settings
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.spark.session import SparkStart
 from tests.support.feed import SQL, create_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.waiting import await_
@@ -53,6 +57,21 @@ def test_a_signal_is_handled_whatever_it_interrupts(tmp_path: Path) -> None:
         for number, handler in before.items():
             signal.signal(number, handler)
         registry.close()
+
+
+@pytest.mark.parametrize(("spark_start", "state"), [("at-once", "starting"), ("when-needed", "running")])
+def test_spark_starts_only_when_all_queries_have_resumed(tmp_path: Path, spark_start: str, state: str) -> None:
+    settings = Settings(home=tmp_path, bootstrap_servers=f"127.0.0.1:{_unused_port()}", spark_start=spark_start)
+    definition = PipelineDefinition(name="p", sql="", sources=[], queries=[], deployed_at=0.0)
+    with closing(Registry(settings.metastore)) as registry:
+        driver = PipelineDriver(definition, settings, registry, until_end=False)
+        driver._spark, driver._startups = SparkStart(MagicMock), [Future(), Future()]
+        for startup in driver._startups:
+            driver._check_startup()
+            assert (False, "starting") == (driver._spark.is_awaited, driver._state)
+            startup.set_result(None)
+        driver._check_startup()
+        assert (spark_start == "at-once", state) == (driver._spark.is_awaited, driver._state)
 
 
 def _unused_port() -> int:
