@@ -385,10 +385,11 @@ def _require_sink(session: SparkSession, writer: Writer) -> None:
         return
     java: Any = session._jvm
     state = session._jsparkSession.sessionState()
-    if not state.dataSourceManager().dataSourceExists(writer.format):
-        try:
-            java.org.apache.spark.sql.execution.datasources.DataSource.lookupDataSource(writer.format, state.conf())
-        except Py4JJavaError:
+    try:
+        java.org.apache.spark.sql.execution.datasources.DataSource.lookupDataSource(writer.format, state.conf())
+    except Py4JJavaError:
+        # Python data sources come second, because Spark starts a Python process to list them.
+        if not state.dataSourceManager().dataSourceExists(writer.format):
             hint = "check its name, or add its connector to spark.jars.packages"
             raise InvalidInput("Spark cannot find the sink's format", format=writer.format, hint=hint) from None
 
