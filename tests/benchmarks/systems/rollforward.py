@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from functools import cached_property
@@ -13,7 +14,11 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 
+from ops.drivers import driver_logs
+from ops.drivers.restarts import Restarts
+from ops.machine.environment import driver_environment
 from pipelines.config import names
+from pipelines.config.home import in_home
 from pipelines.metastore.deploy import deployed_queries
 from pipelines.sql import SqlError
 from statestore.server.client import StoreClient
@@ -82,16 +87,32 @@ class Rollforward(System):
         plain = keys.combine_chunks().view(pa.binary()).cast(pa.binary(8))
         return np.frombuffer(plain.buffers()[1], ">i8", len(plain), 8 * plain.offset).astype(np.int64)
 
-    def crash(self) -> None:
-        self.process.kill()
-        self.process.wait()
+    def start_supervised(self) -> None:
+        """Start the driver, and the local stack's watcher, which then is the root process."""
+        pipeline = self.pipeline
+        in_home(pipeline.settings.home, driver_logs.FOLDER)
+        pipeline.log = driver_logs.driver_log(pipeline.settings, self.run)
         self.start()
+        # The watcher finds these itself, as part of each restart.
+        unset = {"java_home": None, "class_archive": None, "spark_jars": []}
+        environment = driver_environment(pipeline.settings.model_copy(update=unset))
+        self.spawn([sys.executable, "-m", "ops.agent.watcher"], environment | pipeline.environment)
+
+    def crash(self) -> None:
+        os.kill(present(self.pipeline.registry.driver(self.run)).pid, signal.SIGKILL)
 
     def is_ready(self) -> bool:
-        return present(self.pipeline.registry.driver(self.run)).state == "running"
+        """Whether the driver is running, and the watcher's pause between restarts in quick succession is over."""
+        registry = self.pipeline.registry
+        latest = Restarts(registry.engine).counted().get(self.run)
+        has_paused = latest is None or (latest.ended_at is not None and latest.allows_next(""))
+        return has_paused and present(registry.driver(self.run)).state == "running"
 
     def kill(self) -> None:
-        if self.process is not None and self.process.poll() is None:
+        if self.process is not None and self.process is not self.pipeline.process:
+            # This also kills the drivers that the watcher has started.
+            super().kill()
+        elif self.process is not None and self.process.poll() is None:
             self.pipeline.kill_driver()
 
     def close(self) -> None:
