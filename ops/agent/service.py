@@ -20,6 +20,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from ops.agent import actions
 from ops.agent.takeover import Takeover
 from ops.agent.watcher import POLL_S, Watcher
+from ops.drivers import control
 from ops.drivers.driver_processes import detached_drivers, end_process
 from ops.mailbox.tables import END, LAUNCH, LOG, METRICS, Mailbox, RequestRow
 from pipelines.config.settings import Settings
@@ -162,11 +163,18 @@ class Agent:
         for request in self._mailbox.open_requests():
             if request.action == END:
                 ending.add(request.pipeline)
-            # Otherwise the launch would adopt the driver that is about to be stopped.
-            waits = request.action == LAUNCH and request.pipeline in ending
-            if request.id not in self._working and not waits:
+            if request.id in self._working:
+                continue
+            # A launch would adopt a driver that is about to be stopped, and kill one that only seems to hang.
+            if request.action != LAUNCH or not (request.pipeline in ending or self._is_reconnecting(request.pipeline)):
                 self._working[request.id] = threading.Thread(target=self._serve, args=(request,), daemon=True)
                 self._working[request.id].start()
+
+    def _is_reconnecting(self, pipeline: str) -> bool:
+        """Whether the pipeline has a live driver whose heartbeat may be stale only because the database was down."""
+        driver = None if self._takeover.is_connected else self._registry.driver(pipeline)
+        is_stale = driver is not None and time.time() - driver.heartbeat_at > control.HEARTBEAT_STALE_S
+        return driver is not None and is_stale and control.is_alive(driver)
 
     def _serve(self, request: RequestRow) -> None:
         about = {"request": request.id, "action": request.action, "pipeline": request.pipeline}

@@ -61,13 +61,19 @@ class Takeover:
         self._own_beat, self._own_seen_at = 0.0, clock()
         self._hold_until = 0.0
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the database has been accepting this agent's heartbeats long enough to judge others by theirs."""
+        now = self._clock()
+        return now >= self._hold_until and now - self._own_seen_at <= self._timeout_s / 2
+
     def check(self) -> None:
         """Observe the group once, and move the pipelines that have been silent long enough. Call it twice a second."""
         began = self._clock()
         group = read_group(self._registry, self._settings.agent)
         drivers = self._registry.drivers() if len(group.members) > 1 else {}
         now = self._clock()
-        is_connected = self._observe_self(group.members.get(self._agent), now)
+        self._observe_self(group.members.get(self._agent), now)
         before, self._silences = self._silences, {}
         for name in group.assignments:
             holder, driver = _holder(group, name, drivers.get(name)), drivers.get(name)
@@ -79,17 +85,16 @@ class Takeover:
             holder, driver = _holder(group, name, drivers.get(name)), drivers.get(name)
             limit_s = max(STOPPED_S, self._timeout_s) if holder.stopped else self._timeout_s
             is_needed = name in group.wanted or (driver is not None and driver.state in LIVING)
-            if is_connected and is_needed and began - silence.since >= limit_s:
+            if self.is_connected and is_needed and began - silence.since >= limit_s:
                 self._take(group, name, driver, silence)
 
-    def _observe_self(self, own: AgentRow | None, now: float) -> bool:
-        """Whether the database has been accepting this agent's heartbeats long enough to judge the other agents."""
+    def _observe_self(self, own: AgentRow | None, now: float) -> None:
+        """Note this agent's own heartbeat. After a gap in it, hold takeovers back until the others can have reconnected."""
         gap_s = now - self._own_seen_at
         if gap_s > self._timeout_s / 2:
             self._hold_until = max(self._hold_until, now + self._timeout_s + min(gap_s, _RECONNECT_S))
         if own is not None and own.heartbeat_at != self._own_beat:
             self._own_beat, self._own_seen_at = own.heartbeat_at, now
-        return now >= self._hold_until
 
     def _take(self, group: AgentGroup, name: str, driver: DriverRow | None, silence: _Silence) -> None:
         try:

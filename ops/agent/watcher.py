@@ -22,7 +22,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from ops.drivers import control, driver_logs
 from ops.drivers.driver_processes import kill_all, leftover_servers, reap
 from ops.drivers.restarts import STEADY_S, RestartRow, Restarts, launch_recorded
-from ops.machine.environment import settings_now
+from ops.machine.environment import on_local_stack, settings_now
 from pipelines.config.settings import Settings
 from pipelines.host.processes import own_agent
 from pipelines.metastore.agents import AssignmentRow, find_assignment
@@ -190,7 +190,8 @@ def watch(settings: Settings, registry: Registry, stop: threading.Event) -> None
     def restart(name: str, number: int) -> None:
         try:
             kill_leftovers(registry, name)
-            launch_recorded(registry, number, lambda: control.launch(settings, registry, name))
+            # The stack may have gained a Schema Registry since this process started.
+            launch_recorded(registry, number, lambda: control.launch(on_local_stack(settings), registry, name))
         except Exception as error:
             log.warning("could not restart the driver", pipeline=name, error=text_of(error))
         finally:

@@ -95,7 +95,8 @@ def test_commands_need_only_the_database(make_world, feed, database):
     assert "all tasks are open" in world.command("logs", name)
     assert world.command("verify", name, "--json")["equal"]
     assert 2 == len(world.command("snapshot", name, "--json")["tasks"])
-    assert "totals-1" in json.dumps(world.command("top", name, "--json"))
+    # The driver collects its tasks' metrics every ten seconds.
+    world.await_("the tasks' metrics", lambda: "totals-1" in json.dumps(world.command("top", name, "--json")))
 
     (world.folder / "new.sql").write_text(SQL.format(topic=name).replace("GROUP BY", "WHERE price >= 0 GROUP BY"))
     world.command("deploy", "new.sql", "--pipeline", name, "--replace")

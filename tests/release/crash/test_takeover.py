@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 
 import psutil
@@ -169,6 +170,24 @@ def test_two_agents_share_pipelines_and_a_false_takeover_is_harmless(postgres, m
     assert [[], []] == [differences(feed.bootstrap, pipeline, feed) for pipeline in (name, other)]
     assert {} == a.command("drop", name, "--json")["stores_left"]
     assert [False, False] == [(world.home / "state" / name).exists() for world in (a, b)]
+
+
+def test_a_driver_that_wakes_up_just_before_it_fences_its_successor_does_no_harm(postgres, make_agents, feed):
+    (a, b), name = make_agents(postgres, agent_timeout_s=4), feed.topic
+    for world in (a, b):
+        world.start()
+    deploy(SQL.format(topic=name), name, a.settings, a.registry)
+    arm(a.points, "driver.before-own", with_signal="SIGSTOP")
+    with ThreadPoolExecutor() as threads:
+        started = threads.submit(control.start, a.settings, a.registry, name)
+        a.await_("the paused driver", lambda: any(psutil.Process(pid).status() == "stopped" for pid in a.drivers()))
+        with frozen(a):
+            assert started.result(120) == running_on(b, name).pid
+            process(a.registry, feed, tail=b.tail)
+    a.await_("the old driver's exit", lambda: not a.drivers())
+    process(a.registry, feed, tail=b.tail)
+    assert running_on(b, name).pid in b.drivers() and not a.drivers()
+    assert [] == differences(feed.bootstrap, name, feed)
 
 
 def test_a_takeover_survives_a_kill_at_every_step(make_agents, feed):

@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import re
 from contextlib import ExitStack, closing, contextmanager
 from types import SimpleNamespace
 
@@ -12,12 +13,14 @@ from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
 from ops.agent.endpoint import create_app, serving
+from ops.agent.service import Agent
 from ops.cli.main import app
 from ops.cli.serve import listening_on
 from ops.machine.environment import settings_now
 from ops.routes import store_routes
 from ops.routes.metrics_routes import metrics_routes
 from pipelines.config.api_token import TOKEN_VARIABLE
+from pipelines.host.processes import UNDER_AGENT
 from pipelines.metastore.deploy import deployed_queries
 from pipelines.metrics.endpoint import Endpoint
 from pipelines.reads.store_reader import StoredEntries
@@ -126,6 +129,22 @@ def test_a_store_is_read_through_its_agent_in_full_or_not_at_all(world, monkeypa
             monkeypatch.setenv(CA, secrets(tmp_path / "other")[CA])
             with pytest.raises(Unavailable, match="CERTIFICATE_VERIFY_FAILED"):
                 read(BATCH)
+
+
+def test_an_agent_is_named_after_its_pod_and_advertises_the_port_that_it_got(world, monkeypatch):
+    seen = []
+    monkeypatch.setenv(UNDER_AGENT, "")
+    monkeypatch.setattr("socket.gethostname", lambda: "Agent-1.agents.svc")
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    monkeypatch.setattr("statestore.runtime.logs.json_to_stderr", lambda: None)
+    monkeypatch.setattr("pipelines.metastore.embedded.refresh", lambda _: None)
+    monkeypatch.setattr(Agent, "run", lambda self, *_, **__: seen.append((self.name, self._url)))
+    flags = "--name-from-host --listen 127.0.0.1:0 --advertise agent-1.agents"
+    variables = {"ROLLFORWARD_AGENT": "main", "ROLLFORWARD_BOOTSTRAP_SERVERS": "unused:1"}
+    result = CliRunner().invoke(app, ["agent", *flags.split()], env=variables)
+    assert 0 == result.exit_code, result.output
+    [(name, url)] = seen
+    assert "agent-1" == name and re.fullmatch(r"http://agent-1\.agents:[1-9]\d+", url)
 
 
 @pytest.mark.parametrize(

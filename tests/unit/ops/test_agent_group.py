@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 
 from ops.actions.drop import delete_files
 from ops.agent import takeover
+from ops.agent.service import Agent
 from ops.cli.main import app
 from ops.doctor.agents import agents
 from ops.drivers import control, driver_logs
@@ -17,16 +18,17 @@ from ops.machine.environment import settings_now
 from ops.mailbox import group
 from ops.mailbox.tables import LAUNCH, Mailbox
 from pipelines.driver.lease import KafkaRenewals
+from pipelines.host.processes import UNDER_AGENT
 from pipelines.metastore.agents import record_checkpoint
-from pipelines.metastore.registry import RUNNING, STOPPED, Registry
+from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow, Registry
 from pipelines.scripts.launcher import is_shared
 from statestore.errors import Fenced, InvalidInput, Unavailable
 from tests.support.command_log.fixtures import database, postgres
 from tests.support.ops.agent_group import Rows, process_on
-from tests.support.ops.dagster_world import instance, tick, world
+from tests.support.ops.dagster_world import instance, living_driver, tick, world
 from tests.support.waiting import await_
 
-__all__ = ["database", "instance", "postgres", "world"]
+__all__ = ["database", "instance", "living_driver", "postgres", "world"]
 
 
 @pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.full)])
@@ -109,6 +111,24 @@ def test_after_an_outage_of_the_database_the_others_get_time_to_reconnect(rows, 
     assert {"p": "a"} == rows.places()
     rows.wait(4, "b")
     assert {"p": "b"} == rows.places()
+
+
+def test_after_an_outage_of_the_database_a_launch_does_not_kill_a_driver_that_is_reconnecting(
+    caller, world, living_driver, monkeypatch
+):
+    monkeypatch.setenv(UNDER_AGENT, "")
+    agent, served = Agent(settings_now(), caller.registry, name="b"), []
+    agent._takeover, agent._serve = caller.observer, served.append
+    world.deploy("sales")
+    world.driver_row("sales", living_driver)
+    caller.change(DriverRow, heartbeat_at=time.time() - 20)
+    Mailbox(caller.registry.engine, "b").submit(LAUNCH, "sales", {})
+    caller.now += 20
+    for seconds in (0, 28, 4):
+        assert not agent._working
+        caller.wait(seconds, "b")
+        agent._dispatch()
+    await_("the launch", lambda: served)
 
 
 def test_an_agent_that_was_stopped_has_time_to_come_back_and_keeps_its_stopped_pipelines(rows):
