@@ -15,7 +15,7 @@ import pytest
 from typer.testing import CliRunner
 
 from ops.cli.main import app
-from ops.drivers.driver_processes import detached_drivers
+from ops.drivers.driver_processes import detached_drivers, end_process
 from ops.machine.environment import driver_environment
 from ops.mailbox.tables import Mailbox
 from pipelines.metastore.registry import Registry
@@ -107,8 +107,8 @@ class AgentWorld:
             self.process.kill()
             self.process.wait()
         for pid in self.drivers():
-            with suppress(ProcessLookupError):
-                os.killpg(pid, signal.SIGKILL)
+            # Its store servers too, which would go on writing for a moment.
+            end_process(pid, timeout_s=0)
         self.await_("the drivers' end", lambda: not self.drivers())
         self.registry.close()
         self._errors.close()
