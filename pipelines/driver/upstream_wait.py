@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from pipelines.driver.query_graph import QueryNode
@@ -26,7 +26,12 @@ class _Tail(Reader):
         self._next = 0
 
     def newest(
-        self, topic: str, partitions: Sequence[int], *, uncommitted: bool = False
+        self,
+        topic: str,
+        partitions: Sequence[int],
+        *,
+        uncommitted: bool = False,
+        needed: Mapping[int, Set[bytes]] | None = None,
     ) -> dict[int, dict[bytes, Record]]:
         (partition,) = partitions
         end = self.stable_end(topic, partition)
