@@ -86,10 +86,10 @@ class Topics(Protocol):
         """Read a topic's committed records from `positions` to its end, and advance `positions` in place."""
         ...
 
-    def destination(self, topic: str, *, create: bool) -> ResultLimit | None:
+    def destination(self, topic: str, from_ms: int, *, create: bool) -> ResultLimit | None:
         """The limits of a topic that the user has named for a backfill's rows; None if it does not exist.
 
-        Raises `InvalidInput` if it must not be written to.
+        Raises `InvalidInput` if it must not be written to, or would not keep records from the time `from_ms` on.
         """
         ...
 

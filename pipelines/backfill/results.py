@@ -158,7 +158,7 @@ class AppendedResults(_Results):
     def __init__(self, live: LiveQuery, database: Database, position: int, request: Request) -> None:
         super().__init__(live, database, position, request.options.destination)
         self._times, self._serials = range(request.from_ms, request.to_ms), count()
-        self._limit = live.topics.destination(self._topic, create=not request.dry_run)
+        self._limit = live.topics.destination(self._topic, request.from_ms, create=not request.dry_run)
 
     def _store(self, space: str, records: Iterator[Record]) -> None:
         changes = []

@@ -19,10 +19,13 @@ from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import BlockReader
 from statestore.log.batch_log import count_offsets, slot_of
+from statestore.log.changelog_topic import EVENT_TIMES
 from statestore.runtime.clock import now_ms
 
 # The most offsets and bytes of one batch of a scratch run.
 _CHUNK_OFFSETS, _CHUNK_BYTES = 100_000, 32 * 1024 * 1024
+# Brokers delete by record timestamp, and a backfill's records are old when they are written.
+_DESTINATION = {**EVENT_TIMES, "cleanup.policy": "delete", "retention.ms": "-1"}
 
 
 def first_offsets(query: str, source: SourceTopic, ends: Offsets, from_ms: int | None, slack_ms: int = 0) -> Offsets:
@@ -105,7 +108,7 @@ class KafkaTopics:
         self.sources.refresh_metadata()
         self._stage, self._positions, self._corrected = stage, positions, corrected
         self._kafka = settings.kafka_config()
-        self._admin = Admin(self._kafka)
+        self._admin, self._replication = Admin(self._kafka), settings.replication_factor
         self._limit = min(_CHUNK_OFFSETS, settings.max_records_per_batch)
 
     def _is_timestamped(self, number: int) -> bool:
@@ -169,15 +172,20 @@ class KafkaTopics:
                 yield from BlockReader(self._kafka).read(topic, partition, start=start, end=until)
                 positions[partition] = until
 
-    def destination(self, topic: str, *, create: bool) -> ResultLimit | None:
-        if topic in (each.topic for each in self._stage.inputs):
-            raise InvalidInput("the destination is a source of the query", topic=topic, hint="name a new topic")
-        if create:
-            self._admin.create_with_defaults(topic)
+    def destination(self, topic: str, from_ms: int, *, create: bool) -> ResultLimit | None:
         if not self._admin.describe([topic]):
-            return None
-        if self._admin.is_compacted(topic):
-            raise InvalidInput(
-                "the destination is compacted, so it would lose rows", topic=topic, hint="name a new topic"
-            )
+            if not create:
+                return None
+            partitions = self.sources.topics[0].topic.partitions
+            self._admin.create(topic, partitions=partitions, settings=_DESTINATION, replication=self._replication)
+        configs = self._admin.configs(topic)
+        retention_ms = int(configs.get("retention.ms", -1))
+        problems = {
+            "is a source of the query": topic in (each.topic for each in self._stage.inputs),
+            "is compacted, so it would lose rows": self._admin.is_compacted(topic),
+            "replaces the timestamps of records": configs.get("message.timestamp.type") == "LogAppendTime",
+            "would delete records as old as the range": 0 <= retention_ms < now_ms() - from_ms,
+        }
+        for problem in (text for text, applies in problems.items() if applies):
+            raise InvalidInput(f"the destination {problem}", topic=topic, hint="name a new topic")
         return ResultLimit.of(topic, self._admin, self._kafka)

@@ -113,5 +113,5 @@ class MemoryLive:
         if records[start:]:
             yield _records(0, start, records[start:])
 
-    def destination(self, topic, *, create):
+    def destination(self, topic, from_ms, *, create):
         return replace(ANY, topic=topic)
