@@ -110,7 +110,10 @@ def backfill(
     """
     options = options or BackfillOptions()
     require_aligned(query, from_ms, to_ms, options)
-    deployed_at = registry.pipeline(pipeline).deployed_at
+    deployed = registry.pipeline(pipeline)
+    if options.time_column and deployed.script is None:
+        hint = "a SQL table's range applies to its window or date, and a stream's to ROWTIME"
+        raise InvalidInput("--time-column is for PySpark scripts", pipeline=pipeline, hint=hint)
     if not await_driver:
         _require_running(registry, pipeline)
     rows = Recomputes(registry.engine)
@@ -120,7 +123,7 @@ def backfill(
         from_ms=from_ms,
         to_ms=to_ms,
         dry_run=dry_run,
-        deployed_at=deployed_at,
+        deployed_at=deployed.deployed_at,
         published=published,
         options=options.to_json() or None,
     )

@@ -76,6 +76,7 @@ def _spec(result: Result, live: Outlined) -> dg.AssetSpec:
     plan, topics = result.query, [source.topic for source in live.sources]
     command = f"rollforward backfill {result.pipeline} --query {plan.name} --from … --to … --dry-run"
     effect = "corrects the keys that differ" if plan.method == KEYS else "replaces their rows in the sink"
+    joins_tables = plan.reads.tables or plan.needs_current_tables
     details = {
         "table": plan.name,
         "source topic": ", ".join(topics),
@@ -95,7 +96,7 @@ def _spec(result: Result, live: Outlined) -> dg.AssetSpec:
             f"{', '.join(map(markdown.code, topics))} while the pipeline runs, and {effect}. "
             "A filled partition has been backfilled; the live result does not depend on that.\n\n"
             "Write a range as `[2026-03-01...2026-03-07]`. Set `dry_run` under *Config* to compare only."
-            + (" Set `current_tables` if the history of a joined table is gone." if plan.reads.tables else "")
+            + (" Set `current_tables` to join with today's rows of a table." if joins_tables else "")
         ),
         metadata={
             **{name: text for name, text in details.items() if text},

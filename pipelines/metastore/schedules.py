@@ -80,11 +80,17 @@ class BackfillSchedule:
         return from_ms // unit_ms * unit_ms, -(-at_ms // unit_ms) * unit_ms
 
     def warnings(self, queries: Iterable[BackfillPlan | Query]) -> list[str]:
-        """A warning for each scheduled query that keeps its windows for less time than the backfill looks back."""
-        return [
+        """Warnings about scheduled queries that keep their windows too briefly, or that need `current_tables`."""
+        plans = self.select(queries)
+        rejected = [
+            f"Backfills of {plan.name} will fail, because it joins a static table. Give the schedule --current-tables."
+            for plan in plans
+            if plan.needs_current_tables and not self.current_tables
+        ]
+        return rejected + [
             f"{plan.name} keeps its windows for {kept_ms / HOUR_MS:g} h, which is less than the "
             f"look-back of {self.lookback}. Older windows cannot be corrected; RETENTION in the WINDOW clause sets this."
-            for plan in self.select(queries)
+            for plan in plans
             if (kept_ms := plan.reads.retention_ms) is not None and kept_ms < self.lookback_hours * HOUR_MS
         ]
 

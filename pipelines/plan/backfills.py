@@ -50,6 +50,7 @@ class BackfillPlan:
     reason, hint: why the result cannot be corrected in place, and what to do instead.
     time_column: the result's column that a range applies to, for a window or a script's query that has one.
     needs_time_column: with another time column, the result might be corrected in place.
+    needs_current_tables: the query joins a static table, whose earlier rows are never known.
     reads: what a backfill in place needs to be kept. It is derived from the query, and never stored.
     """
 
@@ -60,6 +61,7 @@ class BackfillPlan:
     hint: str = ""
     time_column: str = ""
     needs_time_column: bool = False
+    needs_current_tables: bool = False
     reads: BackfillReads = field(default_factory=BackfillReads, compare=False, repr=False)
 
     @property

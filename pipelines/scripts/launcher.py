@@ -124,9 +124,9 @@ class Launcher:
         self.backfills.finish_exchange(frame, planned)
         record = planned.record
         log.info("starting query", query=record.name, engine=record.engine, guarantee=record.guarantee)
-        if planned.compiled is None:
-            return self._on_spark(frame, planned, native)
-        return self._on_engine(frame, planned)
+        query = self._on_spark(frame, planned, native) if planned.compiled is None else self._on_engine(frame, planned)
+        self.backfills.find_start(frame, planned, lambda: query.isActive)
+        return query
 
     def finish_batch(self, session: SparkSession, planned: PlannedQuery, stages: int) -> None:
         """Finish the batch that a query left unfinished, by running only the query's first `stages` stages.

@@ -35,7 +35,7 @@ INTO = "name a destination with --into: a topic, delta:PATH or parquet:PATH"
 _NAME_IT = "name it with `deploy --time-column`"
 _ANEW = "to recompute all results, run the query under a new name with a new sink"
 _TIME_MARKS = {"spark.timeWindow", "spark.sessionWindow", "spark.watermarkDelayMs"}
-_STORED = ("method", "unit_ms", "reason", "hint", "time_column", "needs_time_column")
+_STORED = ("method", "unit_ms", "reason", "hint", "time_column", "needs_time_column", "needs_current_tables")
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,8 @@ class ScriptQuery:
 def with_backfill(query: ScriptQuery, secrets: Secrets) -> PlannedQuery:
     """The planned query, with its backfill plan in its record."""
     try:
-        plan = analysed(query, query.script.time_columns).plan
+        found = analysed(query, query.script.time_columns)
+        plan = replace(found.plan, needs_current_tables=found.reads_tables)
     except Exception as error:
         # A query must not be kept from running by the analysis of something that it may never need.
         log.warning("could not plan backfills", query=query.name, error=secrets.masked(repr(error))[:500])

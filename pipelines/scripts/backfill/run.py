@@ -67,6 +67,7 @@ class Surroundings:
     written_topics: the topics that any script's query writes, once for each.
     held: keeps the live query between two batches.
     fence: raises `Fenced` if another driver has taken over.
+    on_earliest: gets the time of the earliest result that was recomputed, in epoch seconds, also outside the range.
     """
 
     time_columns: Sequence[str]
@@ -75,6 +76,7 @@ class Surroundings:
     held: Callable[[], AbstractContextManager[object]]
     fence: Callable[[], None]
     masked: Callable[[str], str] = str
+    on_earliest: Callable[[int], None] = lambda _time_s: None
 
 
 def script_backfill(query: ScriptQuery, around: Surroundings, request: Request, live: LiveQuery) -> Steps:
@@ -161,6 +163,10 @@ class _Backfill:
         failing = FailingRows(self._live, programs, dead_letter_topic(self._query.pipeline), self._around.masked)
         return Recomputation(self._request, self._live, programs, self._found.trace, self._database, failing, output)
 
+    def _report(self, earliest_s: int | None) -> None:
+        if earliest_s is not None and not self._request.options.time_column:
+            self._around.on_earliest(earliest_s)
+
     def keys(self, keyed: Keyed) -> Counted:
         """Correct an aggregate's open groups, and the records of its topic."""
         live, compiled = self._live, self._query.planned.compiled
@@ -173,6 +179,7 @@ class _Backfill:
         results = KeyedResults(live, self._database, position, topic, lambda record: record.key)
         scratch = self._recomputation([*programs[:-1], in_range.added_to(programs[-1])], results.add)
         yield from scratch.shadow.begin()
+        self._report(in_range.earliest_s)
         state = OpenState(live, scratch, keyed.time, self._seconds, keyed)
         corrected = yield from state.reconcile(self._found.trace.states)
         scope = _Keys(keyed, self._seconds, in_range.earliest_s if scratch.is_whole else None)
@@ -194,6 +201,7 @@ class _Backfill:
         scratch, counts = self._recomputation(programs, spool.add), Counter[str]()
         yield from scratch.shadow.begin()
         spool.require_times()
+        self._report(spool.earliest_s)
         if destination is None:
             assert self._found.trace is not None
             counts["state"] = yield from OpenState(live, scratch, time, self._seconds).reconcile(

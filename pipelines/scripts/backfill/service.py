@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import socket
+import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 
+import structlog
 from pyspark.sql import DataFrame
 from pyspark.sql.streaming import StreamingQuery
 
@@ -20,13 +22,18 @@ from pipelines.delivery.guarantees import is_file_format
 from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.stage import identity_of
 from pipelines.driver.backfills import BackfillRequests
+from pipelines.driver.poison_records import cause_of
+from pipelines.metastore.data_starts import DataStarts, record_start
 from pipelines.metastore.deploy import DeployedQuery
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.scripts.backfill.analysis import ScriptQuery, with_backfill
+from pipelines.plan.backfills import backfill_plans
+from pipelines.scripts.backfill.analysis import ScriptQuery, analysed, with_backfill
+from pipelines.scripts.backfill.first_time import first_times_s
 from pipelines.scripts.backfill.on_spark import Execution, SparkBackfills
 from pipelines.scripts.backfill.run import Surroundings, script_backfill
 from pipelines.scripts.backfill.sink_log import SinkLog
+from pipelines.scripts.backfill.time_column import DAY_S
 from pipelines.scripts.catalyst import jvm
 from pipelines.scripts.definition import Script
 from pipelines.scripts.planner import PlannedQuery, own_checkpoint
@@ -34,6 +41,8 @@ from pipelines.scripts.session import job_session
 from pipelines.scripts.variables import Secrets
 from pipelines.spark.background import run_in_background
 from statestore.errors import Fenced
+
+log = structlog.get_logger()
 
 
 class ScriptBackfills:
@@ -87,6 +96,37 @@ class ScriptBackfills:
         )
         run_in_background(f"backfills-{query.name}", partial(backfills.serve, is_active))
 
+    def find_start(self, frame: DataFrame, planned: PlannedQuery, is_active: Callable[[], bool]) -> None:
+        """Find where a query's results begin, in the background, unless an earlier driver has."""
+        record = planned.record
+        if (plan := backfill_plans((), {"queries": [asdict(record)]})[record.name]).is_in_place:
+            step = partial(self._find_start, self._query(frame, planned), plan.time_column, is_active)
+            run_in_background(f"start-of-{record.name}", step)
+
+    def _find_start(self, query: ScriptQuery, time_column: str, is_active: Callable[[], bool]) -> None:
+        # A row of its own, which no pipeline's name can match, says that the query has been sampled.
+        marker, deployed_at = identity_of(query.pipeline, query.name, time_column), self._row.deployed_at
+        try:
+            if DataStarts(self._registry.engine).get(marker, deployed_at) is not None:
+                return
+            times_s = first_times_s(query, analysed(query, self._time_columns()), is_active)
+            if times_s is not None:
+                for time_s in times_s:
+                    self._record_start(time_s)
+                record_start(self._registry.engine, marker, deployed_at=deployed_at, first_ms=None, now=time.time())
+                log.info("sampled where the results begin", query=query.name, first_s=min(times_s, default=None))
+        except Exception as error:
+            # Only Dagster's first partition depends on it, and the next driver tries again.
+            reason = self._secrets.masked(cause_of(error))
+            log.warning("cannot sample where the results begin", query=query.name, error=reason)
+
+    def _record_start(self, time_s: int) -> None:
+        if time_s >= DAY_S:
+            row, first_ms = self._row, time_s * 1000
+            record_start(
+                self._registry.engine, row.name, deployed_at=row.deployed_at, first_ms=first_ms, now=time.time()
+            )
+
     def _query(self, frame: DataFrame, planned: PlannedQuery) -> ScriptQuery:
         # The script may change its session's settings after it has started the query.
         session, plan = job_session(frame.sparkSession), frame._jdf.queryExecution().analyzed()
@@ -108,7 +148,13 @@ class ScriptBackfills:
         if location is not None and (metadata := Folder(session, location).read("metadata")):
             identities = [*identities, json.loads(metadata)["id"]]
         around = Surroundings(
-            self._time_columns(), identities, self._written_topics(), held, fence, self._secrets.masked
+            self._time_columns(),
+            identities,
+            self._written_topics(),
+            held,
+            fence,
+            self._secrets.masked,
+            self._record_start,
         )
         return script_backfill(query, around, request, live)
 

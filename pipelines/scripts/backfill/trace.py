@@ -63,9 +63,11 @@ class Trace:
 
     states: the state to correct, the first operator's first.
     slack_ms: by topic, how much earlier than its result a record's timestamp can be; None if that is unknown.
+    computed: the topics whose records hold the time elsewhere than in their timestamp, with the expression that reads it.
     """
 
     def __init__(self) -> None:
+        self.computed: list[tuple[Sequence[str], Expression]] = []
         self.states: list[TimedState] = []
         self.slack_ms: dict[str, int | None] = {}
 
@@ -79,7 +81,9 @@ class Trace:
         """Trace an expression over the input of a chain of stateless steps. None is a time of unknown origin."""
         origin, output = strand.origin, jvm.items(strand.leaf.output())
         if isinstance(origin, Source):
-            self._read(origin, None if time is None else _slack_ms(time))
+            self._read(origin, slack_ms := None if time is None else _slack_ms(time))
+            if time is not None and slack_ms is None:
+                self.computed.append((origin.topics, time))
             return self
         operator, keys = origin.steps[0], None
         if isinstance(operator, FindTimelyPairs):

@@ -16,7 +16,7 @@ from ops.dagster.reload import ask_graphql
 from ops.demo.flights import load_flights, load_tables, records
 from tests.support.feed import create_topic, read_topic
 from tests.support.ops.default_stack import commands_in
-from tests.support.sinks import DELTA
+from tests.support.sinks import DELTA, DELTA_OPTIONS
 from tests.support.waiting import await_
 
 SQL = """
@@ -30,9 +30,7 @@ CREATE TABLE hourly AS SELECT name, COUNT(*) AS flights, SUM(distance) AS miles
 SCRIPT = """
 from pyspark.sql import SparkSession, functions as F
 
-spark = (SparkSession.builder.config("spark.jars.packages", "{delta}").config("spark.sql.session.timeZone", "UTC")
-    .config("spark.sql.extensions", "io.delta.sql.DeltaSparkSessionExtension")
-    .config("spark.sql.catalog.spark_catalog", "org.apache.spark.sql.delta.catalog.DeltaCatalog").getOrCreate())
+spark = SparkSession.builder.config(map={options}).getOrCreate()
 flights = (spark.readStream.format("kafka").option("kafka.bootstrap.servers", "{kafka}")
     .option("subscribe", "pyspark_flights").option("startingOffsets", "earliest").load()
     .select(F.from_json(F.col("value").cast("string"), "carrier STRING, distance INT, time_hour TIMESTAMP").alias("f"))
@@ -115,8 +113,18 @@ class SqlJoin(Job):
 
 class DeltaJob(Job):
     def write(self):
-        (self.folder / "hourly.py").write_text(SCRIPT.format(delta=DELTA, kafka=self.kafka, table=self.folder / "lake"))
+        options = {**DELTA_OPTIONS, "spark.jars.packages": DELTA, "spark.sql.session.timeZone": "UTC"}
+        (self.folder / "hourly.py").write_text(
+            SCRIPT.format(options=options, kafka=self.kafka, table=self.folder / "lake")
+        )
         return "hourly.py"
+
+    def await_punctual(self, flights):
+        super().await_punctual(flights)
+        # The driver finds the first day by itself, without the help of a backfill.
+        log = self.folder / "home" / "logs" / f"{self.name}-driver.log"
+        self.await_("a sample of the times", lambda: "where the results begin" in log.read_text())
+        assert f'"first_s": {pd.Timestamp(flights["time_hour"].min()).timestamp():.0f}' in log.read_text(), self.tail()
 
     def expected(self, flights):
         # The newest window is still open.
@@ -129,7 +137,7 @@ class DeltaJob(Job):
         return sorted((row["carrier"], hour(row["hour"]), row["flights"], row["miles"]) for row in found)
 
 
-HALVES = {"sql": SqlJoin, "pyspark": DeltaJob}
+HALVES = {"pyspark": DeltaJob, "sql": SqlJoin}
 
 
 def hour(moment, **options):
@@ -175,7 +183,7 @@ def jobs(request, rollforward, folder, flights):
     """The selected halves, running. They start together, because the daemon needs minutes for a schedule's first tick."""
     stack, schedule = rollforward("up"), ("--backfill-cron", "* * * * *", "--backfill-lookback", "3d")
     selected = [item.callspec.id for item in request.session.items if item.path == request.path]
-    started = {name: HALVES[name](name, stack, folder) for name in reversed(selected)}
+    started = {name: HALVES[name](name, stack, folder) for name in selected}
     for name, job in started.items():
         file = job.write()
         job.send(flights[~flights["is_late"]])
@@ -237,4 +245,3 @@ def test_late_flights_are_included_by_a_tick_and_by_clicks(half, jobs, flights, 
                 ui.await_metadata(label, count)
         finally:
             ui.picture(folder / f"{job.name}-result.png", height=1300)
-    rollforward("stop", job.name)

@@ -1,7 +1,9 @@
 """Assets, schedules, warnings and commands cover every result that a backfill corrects in place."""
 
 import json
+import time
 from contextlib import closing
+from unittest.mock import Mock
 
 import confluent_kafka as ck
 import dagster as dg
@@ -12,18 +14,19 @@ from ops.actions import backfill
 from ops.actions.earliest import check_start
 from ops.actions.schedule_warnings import source_warning
 from ops.cli.main import app
+from ops.dagster import backfill_partitions as sensor
 from ops.dagster.backfill_schedules import OP, scheduled_backfill
 from ops.dagster.definitions import build_definitions
 from ops.machine.environment import settings_now
 from ops.project.manifest import read_manifest
 from pipelines.config.settings import Settings
 from pipelines.metastore.command import put
-from pipelines.metastore.data_starts import DataStarts
+from pipelines.metastore.data_starts import DataStarts, record_start
 from pipelines.metastore.decide import decide
 from pipelines.metastore.schedules import parse_schedule, schedule_of, with_schedule
 from pipelines.metastore.statement import Job, deploy_job, deploy_script, schedule_backfill
 from pipelines.metastore.validate import DESIRED, PIPELINE
-from pipelines.plan.backfills import KEYS, NONE, RANGE, backfill_plans
+from pipelines.plan.backfills import KEYS, NONE, RANGE, BackfillPlan, backfill_plans
 from pipelines.plan.periods import DAY_MS, HOUR_MS
 from pipelines.plan.stage import stage_of
 from pipelines.scripts.definition import QueryRecord, Script
@@ -146,6 +149,13 @@ def test_a_schedule_may_accept_todays_tables_and_is_otherwise_stored_as_before(t
     assert [True, False] == list(map(bool, warned))
 
 
+def test_a_schedule_warns_about_a_scripts_static_table():
+    plans = [BackfillPlan("lake", RANGE, needs_current_tables=True)]
+    (warning,) = NIGHTLY.warnings(plans)
+    assert "--current-tables" in warning
+    assert [] == parse_schedule("@daily", "3d", current_tables=True).warnings(plans)
+
+
 def test_flows_and_scripts_take_a_schedule_that_their_code_must_then_allow():
     definitions = Memory()
 
@@ -199,6 +209,28 @@ def test_a_run_can_accept_todays_tables_and_reports_corrected_state(world, insta
 
 
 @pytest.mark.full
+def test_a_scripts_results_have_assets_and_the_sensor_reloads_when_its_driver_moves_their_start(
+    world, instance, asked, monkeypatch
+):
+    body = {"sql": "", "sources": [], "queries": [], "deployed_at": 1.0, "script": script_of(lake=RANGE, log=NONE)}
+    world.log.change(put(PIPELINE, "j", body), put(DESIRED, "j", {"state": "running"}))
+    reloads, cursor = [], None
+    monkeypatch.setattr(sensor, "Stack", lambda _home: Mock())
+    monkeypatch.setattr(sensor, "reload_definitions", lambda *_, **__: reloads.append(first_ms) or True)
+    for first_ms in (JANUARY_2013 + DAY_MS, JANUARY_2013 + 2 * DAY_MS, JANUARY_2013):
+        record_start(world.registry.engine, "j", deployed_at=1.0, first_ms=first_ms, now=time.time())
+        cursor = sensor.backfill_partitions(dg.build_sensor_context(instance=instance, cursor=cursor)).cursor
+    assert [JANUARY_2013 + DAY_MS, JANUARY_2013] == reloads
+    definitions, key = build_definitions(settings_now()), dg.AssetKey(["j", "lake_by_day"])
+    graph = definitions.resolve_asset_graph()
+    assert {"lake_by_day", "lake_by_hour"} == {each.path[-1] for each in graph.asset_keys_for_group("j_backfills")}
+    assert "2013-01-01" == graph.get(key).partitions_def.get_first_partition_key()
+    job = definitions.resolve_implicit_global_asset_job_def()
+    assert job.execute_in_process(asset_selection=[key], instance=instance, partition_key="2013-01-02").success
+    assert [("lake", {})] == asked
+
+
+@pytest.mark.full
 def test_the_command_backfills_the_other_queries_if_one_is_rejected_and_names_those_it_skips(world, asked, monkeypatch):
     monkeypatch.setattr("ops.cli.backfill.settings_of_here", settings_now)
     monkeypatch.setattr("ops.cli.backfill.registry_of", lambda _settings: closing(world.registry))
@@ -209,6 +241,7 @@ def test_the_command_backfills_the_other_queries_if_one_is_rejected_and_names_th
     assert all(text in done.output for text in ("history is gone", "Skipped totals: query is not grouped by time"))
     header, row = (line.split() for line in done.stdout.splitlines() if line.lstrip().startswith(("query", "dated")))
     assert {"query": "dated", "keys": "3", "state": "2"}.items() <= dict(zip(header, row, strict=True)).items()
+    assert "is for PySpark scripts" in CliRunner().invoke(app, [*command, "--time-column", "t"]).output
     answer = json.loads(CliRunner().invoke(app, [*command, "--current-tables", "--json"]).stdout)
     assert ([2, 2, 2], ["totals", "copied"]) == ([each["state"] for each in answer["queries"]], list(answer["skipped"]))
 
