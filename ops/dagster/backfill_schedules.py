@@ -59,6 +59,9 @@ def backfill_lookback(context: dg.OpExecutionContext, config: LookbackConfig) ->
     with as_dagster_failure(), current(settings_now()) as registry:
         pipeline = deployed(registry.pipeline(config.pipeline))
         schedule = stored_schedule(registry, pipeline.name)
+        if schedule is None and SCHEDULED_TAG in context.run.tags:
+            context.log.warning("The backfill schedule was removed after its tick. Nothing is backfilled.")
+            return
         if schedule is None:
             hint = f"set one with `rollforward schedule {pipeline.name} --cron ... --lookback ...`"
             raise InvalidInput("pipeline has no backfill schedule", pipeline=pipeline.name, hint=hint)

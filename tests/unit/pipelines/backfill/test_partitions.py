@@ -174,6 +174,10 @@ def test_a_tick_backfills_the_lookback_unless_there_is_a_reason_to_skip(
     assert "Pipeline shop is stopped." == tick().skip_message
     world.log.desire("shop", RUNNING)
     assert "changed or removed" in tick().skip_message
+    # Only a run that a user has launched fails without a schedule.
+    for tags, is_green in ((request.tags, True), ({}, False)):
+        done = scheduled_backfill.execute_in_process(request.run_config, tags=tags, raise_on_error=False)
+        assert (is_green, 1) == (done.success, len(answering))
 
 
 def test_old_scheduled_runs_are_deleted_and_each_partition_keeps_its_latest_event(
