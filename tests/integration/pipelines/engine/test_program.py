@@ -104,6 +104,7 @@ def test_state_and_results_commit_together(served, spark, way):
         else:
             staged = runner.run(spark, batch, attempts)
         assert staged.records == len(texts)
+        assert 0 < staged.commit_load < 1
         served.commit(number, staged)
     assert RESULTS == sorted((record.key, record.value) for record in served.records(served.output))
     # The second batch has no result, but its state change and its note are committed.
