@@ -39,11 +39,6 @@ _TIMEOUTS = (
     },
 )
 _NETWORK_TIMEOUT = "spark.network.timeout"
-_EXECUTORS = {
-    "spark.executor.defaultJavaOptions": f"{JIT} {STACK}",
-    # Otherwise an executor logs several lines per task, to a file that nothing rotates.
-    "spark.executor.syncLogLevel.enabled": "true",
-}
 # The master knows an application's executor variables, but not its other options. Its name is the script's choice.
 _TAG = "ROLLFORWARD_APPLICATION"
 _MASTER_TIMEOUTS = dict.fromkeys(("spark.rpc.askTimeout", "spark.rpc.lookupTimeout"), "5s")
@@ -63,8 +58,7 @@ def with_cluster_defaults(conf: SparkConf, settings: Settings) -> SparkConf:
     for group in _TIMEOUTS:
         if not any(map(conf.contains, (_NETWORK_TIMEOUT, *group))):
             conf.setAll(list(group.items()))
-    for name, value in _EXECUTORS.items():
-        conf.setIfMissing(name, value)
+    conf.setIfMissing("spark.executor.defaultJavaOptions", f"{JIT} {STACK}")
     if settings.spark_master.startswith(_STANDALONE):
         # Whole executors, and at least two, so that one is left when a worker is lost.
         each = conf.get("spark.executor.cores", "1").strip()

@@ -21,7 +21,14 @@ _TOOLS = ("ip", "nsenter", "setpriv", "unshare")
 _BRIDGE = "lan"
 # A host's first process. It reaps orphans, as init does.
 _INIT = "import signal; signal.signal(signal.SIGCHLD, signal.SIG_IGN); print(flush=True); signal.pause()"
-_BOOT = """hostname "$1" && mount -t tmpfs none "$TMPDIR" && mount --bind "$2" "$3" && exec "$4" -c "$5" """
+_BOOT = """set -e
+hostname "$1"
+mount -t tmpfs none "$TMPDIR"
+cat /proc/sys/kernel/random/uuid > "$TMPDIR/boot_id"
+mount --bind "$TMPDIR/boot_id" /proc/sys/kernel/random/boot_id
+mount --bind "$2" "$3"
+exec "$4" -c "$5"
+"""
 
 
 def can_isolate():
@@ -84,7 +91,7 @@ def _connect(enter, link, number, count):
 
 
 class Host:
-    """A machine with its own address, name, processes and temporary files.
+    """A machine with its own address, name, boot id, processes and temporary files.
 
     It sees its `disk` in place of `folder`, and nothing else of that folder.
     """
