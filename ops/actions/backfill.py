@@ -11,8 +11,10 @@ from typing import Any
 from ops.drivers import control
 from ops.machine.environment import Progress
 from pipelines.metastore.deploy import deployed_queries
+from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.recomputes import DONE, FAILED, RecomputeRow, Recomputes
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
+from pipelines.metastore.validate import require_writable
 from pipelines.plan import Query
 from pipelines.plan.backfills import BackfillOptions, BackfillPlan, as_backfill_plan, backfill_plans, chosen_backfills
 from statestore.errors import InvalidInput, Unavailable
@@ -114,6 +116,9 @@ def backfill(
     if options.time_column and deployed.script is None:
         hint = "a SQL table's range applies to its window or date, and a stream's to ROWTIME"
         raise InvalidInput("--time-column is for PySpark scripts", pipeline=pipeline, hint=hint)
+    if options.destination:
+        with registry.engine.connect() as connection:
+            require_writable(options.destination, Snapshot(connection))
     if not await_driver:
         _require_running(registry, pipeline)
     rows = Recomputes(registry.engine)

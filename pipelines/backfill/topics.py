@@ -9,6 +9,7 @@ from pipelines.backfill.live import Offsets
 from pipelines.config.settings import Settings
 from pipelines.engine.record_size import ResultLimit
 from pipelines.formats.records import Records
+from pipelines.plan.destinations import TOPIC, parse_destination
 from pipelines.plan.stage import Stage
 from pipelines.sources.archive import holds
 from pipelines.sources.inputs import StageSources, of_input
@@ -173,6 +174,8 @@ class KafkaTopics:
                 positions[partition] = until
 
     def destination(self, topic: str, from_ms: int, *, create: bool) -> ResultLimit | None:
+        if parse_destination(topic).kind != TOPIC:
+            raise InvalidInput("the rows of a SQL query can be written only to a topic", hint="name a new topic")
         if not self._admin.describe([topic]):
             if not create:
                 return None

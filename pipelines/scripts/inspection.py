@@ -109,7 +109,7 @@ class Inspector:
                 file=self._request.script,
                 hint="it must call writeStream.start() or toTable(); its output is above",
             )
-        require_used(self._request.time_columns, self._planned)
+        self._notices += require_used(self._request.time_columns, self._planned)
         bundle, script, _ = self._first
         script = replace(script, queries=tuple(each.record for each in self._planned))
         stages = tuple(stage for each in self._planned for stage in each.stages)

@@ -210,15 +210,19 @@ def _windows_shown(query: ScriptQuery, compiled: CompiledQuery) -> Iterator[str]
     return (name for _, name in best.values())
 
 
-def require_used(time_columns: Sequence[str], planned: Sequence[PlannedQuery]) -> None:
-    """Raise `InvalidInput` for a value of `--time-column` that is not the time column of any of these queries."""
+def require_used(time_columns: Sequence[str], planned: Sequence[PlannedQuery]) -> list[str]:
+    """Raise `InvalidInput` for a value of `--time-column` that is not the time column of any of these queries.
+
+    Returns a notice for each value that names another query, which the script may start later.
+    """
+    notices = []
     for given in time_columns:
         query, is_own, column = given.partition("=")
         meant = [each.record for each in planned if not is_own or each.record.name == query.lower()]
         if not meant:
-            names = ", ".join(each.record.name for each in planned)
-            raise InvalidInput("--time-column names an unknown query", query=query[:100], hint=f"choose from: {names}")
-        if not any(each.backfill["time_column"] == (column if is_own else query) for each in meant):
+            notices.append(f"--time-column names the query {query[:100]}, which the script has not started yet")
+        elif not any(each.backfill["time_column"] == (column if is_own else query) for each in meant):
             reasons = "; ".join(f"{each.name}: {each.backfill['reason'] or 'it has another'}" for each in meant)
             hint = "name a timestamp, date, window, epoch number or ISO 8601 string of the result"
             raise InvalidInput("no query can use the time column", column=given[:100], reasons=reasons, hint=hint)
+    return notices

@@ -13,13 +13,13 @@ from pyspark.sql.types import ArrayType, DataType, StructType
 
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder
 from pipelines.scripts.backfill.appends import Append
-from pipelines.scripts.backfill.sink_log import WORK, SinkLog
+from pipelines.scripts.backfill.sink_log import STAGED, WORK, SinkLog
 from pipelines.scripts.backfill.slices import Difference, Slice
 from pipelines.scripts.backfill.time_column import quoted
 from pipelines.scripts.catalyst import jvm
 from statestore.errors import InvalidInput
 
-_STAGED, _OWNER = f"{WORK}/staged", f"{WORK}/destination"
+_OWNER = f"{WORK}/destination"
 _NOT_FOR_FILES = ("path", "checkpointlocation", "queryname", "retention")
 
 
@@ -45,9 +45,8 @@ class FileSink:
                 self._folder.write(_OWNER, owner.encode())
 
     def replace(self, wanted: DataFrame, part: Slice) -> Counter[str]:
-        folder, work, schema = self._folder, f"{_STAGED}/{uuid.uuid4().hex}", wanted.schema
+        folder, work, schema = self._folder, f"{STAGED}/{uuid.uuid4().hex}", wanted.schema
         self._log.finish(part.fence)
-        folder.delete(_STAGED)
         try:
             # The comparison is of the rows as the format stores them.
             self._write(wanted, f"{work}/wanted")
@@ -66,7 +65,7 @@ class FileSink:
                 folders = ["missing"]
             new = {f"{work}/{each}/{name}": name for each in folders for name in folder.files(f"{work}/{each}")}
             new = {staged: name for staged, name in new.items() if name.rpartition("/")[2].startswith("part-")}
-            self._log.exchange(old, new, part.fence, keeps_ids=self._keeps_ids)
+            self._log.exchange(work, old, new, part.fence, keeps_ids=self._keeps_ids)
             self._session.catalog.refreshByPath(folder.url())
             return found.counts
         finally:

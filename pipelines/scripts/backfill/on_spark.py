@@ -64,6 +64,7 @@ class Execution:
         Spark takes one fair lock to plan a batch and to commit it. So a batch that is due runs between two holds.
         """
         lock, logs = self._execution.awaitProgressLock(), (self._execution.offsetLog(), self._execution.commitLog())
+        is_over = False
         lock.lock()
         try:
             while True:
@@ -79,8 +80,12 @@ class Execution:
                 lock.lock()
             reach("reload.held")
             yield
+        except Fenced:
+            # A file sink's log may be left with batch ids that the query would skip. It must not write again.
+            is_over = True
+            raise
         finally:
-            if lock.isHeldByCurrentThread():
+            if not is_over and lock.isHeldByCurrentThread():
                 lock.unlock()
 
 

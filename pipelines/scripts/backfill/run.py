@@ -41,7 +41,7 @@ from pipelines.scripts.backfill.recompute import FailingRows, Recomputation
 from pipelines.scripts.backfill.slices import Sink, Slice, require_recomputable
 from pipelines.scripts.backfill.spool import Spool
 from pipelines.scripts.backfill.state import OpenState
-from pipelines.scripts.backfill.time_column import NO_TIME, TimeColumn, quoted
+from pipelines.scripts.backfill.time_column import NEVER, TimeColumn, earliest, quoted
 from pipelines.scripts.catalyst import jvm, wire
 from statestore.errors import InvalidInput
 from statestore.rocks.database import Database
@@ -105,15 +105,14 @@ class _InRange:
     """A step that passes only the range's groups, and notes the time of the earliest of all."""
 
     def __init__(self, keyed: Keyed, seconds: range, session: Callable[[], SparkSession]) -> None:
-        self.earliest_s: int | None = None
+        self.earliest_s = NEVER
         self._keyed, self._seconds, self._session = keyed, seconds, session
         self._type = wire.arrow_type(wire.type_json(keyed.groups[keyed.position]))
 
     def __call__(self, batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
         for rows in batches:
             seconds = self._keyed.time.seconds(rows.column(self._keyed.position).view(self._type), self._session)
-            if len(known := seconds[seconds != NO_TIME]):
-                self.earliest_s = int(known.min() if self.earliest_s is None else known.min(initial=self.earliest_s))
+            self.earliest_s = earliest(seconds, self.earliest_s)
             yield rows.filter((seconds >= self._seconds.start) & (seconds < self._seconds.stop))
 
     def added_to(self, program: Program) -> Program:

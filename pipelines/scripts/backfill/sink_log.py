@@ -9,7 +9,8 @@ Readers take the newest compacted batch of that log and all later ones. No entry
 
 A query on our engine continues after the log's last id. One that Spark runs would skip the added ids, so before step 4
 the list is copied to the batches that were there before, and the added ones are deleted, newest first. `finish` does
-all that follows the commit, and runs again before the query starts.
+all that follows the commit, and runs again before the query starts. Everything is added by a rename from a staging folder,
+which `finish` deletes first. So a driver that was replaced cannot commit.
 """
 
 from __future__ import annotations
@@ -21,16 +22,15 @@ from typing import Any
 from urllib.parse import unquote, urlparse
 
 import structlog
-from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder
-from statestore.errors import InvalidInput
+from statestore.errors import Fenced, InvalidInput
 from statestore.failpoints import reach
 
 log = structlog.get_logger()
 LOG, WORK = "_spark_metadata", f"{OWN_FOLDER}/backfill"
-_NOTE = f"{WORK}/exchange.json"
+STAGED, _NOTE = f"{WORK}/staged", f"{WORK}/exchange.json"
 _EMPTY = b"v1"
 # For the readers that listed the log before the commit, and are reading its batches.
 _GRACE_S = 1.0
@@ -72,32 +72,30 @@ class SinkLog:
         return found
 
     def exchange(
-        self, old: Collection[str], new: Mapping[str, str], fence: Callable[[], None], *, keeps_ids: bool
+        self, work: str, old: Collection[str], new: Mapping[str, str], fence: Callable[[], None], *, keeps_ids: bool
     ) -> None:
         """Unlist the files with the URLs `old`, and list the `new` ones, which are moved from their key to their value.
 
-        With `keeps_ids` the log ends with the same batch afterwards.
+        They and the folder `work` are below `STAGED`. With `keeps_ids` the log ends with the same batch afterwards.
         """
         folder, (valid, added) = self._folder, self._batches()
-        entries, moved = self._entries(valid), {name: self._url(name) for name in new.values()}
-        note = {"version": 1, "files": [*old, *moved.values()], "valid": valid, "added": added if keeps_ids else []}
+        listed = self._entries(valid)
+        for url in old:
+            del listed[path_of(url)]
+        lines = [_EMPTY, *listed.values(), *(self._entry(staged, name) for staged, name in new.items())]
+        for name in added:
+            folder.write(f"{work}/{name}", b"\n".join(lines) if name == added[-1] else _EMPTY)
+        files = [*old, *map(self._url, new.values())]
+        note = {"version": 1, "files": files, "valid": valid, "added": added if keeps_ids else []}
         fence()
-        self._write(_NOTE, json.dumps(note).encode(), overwrite=True)
         try:
-            for name in added[:-1]:
-                self._write(f"{LOG}/{name}", _EMPTY)
-            for url in old:
-                del entries[path_of(url)]
-            for staged, name in new.items():
+            self._write(_NOTE, json.dumps(note).encode())
+            fence()
+            for staged, name in (*((f"{work}/{each}", f"{LOG}/{each}") for each in added[:-1]), *new.items()):
                 folder.move(staged, name)
-                size, modified_ms = folder.size_and_time(name) or (0, 0)
-                status = {"path": moved[name], "size": size, "isDir": False, "modificationTime": modified_ms}
-                entries[name] = json.dumps(
-                    {**status, "blockReplication": 1, "blockSize": 2**25, "action": "add"}
-                ).encode()
             fence()
             reach("reload.before-commit")
-            self._write(f"{LOG}/{added[-1]}", b"\n".join((_EMPTY, *entries.values())))
+            folder.move(f"{work}/{added[-1]}", f"{LOG}/{added[-1]}")
             reach("reload.committed")
             time.sleep(_GRACE_S)
         except Exception:
@@ -105,12 +103,19 @@ class SinkLog:
             raise
         self._finish_surely(fence)
 
+    def _entry(self, staged: str, name: str) -> bytes:
+        size, modified_ms = self._folder.size_and_time(staged) or (0, 0)
+        status = {"path": self._url(name), "size": size, "isDir": False, "modificationTime": modified_ms}
+        return json.dumps({**status, "blockReplication": 1, "blockSize": 2**25, "action": "add"}).encode()
+
     def _finish_surely(self, fence: Callable[[], None]) -> None:
-        """Finish, however long the file system is unavailable: the query must not write before that."""
+        """Finish, however long an outage lasts: the query must not write before that."""
         while True:
             try:
                 return self.finish(fence)
-            except (Py4JJavaError, OSError) as error:
+            except (Fenced, InvalidInput):
+                raise
+            except Exception as error:
                 log.warning("could not finish a backfill's exchange of files; retrying", error=type(error).__name__)
                 time.sleep(_RETRY_S)
 
@@ -118,6 +123,9 @@ class SinkLog:
         """Complete an exchange that has committed, or undo one that has not. The query must not be writing."""
         folder = self._folder
         fence()
+        if not folder.exists(WORK):
+            return
+        folder.delete(STAGED)
         if (content := folder.read(_NOTE)) is None:
             return
         note = json.loads(content)
@@ -125,16 +133,17 @@ class SinkLog:
         if added and self._is_untouched(added):
             if (listed := folder.read(added[-1])) is not None:
                 for at, name in enumerate(note["valid"]):
-                    self._write(f"{LOG}/{name}", _EMPTY if at else listed, overwrite=True)
+                    fence()
+                    self._write(f"{LOG}/{name}", _EMPTY if at else listed)
                     reach("reload.in-restore")
             for name in reversed(added):
                 fence()
                 folder.delete(name)
                 reach("reload.in-trim")
-        listed_now = self._entries(self._batches()[0])
-        for url in note["files"]:
-            if path_of(url) not in listed_now:
-                folder.delete(path_of(url).removeprefix(path_of(self._url("")) + "/"))
+        # Without a log, which someone may have deleted, nothing says which files are surplus.
+        if valid := self._batches()[0]:
+            for path in set(map(path_of, note["files"])) - self._entries(valid).keys():
+                folder.delete(path.removeprefix(path_of(self._url("")) + "/"))
         folder.delete(_NOTE)
 
     def _is_untouched(self, added: list[str]) -> bool:
@@ -145,10 +154,10 @@ class SinkLog:
     def _url(self, name: str) -> str:
         return str(self._java.org.apache.hadoop.fs.Path(self._folder.url(name)).toUri().toString())
 
-    def _write(self, name: str, content: bytes, *, overwrite: bool = False) -> None:
-        """Create a file so that it appears complete or not at all."""
+    def _write(self, name: str, content: bytes) -> None:
+        """Create or replace a file so that it appears complete or not at all."""
         path = self._java.org.apache.hadoop.fs.Path(self._folder.url(name))
-        stream = self._opened().fileManager().createAtomic(path, overwrite)
+        stream = self._opened().fileManager().createAtomic(path, True)
         try:
             stream.write(content)
         except BaseException:

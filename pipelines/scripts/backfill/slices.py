@@ -12,10 +12,11 @@ from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
 from pipelines.delivery.writes.rows import hash_of
-from pipelines.scripts.backfill.time_column import DAY_S, TimeColumn, quoted
+from pipelines.scripts.backfill.time_column import HOUR_S, TimeColumn, quoted
 from statestore.errors import InvalidInput
 
 BY_HAND = "if these rows are the query's, delete the range's rows yourself and run the backfill again"
+_LAST_S = int(datetime(9999, 1, 1, tzinfo=UTC).timestamp())
 
 
 @dataclass(frozen=True)
@@ -113,13 +114,13 @@ class Difference:
 
 
 def require_recomputable(surplus_s: int, earliest_s: int | None) -> None:
-    """Raise `InvalidInput` if a surplus row is of a day before the query's earliest result.
+    """Raise `InvalidInput` if a surplus row is of an hour before the query's earliest result.
 
     It is then probably history that was loaded from elsewhere, and that the topics never had.
     """
-    if earliest_s is not None and surplus_s // DAY_S < earliest_s // DAY_S:
-        day = datetime.fromtimestamp(earliest_s, UTC).date()
+    if earliest_s is not None and surplus_s // HOUR_S < earliest_s // HOUR_S:
+        start = datetime.fromtimestamp(min(earliest_s, _LAST_S), UTC).strftime("%Y-%m-%dT%H:00")
         raise InvalidInput(
             "the range has results that are older than all that the topics give, and a backfill would delete them",
-            hint=f"start the backfill at {day} or later",
+            hint=f"start the backfill at {start} or later" if earliest_s < _LAST_S else "the topics give no result yet",
         )

@@ -17,7 +17,7 @@ from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.types import StructType
 
 from pipelines.formats.internal import encode_rows
-from pipelines.scripts.backfill.time_column import HOUR_S, NO_TIME, TimeColumn
+from pipelines.scripts.backfill.time_column import HOUR_S, NEVER, TimeColumn, earliest
 from statestore.errors import InvalidInput
 from statestore.rocks.database import Database
 
@@ -29,13 +29,13 @@ _CHUNK_BYTES = 16 * 1024 * 1024
 class Spool:
     """The rows of `schema` whose time is in `seconds`, or in the second before.
 
-    `earliest_s` is the time of the earliest row that it was given, also outside the range; None if there was none.
+    `earliest_s` is the time of the earliest row that it was given, also outside the range; `NEVER` if there was none.
     """
 
     def __init__(
         self, database: Database, schema: StructType, time: TimeColumn, seconds: range, session: SparkSession
     ) -> None:
-        self.earliest_s: int | None = None
+        self.earliest_s = NEVER
         self._database, self._time, self._seconds, self._session = database, time, seconds, session
         self._schema = schema.toNullable()
         self._arrow = to_arrow_schema(self._schema, timezone="UTC")
@@ -48,8 +48,7 @@ class Spool:
         rows = pa.concat_batches(batches)
         seconds = self._time.seconds(rows[self._time.path[0]], lambda: self._session)
         self._given += len(rows)
-        if len(known := seconds[seconds != NO_TIME]):
-            self.earliest_s = int(known.min() if self.earliest_s is None else known.min(initial=self.earliest_s))
+        self.earliest_s = earliest(seconds, self.earliest_s)
         kept = np.flatnonzero((seconds >= self._seconds.start - 1) & (seconds < self._seconds.stop))
         kept = kept[np.argsort(seconds[kept] // HOUR_S, kind="stable")]
         rows = rows.append_column(_SECONDS, pa.array(seconds)).take(kept)
@@ -61,7 +60,7 @@ class Spool:
 
     def require_times(self) -> None:
         """Raise `InvalidInput` if there were rows, and none had a time."""
-        if self._given and self.earliest_s is None:
+        if self._given and self.earliest_s == NEVER:
             hint = "choose another column with --time-column"
             raise InvalidInput("no row has a time in the time column", column=self._time.name, hint=hint)
 

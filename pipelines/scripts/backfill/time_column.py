@@ -22,6 +22,8 @@ TIMESTAMP, LOCAL, DATE, NUMBER, TEXT = "timestamp", "timestamp_ntz", "date", "nu
 HOUR_S, DAY_S = HOUR_MS // 1000, DAY_MS // 1000
 # Stands for a null, and for a value that is no time.
 NO_TIME = -(2**62)
+# The earliest time of no rows.
+NEVER = 2**62
 _KINDS: dict[type, str] = {
     T.TimestampType: TIMESTAMP,
     T.TimestampNTZType: LOCAL,
@@ -142,6 +144,11 @@ def epoch_seconds(numbers: pa.Array) -> Ints:
         seconds = given // per_second
         found = np.where((seconds >= _FIRST_S) & (seconds < _END_S), seconds, found)
     return found
+
+
+def earliest(seconds: Ints, so_far: int) -> int:
+    """The earliest of these times and `so_far`."""
+    return int(seconds[seconds != NO_TIME].min(initial=so_far))
 
 
 def quoted(name: str) -> str:

@@ -28,7 +28,9 @@ JOB = f"""
 import json, os, sys
 from pyspark.sql import SparkSession, functions as F
 version, *queries = sys.argv[1:]
-options = {{**{DELTA_OPTIONS}, "spark.jars.packages": "{DELTA},{POSTGRES_DRIVER}", "spark.sql.shuffle.partitions": "2"}}
+options = {{"spark.jars.packages": "{POSTGRES_DRIVER}", "spark.sql.shuffle.partitions": "2"}}
+if {{"hourly", "listed"}} & set(queries):
+    options |= {{**{DELTA_OPTIONS}, "spark.jars.packages": "{DELTA}"}}
 spark = SparkSession.builder.config(map=options).getOrCreate()
 kafka, topic = {{"kafka.bootstrap.servers": os.environ["BROKERS"]}}, os.environ["TOPIC"]
 login = json.loads(os.environ["DATABASE"])
@@ -49,14 +51,16 @@ def custom(batch, number):
 writers = {{
     "hourly": sums.writeStream.format("delta").option("path", "hourly"),
     "hourly_files": sums.writeStream.format("parquet").option("path", "hourly_files"),
+    "hourly_saved": sums.withColumnRenamed("hour", "ts").writeStream.foreachBatch(save),
+    "listed": flights.writeStream.format("delta"),
     "keyed": records.writeStream.format("kafka").outputMode("update").options(**kafka, topic=topic + "-out"),
-    "lake": flights.writeStream.format("delta").option("path", "lake"),
     "files": flights.withColumn("loaded", F.now()).writeStream.format("parquet").option("path", "files"),
     "saved": flights.writeStream.foreachBatch(save),
     "custom": flights.writeStream.foreachBatch(custom),
 }}
 for name in queries:
-    writers[name].queryName(name).start()
+    writer = writers[name].queryName(name)
+    writer.toTable(name) if name == "listed" else writer.start()
 spark.streams.awaitAnyTermination()
 """
 
@@ -126,11 +130,11 @@ class Flights(ScriptWorld):
 
     def stored(self, query, folder=None):
         """The sink's rows, as programs other than Spark read them."""
-        path = folder or self.folder / query
+        path = folder or self.folder / ("spark-warehouse/listed" if query == "listed" else query)
         if query == "keyed":
             last = {each.key: each.value for each in self.records(f"{self.name}-out")}
             rows = pd.DataFrame([{**json.loads(key), "miles": int(value)} for key, value in last.items() if value])
-        elif query == "saved":
+        elif query.endswith("saved"):
             rows = pd.DataFrame(
                 self.database.sql(f"SELECT ts, origin, miles FROM {self.name}"), columns=["ts", "origin", "miles"]
             )
@@ -194,26 +198,45 @@ def test_late_flights_reach_delta_files_and_kafka_through_a_kill(flights):
     world.require_pandas(*world.queries)
 
 
+def test_open_windows_are_corrected_after_a_bug_fix_through_kills(flights, postgres):  # noqa: F811
+    world = flights("hourly_saved", "keyed", database=postgres)
+    rows = world.flights
+    world.produce(rows[:-50])
+    world.start("bug")
+    world.feed(rows[:0])
+    world.start("fixed", "--replace")
+    for query, point in (("hourly_saved", "backfill.planned"), ("keyed", "backfill.corrected")):
+        arm(world.points, point)
+        assert world.backfill(query)["state"]
+        assert not is_armed(world.points, point)
+    world.feed(rows[-50:])
+    world.close_windows()
+    world.require_pandas(*world.queries)
+
+
 def test_days_are_reloaded_after_a_bug_fix_while_spark_runs_the_queries(flights, postgres, tmp_path):  # noqa: F811
-    world = flights("lake", "saved", "custom", database=postgres)
+    world = flights("saved", "custom", database=postgres)
     rows = world.flights
     world.produce(rows[:-300])
     assert "only to another destination: the foreachBatch function" in world.start("bug", "--time-column", "ts")
     world.feed(rows[:0])
-    assert world.start("fixed", "--replace").count("by hour of ts") == 2
-    for query, some in (("lake", rows[-300:-200]), ("saved", rows[-200:-100])):
+    assert world.start("fixed", "--replace").count("by hour of ts") == 1
+    for days, some in (((0, 2), rows[-300:-200]), ((2, 3), rows[-200:-100])):
         world.produce(some)
-        assert world.backfill(query)["removed"]
+        assert world.backfill("saved", days)["removed"]
     world.feed(rows[-100:])
-    world.require_pandas("lake", "saved")
+    world.require_pandas("saved")
 
     with pytest.raises(InvalidInput, match="--into"):
         world.backfill("custom")
+    with pytest.raises(InvalidInput, match="reserved"):
+        world.backfill("custom", destination=f"{world.name}-dead-letters")
     calls, topic = (world.folder / "calls").read_text(), f"{world.name}-again"
     for destination in (f"parquet:{tmp_path / 'again'}", topic):
         assert [world.backfill("custom", destination=destination)["added"] for _ in range(2)] == [len(rows), 0]
     assert world.stored("custom", tmp_path / "again") == world.expected("custom")
     assert sorted(json.loads(each.value)["id"] for each in world.records(topic)) == sorted(rows["id"])
+    assert world.admin.configs(topic)["retention.ms"] == "-1"
     assert (world.folder / "calls").read_text() == calls
 
 
@@ -235,7 +258,7 @@ def test_kills_while_spark_writes_files_lose_and_repeat_no_row(flights):
 
 
 def test_a_month_needs_no_more_than_twice_the_memory_of_a_day(flights, settings):
-    world = flights("lake", settings=settings.model_copy(update={"max_records_per_batch": 1000}), days=31)
+    world = flights("listed", settings=settings.model_copy(update={"max_records_per_batch": 1000}), days=31)
     world.produce(world.flights)
     world.start("bug", "--time-column", "ts")
     world.feed(world.flights[:0])
@@ -243,7 +266,7 @@ def test_a_month_needs_no_more_than_twice_the_memory_of_a_day(flights, settings)
     peaks = []
     for days in ((0, 1), (0, 31)):
         with ThreadPoolExecutor() as pool:
-            result, peak = pool.submit(world.backfill, "lake", days), 0
+            result, peak = pool.submit(world.backfill, "listed", days), 0
             while not result.done():
                 driver = psutil.Process(world.driver.process.pid)
                 peak = max(peak, sum(each.memory_info().rss for each in (driver, *world.driver.jvms())))
@@ -252,4 +275,4 @@ def test_a_month_needs_no_more_than_twice_the_memory_of_a_day(flights, settings)
     print(f"peak memory in MiB for a day and a month: {[each >> 20 for each in peaks]}")
     assert result.result()["slices"] > 2
     assert peaks[1] <= 2 * peaks[0]
-    world.require_pandas("lake")
+    world.require_pandas("listed")

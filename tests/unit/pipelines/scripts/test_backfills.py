@@ -2,19 +2,24 @@
 
 import linecache
 import textwrap
+from contextlib import closing
 from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 
+from pipelines.backfill.results import Record, _produce
 from pipelines.metastore.jobs import decide_job
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.metastore.validate import PIPELINE
 from pipelines.plan.backfills import DESTINATION, NONE, RANGE, BackfillOptions, backfill_plans, chosen_backfills
 from pipelines.plan.destinations import parse_destination
 from pipelines.scripts.backfill.appends import write_expression
+from pipelines.scripts.backfill.on_spark import _Output
 from pipelines.scripts.definition import SPARK, QueryRecord, Script
 from statestore.errors import InvalidInput
+from tests.support.feed import read_topic
+from tests.support.mock_kafka import MockKafka
 
 WRITE = 'batch.write.format("delta").mode("append").save(PATH)'
 
@@ -85,3 +90,18 @@ def test_deploying_the_same_code_again_stores_its_time_columns_and_is_no_new_rev
     (change,) = changes(body)
     assert (Script.from_json(change.body["script"]), "revision" in change.body) == (again, False)
     assert changes(change.body) == ()
+
+
+@pytest.mark.full
+def test_a_query_on_spark_commits_a_destinations_records_with_their_times_and_headers():
+    kafka = MockKafka()
+    query = Mock(pipeline="p", settings=Mock(kafka_config=lambda: kafka.config))
+    query.name = "q"
+    records = [Record(b"k", b"1", 5_000, None, [{"key": "h", "value": b"x"}]), Record(None, b"2", 6_000)]
+    with closing(_Output(query, lambda: None)) as output:
+        _produce("t", records, output)
+    found = read_topic(kafka.config.bootstrap_servers, "t")
+    assert [(each.key(), each.value(), each.timestamp()[1], each.headers()) for each in found] == [
+        (b"k", b"1", 5_000, [("h", b"x")]),
+        (None, b"2", 6_000, None),
+    ]

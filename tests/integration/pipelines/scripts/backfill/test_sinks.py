@@ -172,6 +172,17 @@ def test_a_kill_leaves_the_old_or_the_new_files_and_the_next_start_restores_the_
         assert live.current() == [4, 5, 11, 12, 20]
 
 
+def test_a_driver_that_is_replaced_after_its_last_check_commits_no_files(session, tmp_path, monkeypatch):
+    path = str(tmp_path / "rows")
+    sink = FileSink(session, path, Append("parquet", {}), keeps_ids=False)
+    replaced(session, sink, [6, 7])
+    successor = SinkLog(session, Folder(session, path))
+    monkeypatch.setattr(sink_log, "reach", lambda point: point == "reload.before-commit" and successor.finish())
+    with pytest.raises(Exception, match=r"cannot rename|FileNotFound"):
+        replaced(session, sink, [8])
+    assert numbers(session.read.parquet(path)) == [6, 7]
+
+
 def test_a_query_is_held_between_two_batches(session, tmp_path):
     seen = Counter()
 
