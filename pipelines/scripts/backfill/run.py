@@ -162,8 +162,8 @@ class _Backfill:
         failing = FailingRows(self._live, programs, dead_letter_topic(self._query.pipeline), self._around.masked)
         return Recomputation(self._request, self._live, programs, self._found.trace, self._database, failing, output)
 
-    def _report(self, earliest_s: int | None) -> None:
-        if earliest_s is not None and not self._request.options.time_column:
+    def _report(self, earliest_s: int) -> None:
+        if earliest_s != NEVER and not self._request.options.time_column:
             self._around.on_earliest(earliest_s)
 
     def keys(self, keyed: Keyed) -> Counted:
