@@ -88,7 +88,9 @@ class ScriptContext:
         java.System.setProperty("derby.system.home", os.getcwd())
         conf = script_conf(self._settings, self._work, jars, options)
         self._on_jvm(SparkContext._gateway)
-        return conf.setIfMissing("spark.app.name", f"rollforward-{self._pipeline}")
+        # The JVM's own default is "pyspark-shell". Executors' pods are named after the application.
+        named = {**options, **self._settings.spark_conf}.get("spark.app.name")
+        return conf.setAppName(named or f"rollforward-{self._pipeline}")
 
     def created(self, context: SparkContext) -> None:
         """Ship the script's code, files and variables to the workers of a newly created Spark context."""

@@ -34,6 +34,8 @@ def java_command(environment: Mapping[str, str], spark_home: Path) -> list[str]:
     class_path = [environment.get("SPARK_CLASSPATH"), str(spark_home / "jars" / "*")]
     return [
         f"{environment['JAVA_HOME']}/bin/java" if environment.get("JAVA_HOME") else "java",
+        # Spark would log several lines per task, and on Kubernetes it ignores the driver's level.
+        "-Dlog4j2.level=WARN",
         *(numbered[number] for number in sorted(numbered)),
         # Spark reads its key from a file only if the master is Kubernetes, and needs the key to ask the driver.
         f"-Dspark.master={environment[MASTER]}",

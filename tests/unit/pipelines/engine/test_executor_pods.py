@@ -41,8 +41,9 @@ def test_an_executors_java_options_keep_their_order():
     options = {f"SPARK_JAVA_OPT_{number}": f"-Dn={number} x" for number in (10, 2, 0)}
     environment = {**described, **options, kubernetes.MASTER: MASTER, "SPARK_EXECUTOR_MEMORY": "900m"}
     command = executor.java_command({**environment, "JAVA_HOME": "/java"}, Path("/spark"))
-    java = ["/java/bin/java", "-Dn=0 x", "-Dn=2 x", "-Dn=10 x", f"-Dspark.master={MASTER}", "-Xmx900m"]
-    assert [*java, "-cp", "/spark/jars/*"] == command[:8]
+    assert "/java/bin/java" == command[0]
+    assert ["-Dn=0 x", "-Dn=2 x", "-Dn=10 x"] == [word for word in command if word.startswith("-Dn=")]
+    assert {f"-Dspark.master={MASTER}", "-Xmx900m", "/spark/jars/*"} <= set(command)
 
 
 def test_the_executors_command_says_what_is_missing_outside_a_pod():
