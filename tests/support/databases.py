@@ -17,8 +17,8 @@ from pathlib import Path
 import psycopg2
 
 from infra import ports, tools
-from infra.files import FileLock
 from infra.jars import default_cache
+from tests.support import conda
 from tests.support.waiting import await_
 
 POSTGRES_DRIVER = "org.postgresql:postgresql:42.7.15"
@@ -172,7 +172,8 @@ class MySql(_JdbcServer):
 
     def __init__(self, session):
         super().__init__(session)
-        server = [_mysqld(), "--no-defaults", f"--datadir={self.folder / 'data'}", f"--tmpdir={self.folder}"]
+        program = conda.installed(f"mysql-server={MYSQL_VERSION}") / "mysqld"
+        server = [program, "--no-defaults", f"--datadir={self.folder / 'data'}", f"--tmpdir={self.folder}"]
         server += ["--innodb-redo-log-capacity=8M", "--innodb-flush-method=nosync", "--performance-schema=OFF"]
         server += ["--innodb-doublewrite=OFF", *(["--user=root"] if os.geteuid() == 0 else [])]
         subprocess.run([*server, "--initialize-insecure"], check=True, capture_output=True)
@@ -187,18 +188,3 @@ class MySql(_JdbcServer):
             "user": "boss",
             "password": PASSWORD,
         }
-
-
-def _mysqld():
-    prefix = default_cache() / "tools" / f"mysql-server-{MYSQL_VERSION}"
-    with FileLock(default_cache() / "tools.lock", timeout_s=tools.FETCH_TIMEOUT_S):
-        if not (prefix / "installed").exists():
-            installer = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
-            assert installer, "the MySQL tests need micromamba, mamba or conda on PATH"
-            shutil.rmtree(prefix, ignore_errors=True)
-            channel = ["--override-channels", "-c", "conda-forge"]
-            subprocess.run(
-                [installer, "create", "-qy", "-p", prefix, *channel, f"mysql-server={MYSQL_VERSION}"], check=True
-            )
-            (prefix / "installed").touch()
-    return prefix / "bin/mysqld"

@@ -1,0 +1,33 @@
+# One image for agents, store servers, Spark's executors, the HTTP API and Dagster. From the repository's root:
+#   docker build --file infra/Dockerfile --tag rollforward:0.1.0 .
+
+FROM python:3.11-slim-bookworm AS build
+WORKDIR /src
+COPY . .
+RUN python -m venv /tmp/uv && /tmp/uv/bin/pip install --no-cache-dir uv==0.13.9
+RUN python -m venv /opt/rollforward \
+    && /tmp/uv/bin/uv pip install --python /opt/rollforward/bin/python --no-cache --compile-bytecode \
+        --constraint requirements.lock ".[kubernetes,traces]"
+
+FROM python:3.11-slim-bookworm
+# Spark's scripts call ps. tini reaps the processes that a killed driver leaves.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends openjdk-17-jre-headless procps tini \
+    && rm -rf /var/lib/apt/lists/* \
+    && useradd --uid 10001 --user-group --create-home rollforward \
+    && install --directory --owner 10001 --group 10001 /data /var/cache/user /opt/dagster/dagster_home
+COPY --from=build /opt/rollforward /opt/rollforward
+# Numba uses a cache only if it can write to it, and only on the CPU model that it compiled for.
+ENV PATH=/opt/rollforward/bin:/usr/local/bin:/usr/bin:/bin \
+    XDG_CACHE_HOME=/var/cache/user \
+    NUMBA_CACHE_DIR=/var/cache/user/numba \
+    NUMBA_CPU_NAME=generic \
+    PYTHONUNBUFFERED=1 \
+    ROLLFORWARD_HOME=/data/rollforward
+USER 10001:10001
+WORKDIR /home/rollforward
+# So that no container compiles the loops, makes the JVM's class archive or downloads Spark's Kafka connector.
+RUN python -m ops.machine.warm_up \
+    && python -c "from ops.machine.environment import script_jars; script_jars()"
+ENTRYPOINT ["tini", "--"]
+CMD ["rollforward", "--help"]

@@ -1,0 +1,185 @@
+{{/* Templates for one component take a list: the root context, then agent, store, api or executor. */}}
+
+{{- define "rollforward.selector" -}}
+app.kubernetes.io/name: rollforward
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{- define "rollforward.labels" -}}
+app.kubernetes.io/name: rollforward
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- end }}
+
+{{/* The DNS domain of a StatefulSet's pods. */}}
+{{- define "rollforward.domain" -}}
+{{- $ := first . -}}
+{{ $.Release.Name }}-{{ last . }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
+{{- end }}
+
+{{- define "rollforward.image" -}}
+{{ required "set image.repository to the image that you built from infra/Dockerfile" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- end }}
+
+{{- define "rollforward.tokens" -}}
+{{ .Values.existingSecrets.tokens | default (printf "%s-tokens" .Release.Name) }}
+{{- end }}
+
+{{- define "rollforward.tls" -}}
+{{ .Values.existingSecrets.tls | default (printf "%s-tls" .Release.Name) }}
+{{- end }}
+
+{{/* What all pods have in common, with the component's `pod` value laid over it. */}}
+{{- define "rollforward.pod" -}}
+{{- $ := first . }}
+{{- $own := (index $.Values (eq (last .) "executor" | ternary "executors" (last .))).pod }}
+{{- mergeOverwrite (include "rollforward.podDefaults" . | fromYaml) $own | toYaml }}
+{{- end }}
+
+{{- define "rollforward.podDefaults" -}}
+{{- $ := first . -}}
+{{- $isAgent := eq (last .) "agent" -}}
+serviceAccountName: {{ $.Release.Name }}{{ if $isAgent }}-agent{{ end }}
+automountServiceAccountToken: {{ and $isAgent $.Values.executors.enabled }}
+# Kubernetes would add variables such as ROLLFORWARD_METRICS_PORT, which are read as settings.
+enableServiceLinks: false
+imagePullSecrets: {{ toJson $.Values.image.pullSecrets }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+affinity:
+  podAntiAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels: {{- include "rollforward.selector" . | nindent 14 }}
+{{- end }}
+
+{{/* What all containers have in common. */}}
+{{- define "rollforward.container" -}}
+{{- $ := first . -}}
+name: {{ last . }}
+image: {{ include "rollforward.image" $ | quote }}
+imagePullPolicy: {{ $.Values.image.pullPolicy }}
+securityContext:
+  allowPrivilegeEscalation: false
+  capabilities: {drop: [ALL]}
+{{- with $.Values.envSecrets }}
+envFrom:
+  {{- range . }}
+  - secretRef: {name: {{ quote . }}}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The variables of every pod: what a client of the store servers needs. */}}
+{{- define "rollforward.env" -}}
+- name: POD_IP
+  valueFrom: {fieldRef: {fieldPath: status.podIP}}
+- {name: ROLLFORWARD_CONFIG, value: /etc/rollforward/rollforward.toml}
+- {name: ROLLFORWARD_STORE_CA, value: /etc/rollforward/ca.crt}
+- name: ROLLFORWARD_STORE_TOKEN
+  valueFrom: {secretKeyRef: {name: {{ include "rollforward.tokens" . }}, key: store-token}}
+{{- end }}
+
+{{/* The variables of agents and the API. */}}
+{{- define "rollforward.controlEnv" -}}
+- name: ROLLFORWARD_METASTORE_URL
+  valueFrom: {secretKeyRef: {name: {{ quote .Values.metastore.secret }}, key: {{ quote .Values.metastore.key }}}}
+- name: ROLLFORWARD_API_TOKEN
+  valueFrom: {secretKeyRef: {name: {{ include "rollforward.tokens" . }}, key: api-token}}
+- name: ROLLFORWARD_VARIABLES_KEY
+  valueFrom: {secretKeyRef: {name: {{ include "rollforward.tokens" . }}, key: variables-key}}
+{{- end }}
+
+{{/* The variables of pods that serve TLS. */}}
+{{- define "rollforward.serverEnv" -}}
+- {name: ROLLFORWARD_STORE_CERTIFICATE, value: /etc/rollforward-tls/tls.crt}
+- {name: ROLLFORWARD_STORE_KEY, value: /etc/rollforward-tls/tls.key}
+{{- end }}
+
+{{- define "rollforward.volumes" -}}
+{{- $ := first . -}}
+- name: config
+  projected:
+    sources:
+      - configMap: {name: {{ $.Release.Name }}-config}
+      - secret: {name: {{ include "rollforward.tls" $ }}, items: [{key: ca.crt, path: ca.crt}]}
+{{- if has (last .) (list "agent" "store") }}
+- name: tls
+  secret: {secretName: {{ include "rollforward.tls" $ }}, defaultMode: 288}
+{{- end }}
+{{- if and $.Values.executors.enabled (has (last .) (list "agent" "executor")) }}
+- name: spark-key
+  secret: {secretName: {{ include "rollforward.tokens" $ }}, defaultMode: 288, items: [{key: spark-key, path: key}]}
+{{- end }}
+{{- with $.Values.volumes }}
+{{ toYaml . }}
+{{- end }}
+{{- end }}
+
+{{- define "rollforward.volumeMounts" -}}
+{{- $ := first . -}}
+- {name: config, mountPath: /etc/rollforward, readOnly: true}
+{{- if has (last .) (list "agent" "store") }}
+- {name: tls, mountPath: /etc/rollforward-tls, readOnly: true}
+- {name: data, mountPath: /data}
+{{- end }}
+{{- if and $.Values.executors.enabled (has (last .) (list "agent" "executor")) }}
+- {name: spark-key, mountPath: /etc/rollforward-spark, readOnly: true}
+{{- end }}
+{{- with $.Values.volumeMounts }}
+{{ toYaml . }}
+{{- end }}
+{{- end }}
+
+{{/* A StatefulSet's headless Service and disruption budget. */}}
+{{- define "rollforward.statefulSetCompanions" -}}
+{{- $ := first . -}}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $.Release.Name }}-{{ last . }}
+  labels: {{- include "rollforward.labels" $ | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "rollforward.selector" . | nindent 4 }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $.Release.Name }}-{{ last . }}
+  labels: {{- include "rollforward.labels" $ | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "rollforward.selector" . | nindent 6 }}
+{{- end }}
+
+{{/* The part of a StatefulSet's specification that agents and store servers share. */}}
+{{- define "rollforward.statefulSet" -}}
+{{- $ := first . -}}
+{{- $own := index $.Values (last .) -}}
+serviceName: {{ $.Release.Name }}-{{ last . }}
+replicas: {{ $own.replicas }}
+podManagementPolicy: Parallel
+selector:
+  matchLabels: {{- include "rollforward.selector" . | nindent 4 }}
+volumeClaimTemplates:
+  - metadata: {name: data}
+    spec:
+      accessModes: [ReadWriteOnce]
+      resources: {requests: {storage: {{ $own.storage.size }}}}
+      {{- with $own.storage.className }}
+      storageClassName: {{ quote . }}
+      {{- end }}
+{{- end }}

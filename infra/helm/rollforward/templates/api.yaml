@@ -1,0 +1,48 @@
+{{- $api := list . "api" }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-api
+  labels: {{- include "rollforward.labels" . | nindent 4 }}
+spec:
+  selector: {{- include "rollforward.selector" $api | nindent 4 }}
+  ports:
+    - {name: http, port: 8088, targetPort: http}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ .Release.Name }}-api
+  labels: {{- include "rollforward.labels" . | nindent 4 }}
+spec:
+  replicas: {{ .Values.api.replicas }}
+  selector:
+    matchLabels: {{- include "rollforward.selector" $api | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "rollforward.selector" $api | nindent 8 }}
+      annotations:
+        checksum/config: {{ include (print .Template.BasePath "/config.yaml") . | sha256sum }}
+    spec:
+      {{- include "rollforward.pod" $api | nindent 6 }}
+      # Requests in flight get `request_timeout_s`.
+      terminationGracePeriodSeconds: 70
+      containers:
+        - {{- include "rollforward.container" $api | nindent 10 }}
+          args:
+            - rollforward
+            - serve
+            - --host={{ .Values.api.host }}
+            - --port=8088
+          env:
+            {{- include "rollforward.env" . | nindent 12 }}
+            {{- include "rollforward.controlEnv" . | nindent 12 }}
+          ports:
+            - {name: http, containerPort: 8088}
+          startupProbe: {httpGet: {path: /live, port: http}, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 90}
+          # Not /ready, which fails while the metastore rejects statements. Tables can still be read then.
+          readinessProbe: {httpGet: {path: /live, port: http}, periodSeconds: 5, timeoutSeconds: 5}
+          livenessProbe: {httpGet: {path: /live, port: http}, periodSeconds: 15, timeoutSeconds: 10, failureThreshold: 4}
+          resources: {{ toJson .Values.api.resources }}
+          volumeMounts: {{- include "rollforward.volumeMounts" $api | nindent 12 }}
+      volumes: {{- include "rollforward.volumes" $api | nindent 8 }}

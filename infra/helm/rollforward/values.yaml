@@ -1,0 +1,79 @@
+# docs/guides/kubernetes.md explains how to install the chart.
+
+image:
+  # Build infra/Dockerfile and push it to your registry. Required.
+  repository: ""
+  # Default: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# The content of rollforward.toml, in a ConfigMap. The chart adds `store_server_addresses` and Spark's pod settings.
+settings:
+  # Required.
+  bootstrap_servers: ""
+  # Required: s3://bucket/prefix
+  snapshot_url: ""
+  # The agents' group.
+  agent: main
+  # A SQL pipeline then has no executor pods until a batch needs Spark.
+  spark_start: when-needed
+
+# The Secret that holds `metastore_url`: postgresql+psycopg2://user:password@host/database
+metastore:
+  secret: rollforward-metastore
+  key: url
+
+# Secrets whose keys become environment variables of every pod, such as ROLLFORWARD_KAFKA and AWS_SECRET_ACCESS_KEY.
+envSecrets: []
+
+# Names of your own Secrets. By default the chart generates both, and keeps them across upgrades.
+existingSecrets:
+  # Keys: store-token, api-token, variables-key and spark-key, each of at least 32 random characters.
+  tokens: ""
+  # Keys: tls.crt, tls.key and ca.crt, as cert-manager writes them.
+  tls: ""
+
+agent:
+  replicas: 2
+  # Each pipeline's driver and its JVM run in an agent's container.
+  resources:
+    requests: {cpu: "1", memory: 6Gi}
+    limits: {memory: 6Gi}
+  storage: {size: 10Gi, className: ""}
+  # Added to the pod's specification, for example nodeSelector, tolerations or priorityClassName.
+  pod: {}
+
+store:
+  replicas: 2
+  # `store_server_memory_bytes` (2 GiB), plus 500 MB, plus 5 MB per task.
+  resources:
+    requests: {cpu: "1", memory: 3Gi}
+    limits: {memory: 3Gi}
+  storage: {size: 50Gi, className: ""}
+  pod: {}
+
+# Spark sets their number and resources: see `spark.executor.instances`, `.cores` and `.memory`.
+executors:
+  # If false, Spark runs inside the agents' containers, and no pod has any right in Kubernetes.
+  enabled: true
+  apiServer: https://kubernetes.default.svc
+  pod: {}
+
+# `rollforward serve`. Its pod is also the place to run commands, and deploying a script starts a JVM there.
+api:
+  replicas: 1
+  host: 0.0.0.0
+  resources:
+    requests: {cpu: 100m, memory: 512Mi}
+    limits: {memory: 3Gi}
+  pod: {}
+
+# For both service accounts, for example a cloud role that may use the bucket.
+serviceAccountAnnotations: {}
+
+# For every pod, for example the CA certificate that `settings.kafka` names.
+volumes: []
+volumeMounts: []
+
+clusterDomain: cluster.local

@@ -1,0 +1,133 @@
+"""The Helm chart in a real API server, whose controllers create the pods. Nothing runs them here."""
+
+import json
+import subprocess
+import tomllib
+
+import pytest
+
+from pipelines.config.settings import Settings
+from tests.support import conda
+from tests.support.kubernetes.control_plane import Namespace, helm
+from tests.support.kubernetes.files import CHART, COMPOSE
+from tests.support.waiting import await_
+
+SETTINGS = {"bootstrap_servers": "kafka.invalid:9092", "snapshot_url": "s3://bucket/snapshots"}
+VALUES = {"image": {"repository": "rollforward"}, "settings": SETTINGS}
+POD_VERBS = {"create", "get", "list", "watch", "delete", "deletecollection"}
+
+
+@pytest.fixture
+def namespace(plane, unique):
+    return Namespace(plane, unique.replace("_", "-"))
+
+
+def await_pods(namespace, count):
+    def events():
+        return "\n".join(event["message"] for event in namespace.all("events").values())
+
+    await_("the pods are admitted", lambda: len(namespace.all("pods")) == count, 60, tail=events, every_s=0.2)
+    return namespace.all("pods")
+
+
+def rights(namespace, account):
+    """What the account may do in the namespace, apart from the reviews of its own rights that anybody may ask for."""
+    path, body = "apis/authorization.k8s.io/v1/selfsubjectrulesreviews", {"spec": {"namespace": namespace.name}}
+    rules = namespace.plane.request("POST", path, body, token=namespace.token(account)).json()["status"]
+    pairs = ((kind, verb) for rule in rules["resourceRules"] for kind in rule["resources"] for verb in rule["verbs"])
+    return {(kind, verb) for kind, verb in pairs if not kind.startswith("selfsubject")}
+
+
+def has_token(pod):
+    return any(volume["name"].startswith("kube-api-access") for volume in pod["spec"]["volumes"])
+
+
+def test_the_pods_are_restricted_and_only_agents_have_rights(plane, namespace):
+    namespace.install(VALUES)
+    pods = await_pods(namespace, 5)
+    assert ["rollforward-agent-0", "rollforward-agent-1"] == [name for name, pod in pods.items() if has_token(pod)]
+    assert 4 == len(namespace.all("persistentvolumeclaims"))
+    for pod in pods.values():
+        (container,) = pod["spec"]["containers"]
+        assert {"startupProbe", "readinessProbe", "livenessProbe"} <= container.keys()
+        assert container["resources"]["limits"]["memory"] and container["resources"]["requests"]["cpu"]
+
+    assert {("pods", verb) for verb in POD_VERBS} == rights(namespace, "rollforward-agent")
+    assert set() == rights(namespace, "rollforward")
+    agent, others = namespace.token("rollforward-agent"), namespace.token("rollforward")
+    assert namespace.request("GET", "pods", token=agent).ok
+    assert 403 == namespace.request("GET", "pods", token=others).status_code
+    assert 403 == namespace.request("GET", "secrets/rollforward-tokens", token=agent).status_code
+    assert 403 == plane.request("GET", "api/v1/namespaces/default/pods", token=agent).status_code
+    spec = {"serviceAccountName": "rollforward", "containers": [{"name": "plain", "image": "rollforward"}]}
+    unrestricted = namespace.request("POST", "pods", {"metadata": {"name": "plain"}, "spec": spec}, token=agent)
+    assert 403 == unrestricted.status_code and "PodSecurity" in unrestricted.text
+
+
+def test_an_upgrade_keeps_the_secrets_and_adds_a_store_server_without_restarting_the_others(namespace):
+    def state():
+        secrets = [namespace.secret(f"rollforward-{name}") for name in ("tokens", "tls")]
+        templates = {name: each["spec"]["template"] for name, each in namespace.all("statefulsets").items()}
+        return secrets, templates
+
+    namespace.install(VALUES)
+    secrets, templates = state()
+    assert 4 == len(set(secrets[0].values()))
+    settings = {**SETTINGS, "store_server_memory_bytes": 4 * 1024**3, "kafka": {"security.protocol": "SSL"}}
+    namespace.install({**VALUES, "store": {"replicas": 3}})
+    assert secrets == state()[0]
+    assert templates["rollforward-store"] == state()[1]["rollforward-store"]
+    assert templates["rollforward-agent"] != state()[1]["rollforward-agent"]
+
+    namespace.install({**VALUES, "store": {"replicas": 3}, "settings": settings})
+    assert templates["rollforward-store"] != state()[1]["rollforward-store"]
+    read = Settings(**tomllib.loads(namespace.all("configmaps")["rollforward-config"]["data"]["rollforward.toml"]))
+    assert (4 * 1024**3, {"security.protocol": "SSL"}) == (read.store_server_memory_bytes, read.kafka)
+    domain = f"rollforward-store.{namespace.name}.svc.cluster.local"
+    assert [f"tls://rollforward-store-{n}.{domain}:9400" for n in range(3)] == read.store_server_addresses
+
+
+def test_with_the_users_secrets_and_without_executors_the_chart_makes_no_secret_and_no_role(namespace):
+    own = {
+        "executors": {"enabled": False},
+        "existingSecrets": {"tokens": "my-tokens", "tls": "my-tls"},
+        "volumes": [{"name": "kafka", "secret": {"secretName": "kafka-ca"}}],
+        "volumeMounts": [{"name": "kafka", "mountPath": "/etc/kafka"}],
+        "store": {"pod": {"nodeSelector": {"disk": "ssd"}}},
+    }
+    namespace.install({**VALUES, **own})
+    pods = await_pods(namespace, 5)
+    assert [] == [name for name in namespace.all("secrets") if not name.startswith("sh.helm.")]
+    assert set() == rights(namespace, "rollforward-agent")
+    for name, pod in pods.items():
+        text = json.dumps(pod["spec"])
+        assert all(part in text for part in ("my-tokens", "my-tls", "/etc/kafka"))
+        assert "k8s://" not in text and not has_token(pod)
+        assert ("store" in name) == ("nodeSelector" in pod["spec"])
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"bootstrap_servers": ""}, "set settings.bootstrap_servers"),
+        ({"snapshot_url": "file:///data"}, "set settings.snapshot_url"),
+        ({"spark_master": "local[2]"}, "remove settings.spark_master"),
+        ({"metastore_url": "postgresql://a:hunter2@db/a"}, "remove settings.metastore_url"),
+        ({"kafka": {"sasl.password": "hunter2"}}, "put it into ROLLFORWARD_KAFKA"),
+        ({"sinks": {"shop": "postgresql://a:hunter2@db/a"}}, "a URL in settings has a password"),
+    ],
+)
+def test_settings_that_cannot_work_or_hold_a_secret_are_rejected(tmp_path, settings, message):
+    done = helm(tmp_path, "template", CHART, values={**VALUES, "settings": SETTINGS | settings})
+    assert 1 == done.returncode
+    assert message in done.stderr and "hunter2" not in done.stderr
+
+
+def test_compose_accepts_the_compose_file(tmp_path):
+    command = [conda.installed("docker-compose=5.5.1") / "docker-compose", "--file", COMPOSE, "config", "--format=json"]
+    # `config` needs no engine, and must not find one.
+    environment = {"HOME": str(tmp_path), "DOCKER_HOST": f"unix://{tmp_path}/none"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    services = json.loads(done.stdout)["services"]
+    assert {"agent", "dagster", "kafka", "postgres"} == services.keys()
+    assert {"127.0.0.1"} == {port["host_ip"] for each in services.values() for port in each.get("ports", ())}
