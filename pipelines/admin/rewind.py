@@ -30,7 +30,7 @@ from pipelines.admin.corrections import reference_corrections, result_partitions
 from pipelines.admin.stages import QueryRewrite, StageState, content_of, stages_of
 from pipelines.config.settings import Settings
 from pipelines.delivery.stage import DELIVERY
-from pipelines.engine.flow.table import ResultRecord, stored_table
+from pipelines.engine.flow.table import ResultRecord, StoredFlowTable, stored_table
 from pipelines.metastore.deploy import DeployedQuery, deployed_chains, require_unchanged
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan import ON_COMMIT, Query
@@ -167,7 +167,10 @@ def rewind(
         if now is None:
             raise InvalidInput("no batch has been committed yet", query=name, hint="there is nothing to rewind")
         ranges = ranges_of(versions[0], now, admin)
-        _require_results_again(versions[0], now, ranges)
+        table = stored_table(stages[-1].stage, spark)
+        # A rewind deletes the windows that close after its batch, and only the replay brings them back.
+        lacks_windows = table is not None and table.window is not None and versions[-1].may_be_undone()
+        _require_results_again(versions[0], now, ranges, lacks_windows=lacks_windows)
         ends = {r.slot: r.end for r in ranges}
         again = sum(r.end - ends.get(r.slot, 0) for r in now.ranges)
         states = [StageState.of(version, settings) for version in versions]
@@ -182,7 +185,7 @@ def rewind(
         planned = Planned(rewrite.batch, first.stage.fingerprint, ranges, floor=now.next_floor, cut=now.cut)
         tell(name, "taking ownership of its tasks")
         rewrite.own("rewind")
-        corrections = _corrections(versions, rewrite, admin, spark)
+        corrections = [] if table is None else _corrections(table, versions, rewrite, admin)
         tell(name, "writing the changed keys")
         written = []
         for number, of_stage, its_plan in rewrite.last_first(planned):
@@ -193,16 +196,13 @@ def rewind(
 
 
 def _corrections(
-    versions: Sequence[PastVersion], rewrite: QueryRewrite, admin: Admin, spark: Spark | None
+    table: StoredFlowTable, versions: Sequence[PastVersion], rewrite: QueryRewrite, admin: Admin
 ) -> list[Correction]:
-    """The records that take a flow's result table back to the stages' `versions`; none for any other result.
+    """The records that take a flow's result table back to the stages' `versions`.
 
     The query's tasks must be fenced, so that the stores and the topic no longer change.
     """
-    last = versions[-1]
-    table, topic = stored_table(last.deployed.stage, spark), last.deployed.stage.output.topic
-    if table is None:
-        return []
+    last, topic = versions[-1], table.query.output_topic
     partitions = _partitions(topic, admin)
     if not partitions:
         raise Unavailable("result topic does not exist", topic=topic, hint="create it again, and reset the query")
@@ -242,22 +242,26 @@ def _not_rewritable(query: str, why: str) -> InvalidInput:
     return InvalidInput("query cannot be rewound", query=query, reason=why, hint=_CLONE_HINT)
 
 
-def _require_results_again(version: PastVersion, now: Planned, ranges: tuple[Range, ...]) -> None:
+def _require_results_again(
+    version: PastVersion, now: Planned, ranges: tuple[Range, ...], *, lacks_windows: bool
+) -> None:
     """Raise `InvalidInput` if a replay from the rewind's target batch would not overwrite all later results."""
-    why, current_ends = "", {r.slot: r.end for r in now.ranges}
+    why, instead, current_ends = "", "", {r.slot: r.end for r in now.ranges}
     if version.cut.batch < now.next_floor:
         why = f"batch {now.next_floor} was a reset or a backfill, or took corrected dead letters, and replay would not reproduce its results"
-    elif any(r.end > current_ends.get(r.slot, 0) for r in ranges):
-        why = "the query was rewound earlier and has not caught up with that batch yet"
+        instead = f"choose batch {now.next_floor} or a later one"
+    elif lacks_windows or any(r.end > current_ends.get(r.slot, 0) for r in ranges):
+        why, instead = (
+            "the query was rewound earlier and has not caught up with that batch yet",
+            "let it catch up first",
+        )
     if why:
         raise InvalidInput(
             "query cannot be rewound to this batch",
             query=version.deployed.stage.query,
             batch=version.cut.batch,
             reason=why,
-            hint=f"choose a later batch, or {_CLONE_HINT}"
-            if version.cut.batch < now.next_floor
-            else f"let it catch up first, or {_CLONE_HINT}",
+            hint=f"{instead}, or {_CLONE_HINT}",
         )
 
 

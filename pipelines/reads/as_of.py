@@ -20,6 +20,7 @@ from pipelines.config.settings import Settings
 from pipelines.host.processes import remove_left
 from pipelines.metastore.deploy import DeployedQuery
 from pipelines.metastore.registry import Registry
+from pipelines.operators.base import PENDING
 from pipelines.operators.flow.stored import Stores, named_stores
 from pipelines.reads.store_reader import StoredEntries, StoreReader, entries_of
 from statestore.config import RocksConfig, TaskSpec
@@ -92,6 +93,15 @@ class PastVersion:
         """The task's stream time as of the selected past batch, or -1 if it does not affect what can be read."""
         order = self.cut.order(spec.number)
         return -1 if order is None else order.stream_time_ms
+
+    def may_be_undone(self) -> bool:
+        """Whether windows that were closed at this batch may be open now, because a rewind or reset has gone further back."""
+        newest = (past.history.steps.get(past.history.newest) for past in self.cut.tasks)
+        now = [-1 if step is None or step.order is None else step.order.stream_time_ms for step in newest]
+        if now == self.stream_times():
+            # A batch closes only so many windows.
+            return PENDING in self.cut.driver.finished.progress and self.cut.batch != self.cut.driver.done
+        return any(then > current for then, current in zip(self.stream_times(), now, strict=True))
 
     def check(self) -> None:
         """Raise `OutOfReach` unless every task's store can be rebuilt as of the selected past batch. Builds nothing."""

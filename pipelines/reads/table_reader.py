@@ -1,6 +1,7 @@
 """Reads a SQL table that has no primary store, such as the result of a flow, by key or in full.
 
-    one key of an aggregation without a window   its task's store, or the result topic if that store is out of reach
+    one key of an aggregation without a window   its task's store, or the topic if that is out of reach, or if the
+                                                 row's expressions need Spark or the time
     open windows                                 the stores
     an earlier batch                             the stores of that batch, and the topic for the windows closed by then
     anything else                                the result topic
@@ -73,13 +74,21 @@ class TableReader:
         self._entries = task_entries(table.writer, settings, registry, isolation, past)
         if open_windows and (stored is None or stored.window is None):
             raise no_open_windows(table.name)
-        if past is not None and (stored is None or stored.missing_rows):
-            raise InvalidInput(
-                "earlier versions of this table cannot be read",
-                table=table.name,
-                reason=f"its stores lack {'its rows' if stored is None else stored.missing_rows}",
-                hint="read the current table, or its changes with SELECT ... EMIT CHANGES in `rollforward sql`",
+        if past is not None and (why := self._why_no_past(past)):
+            hint = "read the current table, or its changes with SELECT ... EMIT CHANGES in `rollforward sql`"
+            raise InvalidInput("this version of the table cannot be read", table=table.name, reason=why, hint=hint)
+
+    def _why_no_past(self, past: PastVersion) -> str:
+        stored, newest = self._stored, past.cut.driver.planned
+        if stored is None or stored.missing_rows:
+            return f"its stores lack {'its rows' if stored is None else stored.missing_rows}"
+        if stored.window is None or self._open_windows or newest is None:
+            return ""
+        if past.cut.batch < newest.next_floor or past.may_be_undone():
+            return (
+                "only the result topic has its closed windows, and a reset, rewind or backfill has changed them since"
             )
+        return ""
 
     def find(self, text: str) -> Iterator[Row]:
         """The row of a key that a user typed, or its windows in the order of their times."""
@@ -110,11 +119,14 @@ class TableReader:
             return self._windows_at(past, stored, keys)
         if keys is None or not isinstance(stored.node, Group) or stored.window is not None:
             return self._of_topic(keys)
+        # A clone's topic lacks the rows that have not changed since it was made.
+        is_clone = bool(self._table.writer.origin)
+        if not is_clone and not stored.is_repeatable:
+            return self._of_topic(keys)
         try:
             return list(_blocks(self._of_stores(stored, keys)))
         except Unavailable:
-            # A clone's topic lacks the rows that have not changed since it was made.
-            if self._table.writer.origin:
+            if is_clone:
                 raise
             return self._of_topic(keys)
 

@@ -341,7 +341,7 @@ def is_recoverable(writer: Writer) -> bool:
 
 
 def _checkpoint_hash(writer: Writer) -> str:
-    location = writer.options.get("checkpointlocation", "").rstrip("/")
+    location = writer.options.get("checkpointlocation", writer.replaced_checkpoint).rstrip("/")
     return hashlib.sha256(location.encode()).hexdigest()[:16] if location else ""
 
 

@@ -2,14 +2,18 @@
 
 import json
 import shutil
+import signal
 from collections import Counter
 
+import pyarrow.parquet as pq
 import pytest
 from fastapi.testclient import TestClient
 
 from ops.routes.query_routes import query_routes
 from pipelines.admin import rewind
 from pipelines.metastore.api import create_app
+from statestore.errors import InvariantBroken
+from statestore.failpoints import REWRITE_CHAIN_POINTS, REWRITE_POINTS, arm
 from statestore.kafka.producer import TransactionalProducer
 from statestore.log.batch_log import BatchesLog
 from tests.support.console.fixtures import desk
@@ -36,6 +40,7 @@ def test_a_rewind_takes_a_table_of_sessions_back_and_a_restart_forward_again(des
     later = flows.table("visits")
     assert rewound(desk, "--at", then)["visits"]["corrected"] > 0
     assert later != earlier == flows.table("visits")
+    assert "has changed them since" in desk.cli("query", "visits", "--all", "--at-batch", 1, code=1)
     desk.run()
     assert later == flows.table("visits")
     assert selected(desk, "SELECT * FROM visits WHERE k = 'p';") == flows.query("visits", "--key", "p") != []
@@ -60,6 +65,28 @@ def test_every_kind_of_flow_is_rewound_though_its_watermarks_were_compacted(desk
     assert later == {name: flows.table(name) for name in later}
     assert after + (after - before) == Counter(flows.records("@-pairs")) != after
     assert [] == flows.records("@-dead-letters")
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+def test_a_rewind_that_is_killed_at_any_step_is_finished_by_repeating_it(desk, points):
+    flows = FlowDesk(desk, ["named", "recent"])
+    then, earlier = flows.advance(40), [flows.table("named"), flows.table("recent")]
+    flows.advance()
+    later = [flows.table("named"), flows.table("recent")]
+    # The second time, `rewrite.between-stages` leaves two of the three stages rewound.
+    for point, passes in [
+        *((each, 0) for each in (*REWRITE_POINTS, *REWRITE_CHAIN_POINTS)),
+        (*REWRITE_CHAIN_POINTS, 1),
+    ]:
+        arm(points, point, passes=passes)
+        assert -signal.SIGKILL == flows.process("recover", "@", "--at", then, ROLLFORWARD_FAILPOINTS=str(points)), point
+    with pytest.raises(InvariantBroken, match=r"out of step.*run it again"):
+        desk.run()
+    assert 0 == flows.process("recover", "@", "--at", then)
+    assert earlier == [flows.table("named"), flows.table("recent")]
+    desk.run()
+    assert later == [flows.table("named"), flows.table("recent")]
 
 
 @pytest.mark.full
@@ -126,3 +153,43 @@ def test_what_is_read_by_key_equals_the_result_topic(desk):
     # Without the stores, the topic answers.
     shutil.rmtree(desk.settings.states)
     assert selected(desk, "SELECT * FROM recent;") == flows.query("recent", "--key", "end") != []
+
+
+@pytest.mark.full
+def test_a_pipeline_with_a_sink_is_cloned_to_new_destinations_and_its_sink_follows_a_rewind(desk, tmp_path):
+    desk.settings.sinks["lake"] = f"parquet+file://{tmp_path}/lake"
+    options = "WITH (kafka_topic='@_totals', sink='lake', state_ttl='1 DAY')"
+    flows = FlowDesk(desk, [], f"CREATE TABLE t {options} AS SELECT k, SUM(v) AS n FROM s GROUP BY k;")
+
+    def sink(table):
+        return {row["k"]: row["n"] for row in pq.read_table(tmp_path / "lake" / table).to_pylist()}
+
+    then, earlier, topics = flows.advance(40), sink("t"), flows.admin.topics()
+    told = json.loads(desk.cli("clone", "@", "--as", "@_c", "--json", code=1))["error"]["hint"]
+    assert f"--destination {desk.name}_totals=" in told and "--destination lake.t=" in told
+    assert (None, topics) == (desk.registry.find(f"{desk.name}_c"), flows.admin.topics())
+    new = ("--destination", "@_totals=@_totals2", "--destination", "lake.t=lake.t2")
+    for _repeated in range(2):
+        desk.cli("clone", "@", "--as", "@_c", "--stopped", *new)
+    before = Counter(flows.records("@_totals"))
+    flows.send(60)
+    desk.run(f"{desk.name}_c")
+    assert (earlier, before) == (sink("t"), Counter(flows.records("@_totals")))
+    desk.run()
+    assert Counter(flows.records("@_totals2")) == Counter(flows.records("@_totals")) - before
+    assert sink("t2") == {key: n for key, n in sink("t").items() if earlier.get(key) != n} != {}
+    rewound(desk, "--at", then)
+    desk.run(only="t_sink")
+    assert earlier == sink("t")
+
+
+@pytest.mark.full
+def test_a_rewind_cannot_go_forward_to_a_batch_that_only_closed_windows(desk):
+    flows = FlowDesk(desk, ["closed"])
+    flows.advance()
+    final = flows.table("closed")
+    # Batch 0 reads the input, and batch 1 closes the windows of the task that has not seen its end.
+    assert rewound(desk, "--to-batch", 0)["closed"]["corrected"] > 0
+    assert "has not caught up" in desk.cli("recover", "@", "--to-batch", 1, code=1)
+    desk.run()
+    assert final == flows.table("closed")
