@@ -113,6 +113,7 @@ def test_after_an_outage_of_the_database_the_others_get_time_to_reconnect(rows, 
     assert {"p": "b"} == rows.places()
 
 
+@pytest.mark.full
 def test_after_an_outage_of_the_database_a_launch_does_not_kill_a_driver_that_is_reconnecting(
     caller, world, living_driver, monkeypatch
 ):
@@ -131,6 +132,7 @@ def test_after_an_outage_of_the_database_a_launch_does_not_kill_a_driver_that_is
     await_("the launch", lambda: served)
 
 
+@pytest.mark.full
 def test_an_agent_that_was_stopped_has_time_to_come_back_and_keeps_its_stopped_pipelines(rows):
     rows.run("p"), rows.run("q"), rows.run("r")
     for name in "pr":
@@ -174,6 +176,7 @@ def test_which_checkpoints_count_as_shared(location, url, shared):
     assert shared == is_shared(location, url)
 
 
+@pytest.mark.full
 def test_requests_reach_the_pipelines_agent_and_follow_it_in_a_takeover(caller):
     caller.run("p"), caller.run("q")
     a, b = (Mailbox(caller.registry.engine, name) for name in "ab")
@@ -197,6 +200,7 @@ def test_requests_reach_the_pipelines_agent_and_follow_it_in_a_takeover(caller):
     assert {"q": "b"} == caller.places()
 
 
+@pytest.mark.full
 def test_an_agents_heartbeat_is_judged_by_the_databases_clock(rows, monkeypatch):
     if rows.registry.engine.dialect.name == "postgresql":
         ahead = time.time() + 3600

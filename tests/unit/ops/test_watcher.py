@@ -102,6 +102,7 @@ def test_the_start_of_a_stopped_pipeline_is_not_a_restart(world, watched):
     assert 0 == watched.launches()
 
 
+@pytest.mark.full
 def test_only_the_new_agent_restarts_a_lost_driver_and_once_the_one_that_this_fences(world, monkeypatch):
     monkeypatch.setattr(watching, "_REVIEW_S", 0.0)
     rows, watchers = Rows(world.registry, world.log), {}
