@@ -29,7 +29,7 @@ from pipelines.engine.runners import program_of
 from pipelines.operators.flow.task import NOW
 from pipelines.plan import ON_COMMIT
 from pipelines.plan.backfills import sql_backfill_plan
-from pipelines.plan.flow import Flow, Read, nodes_of
+from pipelines.plan.flow import Flow, Group, Read, nodes_of
 from pipelines.plan.flow_periods import FOR_EVER_MS, Needs, Span, flow_time, has_versions, needs_of
 from pipelines.plan.sql_plan import single_query, sql_plan_of
 from statestore.errors import InvalidInput
@@ -161,7 +161,9 @@ def _tables(
 def _time_of(flow: Flow, live: LiveQuery, position: int) -> StageTime:
     if not flow.stateful or not has_clock(flow.stateful[position]):
         return StageTime()
-    shared_ms, times = live.progress(position).get(NOW, -1), []
+    # An aggregation's task that has had no rows may be behind the stage's watermark, and still has its windows open.
+    shared_ms = -1 if isinstance(flow.stateful[position], Group) else live.progress(position).get(NOW, -1)
+    times = []
     for task in range(live.stages[position].tasks):
         with live.state(position, task) as state:
             times.append(max(shared_ms, state.stream_time_ms))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -21,7 +21,7 @@ from pipelines.plan.periods import DAY_MS
 from statestore.errors import InvalidInput
 from statestore.layouts.local import is_local
 
-_BOUND = 8
+_BOUND, _LENGTH = 8, 4
 _SIGN = 1 << 63
 
 
@@ -29,23 +29,23 @@ class SessionScope(Scope):
     """Chooses the sessions that overlap the range, and all that overlap those, before or after the backfill.
 
     A late record can join a session of the range to one outside it, and both must then be corrected together. A key ends
-    with the session's start and end, in sortable form. `complete_from_ms` is the start before which a session may have
-    lost records.
+    with the session's start and end, in sortable form. `times_of` gives the range for a key without them.
+    `complete_from_ms` is the start before which a session may have lost records.
     """
 
-    def __init__(self, times: range, complete_from_ms: int | None) -> None:
+    def __init__(self, times_of: Callable[[bytes], range], complete_from_ms: int | None) -> None:
         super().__init__()
-        self._times, self._complete_from_ms = times, complete_from_ms
+        self._times_of, self._complete_from_ms = times_of, complete_from_ms
 
     def family(self, key: bytes) -> bytes:
         return key[: -2 * _BOUND]
 
     def chosen(self, family: list[Pair]) -> Sequence[Pair]:
-        found = []
+        found, times = [], self._times_of(self.family(family[0].key))
         for start, end, pairs in _overlapping(family):
-            if start < self._times.stop and end >= self._times.start:
+            if start < times.stop and end >= times.start:
                 if self._complete_from_ms is not None and start < self._complete_from_ms:
-                    hint = deleted_hint(self._times.start + DAY_MS)
+                    hint = deleted_hint(times.start + DAY_MS)
                     raise InvalidInput("a session of the time range began among deleted source records", hint=hint)
                 found += pairs
         return found
@@ -56,7 +56,7 @@ def _overlapping(family: list[Pair]) -> Iterator[tuple[int, int, list[Pair]]]:
     first = last = 0
     pairs: list[Pair] = []
     for pair in family:
-        start, end = (int.from_bytes(raw, "big") - _SIGN for raw in (pair.key[-16:-8], pair.key[-8:]))
+        start, end = _bounds(pair.key)
         if pairs and start > last:
             yield first, last, pairs
             pairs = []
@@ -69,22 +69,50 @@ class FlowKeys:
     """The keys of a flow's table whose time is in `times`.
 
     `complete_from_ms` is the time from which the aggregation's input is complete, if records have been deleted.
+    `state` and `results` are the scopes in which its store and its result topic are compared.
     """
 
     def __init__(self, query: Query, time: FlowTime, times: range, complete_from_ms: int | None) -> None:
         self._time, self._times, self._codec = time, times, result_key_codec(query)
         self._columns = [key.name for key in query.group_by]
+        self.state = self.results = Scope()
+        # By the key's columns, the range together with that key's open sessions.
+        self._widened: dict[str, range] = {}
         window = time.node.window
         if window is not None and time.has_sessions:
             first_ms = None if complete_from_ms is None else complete_from_ms + window.size_ms
-            self.results: Scope = SessionScope(times, first_ms)
-        else:
-            self.results = Scope()
+            self.state = SessionScope(lambda _key: times, first_ms)
+            self.results = SessionScope(self._result_times, first_ms)
+
+    def note_open(self, pairs: list[Pair], prefix: int) -> None:
+        """Extend the scope of the results to these entries of the store, if they are open sessions of `EMIT FINAL`.
+
+        Such a session has no result yet, but replaces those of the closed sessions that late records have joined to it.
+        """
+        if not (self._time.has_sessions and self._time.node.final):
+            return
+        keys = [pair.key for pair in pairs if not all(bound in self._times for bound in _bounds(pair.key))]
+        groups = pa.array([key[prefix + _LENGTH : -2 * _BOUND] for key in keys], pa.binary())
+        for key, columns in zip(keys, self._decoded(groups), strict=True):
+            (start, end), name = _bounds(key), repr([columns[each] for each in self._columns])
+            times = self._widened.get(name, self._times)
+            self._widened[name] = range(min(start, times.start), max(end + 1, times.stop))
+
+    def _result_times(self, family: bytes) -> range:
+        if not self._widened:
+            return self._times
+        try:
+            return self._widened.get(repr(list(self._codec.read(family[_LENGTH:]))), self._times)
+        except (ValueError, ArithmeticError):
+            return self._times
+
+    def _decoded(self, keys: pa.BinaryArray) -> Iterator[dict[str, Any]]:
+        columns = (each.to_pylist() for each in decode_rows(keys, key_schema(self._time.node).types))
+        return (dict(zip(self._time.names, row, strict=True)) for row in zip(*columns, strict=True))
 
     def hold(self, keys: pa.BinaryArray) -> list[bool]:
         """Whether the time of each canonical key, of an aggregation without a window, is in the range."""
-        columns = (each.to_pylist() for each in decode_rows(keys, key_schema(self._time.node).types))
-        return [self._holds(dict(zip(self._time.names, row, strict=True))) for row in zip(*columns, strict=True)]
+        return [self._holds(key) for key in self._decoded(keys)]
 
     def _holds(self, key: dict[str, Any]) -> bool:
         time_ms = self._time.group.of_key(key)
@@ -106,7 +134,7 @@ class FlowKeys:
         if self._time.has_sessions:
             bare, end, start = key[: -2 * _BOUND], key[-2 * _BOUND : -_BOUND], key[-_BOUND:]
             bounds = ((_number(raw) + _SIGN).to_bytes(_BOUND, "big") for raw in (start, end))
-            return len(bare).to_bytes(4, "big") + bare + b"".join(bounds)
+            return len(bare).to_bytes(_LENGTH, "big") + bare + b"".join(bounds)
         if self._time.node.window is not None:
             return key if _number(key[-_BOUND:]) in self._times else None
         try:
@@ -115,6 +143,11 @@ class FlowKeys:
             # Another producer wrote it.
             return None
         return key if self._holds(columns) else None
+
+
+def _bounds(key: bytes) -> tuple[int, int]:
+    start, end = (int.from_bytes(raw, "big") - _SIGN for raw in (key[-2 * _BOUND : -_BOUND], key[-_BOUND:]))
+    return start, end
 
 
 def _number(raw: bytes) -> int:

@@ -70,7 +70,7 @@ class ScratchBuilder(FlowBuilder):
     ) -> None:
         super().__init__(flow, on_error, tasks)
         self._needs, self._current, self._live_state, self._in_range = needs, current, live_state, in_range
-        self._times = Span(times.start, times.stop)
+        self._from_ms = times.start
         versioned = (join.inputs[1].rows for join in needs.lookups if id(join) not in current)
         self._histories = {id(node) for table in versioned for node in nodes_of(table)}
 
@@ -84,8 +84,10 @@ class ScratchBuilder(FlowBuilder):
         if id(node) in self._current:
             step = _OverLiveState(step, partial(self._live_state, position))
         elif isinstance(node, Join) and any(node is join for join in self._needs.lookups):
-            step = _Selected(step, 1, partial(_within, Span(None, self._needs.spans[id(node)].to_ms)))
-            step = step if node.kind == AS_OF else _Covered(step, node, self._times)
+            until_ms = self._needs.spans[id(node)].to_ms
+            step = _Selected(step, 1, partial(_within, Span(None, until_ms)))
+            # A window or session of the range also has rows after the range's end.
+            step = step if node.kind == AS_OF else _Covered(step, node, Span(self._from_ms, until_ms))
         elif self._in_range is not None and position == len(self.nodes) - 1:
             step = _Selected(step, 0, partial(_of_groups, self._in_range))
         operator = replace(operator, step=_Stopped(step), shares_time=False)

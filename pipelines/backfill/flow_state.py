@@ -37,7 +37,7 @@ class FlowState:
     def reconcile(self, times: range) -> Generator[Corrections | None, None, int]:
         """Correct the state of the range `times`, and return the number of entries that differed."""
         node, changed = self._time.node, 0
-        if node.window is not None and not self._time.has_sessions:
+        if node.window is not None:
             yield from self._match_held_rows(times)
         # A group must not exist without the entry by which it expires.
         stores = [*[LAST_SEEN] * (node.ttl_ms is not None), *[SHOWN] * self._flow.tracks_shown, GROUPS]
@@ -56,9 +56,10 @@ class FlowState:
             self._catch_up()
             with self._live.state(self._position, task) as state:
                 wanted, known = scratch.entries(lower, prefix_end(prefix)), entries_of(state, lower, prefix_end(prefix))
-                pairs, lower = page_of(wanted, known, self._keys.results, self._live.page)
+                pairs, lower = page_of(wanted, known, self._keys.state, self._live.page)
             differing = [pair for pair in pairs if _content(pair.wanted) != _content(pair.known)]
             if store == GROUPS:
+                self._keys.note_open(pairs, len(prefix))
                 yield self._keys.stored(differing, len(prefix))
             else:
                 # The scratch run has only keys of the range. A surplus entry costs at most a needless tombstone.

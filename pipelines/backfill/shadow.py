@@ -9,7 +9,8 @@ batches go on. A record that was on time for the live query is on time for it, b
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from pipelines.backfill.live import LiveQuery, Offsets
@@ -42,8 +43,18 @@ class Shadow:
 
     def begin(self) -> Iterator[None]:
         """Read and release what the live query has so far, in steps between which it may move."""
-        yield from self._read()
+        # What the live query takes meanwhile is read in steps too, while that gets less. The rest holds it up.
+        before, steps = math.inf, (yield from self._counted_read())
+        while len(self._passes) < steps < before:
+            before, steps = steps, (yield from self._counted_read())
         yield from self._release()
+
+    def _counted_read(self) -> Generator[None, None, int]:
+        steps = 0
+        for _ in self._read():
+            steps += 1
+            yield
+        return steps
 
     def catch_up(self) -> None:
         """Read and release what the live query has taken since, without letting it move."""

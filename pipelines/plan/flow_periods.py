@@ -112,7 +112,22 @@ def flow_time(flow: Flow) -> FlowTime | None:
         hint = "add a window or group by a date; `rollforward reset` recomputes the whole result"
         raise NoBackfill("query is not grouped by time, so it cannot be backfilled", hint=hint)
     needs_of(node.inputs[0].rows, Span())
+    if any("now" in tree_of(each).calls for each in _selecting(flow, node) if each is not None):
+        raise NoBackfill("query selects rows by the current time, so a backfill would not find the same ones")
     return FlowTime(node, group, tuple(names[key.name] for key in keys))
+
+
+def _selecting(flow: Flow, last: Group) -> Iterator[str | None]:
+    """The expressions that may decide which rows and keys the table has. `last` is its aggregation."""
+    yield flow.query.where
+    yield from (node.where for node in nodes_of(flow.rows) if isinstance(node, Compute))
+    for node in nodes_of(last):
+        if isinstance(node, Compute):
+            yield from (each.expression for each in node.columns)
+        elif not isinstance(node, Read):
+            yield node.condition if isinstance(node, Join) else None
+            for side in node.inputs:
+                yield from (side.where, *(each.expression for each in side.key or ()))
 
 
 def _copied(expression: str) -> str:

@@ -212,7 +212,7 @@ def test_after_a_backfill_between_live_batches_the_table_is_as_if_no_record_had_
     assert (again.equal, again.state, len(live.output)) == (again.keys, 0, written)
     live.run(events.batch(20, late=0), closing())
     assert before_the_end(live.table) == model(events.s, events.u, events.names)
-    if "final" in name:
+    if name.startswith("final"):
         assert not [key for key, count in Counter(each.key for each in live.output[written:]).items() if count > 1]
 
 
@@ -398,3 +398,78 @@ def test_each_query_has_a_method_or_a_way_out(sql, method, hint):
     if method != KEYS:
         with pytest.raises(InvalidInput, match=hint):
             chosen_backfills(plans, (), BackfillOptions())
+
+
+@pytest.mark.full
+def test_a_window_that_a_quiet_task_keeps_open_behind_an_outer_join_keeps_its_state():
+    live = Live(QUERIES["outer"][0])
+    live.run([message("s", "k", 5, c=key, v=1) for key in "abcd"], [message("u", "k", 6, c=key, w=0) for key in "abcd"])
+    live.run([message("u", key, 9 * HOUR_MS, c=key, w=0) for key in "pqrstu"])
+    live.backfill(0, HOUR_MS)
+    live.run([message("s", "k", 7, c="a", v=10)])
+    assert live.table["a", 0, HOUR_MS] == (2, 11)
+
+
+@pytest.mark.full
+def test_a_final_session_is_removed_when_a_late_record_joins_it_to_an_open_one_of_the_range():
+    live = Live(QUERIES["final-sessions"][0])
+    times = [40, 65, 79]
+    live.run(*([message("s", "k", time * MINUTE, c=key, v=1) for key in "ab"] for time in times))
+    live.run([message("s", "k", 93 * MINUTE, c=key, v=1) for key in "ab"], [message("s", "k", 52 * MINUTE, c="a", v=1)])
+    live.backfill(HOUR_MS, 2 * HOUR_MS)
+    live.run(closing())
+    assert before_the_end(live.table) == {
+        ("a", 40 * MINUTE, 93 * MINUTE): (5, 5),
+        ("b", 40 * MINUTE, 40 * MINUTE): (1, 1),
+        ("b", 65 * MINUTE, 93 * MINUTE): (3, 3),
+    }
+
+
+def test_a_table_that_was_loaded_later_is_noticed_in_a_window_that_is_longer_than_the_range():
+    live = Live(LOOKUP.replace("1 HOUR", "1 DAY"))
+    live.run([message("b", "a", 9 * DAY_MS, name="x")], [message("s", "k", 5 * HOUR_MS, c="a", v=1)])
+    with pytest.raises(InvalidInput, match="--current-tables"):
+        live.backfill(0, HOUR_MS)
+
+
+@pytest.mark.full
+def test_a_held_row_that_a_backfill_has_matched_counts_once_in_its_session():
+    live = Live(f"CREATE TABLE t AS SELECT s.c, {PAIRS.format('LEFT JOIN')} WINDOW SESSION (15 MINUTES) GROUP BY s.c;")
+    others = [message("u", key, 50 * MINUTE, c=key, w=0) for key in "pqrstu"]
+    live.run([message("s", "k", 30 * MINUTE, c="a", v=1), *others], [message("u", "k", 15 * MINUTE, c="a", w=10)])
+    live.backfill(0, HOUR_MS)
+    live.run(closing())
+    assert before_the_end(live.table) == {("a", 30 * MINUTE, 30 * MINUTE): (1, 11)}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "method"),
+    [
+        ("GROUP BY", "WHERE s.ROWTIME > UNIX_TIMESTAMP() - 3600000 GROUP BY", NONE),
+        ("FROM s", "FROM (SELECT c, UNIX_TIMESTAMP() - ROWTIME v FROM s) s", NONE),
+        ("SUM(v) total", "UNIX_TIMESTAMP() written", KEYS),
+    ],
+)
+def test_a_query_that_selects_rows_by_the_current_time_is_rejected(old, new, method):
+    plan = backfill_plans(FlowRun(LOOKUP.replace(old, new)).stages)["t"]
+    assert (plan.method, "current time" in plan.reason) == (method, method == NONE)
+
+
+@pytest.mark.full
+def test_records_that_arrive_during_a_long_read_do_not_hold_up_the_live_query_in_one_step():
+    live, steps = Live(QUERIES["final"][0], chunk=4), [0]
+    live.run([message("s", "k", 5, c="a", v=1)] * 64)
+    chunks = live.chunks
+
+    def counted(starts, ends):
+        for parts in chunks(starts, ends):
+            steps[-1] += 1
+            yield parts
+
+    def between():
+        steps.append(0)
+        live.run([message("s", "k", 5, c="a", v=1)])
+
+    live.chunks = counted
+    live.backfill(0, HOUR_MS, between=between)
+    assert max(steps) == 1
