@@ -22,6 +22,7 @@ from pipelines.operators.keys import codes_of
 from pipelines.plan.flow import AS_OF, STREAM_STREAM, Flow, Group, Join, Read, Stateful, nodes_of
 from pipelines.plan.flow_periods import FOR_EVER_MS, Needs, Span
 from pipelines.plan.names import ROWTIME
+from pipelines.plan.periods import ZONE_MS
 
 # A mark of the batches that carry the history of tables. All others carry streams.
 TABLES = "backfill.tables"
@@ -86,8 +87,9 @@ class ScratchBuilder(FlowBuilder):
         elif isinstance(node, Join) and any(node is join for join in self._needs.lookups):
             until_ms = self._needs.spans[id(node)].to_ms
             step = _Selected(step, 1, partial(_within, Span(None, until_ms)))
-            # A window or session of the range also has rows after the range's end.
-            step = step if node.kind == AS_OF else _Covered(step, node, Span(self._from_ms, until_ms))
+            # A key of the range may also have rows after its end, and a date in another time zone before its start.
+            from_ms = self._from_ms - ZONE_MS * (self._in_range is not None)
+            step = step if node.kind == AS_OF else _Covered(step, node, Span(from_ms, until_ms))
         elif self._in_range is not None and position == len(self.nodes) - 1:
             step = _Selected(step, 0, partial(_of_groups, self._in_range))
         operator = replace(operator, step=_Stopped(step), shares_time=False)

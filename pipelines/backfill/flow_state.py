@@ -19,6 +19,8 @@ from pipelines.operators.flow.task import CORRECTED, EXPIRY, LAST_SEEN
 from pipelines.operators.keys import joined, number_at
 from pipelines.plan.flow import SESSION, SHOWN, STREAM_STREAM, Flow, Group, Join
 from pipelines.plan.flow_periods import FlowTime
+from pipelines.plan.periods import ZONE_MS
+from statestore.errors import InvalidInput
 from statestore.layouts import timestamped
 from statestore.layouts.named import prefix_end, store_prefix
 
@@ -37,10 +39,11 @@ class FlowState:
     def reconcile(self, times: range) -> Generator[Corrections | None, None, int]:
         """Correct the state of the range `times`, and return the number of entries that differed."""
         node, changed = self._time.node, 0
-        if node.window is not None:
-            yield from self._match_held_rows(times)
-        # A group must not exist without the entry by which it expires.
-        stores = [*[LAST_SEEN] * (node.ttl_ms is not None), *[SHOWN] * self._flow.tracks_shown, GROUPS]
+        # The first pass only checks, so that a rejected backfill has changed nothing.
+        yield from (None for _ in self._match_held_rows(times))
+        yield from self._match_held_rows(times)
+        # A group must not exist without the entry by which it expires. Whether it is shown follows from it.
+        stores = [*[LAST_SEEN] * (node.ttl_ms is not None), GROUPS, *[SHOWN] * self._flow.tracks_shown]
         for store in stores:
             for task, scratch in enumerate(self._run.stages[self._position].tasks):
                 for pairs in self._differences(store, task, scratch):
@@ -68,7 +71,8 @@ class FlowState:
     def _match_held_rows(self, times: range) -> Iterator[Corrections | None]:
         """Flag the rows that a live outer join still holds, if they have matched a record that was late for it.
 
-        It would otherwise emit them as unmatched, in addition to the pair that the backfill has counted.
+        It would otherwise emit them as unmatched, in addition to the pair that the backfill has counted. Raises
+        `InvalidInput` if such a row affects results both inside and outside the range, since either would then be wrong.
         """
         for position, node in enumerate(self._flow.stateful):
             if not isinstance(node, Join) or node.kind != STREAM_STREAM or node.eager:
@@ -81,7 +85,7 @@ class FlowState:
     def _unflagged(
         self, position: int, task: int, scratch: ScratchTask, side: str, times: range
     ) -> Iterator[Correct | None]:
-        flags = f"{side}-matched"
+        flags, (before_ms, after_ms) = f"{side}-matched", self._reach_ms()
         prefix = store_prefix(flags)
         lower: bytes | None = prefix
         while lower is not None:
@@ -89,7 +93,7 @@ class FlowState:
             pairs, lower = page_of(scratch.entries(lower, prefix_end(prefix)), (), Scope(), self._live.page)
             ids = pa.array([pair.key[len(prefix) :] for pair in pairs], pa.binary())
             at = number_at(ids, 2 * _SERIAL_BYTES)
-            ids = ids.filter((at >= times.start) & (at < times.stop))
+            ids = ids.filter((at + after_ms >= times.start) & (at - before_ms < times.stop))
             if not len(ids):
                 continue
             # Serial numbers differ between the two runs. A stored row names its source record.
@@ -101,7 +105,22 @@ class FlowState:
                 rows = zip(found["key"].to_pylist(), found["value"].to_pylist(), strict=True)
                 held = pa.array([key for key, row in rows if (key[:-_SERIAL_BYTES], row) in matched], pa.binary())
                 held = held.filter(state.store(flags).get(held).is_null())
+            at = number_at(held, 2 * _SERIAL_BYTES)
+            if ((at - before_ms < times.start) | (at + after_ms >= times.stop)).any():
+                message = "a late record matches a row that an outer join still holds, near an end of the range"
+                raise InvalidInput(message, hint="widen the range, or wait until the join has released the row")
             yield partial(_flag, flags, held) if len(held) else None
+
+    def _reach_ms(self) -> tuple[int, int]:
+        """How far before and after a joined row's time the keys can be that it, or a pair with it, contributes to."""
+        joins = (node for node in self._flow.stateful if isinstance(node, Join))
+        pairs_ms, window = sum(max(join.before_ms, join.after_ms) for join in joins), self._time.node.window
+        if window is None:
+            # A date is taken to be that of the row's time in some time zone.
+            return ZONE_MS, ZONE_MS + pairs_ms
+        if window.kind == SESSION:
+            return window.size_ms, window.size_ms + pairs_ms
+        return window.size_ms - window.advance_ms, pairs_ms
 
 
 def _flag(store: str, ids: pa.BinaryArray, context: AttemptContext) -> None:

@@ -77,6 +77,7 @@ class _Begun:
 
     request: str
     basis: object
+    folder: Path
     steps: Steps
     batch: int | None = None
 
@@ -95,7 +96,8 @@ class BackfillSteps:
         self._begun: _Begun | None = None
         self._failures: dict[str, int] = {}
         # A driver that was killed has left its scratch files.
-        self.close()
+        for left in self._folder.parent.glob(f"{self._folder.name}.*"):
+            shutil.rmtree(left, ignore_errors=True)
 
     def turn(self) -> list[StageRun] | None:
         """Run the next steps of the oldest open request, and return the batch that they committed, if any.
@@ -151,11 +153,12 @@ class BackfillSteps:
         basis = 0 if replayed is None else replayed.end, 0 if first.newest is None else first.newest.cut
         if self._begun is None or (self._begun.request, self._begun.basis) != (asked.id, basis):
             self.close()
-            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            self._folder.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             first.log.info("computing backfill", request=asked.id)
             request = Request(asked.next_ms, asked.to_ms, asked.dry_run, BackfillOptions(**asked.options))
-            live = _Live(self._drivers, Path(mkdtemp(dir=self._folder)))
-            self._begun = _Begun(asked.id, basis, self._backfill(request, live))
+            # A name of its own, so that a fenced driver does not delete its successor's files.
+            folder = Path(mkdtemp(prefix=f"{self._folder.name}.", dir=self._folder.parent))
+            self._begun = _Begun(asked.id, basis, folder, self._backfill(request, _Live(self._drivers, folder)))
         return self._begun
 
     def _failed(self, asked: RecomputeRow, error: Exception) -> list[StageRun]:
@@ -184,4 +187,4 @@ class BackfillSteps:
         begun, self._begun = self._begun, None
         if begun is not None:
             begun.steps.close()
-        shutil.rmtree(self._folder, ignore_errors=True)
+            shutil.rmtree(begun.folder, ignore_errors=True)

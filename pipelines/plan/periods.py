@@ -19,6 +19,8 @@ from pipelines.plan.trees import tree_of
 from statestore.errors import InvalidInput
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
+# No zone is further from UTC than this.
+ZONE_MS = 14 * HOUR_MS
 _DATE_PARTS = ("YEAR", "MONTH", "DAY")
 # The hour counts only if one literal character separates it from the date: not a letter, and none of `[]{}#'`.
 # Otherwise only the date is used.
@@ -128,9 +130,8 @@ def _of_one(key: GroupKey, *, own_time: bool) -> TimeGroup | None:
     if pattern["hour"]:
         text = f"concat({text}, ' ', substring({key.expression}, 12, 2))"
     expression = f"unix_millis(try_to_timestamp({text}, '{spark}'))"
-    # No zone is further from UTC than 14 hours.
     of_record = own_time and _is_rowtime(tree.operands[0])
-    return TimeGroup(expression, step, of_record, 14 * HOUR_MS, _written(key.name, length))
+    return TimeGroup(expression, step, of_record, ZONE_MS, _written(key.name, length))
 
 
 def _is_rowtime(moment: Node) -> bool:

@@ -333,6 +333,31 @@ def test_a_row_that_an_outer_join_holds_is_not_emitted_alone_after_a_backfill_ha
     assert before_the_end(live.table) == {("a", 0, HOUR_MS): (1, 11)}
 
 
+@pytest.mark.parametrize(
+    ("select", "narrow", "expected"),
+    [
+        ("SELECT d, {} GROUP BY d", (2 * DAY_MS, 3 * DAY_MS), [(1, 11)]),
+        (
+            "SELECT s.c, {} WINDOW HOPPING (SIZE 2 HOURS, ADVANCE BY 1 HOUR) GROUP BY s.c",
+            (48 * HOUR_MS, 49 * HOUR_MS),
+            [(1, 11)] * 2,
+        ),
+    ],
+)
+def test_a_held_row_that_reaches_beyond_the_range_is_rejected_and_a_wider_range_counts_it_once(
+    select, narrow, expected
+):
+    live, start = Live(f"CREATE TABLE t AS {select.format(PAIRS.format('LEFT JOIN'))};"), 2 * DAY_MS
+    others = [message("u", key, start + 50 * MINUTE, c=key, w=0) for key in "pqrstu"]
+    live.run([message("s", "k", start + 30 * MINUTE, c="a", v=1), *others])
+    live.run([message("u", "k", start + 15 * MINUTE, c="a", w=10)])
+    with pytest.raises(InvalidInput, match="widen the range"):
+        live.backfill(*narrow)
+    live.backfill(DAY_MS, 4 * DAY_MS)
+    live.run(closing())
+    assert [row for key, row in before_the_end(live.table).items() if key != END // DAY_MS] == expected
+
+
 def test_keys_with_a_ttl_are_corrected_while_they_live_and_still_expire():
     live = Live(
         "CREATE TABLE t WITH (state_ttl='3 DAYS') AS SELECT d, COUNT_DISTINCT(name) n "
@@ -437,7 +462,7 @@ def test_a_held_row_that_a_backfill_has_matched_counts_once_in_its_session():
     live = Live(f"CREATE TABLE t AS SELECT s.c, {PAIRS.format('LEFT JOIN')} WINDOW SESSION (15 MINUTES) GROUP BY s.c;")
     others = [message("u", key, 50 * MINUTE, c=key, w=0) for key in "pqrstu"]
     live.run([message("s", "k", 30 * MINUTE, c="a", v=1), *others], [message("u", "k", 15 * MINUTE, c="a", w=10)])
-    live.backfill(0, HOUR_MS)
+    live.backfill(0, 2 * HOUR_MS)
     live.run(closing())
     assert before_the_end(live.table) == {("a", 30 * MINUTE, 30 * MINUTE): (1, 11)}
 
