@@ -11,6 +11,11 @@ of records create many short-lived objects, but no cycles.
 
 from __future__ import annotations
 
+from pipelines.host.child_environment import prefer_installed_spark
+
+prefer_installed_spark()
+
+# ruff: noqa: E402
 import gc
 from socket import socket
 

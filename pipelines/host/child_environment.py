@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import MutableMapping
 from pathlib import Path
 
@@ -30,6 +31,16 @@ def remove_foreign_spark(environment: MutableMapping[str, str]) -> None:
         environment["PYTHONPATH"] = os.pathsep.join(kept)
     for name in FOREIGN_SPARK:
         environment.pop(name, None)
+
+
+def prefer_installed_spark() -> None:
+    """In a Python worker, drop the archives that Spark has put on the import path. Call it before importing PySpark.
+
+    They hold the code of the installed PySpark without its bytecode, and compiling it takes two seconds of CPU.
+    """
+    if "pyspark" not in sys.modules:
+        archives = ("python/lib/pyspark.zip", "python/lib/py4j-*.zip", "jars/spark-core_*.jar")
+        sys.path[:] = [entry for entry in sys.path if not any(map(Path(entry).match, archives))]
 
 
 def keep_environment() -> None:

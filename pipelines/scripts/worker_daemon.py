@@ -6,13 +6,18 @@ the script's modules and files, and mask its secrets in their errors.
 
 from __future__ import annotations
 
+from pipelines.host.child_environment import prefer_installed_spark
+
+prefer_installed_spark()
+
+# ruff: noqa: E402
 import gc
 import io
+from contextlib import suppress
 from typing import IO, Any
 
 import pandas  # noqa: F401
 import pyspark.worker
-from pyspark.serializers import UTF8Deserializer, read_int, write_int, write_with_length
 from pyspark.util import handle_worker_exception
 from pyspark.worker_util import setup_spark_files
 
@@ -33,15 +38,12 @@ def _report_masked(error: BaseException, outfile: IO[bytes], *more: Any) -> None
     report, secrets = io.BytesIO(), Secrets()
     secrets.learn_environment()
     handle_worker_exception(error, report, *more)
-    if not report.tell():
-        return
-    report.seek(0)
-    try:
-        write_int(read_int(report), outfile)
-        write_with_length(secrets.masked(UTF8Deserializer().loads(report)).encode(), outfile)
-    except (OSError, EOFError):
-        # The executor has closed the socket, or the traceback could not be encoded.
-        return
+    # A marker, the text's length, and the text. There is less if the traceback could not be encoded.
+    marker, text = report.getvalue()[:4], report.getvalue()[8:].decode()
+    masked = secrets.masked(text).encode()
+    # The executor may have closed the socket.
+    with suppress(OSError):
+        outfile.write(marker + len(masked).to_bytes(4, "big") + masked if text else marker)
 
 
 if __name__ == "__main__":
