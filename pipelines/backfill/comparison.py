@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
-import pyarrow as pa
-
-from pipelines.operators.stores import RawState
 from statestore.store import Entry
 
-_SCANNED = 20_000
 # A page ends once its entries have this size, so that its corrections fit one transaction.
 _PAGE_BYTES = 32 * 1024 * 1024
 
@@ -27,10 +23,7 @@ class Pair(NamedTuple):
 
 
 class Scope:
-    """Says which keys a backfill corrects. Here that is each key for which `holds` is true."""
-
-    def __init__(self, holds: Callable[[bytes], bool] = lambda _key: True) -> None:
-        self._holds = holds
+    """Says which keys a backfill corrects. Here that is every key."""
 
     def family(self, key: bytes) -> bytes:
         """The common beginning of the keys that are judged together with this one."""
@@ -38,7 +31,7 @@ class Scope:
 
     def chosen(self, family: list[Pair]) -> Sequence[Pair]:
         """Those pairs of one family that the backfill corrects."""
-        return family if self._holds(family[0].key) else ()
+        return family
 
 
 def page_of(
@@ -68,14 +61,3 @@ def _paired(wanted: Iterable[Entry], known: Iterable[Entry]) -> Iterator[Pair]:
         for _, side, value in same:
             values[side] = value
         yield Pair(key, *values)
-
-
-def entries_of(state: RawState, lower: bytes, upper: bytes | None) -> Iterator[Entry]:
-    """Yield a task's committed entries from the key `lower` up to `upper`, exclusive."""
-    while True:
-        page = state.scan(pa.array([lower], pa.binary()), pa.array([upper], pa.binary()), _SCANNED)
-        keys = page["key"].to_pylist()
-        yield from zip(keys, page["value"].to_pylist(), strict=True)
-        if len(keys) < _SCANNED:
-            return
-        lower = keys[-1] + b"\0"

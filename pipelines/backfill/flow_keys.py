@@ -34,7 +34,6 @@ class SessionScope(Scope):
     """
 
     def __init__(self, times_of: Callable[[bytes], range], complete_from_ms: int | None) -> None:
-        super().__init__()
         self._times_of, self._complete_from_ms = times_of, complete_from_ms
 
     def family(self, key: bytes) -> bytes:

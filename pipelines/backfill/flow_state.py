@@ -7,7 +7,7 @@ from functools import partial
 
 import pyarrow as pa
 
-from pipelines.backfill.comparison import Pair, Scope, entries_of, page_of
+from pipelines.backfill.comparison import Pair, Scope, page_of
 from pipelines.backfill.flow_keys import FlowKeys
 from pipelines.backfill.live import Correct, Corrections, LiveQuery
 from pipelines.backfill.scratch import ScratchRun, ScratchTask
@@ -17,6 +17,7 @@ from pipelines.operators.flow.group import GROUPS, note_windows
 from pipelines.operators.flow.sessions import SERIAL_NOTE
 from pipelines.operators.flow.task import CORRECTED, EXPIRY, LAST_SEEN
 from pipelines.operators.keys import joined, number_at
+from pipelines.operators.stores import entries_of
 from pipelines.plan.flow import SESSION, SHOWN, STREAM_STREAM, Flow, Group, Join
 from pipelines.plan.flow_periods import FlowTime
 from pipelines.plan.periods import ZONE_MS

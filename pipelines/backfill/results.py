@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import marshal
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
@@ -67,7 +68,7 @@ def _produce(topic: str, records: list[Record], context: AttemptContext) -> None
     context.output(pa.record_batch([*map(list, zip(*records, strict=True)), emits, [topic] * len(records)], _SCHEMA))
 
 
-class _Results:
+class _Results(ABC):
     """The recomputed records, and those that `topic` holds. Corrections are committed by the stage at `position`."""
 
     def __init__(self, live: LiveQuery, database: Database, position: int, topic: str) -> None:
@@ -78,8 +79,9 @@ class _Results:
         """Take output records of the scratch run."""
         self._store(WANTED, _staged(rows))
 
+    @abstractmethod
     def _store(self, space: str, records: Iterator[Record]) -> None:
-        raise NotImplementedError
+        """Write records to one side of the comparison, `WANTED` or `KNOWN`."""
 
     def _read(self) -> Iterator[None]:
         for block in self._live.topics.written(self._topic, self._read_to):

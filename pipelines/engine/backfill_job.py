@@ -29,7 +29,7 @@ from pipelines.operators.base import BatchTime, Inputs, TaskContext
 from pipelines.operators.columns import ERROR, KEY, TIME
 from pipelines.operators.failed_rows import FailedRows
 from pipelines.operators.overlay import Overlay
-from pipelines.operators.stores import RawState, Store
+from pipelines.operators.stores import RawState, Store, entries_of
 from pipelines.plan import ON_COMMIT, Query
 from pipelines.plan.periods import require_time_group
 from pipelines.plan.sql_plan import single_query
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 _NEVER_MS = 1 << 61
-_PAGE = 50_000
 _ABOVE_ALL_KEYS = named.PREFIX + b"\xff"
 
 
@@ -172,7 +171,7 @@ class _Correction:
         wanted = {key: state for key, state in pairs if mine(key)}
         known = {
             key: state
-            for key, state in _entries(context.primary)
+            for key, state in entries_of(context.primary, b"", _ABOVE_ALL_KEYS)
             if mine(key) and (readable_from is None or window.unpack(key)[1] >= readable_from)
         }
         groups = [key for key in known if not is_local(key)] if self.query.layouts else []
@@ -213,15 +212,6 @@ class _Correction:
         retention_ms = self.query.window.retention_ms
         segments = Segments(self.query.store, retention_ms, default_interval_ms(retention_ms))
         return segments.readable_from(context.stream_time_ms)
-
-
-def _entries(state: RawState) -> Iterator[tuple[bytes, bytes]]:
-    lower: bytes | None = b""
-    while lower is not None:
-        page = state.scan(pa.array([lower], pa.binary()), pa.array([_ABOVE_ALL_KEYS], pa.binary()), _PAGE)
-        keys = page["key"].to_pylist()
-        yield from zip(keys, page["value"].to_pylist(), strict=True)
-        lower = keys[-1] + b"\0" if len(keys) == _PAGE else None
 
 
 @dataclass

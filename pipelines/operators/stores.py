@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Protocol
 
 import pyarrow as pa
@@ -11,6 +12,7 @@ from statestore.layouts import timestamped
 from statestore.layouts.named import prefix_end, store_prefix
 
 _NOTHING = pa.scalar(b"", pa.binary())
+_SCANNED = 20_000
 
 
 class RawState(Protocol):
@@ -33,6 +35,17 @@ class RawState(Protocol):
         `times_ms` are above 0 and equal the timestamps in the values.
         """
         ...
+
+
+def entries_of(state: RawState, lower: bytes, upper: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+    """Yield a task's committed entries from the key `lower` up to `upper`, exclusive."""
+    while True:
+        page = state.scan(pa.array([lower], pa.binary()), pa.array([upper], pa.binary()), _SCANNED)
+        keys = page["key"].to_pylist()
+        yield from zip(keys, page["value"].to_pylist(), strict=True)
+        if len(keys) < _SCANNED:
+            return
+        lower = keys[-1] + b"\0"
 
 
 class Store:

@@ -23,7 +23,7 @@ from pipelines.operators.base import TaskContext
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.columns import ERROR, KEY, ROW
 from pipelines.operators.dead_letters import LATE, BadRows
-from pipelines.operators.flow.group import END, START, group_schema, key_schema, values_of
+from pipelines.operators.flow.group import END, GROUPS, START, group_schema, key_schema, values_of
 from pipelines.operators.flow.rows import assembled, key_columns, no_origin, origin_of, tombstones
 from pipelines.operators.flow.task import BY_SLOT, NOW, due_keys
 from pipelines.operators.keys import codes_of, delimited, number_at, sortable
@@ -90,7 +90,7 @@ class SessionStep:
         self._every, self._rejects_late = query.emission == EVERY_RECORD and not node.final, query.on_late != "drop"
 
     def run(self, sides: list[pa.RecordBatch], context: TaskContext) -> Iterator[pa.RecordBatch]:
-        (rows,), store = sides, context.store("groups")
+        (rows,), store = sides, context.store(GROUPS)
         batch = _Batch(self, rows, context)
         for positions in _rounds(batch.codes) if self._every else [np.arange(len(rows))]:
             batch.take(positions)
@@ -155,7 +155,7 @@ class _Batch:
         context.notes[SERIAL_NOTE] = self._serial + len(rows)
         self.values: dict[Name, bytes] = {}
         if len(rows):
-            found = context.store("groups").scan_prefixes(self._prefixes)
+            found = context.store(GROUPS).scan_prefixes(self._prefixes)
             stored = flat(found["key"])
             bounds = (number_at(stored, from_end).tolist() for from_end in (16, 8))
             names = zip(found["range"].to_pylist(), *bounds, strict=True)

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.operators.columns import KEY, OFFSET, TIME
-from pipelines.operators.flow.group import GroupStep
+from pipelines.operators.flow.group import GROUPS, GroupStep
 from pipelines.operators.flow.join import JoinStep
 from pipelines.operators.flow.rank import RankStep
 from pipelines.operators.flow.rows import TURN, schema_of
@@ -45,7 +45,7 @@ def named_stores(scan: Callable[[bytes, bytes | None], Iterator[Entry]]) -> Stor
 def group_rows(step: GroupStep | SessionStep, stores: Stores) -> Iterator[pa.RecordBatch]:
     """Yield the current row of each group, open window or open session that one task stores."""
     # Local keys hold the elements of sets, and the contributions of a table's rows.
-    for keys, values in _columns(entry for entry in stores("groups") if not is_local(entry[0])):
+    for keys, values in _columns(entry for entry in stores(GROUPS) if not is_local(entry[0])):
         yield step.stored_rows(keys, values if isinstance(step, GroupStep) else _untimed(values))
 
 

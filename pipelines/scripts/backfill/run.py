@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import marshal
 from collections import Counter
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import dataclass, replace
 
@@ -21,8 +21,8 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from pipelines.backfill.comparison import Pair, Scope
-from pipelines.backfill.live import Corrections, Counts, LiveQuery, Request, Steps
-from pipelines.backfill.results import AppendedResults, KeyedResults, Record
+from pipelines.backfill.live import Counts, LiveQuery, Request, Steps
+from pipelines.backfill.results import AppendedResults, Counted, KeyedResults, Record
 from pipelines.backfill.scratch import scratch_database
 from pipelines.config.names import dead_letter_topic
 from pipelines.delivery.hadoop import describe_table
@@ -47,7 +47,6 @@ from statestore.errors import InvalidInput
 from statestore.rocks.database import Database
 from statestore.server.staging import EMIT_VALUE
 
-Counted = Generator[Corrections | None, None, Counter[str]]
 # The rows of a slice, as a multiple of the keys of a page.
 _PAGES_PER_SLICE = 10
 _SESSION = {

@@ -12,7 +12,7 @@ from functools import partial
 import numpy as np
 import pyarrow as pa
 
-from pipelines.backfill.comparison import Pair, Scope, entries_of, page_of
+from pipelines.backfill.comparison import Pair, Scope, page_of
 from pipelines.backfill.live import Correct, Corrections, LiveQuery
 from pipelines.backfill.scratch import ScratchTask
 from pipelines.engine.task_context import AttemptContext
@@ -25,6 +25,7 @@ from pipelines.operators.expiry import ExpiryIndex
 from pipelines.operators.joins.streams import StreamJoin
 from pipelines.operators.joins.watermarked import FindTimelyPairs
 from pipelines.operators.keys import joined, number_at, sortable
+from pipelines.operators.stores import entries_of
 from pipelines.scripts.backfill.keyed import Keyed
 from pipelines.scripts.backfill.lineage import evaluated
 from pipelines.scripts.backfill.recompute import Recomputation
