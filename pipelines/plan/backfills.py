@@ -143,7 +143,7 @@ def backfill_plans(stages: Iterable[Stage], script: Mapping[str, Any] | None = N
 
 def _script_plan(record: Mapping[str, Any]) -> BackfillPlan:
     if not record.get("backfill"):
-        reason = "query was deployed by a release without backfills of scripts"
+        reason = "query is from an earlier release, and must be deployed again before it can be backfilled"
         return BackfillPlan(record["name"], NONE, reason=reason, hint="deploy the script again with --replace")
     reads = BackfillReads(dict.fromkeys(record["topics"]))
     return replace(BackfillPlan(record["name"], **dict(record["backfill"])), reads=reads)
