@@ -140,7 +140,8 @@ Each driver serves Prometheus metrics for itself and its store servers at `http:
 `rollforward status --json` shows the port. Set `metrics_port` to fix it, or `metrics = false` to turn metrics off.
 
 The driver also writes its address to `<home>/metrics/<pipeline>.json`, for Prometheus's `file_sd_configs`. A planned
-stop removes the file. A crash leaves it, so the target shows `up == 0`.
+stop removes the file. A crash leaves it, so the target shows `up == 0`. A Prometheus on another machine scrapes the
+drivers [through their agents](../guides/agent.md#read-tables-and-metrics-from-other-machines).
 
 Every metric has the label `pipeline`. The file adds the target label `service`, which tells installations apart in a
 shared Prometheus; if you scrape a fixed port instead, set that label in your scrape configuration.
