@@ -85,7 +85,7 @@ def _key_times(table: SqlPlan, settings: Settings) -> Iterator[int]:
 
 def _key_time(table: SqlPlan) -> Callable[[bytes], int | None]:
     """A function that gives the time of a key of the table's result topic."""
-    query, flow = table.query, None if table.flow is None else flow_time(table.flow)
+    query, flow = table.query, flow_time(table) if table.nodes else None
     if (query.window if flow is None else flow.node.window) is not None:
         return lambda key: int.from_bytes(key[-_START_BYTES:], "big", signed=True)
     group = time_group(query) if flow is None else flow.group

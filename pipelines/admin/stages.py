@@ -17,7 +17,7 @@ from pipelines.engine.flow.program import flow_program
 from pipelines.metastore.deploy import DeployedQuery, deployed_chains, log_of
 from pipelines.metastore.registry import Registry
 from pipelines.operators.flow.stored import Stores, named_stores
-from pipelines.plan.flow import SQL_FLOW
+from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.reads.as_of import PastVersion
 from statestore.errors import Unavailable, Unrecoverable
 from statestore.failpoints import reach
@@ -90,7 +90,7 @@ class StageState:
         done: Done | None = cut.driver.finished
         if done is not None and done.batch != cut.batch and done.progress:
             done = log_of(deployed, settings).done_record(cut.batch)
-        if done is None and deployed.stage.kind == SQL_FLOW:
+        if done is None and (plan := sql_plan_of(deployed.stage)) is not None and plan.nodes:
             # A flow's tasks note their largest event times. The next batch derives the rest from those.
             notes = [cut.notes().get(task, {}) for task in range(deployed.stage.tasks)]
             done = Done(cut.batch, flow_program(deployed.stage).clock.progress({}, {}, notes))

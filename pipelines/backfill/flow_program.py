@@ -19,10 +19,11 @@ from pipelines.operators.flow import task
 from pipelines.operators.flow.join import JoinStep, join_step
 from pipelines.operators.joins.as_of import AsOfJoin
 from pipelines.operators.keys import codes_of
-from pipelines.plan.flow import AS_OF, STREAM_STREAM, Flow, Group, Join, Read, Stateful, nodes_of
+from pipelines.plan.flow import AS_OF, STREAM_STREAM, Group, Join, Read, Stateful, nodes_of
 from pipelines.plan.flow_periods import FOR_EVER_MS, Needs, Span
 from pipelines.plan.names import ROWTIME
 from pipelines.plan.periods import ZONE_MS
+from pipelines.plan.sql_plan import SqlPlan
 
 # A mark of the batches that carry the history of tables. All others carry streams.
 TABLES = "backfill.tables"
@@ -60,7 +61,7 @@ class ScratchBuilder(FlowBuilder):
 
     def __init__(
         self,
-        flow: Flow,
+        plan: SqlPlan,
         on_error: str,
         tasks: int,
         needs: Needs,
@@ -69,7 +70,7 @@ class ScratchBuilder(FlowBuilder):
         in_range: InRange | None,
         times: range,
     ) -> None:
-        super().__init__(flow, on_error, tasks)
+        super().__init__(plan, on_error, tasks)
         self._needs, self._current, self._live_state, self._in_range = needs, current, live_state, in_range
         self._from_ms = times.start
         versioned = (join.inputs[1].rows for join in needs.lookups if id(join) not in current)

@@ -18,9 +18,10 @@ from pipelines.operators.flow.sessions import SERIAL_NOTE
 from pipelines.operators.flow.task import CORRECTED, EXPIRY, LAST_SEEN
 from pipelines.operators.keys import joined, number_at
 from pipelines.operators.stores import entries_of
-from pipelines.plan.flow import SESSION, SHOWN, STREAM_STREAM, Flow, Group, Join
+from pipelines.plan.flow import SESSION, SHOWN, STREAM_STREAM, Group, Join
 from pipelines.plan.flow_periods import FlowTime
 from pipelines.plan.periods import ZONE_MS
+from pipelines.plan.sql_plan import SqlPlan
 from statestore.errors import InvalidInput
 from statestore.layouts import timestamped
 from statestore.layouts.named import prefix_end, store_prefix
@@ -32,9 +33,15 @@ class FlowState:
     """Corrects the state of the aggregation that writes a flow's table, and of the outer joins before it."""
 
     def __init__(
-        self, live: LiveQuery, run: ScratchRun, flow: Flow, time: FlowTime, keys: FlowKeys, catch_up: Callable[[], None]
+        self,
+        live: LiveQuery,
+        run: ScratchRun,
+        plan: SqlPlan,
+        time: FlowTime,
+        keys: FlowKeys,
+        catch_up: Callable[[], None],
     ) -> None:
-        self._live, self._run, self._flow, self._time, self._keys = live, run, flow, time, keys
+        self._live, self._run, self._plan, self._time, self._keys = live, run, plan, time, keys
         self._catch_up, self._position = catch_up, len(run.stages) - 1
 
     def reconcile(self, times: range) -> Generator[Corrections | None, None, int]:
@@ -44,7 +51,7 @@ class FlowState:
         yield from (None for _ in self._match_held_rows(times))
         yield from self._match_held_rows(times)
         # A group must not exist without the entry by which it expires. Whether it is shown follows from it.
-        stores = [*[LAST_SEEN] * (node.ttl_ms is not None), GROUPS, *[SHOWN] * self._flow.tracks_shown]
+        stores = [*[LAST_SEEN] * (node.ttl_ms is not None), GROUPS, *[SHOWN] * self._plan.tracks_shown]
         for store in stores:
             for task, scratch in enumerate(self._run.stages[self._position].tasks):
                 for pairs in self._differences(store, task, scratch):
@@ -75,7 +82,7 @@ class FlowState:
         It would otherwise emit them as unmatched, in addition to the pair that the backfill has counted. Raises
         `InvalidInput` if such a row affects results both inside and outside the range, since either would then be wrong.
         """
-        for position, node in enumerate(self._flow.stateful):
+        for position, node in enumerate(self._plan.stateful):
             if not isinstance(node, Join) or node.kind != STREAM_STREAM or node.eager:
                 continue
             for side in [*["left"] * node.keeps_left, *["right"] * node.keeps_right]:
@@ -114,7 +121,7 @@ class FlowState:
 
     def _reach_ms(self) -> tuple[int, int]:
         """How far before and after a joined row's time the keys can be that it, or a pair with it, contributes to."""
-        joins = (node for node in self._flow.stateful if isinstance(node, Join))
+        joins = (node for node in self._plan.stateful if isinstance(node, Join))
         pairs_ms, window = sum(max(join.before_ms, join.after_ms) for join in joins), self._time.node.window
         if window is None:
             # A date is taken to be that of the row's time in some time zone.

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from pipelines.plan.flow import Flow
 from pipelines.plan.flow_periods import FlowTime, Span, needs_of
 from pipelines.plan.periods import TimeGroup
 from pipelines.plan.query import Query
+from pipelines.plan.sql_plan import SqlPlan
 
 
 @dataclass(frozen=True)
@@ -32,13 +32,13 @@ def query_reads(query: Query, group: TimeGroup) -> BackfillReads:
     return BackfillReads({query.source.topic: group.slack_ms if group.of_record else None}, (), retention_ms)
 
 
-def flow_reads(flow: Flow, time: FlowTime) -> BackfillReads:
+def flow_reads(plan: SqlPlan, time: FlowTime) -> BackfillReads:
     """What the backfills of a flow's table read."""
     # Sessions take the records that are left, so they need only those of the range.
     needs = needs_of(time.node.inputs[0].rows, Span(0, 1) if time.has_sessions else time.rows(0, 1))
     margins: dict[str, list[int | None]] = {}
     tables = []
-    for read in flow.reads:
+    for read in plan.reads:
         if (span := needs.spans.get(id(read))) is None:
             tables.append(read.source.topic)
         else:

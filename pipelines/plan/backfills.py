@@ -106,9 +106,9 @@ def sql_backfill_plan(plan: SqlPlan) -> BackfillPlan:
     """How a SQL query can be backfilled."""
     query = plan.query
     try:
-        if plan.flow is not None:
-            if (time := flow_time(plan.flow)) is not None:
-                return _keyed(query, time.group, flow_reads(plan.flow, time))
+        if plan.nodes:
+            if (time := flow_time(plan)) is not None:
+                return _keyed(query, time.group, flow_reads(plan, time))
         elif not query.stateless:
             group = require_time_group(query)
             return _keyed(query, group, query_reads(query, group))

@@ -12,7 +12,6 @@ from pipelines.plan.flow import (
     STREAM_TABLE,
     TABLE_TABLE,
     Compute,
-    Flow,
     Group,
     Join,
     Moves,
@@ -24,6 +23,7 @@ from pipelines.plan.flow import (
 from pipelines.plan.names import WINDOW_BOUNDS
 from pipelines.plan.periods import TimeGroup, epoch_time, time_of_keys, window_time
 from pipelines.plan.query import GroupKey
+from pipelines.plan.sql_plan import SqlPlan
 from pipelines.plan.trees import tree_of
 from statestore.errors import InvalidInput
 
@@ -91,13 +91,13 @@ class Needs:
     margin_ms: int = 0
 
 
-def flow_time(flow: Flow) -> FlowTime | None:
+def flow_time(plan: SqlPlan) -> FlowTime | None:
     """How the flow's table is keyed by time; None if its result is a stream. Raises `NoBackfill`."""
-    if not flow.query.changelog:
-        needs_of(flow.rows, Span())
+    if not plan.query.changelog:
+        needs_of(plan.rows, Span())
         return None
-    names = {_copied(key.expression): key.name for key in flow.query.group_by}
-    node = flow.rows
+    names = {_copied(key.expression): key.name for key in plan.query.group_by}
+    node = plan.rows
     while isinstance(node, Compute):
         copies = {_copied(each.expression): names[each.name] for each in node.columns if each.name in names}
         names, node = copies | {name: names[name] for name in node.kept if name in names}, node.rows
@@ -108,19 +108,19 @@ def flow_time(flow: Flow) -> FlowTime | None:
     if not isinstance(node, Group) or node.inputs[0].is_table:
         raise NoBackfill("query does not group a stream by time, so it cannot be backfilled")
     keys = node.inputs[0].key or ()
-    if group is None or any(key.name not in names for key in keys) or (node.window and not flow.query.keeps_window):
+    if group is None or any(key.name not in names for key in keys) or (node.window and not plan.query.keeps_window):
         hint = "add a window or group by a date; `rollforward reset` recomputes the whole result"
         raise NoBackfill("query is not grouped by time, so it cannot be backfilled", hint=hint)
     needs_of(node.inputs[0].rows, Span())
-    if any("now" in tree_of(each).calls for each in _selecting(flow, node) if each is not None):
+    if any("now" in tree_of(each).calls for each in _selecting(plan, node) if each is not None):
         raise NoBackfill("query selects rows by the current time, so a backfill would not find the same ones")
     return FlowTime(node, group, tuple(names[key.name] for key in keys))
 
 
-def _selecting(flow: Flow, last: Group) -> Iterator[str | None]:
+def _selecting(plan: SqlPlan, last: Group) -> Iterator[str | None]:
     """The expressions that may decide which rows and keys the table has. `last` is its aggregation."""
-    yield flow.query.where
-    yield from (node.where for node in nodes_of(flow.rows) if isinstance(node, Compute))
+    yield plan.query.where
+    yield from (node.where for node in nodes_of(plan.rows) if isinstance(node, Compute))
     for node in nodes_of(last):
         if isinstance(node, Compute):
             yield from (each.expression for each in node.columns)

@@ -73,6 +73,21 @@ class SqlPlan:
         return [] if self.flow is None else list(nodes_of(self.flow.rows))
 
     @property
+    def rows(self) -> Node:
+        """The plan node whose rows the query's last step reads."""
+        return Read(self.query.source) if self.flow is None else self.flow.rows
+
+    @property
+    def reads(self) -> list[Read]:
+        """The plan nodes that read a topic, from left to right. Empty if the last step reads the source itself."""
+        return [] if self.flow is None else self.flow.reads
+
+    @property
+    def tracks_shown(self) -> bool:
+        """Whether the query's last stage stores which keys it has emitted; see `Flow.tracks_shown`."""
+        return self.flow is not None and self.flow.tracks_shown
+
+    @property
     def stateful(self) -> list[Stateful]:
         """The query's stateful plan nodes, such as joins. Each runs as one stage."""
         return [] if self.flow is None else self.flow.stateful
@@ -107,7 +122,7 @@ class SqlPlan:
         if not self.query.stateless:
             return True
         in_key = copied_columns(key.expression for key in self.query.group_by)
-        node = Read(self.query.source) if self.flow is None else self.flow.rows
+        node = self.rows
         while isinstance(node, Compute):
             computed = copied_columns(each.expression for each in node.columns if each.name in in_key)
             in_key, node = computed | in_key.intersection(node.kept), node.rows

@@ -41,7 +41,6 @@ from pipelines.plan.flow import (
     SESSION,
     STREAM_TABLE,
     Compute,
-    Flow,
     Group,
     Join,
     Keyed,
@@ -51,20 +50,20 @@ from pipelines.plan.flow import (
     Read,
     References,
     Stateful,
-    flow_of,
     hold_ms,
     nodes_of,
 )
+from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.stage import Stage
 from pipelines.plan.table_stages import OWNERS
 
 
 def flow_program(stage: Stage) -> Program:
     """Build the program of one stage of a flow. `stage.on_error` decides what happens when an expression fails."""
-    flow = flow_of(stage)
-    assert flow is not None
+    plan = sql_plan_of(stage)
+    assert plan is not None
     assert isinstance(stage.definition, dict)
-    return FlowBuilder(flow, stage.on_error, stage.tasks).program(stage.definition["position"])
+    return FlowBuilder(plan, stage.on_error, stage.tasks).program(stage.definition["position"])
 
 
 def _base(node: Node) -> Read | Stateful:
@@ -79,14 +78,14 @@ class FlowBuilder:
     Nodes are identified by `id`, because a self-join has equal nodes.
     """
 
-    def __init__(self, flow: Flow, on_error: str, tasks: int) -> None:
-        self.flow, self.on_error, self.tasks = flow, on_error, tasks
-        self.nodes = flow.stateful
-        self.orders_keys = not self.nodes and flow.query.changelog and bool(flow.query.edition)
-        self.ports = {id(node): number for number, node in enumerate(nodes_of(flow.rows), 1)}
+    def __init__(self, plan: SqlPlan, on_error: str, tasks: int) -> None:
+        self.plan, self.on_error, self.tasks = plan, on_error, tasks
+        self.nodes = plan.stateful
+        self.orders_keys = not self.nodes and plan.query.changelog and bool(plan.query.edition)
+        self.ports = {id(node): number for number, node in enumerate(nodes_of(plan.rows), 1)}
         self.positions = {id(node): number for number, node in enumerate(self.nodes)}
         self.used: dict[int, frozenset[str]] = {}
-        for node in nodes_of(flow.rows):
+        for node in nodes_of(plan.rows):
             if isinstance(node, Compute):
                 read = columns_read([node.where, *(each.expression for each in node.columns)])
                 self.used[id(node.rows)] = read | set(node.kept)
@@ -98,7 +97,7 @@ class FlowBuilder:
     def program(self, position: int) -> Program:
         """Build the program of the stage at `position`."""
         if not self.nodes:
-            branch = self.branch(_base(self.flow.rows), 0)
+            branch = self.branch(_base(self.plan.rows), 0)
             *steps, projection = self._result(branch.schema)
             segments = tuple(step for step in steps if isinstance(step, Segment))
             program = Program((replace(branch, segments=segments),), Routing.SOURCE, (projection,))
@@ -118,7 +117,7 @@ class FlowBuilder:
         operator = task.FlowOperator(
             step,
             tuple(schema for _, schema in keyed),
-            self.flow.topics,
+            self.plan.topics,
             is_table,
             shares_time=has_timers and not follows,
         )
@@ -144,7 +143,7 @@ class FlowBuilder:
         judge = expression_segment(
             pairs.schema, (), where=node.condition, keep=kept, on_error=self.on_error, passed=PASSED
         )
-        return pairs, (judge, task.RejectingBySlot(SettleJudged(step), self.flow.topics))
+        return pairs, (judge, task.RejectingBySlot(SettleJudged(step), self.plan.topics))
 
     def follows(self, position: int) -> bool:
         """Whether the stage takes its time from the batch's marks, and not from its own rows."""
@@ -152,7 +151,7 @@ class FlowBuilder:
 
     def step(self, position: int) -> task.Step:
         """Build the stateful step of the stage at `position`."""
-        node, query, follows = self.nodes[position], self.flow.query, self.follows(position)
+        node, query, follows = self.nodes[position], self.plan.query, self.follows(position)
         # A stream has to see a table as it was at each of its rows.
         looked_up = (
             each.inputs[1].rows for each in self.nodes if isinstance(each, Join) and each.kind in (STREAM_TABLE, AS_OF)
@@ -163,7 +162,7 @@ class FlowBuilder:
         if isinstance(node, Moves):
             return task.MovesStep(self._keyed(node, self._inputs(node)[0], position)[1], OWNERS)
         if isinstance(node, Join):
-            late_topics = () if query.on_late == "drop" else self.flow.topics
+            late_topics = () if query.on_late == "drop" else self.plan.topics
             return join_step(node, late_topics, every_change=every, follows=follows)
         if isinstance(node, Rank):
             return RankStep(node, every)
@@ -192,17 +191,17 @@ class FlowBuilder:
         identity = tuple(column.name for column in base.identity)
         used = self.used[id(base)] | set(identity)
         # Only the first branch of a self-join writes dead letters, so all must find the same records bad.
-        same = [read for read in self.flow.reads if read == base]
+        same = [read for read in self.plan.reads if read == base]
         rows = SourceRows(
-            read_by(self.flow.query, base.source),
+            read_by(self.plan.query, base.source),
             used,
             tombstones_are_bad=not identity,
             record_times=self.orders_keys,
-            passes_headers=bool(self.flow.query.edition),
+            passes_headers=bool(self.plan.query.edition),
             checked=frozenset().union(*(self.used[id(read)] for read in same)),
         )
-        number = self.flow.topics.index(base.source.topic)
-        source = FlowSource(rows, number, identity, self.flow.query.max_future_ms, reports=same[0] is base)
+        number = self.plan.topics.index(base.source.topic)
+        source = FlowSource(rows, number, identity, self.plan.query.max_future_ms, reports=same[0] is base)
         if position:
             return internal_branch(source.schema, port=self.ports[id(base)])
         return Branch((number,), source.decode, source.schema, handles_poison_records=True)
@@ -267,20 +266,20 @@ class FlowBuilder:
 
     def _result(self, schema: pa.Schema) -> list[Step]:
         """Build the steps that turn the output of the query's last stateful operator into result topic records."""
-        query = self.flow.query
-        segments, _ = self._computed(self.flow.rows, schema)
+        query = self.plan.query
+        segments, _ = self._computed(self.plan.rows, schema)
         program = stateless_program(query, self.on_error).program
         (branch,), (projection,) = program.branches, program.steps
         assert isinstance(projection, Projection)
         keys = {f"__key_{n}": name for n, key in enumerate(query.group_by) for name in columns_read([key.expression])}
         reshape = Reshape(branch.schema, copies=tuple(each for each in keys.items() if each[0] in branch.schema.names))
-        rejecting = task.RejectingBySlot(self._deleting_shown(projection), self.flow.topics)
+        rejecting = task.RejectingBySlot(self._deleting_shown(projection), self.plan.topics)
         return [*segments, ArrowSegment(reshape, branch.schema), *branch.segments, rejecting]
 
     def _deleting_shown(self, projection: Projection) -> Operator:
-        if not self.flow.tracks_shown or not isinstance(projection.stored_keys, StoredKeys):
+        if not self.plan.tracks_shown or not isinstance(projection.stored_keys, StoredKeys):
             return projection
-        node, filters = self.flow.rows, [self.flow.query.where]
+        node, filters = self.plan.rows, [self.plan.query.where]
         while isinstance(node, Compute):
             filters.append(node.where)
             node = node.rows

@@ -33,7 +33,8 @@ from pipelines.operators.flow.rank import RankStep
 from pipelines.operators.flow.sessions import SessionStep
 from pipelines.operators.flow.stored import Stores
 from pipelines.operators.flow.task import FlowOperator
-from pipelines.plan.flow import FOREIGN_KEY, SESSION, Compute, Flow, Group, Join, Rank, flow_of
+from pipelines.plan.flow import FOREIGN_KEY, SESSION, Compute, Group, Join, Rank
+from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.stage import Stage
 from pipelines.plan.trees import columns_of, tree_of
 from statestore.columnar.murmur3 import tasks_of
@@ -61,9 +62,9 @@ def stored_table(stage: Stage, spark: Callable[[], SparkSession] | None) -> Stor
 
     `spark` is called only if there are rows and Arrow does not cover the query's last expressions.
     """
-    flow = None if stage.output.internal else flow_of(stage)
-    is_stored = flow is not None and flow.query.changelog and bool(flow.stateful)
-    return StoredFlowTable(stage, flow, spark) if flow is not None and is_stored else None
+    plan = None if stage.output.internal else sql_plan_of(stage)
+    is_stored = plan is not None and plan.query.changelog and bool(plan.stateful)
+    return StoredFlowTable(stage, plan, spark) if plan is not None and is_stored else None
 
 
 class StoredFlowTable:
@@ -74,9 +75,9 @@ class StoredFlowTable:
     is_final: a window is in the table only once it has closed, so the stored ones are not.
     """
 
-    def __init__(self, stage: Stage, flow: Flow, spark: Callable[[], SparkSession] | None) -> None:
-        self._flow, self._tasks, self.query = flow, stage.tasks, flow.query
-        self.node = flow.stateful[-1]
+    def __init__(self, stage: Stage, plan: SqlPlan, spark: Callable[[], SparkSession] | None) -> None:
+        self._plan, self._tasks, self.query = plan, stage.tasks, plan.query
+        self.node = plan.stateful[-1]
         self.window = self.node.window if isinstance(self.node, Group) else None
         self.is_final = isinstance(self.node, Group) and self.node.final and self.window is not None
         program = flow_program(replace(stage, on_error="dead-letter"))
@@ -89,7 +90,7 @@ class StoredFlowTable:
     @cached_property
     def is_repeatable(self) -> bool:
         """Whether Arrow computes a stored row's record, and from that row alone: not from the time, say."""
-        query, node = self.query, self._flow.rows
+        query, node = self.query, self._plan.rows
         expressions = [query.where, *(each.expression for each in query.outputs)]
         while isinstance(node, Compute):
             expressions += [node.where, *(each.expression for each in node.columns)]
@@ -103,7 +104,7 @@ class StoredFlowTable:
         node = self.node
         if not (isinstance(node, Join) and node.kind == FOREIGN_KEY and node.keeps_left):
             return None
-        return next(at for at, each in enumerate(self._flow.stateful) if each is node.inputs[0].rows)
+        return next(at for at, each in enumerate(self._plan.stateful) if each is node.inputs[0].rows)
 
     @property
     def missing_rows(self) -> str:
@@ -143,14 +144,14 @@ class StoredFlowTable:
 
     def _encoded(self, batches: Iterable[pa.RecordBatch]) -> Iterator[ResultRecord]:
         for rows in batches:
-            for staged in self._executor.staged(rows, Batch(self._flow.topics, (), BatchTime(now_ms()))):
+            for staged in self._executor.staged(rows, Batch(self._plan.topics, (), BatchTime(now_ms()))):
                 written = staged.filter(pc.not_equal(staged["emit"], EMIT_NOTHING))
                 yield from map(ResultRecord, *(written[name].to_pylist() for name in ("key", "value", "time_ms")))
 
     def group_keys(self, keys: Sequence[Sequence[Any]]) -> pa.BinaryArray:
         """The keys under which an aggregation stores and routes groups, given the values of the result's key columns."""
         names = [_copied(key.expression) for key in self.query.group_by]
-        node = self._flow.rows
+        node = self._plan.rows
         while isinstance(node, Compute):
             computed = {each.name: each.expression for each in node.columns}
             names, node = [_copied(computed[name]) if name in computed else name for name in names], node.rows
