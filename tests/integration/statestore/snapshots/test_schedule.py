@@ -203,7 +203,7 @@ def test_the_thread_takes_snapshots_survives_errors_and_stops_on_close(
 
 def test_an_unexpected_error_is_logged_with_its_message() -> None:
     class Broken:
-        spec = SimpleNamespace(name="counts-0")
+        spec = SimpleNamespace(pipeline="shop", name="counts-0")
 
         @property
         def state(self) -> None:
