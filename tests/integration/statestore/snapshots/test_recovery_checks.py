@@ -25,6 +25,7 @@ from statestore.runtime.clock import now_ms
 from statestore.server.fencing import take_ownership
 from statestore.server.task import Task
 from tests.support.task import COMPACT, ROCKS, TaskWorld, commit_batch
+from tests.support.waiting import await_
 
 KEPT = {b"a": b"1", b"b": b"2"}
 Edit = Callable[[dict[str, Any]], object]
@@ -159,6 +160,8 @@ def test_a_changelog_with_a_truncated_start_is_not_replayed_whatever_its_cleanup
     written(world)
     topic = world.spec.store.changelog_topic
     world.admin.configure(topic, {"cleanup.policy": "compact,delete"})
+    # The controller acknowledges a change before the broker has it.
+    await_("the new policy", lambda: world.admin.configs(topic)["cleanup.policy"] == "compact,delete")
     world.admin.trim(topic, 0, before=1)
     world.admin.configure(topic, {"cleanup.policy": policy})
     # The local store is complete, so it needs no replay.
