@@ -38,7 +38,9 @@ def test_a_task_shrinks_while_another_pipelines_task_is_open(new_world, kafka, t
     hosted.open(new_world.spec, new_world.start_driver())
     (task,) = hosted.all()
     assert not write(task, 0, KEYS[:300])
-    assert BUDGET / 16 < largest_part(task) <= BUDGET / 8
+    # Memtables that exceed their part are flushed in the background.
+    await_("the first share", lambda: largest_part(task) <= BUDGET / 8, 20, tail=lambda: str(task.figures()))
+    assert BUDGET / 16 < task.figures()["memory"]["entry_cache"]
 
     hosted.open(other.spec, other.start_driver())
     hosted.share_memory()
