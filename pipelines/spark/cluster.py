@@ -43,7 +43,10 @@ _NETWORK_TIMEOUT = "spark.network.timeout"
 _TAG = "ROLLFORWARD_APPLICATION"
 _MASTER_TIMEOUTS = dict.fromkeys(("spark.rpc.askTimeout", "spark.rpc.lookupTimeout"), "5s")
 _WATCH_S, _STARVED_S = 5.0, 30.0
-_STARVED = "Spark has no executor; check that the cluster has workers with free cores and memory"
+_STARVED = (
+    "Spark has no executor; check that the cluster has workers with free cores and memory, "
+    "and that pipelines which share a standalone cluster set spark.cores.max"
+)
 
 
 def is_cluster(settings: Settings) -> bool:
@@ -59,11 +62,6 @@ def with_cluster_defaults(conf: SparkConf, settings: Settings) -> SparkConf:
         if not any(map(conf.contains, (_NETWORK_TIMEOUT, *group))):
             conf.setAll(list(group.items()))
     conf.setIfMissing("spark.executor.defaultJavaOptions", f"{JIT} {STACK}")
-    if settings.spark_master.startswith(_STANDALONE):
-        # Whole executors, and at least two, so that one is left when a worker is lost.
-        each = conf.get("spark.executor.cores", "1").strip()
-        cores = int(each) if each.isdecimal() and int(each) else 1
-        conf.setIfMissing("spark.cores.max", str(cores * max(2, settings.tasks // cores)))
     return conf
 
 

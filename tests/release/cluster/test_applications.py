@@ -43,7 +43,6 @@ def test_only_the_current_driver_of_the_same_pipeline_removes_an_application(mas
     session = start_session(first.settings, "first", tmp_path / "spark")
     try:
         context = session.sparkContext
-        assert context.getConf().get("spark.cores.max") == "4"
         first.watch(context)
         start_workers(session)
         assert "no executor" in await_("a report that the job cannot run", lambda: first.trouble, 30)

@@ -190,6 +190,7 @@ class Site:
             "spark_driver_host": host.address,
             "spark_ui": True,
             "spark_conf": {
+                "spark.cores.max": "2",
                 "spark.executor.memory": "600m",
                 "spark.executor.extraJavaOptions": self._jvm_options,
                 "spark.driver.extraJavaOptions": f"{JAVA_OPTIONS} {_QUICK}",

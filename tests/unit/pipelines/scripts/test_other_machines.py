@@ -103,21 +103,12 @@ def test_a_short_key_is_rejected_without_being_shown():
 
 def defaults(master="spark://master:7077", **options):
     conf = SparkConf(loadDefaults=False).setAll([(name.replace("_", "."), value) for name, value in options.items()])
-    return dict(with_cluster_defaults(conf, Settings(spark_master=master, tasks=6)).getAll())
+    return dict(with_cluster_defaults(conf, Settings(spark_master=master)).getAll())
 
 
-@pytest.mark.parametrize(
-    ("options", "cores"),
-    [
-        ({}, "6"),
-        ({"spark_executor_cores": "2"}, "6"),
-        ({"spark_executor_cores": "8"}, "16"),
-        ({"spark_cores_max": "1"}, "1"),
-        ({"master": "yarn"}, None),
-    ],
-)
-def test_a_pipeline_takes_a_limited_number_of_cores(options, cores):
-    assert defaults(**options).get("spark.cores.max") == cores
+def test_only_the_user_or_the_master_limits_a_pipelines_cores():
+    assert "spark.cores.max" not in defaults()
+    assert defaults(spark_cores_max="1")["spark.cores.max"] == "1"
 
 
 def test_a_users_timeout_is_not_mixed_with_shorter_defaults_that_spark_would_reject():
