@@ -47,6 +47,14 @@ def clone(
             "topic, path or table are redirected.",
         ),
     ] = False,
+    accepts_compaction: Annotated[
+        bool,
+        typer.Option(
+            "--accept-compaction",
+            help="Clone although compaction may have removed deletions from a source table since the batch. "
+            "The copy would keep those rows.",
+        ),
+    ] = False,
     stopped: Annotated[bool, typer.Option("--stopped", help="Do not start the copy.")] = False,
     json: Json = False,
 ) -> None:
@@ -81,6 +89,7 @@ def clone(
             tell=tell,
             destinations=destinations,
             options=options,
+            accepts_compaction=accepts_compaction,
         )
         # Mark it as running last, or Dagster could start an incomplete copy.
         pid = None if stopped else control.start(settings, registry, name, on_progress=tell)

@@ -80,11 +80,13 @@ def clone(
     tell: Progress = lambda _step, _detail: None,
     destinations: Mapping[str, str] | None = None,
     options: ScriptOptions | None = None,
+    accepts_compaction: bool = False,
 ) -> list[Cloned]:
     """Create or complete the clone `name`, without starting it.
 
-    `destinations` maps the topics, paths and tables that the original names to the clone's. Raises `InvalidInput` or
-    `OutOfReach` if the clone is impossible.
+    `destinations` maps the topics, paths and tables that the original names to the clone's. With `accepts_compaction`,
+    a source table's topic may have lost tombstones since the batch. Raises `InvalidInput` or `OutOfReach` if the clone is
+    impossible.
     """
     if names.require_name(name, "pipeline") == row.name:
         raise InvalidInput("a clone needs a different name from its original", pipeline=name, hint="change --as")
@@ -108,7 +110,7 @@ def clone(
     starts = () if script is None else script.spark_starts(batch, at_ms)
     # Check only for a new clone: queries that an earlier run has copied no longer need their past state.
     for first in firsts if is_new else ():
-        _look(chains[first.stage.query], settings, batch, at_ms, tell)
+        _look(chains[first.stage.query], settings, batch, at_ms, tell, accepts_compaction)
     made = _deploy_sql(row, sql, name, settings, registry) if script is None else script.deploy(starts)
     reach("clone.deployed")
     copy_of = {copy.stage.name: copy for copy in deployed_queries(made)}
@@ -122,7 +124,8 @@ def clone(
         stages, done = chains[first.stage.query], list[Cloned]()
         wanted = _wanted(stages, settings, batch, at_ms)
         for original in stages:
-            done.append(_Copying(original, copy_of[original.stage.name], settings, *wanted, tell).run())
+            copy = copy_of[original.stage.name]
+            done.append(_Copying(original, copy, settings, *wanted, tell, accepts_compaction).run())
             # The first stage may have been copied by an earlier run. The others must have the same batch.
             wanted = done[0].batch, None
         return replace(done[-1], keys=sum(each.keys for each in done))
@@ -169,19 +172,19 @@ def _wanted(
 
 
 def _look(
-    stages: Sequence[DeployedQuery], settings: Settings, batch: int | None, at_ms: int | None, tell: Progress
+    stages: Sequence[DeployedQuery], settings: Settings, batch: int | None, at_ms: int | None, tell: Progress, accepts_compaction: bool
 ) -> None:
     """Before a clone is created, raise any error that would prevent the query's copy, without changing anything."""
     batch, at_ms = _wanted(stages, settings, batch, at_ms)
     for original in stages:
         with past_version(original, settings, batch=batch, at_ms=at_ms, store=False, tell=tell) as version:
-            _starting_point(version, settings, original)
+            _starting_point(version, settings, original, accepts_compaction)
             if not original.stage.stateless:
                 version.check()
 
 
 def _starting_point(
-    version: PastVersion, settings: Settings, copy: DeployedQuery
+    version: PastVersion, settings: Settings, copy: DeployedQuery, accepts_compaction: bool
 ) -> tuple[tuple[Range, ...], StageState]:
     """The input offsets at which a stage of a cloned pipeline continues, and its non-store state, such as stream time.
 
@@ -195,8 +198,9 @@ def _starting_point(
             hint="choose a later time, or run the pipeline first",
         )
     state = StageState.of(version, settings)
-    ranges = internal_end(copy, admin) if copy.stage.upstream else ranges_of(version, now, admin)
-    return ranges, state
+    if copy.stage.upstream:
+        return internal_end(copy, admin), state
+    return ranges_of(version, now, admin, accepts_compaction=accepts_compaction), state
 
 
 @dataclass(frozen=True)
@@ -209,6 +213,7 @@ class _Copying:
     batch: int | None
     at_ms: int | None
     tell: Progress
+    accepts_compaction: bool
 
     def run(self) -> Cloned:
         """Copy one stage's state and source offsets to the cloned pipeline, unless an earlier `clone` command has."""
@@ -236,7 +241,7 @@ class _Copying:
 
     def _write(self, rewrite: Rewrite, version: PastVersion) -> Cloned:
         stage, batch = self.copy.stage, version.cut.batch
-        ranges, state = _starting_point(version, self.settings, self.copy)
+        ranges, state = _starting_point(version, self.settings, self.copy, self.accepts_compaction)
         keys = sum(not is_local(key) for content in content_of(version, stage.tasks).values() for key, _ in content)
         origin = {"pipeline": self.original.pipeline, "batch": batch, "keys": keys}
         self.tell(stage.query, "taking ownership of its tasks")

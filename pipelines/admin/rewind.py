@@ -315,14 +315,23 @@ def require_no_reader(
         )
 
 
-def ranges_of(version: PastVersion, now: Planned, admin: Admin) -> tuple[Range, ...]:
+def ranges_of(
+    version: PastVersion, now: Planned, admin: Admin, *, accepts_compaction: bool = False
+) -> tuple[Range, ...]:
     """The source offsets at which a rewound query resumes reading, each as a range that starts and ends there.
 
     Raises `InvalidInput` or `Unrecoverable` if later source records were deleted, or the topic was truncated or
-    recreated.
+    recreated. With `accepts_compaction`, a source table's topic may have lost tombstones.
     """
-    inputs = enumerate(version.deployed.stage.inputs)
-    return tuple(r for number, source in inputs for r in _input_ranges(version, now, admin, number, source.topic))
+    found: list[Range] = []
+    for number, source in enumerate(version.deployed.stage.inputs):
+        ranges = _input_ranges(version, now, admin, number, source.topic)
+        if not accepts_compaction:
+            starts = {r.partition: r.start for r in ranges}
+            spans = {r.partition: (starts[r.partition], r.end) for r in now.ranges if r.input == number}
+            _require_table_changes(version, admin, source.topic, spans)
+        found += ranges
+    return tuple(found)
 
 
 def _input_ranges(version: PastVersion, now: Planned, admin: Admin, number: int, source: str) -> tuple[Range, ...]:
@@ -356,9 +365,6 @@ def _input_ranges(version: PastVersion, now: Planned, admin: Admin, number: int,
             first=begin,
             hint=f"choose a later batch, or {_RESET_HINT}",
         )
-    _require_table_changes(
-        version, admin, source, {r.partition: (ends[r.partition], r.end) for r in now.ranges if r.input == number}
-    )
     # A partition that was added after the batch starts at offset 0.
     return tuple(Range(source, found.topic_id, p, ends[p], ends[p], number) for p in sorted(begins))
 
@@ -389,7 +395,8 @@ def _require_table_changes(
             "compaction may have removed deletions from a source table, so deleted rows could come back",
             topic=topic,
             batch=version.cut.batch,
-            hint=f"choose a batch that is younger than the topic's delete.retention.ms, or {_RESET_HINT}",
+            hint=f"choose a batch that is younger than the topic's delete.retention.ms, or {_RESET_HINT}; "
+            "if no row has been deleted since, `rollforward clone --accept-compaction` is exact",
         )
     log.warning(
         "compaction may have removed versions of a table's rows, so a stream may match other versions than before",

@@ -4,6 +4,7 @@ import json
 import shutil
 import signal
 from collections import Counter
+from contextlib import closing
 
 import pyarrow.parquet as pq
 import pytest
@@ -109,6 +110,25 @@ def test_a_rewind_is_rejected_if_a_stream_reads_the_table_or_deletions_may_be_co
     monkeypatch.setattr(rewind, "now_ms", lambda: 2**50)
     told = desk.cli("recover", "@", "--at", then, "--query", "located", code=1)
     assert "deleted rows could come back" in told and "delete.retention.ms" in told
+
+
+@pytest.mark.full
+def test_a_clone_can_accept_gaps_in_a_source_table(desk, monkeypatch):
+    flows = FlowDesk(desk, ["located"])
+    then = flows.advance(40)
+    # The commit marker leaves a gap, as compaction would.
+    with closing(TransactionalProducer(flows.kafka, desk.name)) as producer:
+        producer.init()
+        producer.begin()
+        producer.produce(f"{desk.name}_a", key=b'"p"', value=None, partition=0, timestamp_ms=250)
+        producer.commit()
+    flows.advance()
+    flows.admin.configure(f"{desk.name}_a", {"cleanup.policy": "compact", "min.compaction.lag.ms": str(2**60)})
+    monkeypatch.setattr(rewind, "now_ms", lambda: 2**50)
+    clone = ("clone", "@", "--as", f"{desk.name}_copy", "--at", then, "--stopped")
+    assert "--accept-compaction" in desk.cli(*clone, code=1)
+    (copied,) = json.loads(desk.cli(*clone, "--accept-compaction", "--json"))["queries"]
+    assert copied["copied_now"] and copied["keys"]
 
 
 @pytest.mark.full
