@@ -68,10 +68,11 @@ def plans_of(row: PipelineDefinition) -> dict[str, BackfillPlan]:
 
 
 def periods_of(
-    registry: Registry, pipeline: str, query: str | None, options: BackfillOptions | None = None
+    registry: Registry, pipeline: str, query: str | None, options: BackfillOptions | None = None, *, every: bool = False
 ) -> list[BackfillPlan]:
-    """The queries to backfill: the named one, or all that can be with these options. Raises `InvalidInput`."""
-    return chosen_backfills(plans_of(registry.pipeline(pipeline)), () if query is None else (query.lower(),), options)
+    """The queries to backfill: the named one, or else those that `chosen_backfills` selects. Raises `InvalidInput`."""
+    names = () if query is None else (query.lower(),)
+    return chosen_backfills(plans_of(registry.pipeline(pipeline)), names, options, every=every)
 
 
 def require_aligned(

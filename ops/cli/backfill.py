@@ -14,6 +14,8 @@ from ops.machine.registry import registry_of
 from ops.terminal.output import answer, note, progress, say, table
 from statestore.errors import InvalidInput
 
+_NOT_PLAIN = "query is not a plain aggregation; add --all, or name it with --query"
+
 
 def register(app: typer.Typer) -> None:
     """Add the `backfill` command to the CLI."""
@@ -32,8 +34,10 @@ def backfill(
     ],
     until: Annotated[str, typer.Option("--to", metavar="TIME", help="End, exclusive.")],
     query: Annotated[
-        str | None, typer.Option("--query", help="Backfill only this query. Default: all that can be.")
+        str | None,
+        typer.Option("--query", help="Backfill only this query. Default: the plain aggregations if any, else --all."),
     ] = None,
+    every: Annotated[bool, typer.Option("--all", help="Backfill every query that can be corrected in place.")] = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only compare with the stream's result; change nothing.")
     ] = False,
@@ -62,15 +66,19 @@ def backfill(
     from ops.actions.backfill import backfill as run
     from pipelines.plan.backfills import BackfillOptions
 
+    if every and query is not None:
+        raise typer.BadParameter("--all cannot be combined with --query")
     options = BackfillOptions(into, time_column, current_tables)
     from_ms, to_ms = time_ms(since), time_ms(until)
     assert from_ms is not None
     assert to_ms is not None
     done, failures = [], []
     with registry_of(settings_of_here()) as registry, progress(f"Backfill of {pipeline}") as tell:
-        chosen = {plan.name: plan for plan in periods_of(registry, pipeline, query, options)}
+        chosen = {plan.name: plan for plan in periods_of(registry, pipeline, query, options, every=every)}
         others = () if query or into else plans_of(registry.pipeline(pipeline)).values()
-        skipped = {plan.name: plan.reason for plan in others if plan.name not in chosen}
+        skipped = {
+            plan.name: _NOT_PLAIN if plan.is_in_place else plan.reason for plan in others if plan.name not in chosen
+        }
         ask = partial(run, registry, pipeline, from_ms=from_ms, to_ms=to_ms, dry_run=dry_run, timeout_s=timeout_s)
         for plan in chosen.values():
             try:

@@ -19,7 +19,7 @@ from zoneinfo import available_timezones
 
 from pipelines.metastore.cron import normalized_cron
 from pipelines.plan import Query
-from pipelines.plan.backfills import BackfillPlan, as_backfill_plan, chosen_backfills
+from pipelines.plan.backfills import BackfillOptions, BackfillPlan, as_backfill_plan, chosen_backfills
 from pipelines.plan.periods import HOUR_MS
 from statestore.errors import InvalidInput
 
@@ -33,8 +33,8 @@ _HOURS = {"h": 1, "d": 24, "w": 7 * 24}
 class BackfillSchedule:
     """A validated schedule; build one with `parse_schedule`.
 
-    Empty `queries` means all that can be backfilled in place. `current_tables` accepts today's rows of a joined table
-    whose history is gone.
+    Empty `queries` means the default of `chosen_backfills`. `current_tables` accepts today's rows of a joined table whose
+    history is gone.
     """
 
     cron: str
@@ -49,7 +49,7 @@ class BackfillSchedule:
         days, hours = divmod(self.lookback_hours, 24)
         return f"{self.lookback_hours}h" if hours else f"{days}d"
 
-    def describe(self, unnamed: str = "every result that can be backfilled") -> str:
+    def describe(self, unnamed: str = "the default queries") -> str:
         """Describe the backfill schedule in one line for users. `unnamed` stands for the queries if it names none."""
         what = (", ".join(self.queries) or unnamed) + (", accepting today's tables" if self.current_tables else "")
         return f"at '{self.cron}' ({self.timezone}), recompute the last {self.lookback} of {what}"
@@ -68,7 +68,8 @@ class BackfillSchedule:
 
     def select(self, queries: Iterable[BackfillPlan | Query]) -> list[BackfillPlan]:
         """The pipeline's queries that this schedule recomputes. Raises `InvalidInput` for an unsuitable one."""
-        return chosen_backfills({plan.name: plan for plan in map(as_backfill_plan, queries)}, self.queries)
+        plans = {plan.name: plan for plan in map(as_backfill_plan, queries)}
+        return chosen_backfills(plans, self.queries, BackfillOptions(current_tables=self.current_tables))
 
     def period(self, query: BackfillPlan | Query, at_ms: int) -> tuple[int, int]:
         """The range to recompute for a tick at `at_ms`: the look-back, widened to whole UTC hours or days.
@@ -80,14 +81,20 @@ class BackfillSchedule:
         return from_ms // unit_ms * unit_ms, -(-at_ms // unit_ms) * unit_ms
 
     def warnings(self, queries: Iterable[BackfillPlan | Query]) -> list[str]:
-        """Warnings about scheduled queries that keep their windows too briefly, or that need `current_tables`."""
-        plans = self.select(queries)
-        rejected = [
+        """Warnings about queries that keep their windows too briefly, need `current_tables`, or are left out by default."""
+        known = list(map(as_backfill_plan, queries))
+        plans = self.select(known)
+        missed = [
             f"Backfills of {plan.name} will fail, because it joins a static table. Give the schedule --current-tables."
             for plan in plans
             if plan.needs_current_tables and not self.current_tables
         ]
-        return rejected + [
+        if not self.queries and (others := [plan.name for plan in known if plan.is_in_place and plan not in plans]):
+            missed.append(
+                f"The schedule leaves out {', '.join(others)}, because it names no query and the pipeline has plain "
+                "aggregations. Name each query that it should backfill."
+            )
+        return missed + [
             f"{plan.name} keeps its windows for {kept_ms / HOUR_MS:g} h, which is less than the "
             f"look-back of {self.lookback}. Older windows cannot be corrected; RETENTION in the WINDOW clause sets this."
             for plan in plans

@@ -52,6 +52,7 @@ class BackfillPlan:
     needs_time_column: with another time column, the result might be corrected in place.
     needs_current_tables: the query joins a static table, whose earlier rows are never known.
     reads: what a backfill in place needs to be kept. It is derived from the query, and never stored.
+    is_plain: the query aggregates one stream in one stage. This is never stored either.
     """
 
     name: str
@@ -63,6 +64,7 @@ class BackfillPlan:
     needs_time_column: bool = False
     needs_current_tables: bool = False
     reads: BackfillReads = field(default_factory=BackfillReads, compare=False, repr=False)
+    is_plain: bool = field(default=False, compare=False)
 
     @property
     def is_in_place(self) -> bool:
@@ -111,7 +113,7 @@ def sql_backfill_plan(plan: SqlPlan) -> BackfillPlan:
                 return _keyed(query, time.group, flow_reads(plan, time))
         elif not query.stateless:
             group = require_time_group(query)
-            return _keyed(query, group, query_reads(query, group))
+            return replace(_keyed(query, group, query_reads(query, group)), is_plain=True)
         elif query.changelog:
             raise NoBackfill("query copies a table, which has no time ranges to backfill", hint=_RESET)
     except InvalidInput as error:
@@ -150,9 +152,16 @@ def _script_plan(record: Mapping[str, Any]) -> BackfillPlan:
 
 
 def chosen_backfills(
-    plans: Mapping[str, BackfillPlan], names: Sequence[str] = (), options: BackfillOptions | None = None
+    plans: Mapping[str, BackfillPlan],
+    names: Sequence[str] = (),
+    options: BackfillOptions | None = None,
+    *,
+    every: bool = False,
 ) -> list[BackfillPlan]:
     """Select the queries to backfill: the named ones, or without names all that can be with these options.
+
+    Without names, options and `every`, a pipeline that has plain aggregations gets only those. Commands and schedules
+    that were written when no other query could be backfilled must not begin to change other results, or to fail on them.
 
     Raises `InvalidInput` for an unknown name, for a named query that cannot be backfilled, and if none can.
     """
@@ -164,7 +173,8 @@ def chosen_backfills(
     able = (
         plan for plan in plans.values() if plan.method in wanted or (plan.needs_time_column and options.time_column)
     )
-    found = [plans[name] for name in names] or list(able)
+    plain = [] if every or options != BackfillOptions() else [plan for plan in plans.values() if plan.is_plain]
+    found = [plans[name] for name in names] or plain or list(able)
     for plan in found or list(plans.values())[:1]:
         plan.require(options)
     if options.destination and len(found) > 1:

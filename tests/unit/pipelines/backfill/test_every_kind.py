@@ -149,6 +149,20 @@ def test_a_schedule_may_accept_todays_tables_and_is_otherwise_stored_as_before(t
     assert [True, False] == list(map(bool, warned))
 
 
+def test_a_schedule_of_an_earlier_release_still_backfills_only_the_plain_aggregations():
+    stored = schedule_of({"backfill": {"cron": "0 0 * * *", "timezone": "UTC", "lookback_hours": 1, "queries": []}})
+    plans = backfill_plans(stages_of("plain", "joined", "totals", "days", "final", "sessions"))
+
+    def selected(schedule, *without):
+        found = [plan for plan in plans.values() if plan.name not in without]
+        left_out = [warning.partition(", because")[0] for warning in schedule.warnings(found)]
+        return [plan.name for plan in schedule.select(found)], left_out
+
+    assert (["plain", "days"], ["The schedule leaves out joined, final, sessions"]) == selected(stored)
+    assert (["joined", "final", "sessions"], []) == selected(stored, "plain", "days")
+    assert (["joined"], []) == selected(parse_schedule("@daily", "1h", queries=["joined"]))
+
+
 def test_a_schedule_warns_about_a_scripts_static_table():
     plans = [BackfillPlan("lake", RANGE, needs_current_tables=True)]
     (warning,) = NIGHTLY.warnings(plans)
@@ -237,6 +251,11 @@ def test_the_command_backfills_the_other_queries_if_one_is_rejected_and_names_th
     deploy(world, *QUERIES)
     command = ["backfill", "p", "--from", "2013-01-01", "--to", "2013-01-02"]
     done = CliRunner().invoke(app, command)
+    assert (0, [("plain", {})]) == (done.exit_code, asked)
+    assert "Skipped joined: query is not a plain aggregation; add --all" in done.output
+    assert 2 == CliRunner().invoke(app, [*command, "--all", "--query", "plain"]).exit_code
+    asked.clear()
+    done = CliRunner().invoke(app, [*command, "--all"])
     assert (1, ["plain", "joined", "dated"]) == (done.exit_code, [query for query, _ in asked])
     assert all(text in done.output for text in ("history is gone", "Skipped totals: query is not grouped by time"))
     header, row = (line.split() for line in done.stdout.splitlines() if line.lstrip().startswith(("query", "dated")))
