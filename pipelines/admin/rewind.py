@@ -396,7 +396,7 @@ def _require_table_changes(
             topic=topic,
             batch=version.cut.batch,
             hint=f"choose a batch that is younger than the topic's delete.retention.ms, or {_RESET_HINT}; "
-            "if no row has been deleted since, `rollforward clone --accept-compaction` is exact",
+            "if no row has been deleted since, use `rollforward clone --accept-compaction`",
         )
     log.warning(
         "compaction may have removed versions of a table's rows, so a stream may match other versions than before",
