@@ -172,7 +172,12 @@ def _wanted(
 
 
 def _look(
-    stages: Sequence[DeployedQuery], settings: Settings, batch: int | None, at_ms: int | None, tell: Progress, accepts_compaction: bool
+    stages: Sequence[DeployedQuery],
+    settings: Settings,
+    batch: int | None,
+    at_ms: int | None,
+    tell: Progress,
+    accepts_compaction: bool,
 ) -> None:
     """Before a clone is created, raise any error that would prevent the query's copy, without changing anything."""
     batch, at_ms = _wanted(stages, settings, batch, at_ms)
