@@ -11,6 +11,9 @@ import os
 import sys
 from contextlib import suppress
 
+import statestore.runtime.plain_structlog  # noqa: F401
+
+# isort: split
 import structlog
 
 from pipelines.config.names import require_name, spark_folder

@@ -20,8 +20,7 @@ from functools import partial
 
 import structlog
 
-from pipelines.backfill.flow import sql_backfill
-from pipelines.backfill.live import Backfill
+from pipelines.backfill.live import Backfill, LiveQuery, Request, Steps
 from pipelines.driver.backfill_steps import BackfillSteps
 from pipelines.driver.backfill_turns import BackfillTurns
 from pipelines.driver.backfills import BackfillRequests
@@ -47,6 +46,13 @@ log = structlog.get_logger()
 _UPKEEP_S = 30.0
 
 
+def _sql_backfill(request: Request, live: LiveQuery) -> Steps:
+    # Imported at the first request, because a driver's imports delay its first batch after a crash.
+    from pipelines.backfill.flow import sql_backfill
+
+    return sql_backfill(request, live)
+
+
 class Chain:
     """Runs the stages of one query in a thread. To run it again after a stop, close this object and make a new one.
 
@@ -65,7 +71,7 @@ class Chain:
         on_done: Callable[[BatchDone], None] = lambda _done: None,
         requests: BackfillRequests | None = None,
         member: GroupMember | None = None,
-        backfill: Backfill = sql_backfill,
+        backfill: Backfill = _sql_backfill,
     ) -> None:
         self.error: BaseException | None = None
         self.stopping, self._aborted = threading.Event(), threading.Event()

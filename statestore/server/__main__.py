@@ -4,6 +4,7 @@ from statestore.runtime.imports import permanent_imports
 
 if __name__ == "__main__":
     with permanent_imports():
+        import statestore.runtime.plain_structlog  # noqa: F401
         from statestore.runtime.no_pandas import keep_pandas_out
 
         # Before the server's modules, some of which build Arrow arrays when they are imported.

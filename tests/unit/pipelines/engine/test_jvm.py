@@ -59,6 +59,12 @@ def test_no_slow_module_is_imported_before_the_jvm_launch() -> None:
 
 
 @pytest.mark.full
+def test_a_sql_driver_starts_without_the_general_backfill_and_rich() -> None:
+    found = run("-c", "import sys, pipelines.driver_process, pipelines.run; print(*sys.modules); import rich.console")
+    assert (0, set()) == (found.returncode, {"pipelines.backfill.flow", "rich"} & set(found.stdout.split()))
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("java_options", ["", "-XX:TieredStopAtLevel=1"])
 def test_the_session_uses_the_jvm_that_was_launched(machine: Settings, tmp_path: Path, java_options: str) -> None:
     found = run("-c", LAUNCHED, str(tmp_path), java_options, ROLLFORWARD_JAVA_HOME=str(machine.java_home))
