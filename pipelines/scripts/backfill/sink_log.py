@@ -7,9 +7,9 @@ Readers take the newest compacted batch of that log and all later ones. No entry
     3 commit: add that batch, with all files but the old ones
     4 delete the data files of step 1 that the log does not list, and the note
 
-A query on our engine continues after the log's last id. One that Spark runs would skip the added ids, so before step 4
-the list is copied to the batches that were there before, and the added ones are deleted, newest first. `finish` does
-all that follows the commit, and runs again before the query starts. Everything is added by a rename from a staging folder,
+A query on our engine continues after the log's last id. One that Spark runs would skip the added ids, so before the note
+is deleted the batches that were there before get the same list (`rewritten`), and the added ones are deleted, newest first.
+`finish` does all that follows the commit, and runs again before the query starts. Everything is added by a rename from a staging folder,
 which `finish` deletes first. So a driver that was replaced cannot commit.
 """
 
@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from posixpath import dirname
 from typing import Any
 from urllib.parse import unquote, urlparse
 
@@ -129,21 +130,22 @@ class SinkLog:
         if (content := folder.read(_NOTE)) is None:
             return
         note = json.loads(content)
+        # Without a log, which someone may have deleted, nothing says which files are surplus.
+        if valid := self._batches()[0]:
+            for path in set(map(path_of, note["files"])) - self._entries(valid).keys():
+                folder.delete(path.removeprefix(path_of(self._url("")) + "/"))
         added = [f"{LOG}/{name}" for name in note["added"]]
         if added and self._is_untouched(added):
-            if (listed := folder.read(added[-1])) is not None:
-                for at, name in enumerate(note["valid"]):
+            if folder.exists(added[-1]):
+                batches = {name: self._entries([name]) for name in note["valid"]}
+                for name, lines in rewritten(batches, self._entries(note["added"][-1:])):
                     fence()
-                    self._write(f"{LOG}/{name}", _EMPTY if at else listed)
+                    self._write(f"{LOG}/{name}", b"\n".join([_EMPTY, *lines]))
                     reach("reload.in-restore")
             for name in reversed(added):
                 fence()
                 folder.delete(name)
                 reach("reload.in-trim")
-        # Without a log, which someone may have deleted, nothing says which files are surplus.
-        if valid := self._batches()[0]:
-            for path in set(map(path_of, note["files"])) - self._entries(valid).keys():
-                folder.delete(path.removeprefix(path_of(self._url("")) + "/"))
         folder.delete(_NOTE)
 
     def _is_untouched(self, added: list[str]) -> bool:
@@ -164,6 +166,25 @@ class SinkLog:
             stream.cancel()
             raise
         stream.close()
+
+
+def rewritten(
+    batches: Mapping[str, Mapping[str, bytes]], listed: Mapping[str, bytes]
+) -> Iterator[tuple[str, list[bytes]]]:
+    """The batches to overwrite, in that order and with these lines, so that `batches` list exactly the files `listed`.
+
+    A slow reader takes the batches oldest first, and so may see older ones unchanged and newer ones overwritten. A new file
+    therefore goes to the first batch with an old file of its folder, or else to the last one. Such a reader then has either
+    all new files of a partition, or an old file, which is deleted by then and fails the read.
+    """
+    names = list(batches)
+    first = {dirname(path): name for name in reversed(names) for path in batches[name] if path not in listed}
+    missing = sorted(set(listed).difference(*batches.values()))
+    for name in reversed(names):
+        paths = [path for path in batches[name] if path in listed]
+        paths += (path for path in missing if first.get(dirname(path), names[-1]) == name)
+        if paths != list(batches[name]):
+            yield name, [listed[path] for path in paths]
 
 
 def path_of(url: str) -> str:
