@@ -19,7 +19,6 @@ from pipelines.backfill.live import Backfill, Corrections, Offsets, Request, Ste
 from pipelines.backfill.topics import KafkaTopics
 from pipelines.driver.backfills import BackfillRequests
 from pipelines.driver.lockstep import Lockstep
-from pipelines.driver.poison_records import cause_of
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
 from pipelines.engine.clock import Progress
 from pipelines.engine.record_size import ResultLimit
@@ -28,7 +27,7 @@ from pipelines.metastore.recomputes import RecomputeRow
 from pipelines.plan.backfills import BackfillOptions
 from pipelines.plan.stage import Stage
 from pipelines.spark.session import SparkNotStarted
-from statestore.errors import Fenced, Unavailable, text_of
+from statestore.errors import Fenced
 from statestore.failpoints import reach
 from statestore.log.batch_log import Recompute
 
@@ -94,7 +93,6 @@ class BackfillSteps:
         self._settings = self._first.services.settings
         self._folder = self._settings.states / self._first.deployed.pipeline / f".backfill-{self._first.stage.query}"
         self._begun: _Begun | None = None
-        self._failures: dict[str, int] = {}
         # A driver that was killed has left its scratch files.
         for left in self._folder.parent.glob(f"{self._folder.name}.*"):
             shutil.rmtree(left, ignore_errors=True)
@@ -169,15 +167,7 @@ class BackfillSteps:
             self.requests.release(asked)
             raise BatchAborted from error
         first.batch_log.require_newest()
-        reason = first.services.masked(cause_of(error))
-        failures = self._failures[asked.id] = self._failures.get(asked.id, 0) + 1
-        if isinstance(error, Unavailable) and failures < self._settings.batch_attempts:
-            first.log.warning("backfill interrupted; starting it again", request=asked.id, error=reason)
-            self.requests.release(asked)
-        else:
-            details = first.services.masked(text_of(error))[:4_000]
-            first.log.warning("backfill failed", request=asked.id, error=reason, details=details)
-            self.requests.failed(asked.id, reason)
+        self.requests.retry_or_fail(asked, error, self._settings.batch_attempts, first.services.masked)
         for driver in self._drivers:
             driver.tasks.open("a backfill failed")
         return self._lockstep.resume(None)

@@ -20,18 +20,21 @@ committed the batch, it is replanned under the same number without the backfill.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
 from pipelines.backfill.topics import first_offsets
+from pipelines.driver.poison_records import cause_of
 from pipelines.engine.backfill_job import ComparisonCounts, Period
 from pipelines.metastore.recomputes import RecomputeRow, Recomputes
 from pipelines.plan import Query
 from pipelines.plan.periods import require_time_group
 from pipelines.sources.topic import SourceTopic
+from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 from statestore.log.batch_log import Recompute
 
@@ -52,6 +55,7 @@ class BackfillRequests:
     query: str
     is_waiting: Callable[[], bool]
     since: float = 0.0
+    _failures: Counter[str] = field(default_factory=Counter, init=False, compare=False)
 
     def next(self) -> RecomputeRow | None:
         """Claim and return the query's next backfill request, or None if there is none."""
@@ -87,6 +91,17 @@ class BackfillRequests:
     def failed(self, request: str, error: str) -> None:
         """Mark the backfill request as failed in the database, with this error message."""
         self._asked(lambda: self.rows.failed(request, error))
+
+    def retry_or_fail(self, taken: RecomputeRow, error: Exception, attempts: int, masked: Callable[[str], str]) -> None:
+        """After an outage, release a claimed request so that it runs up to `attempts` times. After any other error, fail it."""
+        reason, about = masked(cause_of(error)), log.bind(pipeline=self.pipeline, query=self.query, request=taken.id)
+        self._failures[taken.id] += 1
+        if isinstance(error, Unavailable) and self._failures[taken.id] < attempts:
+            about.warning("backfill interrupted; starting it again", error=reason)
+            self.release(taken)
+        else:
+            about.warning("backfill failed", error=reason, details=masked(text_of(error))[:4_000])
+            self.failed(taken.id, reason)
 
     def _asked(self, question: Callable[[], RecomputeRow | None]) -> RecomputeRow | None:
         try:

@@ -17,7 +17,6 @@ from pyspark.sql import SparkSession
 from pipelines.backfill.live import Backfill, Offsets, Request, Topics
 from pipelines.backfill.topics import KafkaTopics
 from pipelines.driver.backfills import BackfillRequests
-from pipelines.driver.poison_records import cause_of
 from pipelines.engine.clock import Progress
 from pipelines.engine.record_size import ANY, ResultLimit
 from pipelines.engine.task_context import AttemptContext
@@ -27,7 +26,7 @@ from pipelines.plan.backfills import BackfillOptions
 from pipelines.plan.stage import Stage
 from pipelines.scripts.backfill.analysis import ScriptQuery
 from pipelines.scripts.offsets import committed_positions, read_checkpoint
-from statestore.errors import Fenced, InvariantBroken, Unavailable, text_of
+from statestore.errors import Fenced, InvariantBroken, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.producer import TransactionalProducer
 from statestore.log.batch_log import Recompute
@@ -156,7 +155,6 @@ class SparkBackfills:
         self._fence, self._masked = fence, masked
         self._folder = query.settings.states / query.pipeline / f".backfill-{query.name}"
         self._log = log.bind(pipeline=query.pipeline, query=query.name)
-        self._failures: dict[str, int] = {}
 
     def serve(self, is_active: Callable[[], bool]) -> None:
         """Take requests while the query `is_active`."""
@@ -173,7 +171,7 @@ class SparkBackfills:
                 if isinstance(error, QueryEnded) or not is_active():
                     self._requests.release(asked)
                     return
-                self._failed(asked, error)
+                self._requests.retry_or_fail(asked, error, self._query.settings.batch_attempts, self._masked)
             finally:
                 shutil.rmtree(self._folder, ignore_errors=True)
 
@@ -206,15 +204,3 @@ class SparkBackfills:
                 if (again := self._requests.next()) is None or again.id != asked.id:
                     return None if again is None else self._requests.release(again)
                 asked = again
-
-    def _failed(self, asked: RecomputeRow, error: Exception) -> None:
-        reason = self._masked(cause_of(error))
-        failures = self._failures[asked.id] = self._failures.get(asked.id, 0) + 1
-        if isinstance(error, Unavailable) and failures < self._query.settings.batch_attempts:
-            self._log.warning("backfill interrupted; starting it again", request=asked.id, error=reason)
-            self._requests.release(asked)
-        else:
-            self._log.warning(
-                "backfill failed", request=asked.id, error=reason, details=self._masked(text_of(error))[:4_000]
-            )
-            self._requests.failed(asked.id, reason)
