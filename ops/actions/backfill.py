@@ -32,7 +32,7 @@ class BackfillResult:
     """The result of one query's backfill. `batch` is its last slice's batch, or None for a dry run.
 
     `counts` has the fields of `ComparisonCounts`: how many keys, or rows of a sink, were equal, changed, added or removed.
-    A general backfill adds `state`, the corrected entries of state that is still open.
+    A general backfill adds `state`, the corrected entries of state that is still open, and `unreplaced`.
     """
 
     query: str
@@ -56,6 +56,17 @@ class BackfillResult:
     def shown_counts(self) -> dict[str, int]:
         """The counts that the command's table and a Dagster run's log show, in their order."""
         return {name: self.counts.get(name, 0) for name in SHOWN_COUNTS}
+
+    @property
+    def warning(self) -> str:
+        """Says how many rows are removed from a sink without replacement; empty if there are none."""
+        if not (rows := self.counts.get("unreplaced")):
+            return ""
+        return (
+            f"The backfill of {self.query} {'would delete' if self.dry_run else 'deleted'} {rows:,} "
+            f"row{'' if rows == 1 else 's'} without replacement. The query does not give them, so another program or "
+            "earlier code may have written them."
+        )
 
     def to_json(self) -> dict[str, Any]:
         plain = asdict(self)

@@ -91,6 +91,8 @@ def backfill(
             say(f"Skipped {name}: {reason}.")
         if dry_run:
             say("Nothing was changed. Run without --dry-run to apply the corrections.")
+    for warning in filter(None, (one.warning for one in done)):
+        note(f"Warning: {warning}")
     for other in failures[1:]:
         note(str(other))
     if failures:

@@ -147,6 +147,8 @@ def run_backfill(
     )
     counts = ", ".join(f"{name} {count}" for name, count in done.shown_counts.items())
     log.info(f"{query.name}, {done.period_from} to {done.period_to}: {counts}.")
+    if done.warning:
+        log.warning(done.warning)
     return done
 
 

@@ -36,10 +36,14 @@ Corrections = Mapping[tuple[int, int], Correct]
 
 @dataclass(frozen=True)
 class Counts(ComparisonCounts):
-    """What a general backfill found. `state` counts the corrected entries of open state, and `slices` its pages."""
+    """What a general backfill found. `state` counts the corrected entries of open state, and `slices` its pages.
+
+    `unreplaced` counts the rows that it removes from a script's sink without adding one for the same second.
+    """
 
     state: int = 0
     slices: int = 1
+    unreplaced: int = 0
 
 
 Steps = Generator[Corrections | None, None, Counts]

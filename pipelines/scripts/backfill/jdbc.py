@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import uuid
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 
 from pyspark.sql import DataFrame, SparkSession
@@ -18,6 +18,7 @@ from pipelines.delivery.ledger import Entry, Ledger, WriteKey
 from pipelines.delivery.writes.base import Call, Refused, Write
 from pipelines.delivery.writes.jdbc import JdbcTarget
 from pipelines.delivery.writes.replay import write_id
+from pipelines.scripts.backfill.appenders import Appender, spellings
 from pipelines.scripts.backfill.appends import JDBC, Append
 from pipelines.scripts.backfill.slices import BY_HAND, Difference, Slice
 from pipelines.scripts.backfill.time_column import LOCAL, quoted
@@ -42,10 +43,17 @@ class _Staged(JdbcTarget):
         self._require_ledger()
         return self._ledger.entry(key)
 
-    def other_writers(self) -> list[str]:
-        """The other queries that the ledger knows to append to the target."""
-        known = f"SELECT DISTINCT owner_name FROM {self._ledger.table} WHERE write_id = ? AND owner_name <> ?"
-        return [owner for (owner,) in self._db.query(known, write_id(JDBC, self._table, 0), self.call.owner)]
+    def other_writers(self, appenders: Sequence[Appender]) -> list[str]:
+        """The other queries that write the target, according to its ledger or to their definitions."""
+        entries = self._db.query(f"SELECT DISTINCT owner_name, write_id FROM {self._ledger.table}")
+        # The ledger has only a hash of the table's name as it was written.
+        ids = {write_id(JDBC, each, 0) for each in spellings(self._table)}
+        owners = {owner for owner, found in entries if found in ids}
+        database, nearby = self.write.destination({})[2].partition(" ")[0], {owner for owner, _ in entries}
+        for each in appenders:
+            if each.may_write(self._table) and (each.database == database or each.owner in nearby):
+                owners.add(each.owner)
+        return sorted(owners - {self.call.owner})
 
     def commit(self, times: _Staged | None, record: Callable[[Ledger], None]) -> None:
         """Insert the rows, after deleting the target's rows with the values that `times` has staged, one for each."""
@@ -65,12 +73,18 @@ class _Staged(JdbcTarget):
 
 
 class JdbcSink:
-    """The table that `append` writes, for the query `owner` whose live batches have this `identity` in the ledger."""
+    """The table that `append` writes, for the query `owner` whose live batches have this `identity` in the ledger.
+
+    No row is deleted if the ledger or `appenders` show that another query writes the table.
+    """
 
     # A column with fewer digits rounds a time, possibly into the next hour.
     margin_s = 1
 
-    def __init__(self, session: SparkSession, append: Append, owner: str, identity: str) -> None:
+    def __init__(
+        self, session: SparkSession, append: Append, owner: str, identity: str, appenders: Sequence[Appender] = ()
+    ) -> None:
+        self._appenders = appenders
         self._session, self._append, self._owner, self._identity = session, append, owner, identity
         own = hashlib.sha256(f"backfill\n{append.option('dbtable')}".encode()).hexdigest()[:16]
         self._key = WriteKey(identity, owner, 0, own)
@@ -92,7 +106,7 @@ class JdbcSink:
         before, is_local = given.entry(self._key), part.time.kind == LOCAL
         wanted, known = (part.of(given.read(is_local=is_local, staged=each)) for each in (True, False))
         found = Difference(wanted, known, part)
-        if found.removed and (others := given.other_writers()):
+        if found.removed and (others := given.other_writers(self._appenders)):
             raise InvalidInput("another query appends to the table", queries=", ".join(others), hint=BY_HAND)
 
         def record(ledger: Ledger) -> None:

@@ -32,6 +32,7 @@ from pipelines.operators.base import BatchTime
 from pipelines.operators.buffers import SaveBuffers
 from pipelines.plan.destinations import TOPIC, Destination, parse_destination
 from pipelines.scripts.backfill.analysis import Analysis, ScriptQuery, analysed
+from pipelines.scripts.backfill.appenders import Appender
 from pipelines.scripts.backfill.appends import DELTA, JDBC, Append
 from pipelines.scripts.backfill.delta import DeltaSink
 from pipelines.scripts.backfill.files import FileSink
@@ -67,6 +68,7 @@ class Surroundings:
     held: keeps the live query between two batches.
     fence: raises `Fenced` if another driver has taken over.
     on_earliest: gets the time of the earliest result that was recomputed, in epoch seconds, also outside the range.
+    appenders: lists the database tables that deployed queries write.
     """
 
     time_columns: Sequence[str]
@@ -76,6 +78,7 @@ class Surroundings:
     fence: Callable[[], None]
     masked: Callable[[str], str] = str
     on_earliest: Callable[[int], None] = lambda _time_s: None
+    appenders: Callable[[], Sequence[Appender]] = tuple
 
 
 def script_backfill(query: ScriptQuery, around: Surroundings, request: Request, live: LiveQuery) -> Steps:
@@ -249,7 +252,7 @@ class _Backfill:
         append, identities = self._found.append, self._around.identities
         assert append is not None
         if append.format == JDBC:
-            return JdbcSink(session, append, self._owner, identities[0])
+            return JdbcSink(session, append, self._owner, identities[0], self._around.appenders())
         path = append.option("path") if append.table is None else describe_table(session, append.table).get("Location")
         if not path:
             raise InvalidInput("the query's table does not exist", hint="wait for its first batch")

@@ -29,6 +29,7 @@ from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan.backfills import backfill_plans
 from pipelines.scripts.backfill.analysis import ScriptQuery, analysed, with_backfill
+from pipelines.scripts.backfill.appenders import appenders_of
 from pipelines.scripts.backfill.first_time import first_times_s
 from pipelines.scripts.backfill.on_spark import Execution, SparkBackfills
 from pipelines.scripts.backfill.run import Surroundings, script_backfill
@@ -155,6 +156,7 @@ class ScriptBackfills:
             fence,
             self._secrets.masked,
             self._record_start,
+            lambda: list(appenders_of(self._registry.pipelines())),
         )
         return script_backfill(query, around, request, live)
 

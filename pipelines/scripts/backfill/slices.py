@@ -62,6 +62,7 @@ class Difference:
     """Compares a slice's recomputed rows with those in a sink, counting duplicates.
 
     `counts` has the numbers of `added`, `removed` and `equal` rows, and as `keys` that of all recomputed ones.
+    `unreplaced` counts the removed rows for which no row with a time in the same second is added.
     """
 
     def __init__(self, wanted: DataFrame, known: DataFrame, part: Slice) -> None:
@@ -81,15 +82,21 @@ class Difference:
         is_outside = f"(seconds BETWEEN {part.seconds.start} AND {part.seconds.stop - 1}) IS NOT TRUE"
         sums = self._rows.groupBy("hash", "seconds").agg(F.sum("wanted").alias("own"), F.expr("sum(1 - wanted) AS had"))
         self._differing = sums.where("own != had")
-        (found,) = sums.selectExpr(
-            "coalesce(sum(own), 0) AS keys",
-            "coalesce(sum(greatest(own - had, 0)), 0) AS added",
-            "coalesce(sum(greatest(had - own, 0)), 0) AS removed",
-            "min(IF(had > own, seconds, NULL)) AS oldest",
+        by_second = sums.groupBy("seconds").agg(
+            F.expr("sum(own) AS keys"),
+            F.expr("sum(greatest(own - had, 0)) AS added"),
+            F.expr("sum(greatest(had - own, 0)) AS removed"),
+        )
+        (found,) = by_second.selectExpr(
+            *(f"coalesce(sum({name}), 0) AS {name}" for name in ("keys", "added", "removed")),
+            "coalesce(sum(greatest(removed - added, 0)), 0) AS unreplaced",
+            "min(IF(removed > 0, seconds, NULL)) AS oldest",
             f"count_if({is_outside}) AS outside",
         ).collect()
         self.added, self.removed = found["added"], found["removed"]
-        self.counts = Counter(keys=found["keys"], added=self.added, removed=self.removed)
+        self.counts = Counter(
+            keys=found["keys"], added=self.added, removed=self.removed, unreplaced=found["unreplaced"]
+        )
         self.counts["equal"] = found["keys"] - self.added
         if found["outside"]:
             raise InvalidInput("the sink does not store the time column exactly enough", column=part.time.name)

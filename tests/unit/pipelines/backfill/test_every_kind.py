@@ -94,7 +94,8 @@ def asked(monkeypatch):
         if row.query == "joined" and not row.options:
             rows.failed(request, "history is gone")
         else:
-            rows.slice_done(request, from_ms=row.from_ms, to_ms=row.to_ms, batch=7, counts={"keys": 3, "state": 2})
+            counts = {"keys": 3, "state": 2, "unreplaced": 4}
+            rows.slice_done(request, from_ms=row.from_ms, to_ms=row.to_ms, batch=7, counts=counts)
         return rows.get(request)
 
     monkeypatch.setattr(backfill, "_require_running", lambda *_: None)
@@ -212,7 +213,8 @@ def test_a_run_can_accept_todays_tables_and_reports_corrected_state(world, insta
     assert [("joined", {"current_tables": True})] == asked
     (event,), (check,) = done.get_asset_materialization_events(), done.get_asset_check_evaluations()
     assert (2, False) == (event.materialization.metadata["state"].value, check.passed)
-    assert any("state 2" in entry.user_message for entry in instance.all_logs(done.run_id))
+    logged = " ".join(entry.user_message for entry in instance.all_logs(done.run_id))
+    assert "state 2" in logged and "4 rows without replacement" in logged
 
     asked.clear()
     world.log.change(put(DESIRED, "p", with_schedule({}, parse_schedule("@daily", "1h", current_tables=True))))
@@ -253,6 +255,7 @@ def test_the_command_backfills_the_other_queries_if_one_is_rejected_and_names_th
     done = CliRunner().invoke(app, command)
     assert (0, [("plain", {})]) == (done.exit_code, asked)
     assert "Skipped joined: query is not a plain aggregation; add --all" in done.output
+    assert "deleted 4 rows without replacement" in done.stderr
     assert 2 == CliRunner().invoke(app, [*command, "--all", "--query", "plain"]).exit_code
     asked.clear()
     done = CliRunner().invoke(app, [*command, "--all"])

@@ -1,6 +1,7 @@
 """The parts of a script's backfill that need neither Spark nor Kafka."""
 
 import linecache
+import random
 import textwrap
 from contextlib import closing
 from dataclasses import replace
@@ -8,16 +9,23 @@ from unittest.mock import Mock
 
 import pytest
 
+from ops.actions.backfill import BackfillResult
 from pipelines.backfill.results import Record, _produce
+from pipelines.driver.backfills import BackfillRequests
 from pipelines.metastore.jobs import decide_job
+from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.metastore.validate import PIPELINE
 from pipelines.plan.backfills import DESTINATION, NONE, RANGE, BackfillOptions, backfill_plans, chosen_backfills
 from pipelines.plan.destinations import parse_destination
+from pipelines.plan.stage import stage_of
+from pipelines.scripts.backfill.appenders import Appender, appenders_of
 from pipelines.scripts.backfill.appends import write_expression
 from pipelines.scripts.backfill.on_spark import _Output
+from pipelines.scripts.backfill.sink_log import rewritten
 from pipelines.scripts.definition import SPARK, QueryRecord, Script
-from statestore.errors import InvalidInput
+from pipelines.sql import parse_pipeline
+from statestore.errors import InvalidInput, Unavailable
 from tests.support.feed import read_topic
 from tests.support.mock_kafka import MockKafka
 
@@ -105,3 +113,61 @@ def test_a_query_on_spark_commits_a_destinations_records_with_their_times_and_he
         (b"k", b"1", 5_000, [("h", b"x")]),
         (None, b"2", 6_000, None),
     ]
+
+
+def test_a_slow_reader_of_a_sinks_log_gets_the_new_files_or_fails_on_a_deleted_one():
+    for seed in range(300):
+        draw = random.Random(seed)
+
+        def files(name, draw=draw):
+            paths = (f"/{draw.choice('ab')}/{name}-{number}" for number in range(draw.randrange(3)))
+            return {path: path.encode() for path in paths}
+
+        before = {name: files(name) for name in ("9.compact", "10", "11", "12")}
+        kept = {path: line for batch in before.values() for path, line in batch.items() if draw.random() < 0.6}
+        listed, now = kept | files("new"), dict(before)
+        # Each step starts over, as a driver does after a crash.
+        while (step := next(rewritten(now, listed), None)) is not None:
+            now[step[0]] = {line.decode(): line for line in step[1]}
+            for unchanged in range(len(before)):
+                seen = [*list(before.values())[:unchanged], *list(now.values())[unchanged:]]
+                # A filter on the partition column leaves only one folder to read.
+                for folder in ("/", "/a/", "/b/") if seen != list(before.values()) else ():
+                    read = sorted(path for batch in seen for path in batch if path.startswith(folder))
+                    assert set(read) - set(listed) or read == sorted(p for p in listed if p.startswith(folder)), seed
+        assert sorted(path for batch in now.values() for path in batch) == sorted(listed)
+
+
+def test_definitions_show_which_queries_write_a_database_table():
+    sql = """CREATE STREAM s (c STRING) WITH (kafka_topic='s', value_format='json');
+        CREATE STREAM orders WITH (sink='shop') AS SELECT c FROM s;"""
+    parsed = parse_pipeline(sql, pipeline="p")
+    stored = [
+        {"plan": stage_of(each).text, "batches_topic_id": "b", "changelog_topic_id": "c"} for each in parsed.sinks
+    ]
+    writes = [["jdbc", 'jdbc:postgresql://db/shop public."Orders"', "", ""], ["delta", "orders", "", ""]]
+    script = {"queries": [{"name": "q", "writes": writes}]}
+    rows = [PipelineDefinition("p", sql, [], stored, 1.0), PipelineDefinition("j", "", [], [], 1.0, script=script)]
+    sink, job = appenders_of(rows)
+    assert sink == Appender("p/orders_sink", "", "orders")
+    assert (job.owner, job.database) == ("j/q", "jdbc:postgresql://db/shop")
+    names = ("ORDERS", "public.orders", "old.orders", "refunds")
+    assert [job.may_write(name) for name in names] == [True, True, False, False]
+
+
+def test_a_result_says_how_many_rows_go_without_replacement():
+    def warning(dry_run, **counts):
+        return BackfillResult("q", "", "", dry_run, None, counts).warning
+
+    assert "would delete 1,200 rows without replacement" in warning(True, removed=1500, unreplaced=1200)
+    assert "deleted 1 row without" in warning(False, removed=1, unreplaced=1)
+    assert not warning(False, removed=5, added=5, unreplaced=0)
+
+
+def test_only_an_outage_makes_a_backfill_start_again_and_only_so_often():
+    rows = Mock()
+    requests = BackfillRequests(rows, "p", "q", lambda: True)
+    for name, error in (("a", Unavailable("down")), ("b", ValueError("secret")), ("a", Unavailable("down"))):
+        requests.retry_or_fail(Mock(id=name), error, 2, lambda text: text.replace("secret", "***"))
+    assert [call.args[0].id for call in rows.release.call_args_list] == ["a"]
+    assert [call.args for call in rows.failed.call_args_list] == [("b", "***"), ("a", "down")]

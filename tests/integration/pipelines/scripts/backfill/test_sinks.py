@@ -11,6 +11,7 @@ from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.delta_log import committed_version, delta_table
 from pipelines.delivery.hadoop import Folder
 from pipelines.scripts.backfill import sink_log
+from pipelines.scripts.backfill.appenders import Appender
 from pipelines.scripts.backfill.appends import Append
 from pipelines.scripts.backfill.delta import DeltaSink
 from pipelines.scripts.backfill.files import FileSink
@@ -165,6 +166,9 @@ def test_a_kill_leaves_the_old_or_the_new_files_and_the_next_start_restores_the_
             kill_at(f"reload.{point}", lambda number=number: replaced(live.session, live.sink, [number]))
             inside = inside if point == "before-commit" else [number]
             assert live.current() == [4, 5, *inside, 12], point
+            if point == "in-restore":
+                # A reader that still has an old batch of the log must not find its files.
+                assert len(live.files()) == len(live.session.read.parquet(str(live.path)).inputFiles())
             live.log.finish()
             assert (live.current(), live.log.last()) == ([4, 5, *inside, 12], 3), point
         assert len(live.files()) == len(live.session.read.parquet(str(live.path)).inputFiles())
@@ -211,9 +215,10 @@ def test_a_database(session, database, unique, kill_at):
     database.sql(f"CREATE TABLE {unique} (ts timestamp(0) NULL, n bigint, odd varchar(5), loaded varchar(40))")
     options = {**database.jdbc, "dbtable": unique}
 
-    def append(some, owner):
+    def append(some, owner, table=unique):
+        given = {**options, "dbtable": table}
         with closing(
-            GuardedCallback(lambda batch, _: batch.write.save(None, "jdbc", "append", **options), owner=owner)
+            GuardedCallback(lambda batch, _: batch.write.save(None, "jdbc", "append", **given), owner=owner)
         ) as live:
             live.run(rows(session, some), 5, owner + unique[:20])
 
@@ -230,7 +235,17 @@ def test_a_database(session, database, unique, kill_at):
     ]
     exact = rows(session, [6, 7, 8, 8, 8, 11]).withColumn("ts", F.expr("ts + INTERVAL 0.2 SECONDS"))
     assert sink.replace(exact, SLICE)["equal"] == 6
-    append([9], "p/other")
-    with pytest.raises(InvalidInput, match="p/other"):
-        replaced(session, sink, [6])
+    # Row 6 is corrected. Nothing takes the place of 7, of one 8 and of 11, although 9 is added.
+    fixed = rows(session, [6, 8, 8, 9]).withColumn("odd", F.expr("IF(n = 6, 'fixed', odd)"))
+    assert {"added": 2, "removed": 4, "unreplaced": 3}.items() <= sink.replace(
+        fixed, replace(SLICE, dry_run=True)
+    ).items()
+
+    url = options["url"].partition("?")[0]
+    others = [Appender("p/plain", url, f"`{unique}`"), Appender("p/next", url, "t"), Appender("p/far", "", unique)]
+    append([9], "p/other", unique.upper() if "postgres" in url else f"`{unique}`")
+    with pytest.raises(InvalidInput, match="another query appends") as raised:
+        replaced(session, JdbcSink(session, Append("jdbc", options), "p/q", "p/q" + unique[:20], others), [6])
+    assert raised.value.fields["queries"] == "p/other, p/plain"
+    assert current() == [4, 5, 6, 7, 8, 8, 8, 9, 11, 12]
     assert not database.sql("SELECT 1 FROM information_schema.tables WHERE table_name LIKE 'rollforward_stage%'")
