@@ -127,8 +127,12 @@ def test_a_clone_can_accept_gaps_in_a_source_table(desk, monkeypatch):
     monkeypatch.setattr(rewind, "now_ms", lambda: 2**50)
     clone = ("clone", "@", "--as", f"{desk.name}_copy", "--at", then, "--stopped")
     assert "--accept-compaction" in desk.cli(*clone, code=1)
-    (copied,) = json.loads(desk.cli(*clone, "--accept-compaction", "--json"))["queries"]
-    assert copied["copied_now"] and copied["keys"]
+    desk.cli(*clone, "--accept-compaction")
+    desk.run(f"{desk.name}_copy")
+    # A clone writes only the rows that change after its batch.
+    changed = {(partition, key): value for partition, key, value in flows.records("@_copy-located")}
+    original = flows.table("located")
+    assert any(changed.values()) and changed == {place: original.get(place) for place in changed}
 
 
 @pytest.mark.full
