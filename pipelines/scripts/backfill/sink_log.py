@@ -9,8 +9,8 @@ Readers take the newest compacted batch of that log and all later ones. No entry
 
 A query on our engine continues after the log's last id. One that Spark runs would skip the added ids, so before the note
 is deleted the batches that were there before get the same list (`rewritten`), and the added ones are deleted, newest first.
-`finish` does all that follows the commit, and runs again before the query starts. Everything is added by a rename from a staging folder,
-which `finish` deletes first. So a driver that was replaced cannot commit.
+`finish` does all that follows the commit, and runs again before the query starts. Everything is added by a rename from a
+staging folder, which `finish` deletes first. So a driver that was replaced cannot commit.
 """
 
 from __future__ import annotations
