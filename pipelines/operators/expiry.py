@@ -6,17 +6,36 @@ and a serial number; its value is an Arrow IPC stream of deadlines and keys, sor
 
 from __future__ import annotations
 
+from typing import Protocol
+
 import numpy as np
 import pyarrow as pa
 
 from pipelines.formats.internal import to_ipc
-from pipelines.operators.base import TaskContext
 from pipelines.operators.keys import Ints, joined, sortable
 from pipelines.operators.row_codec import flat
+from pipelines.operators.stores import Store
 
 _ENTRY_KEYS = 1_000
 _ENTRY_BYTES = 128 * 1024
 _PAGE_ENTRIES = 64
+
+
+class StoresAndNotes(Protocol):
+    """The part of a task's context that an index needs."""
+
+    @property
+    def notes(self) -> dict[str, int]: ...
+
+    def store(self, name: str) -> Store:
+        """The task's store of this name."""
+        ...
+
+
+def listed_in(values: pa.BinaryArray) -> tuple[Ints, pa.BinaryArray]:
+    """The deadlines and keys that these values of an expiry index list. There must be at least one value."""
+    found = pa.Table.from_batches([rows for value in values.to_pylist() for rows in pa.ipc.open_stream(value)])
+    return found.column("deadline").to_numpy(), flat(found.column("key"))
 
 
 class ExpiryIndex:
@@ -25,7 +44,7 @@ class ExpiryIndex:
     In one batch, call `pop` before `add`, and `pop` only once.
     """
 
-    def __init__(self, context: TaskContext, name: str) -> None:
+    def __init__(self, context: StoresAndNotes, name: str) -> None:
         self._store, self._notes = context.store(name), context.notes
         self._serial, self._floor = f"{name}.serial", f"{name}.floor"
 

@@ -1,0 +1,1 @@
+"""Assigns a stage's state to another number of tasks."""
