@@ -158,6 +158,19 @@ AGENT_POINTS = ("agent.taken", "launch.spawned", "agent.performed")
 TAKEOVER_POINTS = ("takeover.decided", "takeover.moved", "restart.recorded")
 # In the order of a task's planned move within a pool of store servers. The last is in the old server, the others in the driver.
 MOVE_POINTS = ("move.snapshot-taken", "move.opened", "move.closed", "move.discarding")
+# While a rescale or an import replaces a generation. The last two are in the installation of a local store.
+GENERATION_POINTS = (
+    "generation.begun",
+    "generation.in-load",
+    "generation.positions-sent",
+    "generation.loaded",
+    "generation.verified",
+    "generation.retired",
+    "generation.switched",
+    "generation.before-rename",
+    "generation.renamed",
+)
+RESCALE_POINTS = ("rescale.stopped", "rescale.before-start")
 CLONE_POINTS = ("clone.deployed", "clone.marked")
 ROLLBACK_POINTS = ("rollback.before-delete",)
 # In the order of a metastore statement. The next two groups are for checkpointing and restoring the command log.
@@ -237,6 +250,8 @@ ALL_POINTS = (
     *TAKEOVER_POINTS,
     *MOVE_POINTS,
     *CLONE_POINTS,
+    *GENERATION_POINTS,
+    *RESCALE_POINTS,
     *ROLLBACK_POINTS,
     *METASTORE_POINTS,
     *CHECKPOINT_POINTS,

@@ -144,7 +144,7 @@ def replay(
         letters_id = admin.describe([letters_topic])[letters_topic].topic_id
         producer.begin()
         for each in chosen:
-            query = each.first.stage.name, each.first.batches_topic_id
+            query = each.first.stage.name, each.first.identity
             address = Address(letters_id, each.letter["offset"], *query, *(each.letter[name] for name in _PLACE))
             headers = [address.header(), *each.headers]
             producer.produce(topic, key=each.key, value=each.value, timestamp_ms=each.time_ms, headers=headers)

@@ -147,7 +147,14 @@ class QueryRewrite:
         Raises `Unavailable` if a batch was planned since `take` took over the drivers' transactional ids.
         """
         for deployed, rewrite, before in zip(self._stages, self._rewrites, self.before, strict=True):
-            if rewrite.own({}).planned != before:
+            found = rewrite.own({})
+            if found.retired >= deployed.known_generation:
+                raise Unavailable(
+                    "a rescale or an import of the pipeline is under way, or was interrupted",
+                    query=deployed.stage.query,
+                    hint="let it finish or repeat it, and try again",
+                )
+            if found.planned != before:
                 raise Unavailable(
                     f"pipeline processed another batch during the {command}",
                     query=deployed.stage.query,

@@ -30,14 +30,23 @@ def command_topic(service: str) -> str:
     return f"{METASTORE_PREFIX}{service}_commands"
 
 
-def batches_topic(pipeline: str, query: str) -> str:
+def batches_topic(pipeline: str, query: str, generation: int = 0) -> str:
     """The topic with a query's batch plans and its tasks' commit records."""
-    return f"{pipeline}-{query}-batches"
+    return f"{_stem(pipeline, query, generation)}-batches"
 
 
-def changelog_topic(pipeline: str, store: str) -> str:
+def changelog_topic(pipeline: str, store: str, generation: int = 0) -> str:
     """The changelog topic of a store."""
-    return f"{pipeline}-{store}-changelog"
+    return f"{_stem(pipeline, store, generation)}-changelog"
+
+
+def loader_id(pipeline: str, stage: str, generation: int) -> str:
+    """The transactional id of the command that loads a stage's new generation."""
+    return f"{_stem(pipeline, stage, generation)}-load"
+
+
+def _stem(pipeline: str, stage: str, generation: int) -> str:
+    return f"{pipeline}-{stage}-g{generation}" if generation else f"{pipeline}-{stage}"
 
 
 def dead_letter_topic(pipeline: str) -> str:

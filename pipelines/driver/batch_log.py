@@ -14,7 +14,7 @@ import structlog
 from pipelines.config import names
 from pipelines.metastore.deploy import DeployedQuery
 from statestore.config import KafkaConfig
-from statestore.errors import InvalidConfig, Unavailable
+from statestore.errors import Fenced, InvalidConfig, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.producer import ProducerFatal, TransactionAborted, TransactionalProducer
 from statestore.kafka.reader import Reader
@@ -46,7 +46,7 @@ class BatchLogWriter:
         self.epoch = -1
         self.hash = deployed.stage.fingerprint
         self._stage = deployed.stage
-        self._origin = deployed.origin
+        self._origin, self._known_generation = deployed.origin, deployed.known_generation
         self._topic = deployed.batches_topic
         self._group = names.group(deployed.pipeline, self._stage.name)
         self._driver_id = names.driver_id(deployed.pipeline, self._stage.name)
@@ -59,12 +59,18 @@ class BatchLogWriter:
     def own(self) -> DriverProgress:
         """Fence earlier drivers of the stage, and return the state that they left in the batches topic.
 
-        Raises `InvalidConfig` for an incomplete clone.
+        Raises `InvalidConfig` for an incomplete clone, and `Fenced` if a rescale or an import is replacing the stage.
         """
         self.epoch = self._start()
         self._log = self._log.bind(epoch=self.epoch)
         reach("driver.owned")
         found = self._read_log()
+        if found.retired >= self._known_generation:
+            raise Fenced(
+                "the query's state is being replaced, or has been since this driver read its definition",
+                query=self._stage.name,
+                hint="start the pipeline again once the rescale or the import has ended",
+            )
         self._require_copied(found)
         return found
 

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass
+from functools import cached_property
 
 import structlog
 from py4j.protocol import Py4JJavaError
@@ -114,7 +115,7 @@ class StageDriver:
         by_time = TimeCut(self.sources.first_at, now_ms(), whole_ms=is_join) if aligns_time else None
         self.cut = None if by_time is None else by_time.shortened
         self.offset_tracker = OffsetTracker(self.sources, self.sizer, by_time)
-        self.replays = ReplayReader(deployed.pipeline, self.stage, deployed.batches_topic_id, self._admin, self._kafka)
+        self.replays = ReplayReader(deployed.pipeline, self.stage, deployed.identity, self._admin, self._kafka)
         self.batch_runner = BatchRunner(deployed, runner, self.sources, self.replays, services, aborted)
         self.tasks = StageTasks(self.stage.name, self.stage.tasks, services.servers, self._traces)
         self.prefetcher = Prefetcher(self.stage.name, self.batch_runner.cancel)
@@ -419,8 +420,14 @@ class StageDriver:
         if not self.stage.output.internal:
             return ()
         # Not the stable ends: brokers write a transaction's markers after its commit has returned.
-        ends = self._admin.ends(self.stage.output.topic, partitions=self.stage.tasks)
-        return tuple(ends[task] for task in range(self.stage.tasks))
+        ends = self._admin.ends(self.stage.output.topic, partitions=self._internal_partitions)
+        return tuple(ends[partition] for partition in range(self._internal_partitions))
+
+    @cached_property
+    def _internal_partitions(self) -> int:
+        """The internal topic has more partitions than the stage has tasks after a rescale to fewer."""
+        found = self._admin.describe([self.stage.output.topic]).get(self.stage.output.topic)
+        return max(self.stage.tasks, 0 if found is None else found.partitions)
 
     def _refresh_size_limits(self) -> None:
         """Read again from Kafka the largest record size that the changelog topic and the output topic accept."""

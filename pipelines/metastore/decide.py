@@ -14,11 +14,12 @@ from typing import Any
 from pipelines.metastore import script
 from pipelines.metastore.command import Change, drop, put
 from pipelines.metastore.file_relations import FullCatalogue
+from pipelines.metastore.generations import cancelled, decide_generation
 from pipelines.metastore.jobs import decide_job
 from pipelines.metastore.relations import RELATION, TYPE, SnapshotCatalogue, put_relation
 from pipelines.metastore.replacement import stored_editions
 from pipelines.metastore.schedules import schedule_of, with_schedule
-from pipelines.metastore.statement import DROP, SQL, Job, Statement, deploy_script
+from pipelines.metastore.statement import DROP, SQL, START, Job, Statement, deploy_script
 from pipelines.metastore.validate import (
     DESIRED,
     DROPPED,
@@ -63,6 +64,11 @@ def decide(statement: Statement, snapshot: Definitions, resources: ExternalResou
         return _job(statement, statement.job, snapshot, resources)
     if statement.attributes is not None:
         return _described(statement.pipeline, statement.attributes, snapshot)
+    if statement.generation is not None:
+        return decide_generation(statement.pipeline, statement.generation, snapshot, resources)
+    if statement.kind == START:
+        accepted = validate(statement, snapshot, resources)
+        return replace(accepted, changes=(*accepted.changes, *cancelled(statement.pipeline, snapshot, resources)))
     if statement.kind != SQL:
         accepted = validate(statement, snapshot, resources)
         left = _detach_relations(statement.pipeline, SnapshotCatalogue(snapshot)) if statement.kind == DROP else ()

@@ -6,9 +6,10 @@ A pipeline's topics are created only here. Every step is idempotent, so an inter
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from pipelines.config import names
 from pipelines.config.settings import Settings
@@ -44,7 +45,12 @@ _INTERNAL_RECORD_BYTES = 8 * 1024 * 1024
 
 @dataclass(frozen=True)
 class DeployedQuery:
-    """One stage of a query, with the ids of the topics that it owns. `origin` is the pipeline it was cloned from."""
+    """One stage of a query, with the ids of the topics that it owns. `origin` is the pipeline it was cloned from.
+
+    generation: the number in the names of its state topics; 0 until a rescale or an import.
+    first_topic_id: the id of its first batches topic, if it has had others since.
+    known_generation: the pipeline's `generation` in the definition that this was read from.
+    """
 
     pipeline: str
     plan: Query | Stage
@@ -52,6 +58,14 @@ class DeployedQuery:
     changelog_topic_id: str
     origin: str = ""
     internal_topic_id: str = ""
+    generation: int = 0
+    first_topic_id: str = ""
+    known_generation: int = field(default=0, compare=False)
+
+    @property
+    def identity(self) -> str:
+        """An id that stays the same through rescales, and that no other deployment of this name has."""
+        return self.first_topic_id or self.batches_topic_id
 
     @cached_property
     def stage(self) -> Stage:
@@ -79,12 +93,12 @@ class DeployedQuery:
     @property
     def batches_topic(self) -> str:
         """The topic with the stage's batch plans and its tasks' commit records."""
-        return names.batches_topic(self.pipeline, self.stage.name)
+        return names.batches_topic(self.pipeline, self.stage.name, self.generation)
 
     @property
     def changelog_topic(self) -> str:
         """The changelog topic that all of the stage's stores share."""
-        return names.changelog_topic(self.pipeline, self.stage.name)
+        return names.changelog_topic(self.pipeline, self.stage.name, self.generation)
 
     def task_specs(self, states: Path) -> list[TaskSpec]:
         """The specs of the stage's tasks, in task order."""
@@ -120,6 +134,9 @@ def deployed_queries(row: PipelineDefinition) -> list[DeployedQuery]:
             # A query that was added to a clone has no origin.
             q.get("origin", row.origin),
             q.get("internal_topic_id", ""),
+            q.get("generation", 0),
+            q.get("first_topic_id", ""),
+            row.generation,
         )
         for q in row.queries
     ]
@@ -257,6 +274,18 @@ class KafkaResources:
         if stage.output.internal:
             ids["internal_topic_id"] = made[stage.output.topic].topic_id
         return {"plan": stage.text, **ids}
+
+    def create_generation(self, pipeline: str, stage: Stage, old: Mapping[str, Any], number: int) -> dict[str, str]:
+        """Create the state topics of a stage's generation `number`, and return their ids. `old` is its present entry."""
+        batches = names.batches_topic(pipeline, stage.name, number)
+        changelog = names.changelog_topic(pipeline, stage.name, number)
+        # A statement that failed before its commit may have created them, for another number of tasks.
+        self._require_unused([changelog, batches], pipeline)
+        self.remove({name: topic.topic_id for name, topic in self._admin.describe([changelog, batches]).items()}, [])
+        size = record_size([names.changelog_topic(pipeline, stage.name, old.get("generation", 0))], self._admin)
+        wanted = {changelog: (stage.tasks, CHANGELOG_SETTINGS | size), batches: (stage.tasks + 1, BATCHES_SETTINGS)}
+        made = self._admin.create_all(wanted, replication=self._replication)
+        return {"batches_topic_id": made[batches].topic_id, "changelog_topic_id": made[changelog].topic_id}
 
     def _keep_tombstones(self, topic: str) -> None:
         """Raise the topic's tombstone retention. A lagging sink would miss deletions that compaction has removed."""

@@ -193,7 +193,10 @@ class _DriftChecker:
             settings = {} if gone else result_settings(plan, self._admin)
             yield from self._plain(pipeline, output.topic, output.partitions, settings)
         elif output.internal:
-            yield from self._state(pipeline, output.topic, query.internal_topic_id, tasks, INTERNAL_SETTINGS)
+            # After a rescale to fewer tasks, the topic keeps partitions that no task writes.
+            found = self._admin.describe([output.topic]).get(output.topic)
+            partitions = max(tasks, 0 if found is None else found.partitions)
+            yield from self._state(pipeline, output.topic, query.internal_topic_id, partitions, INTERNAL_SETTINGS)
         elif output.topic and not self._admin.describe([output.topic]):
             # The topic may have existed before the pipeline, so its partitions and settings are the user's.
             yield from self._plain(pipeline, output.topic, output.partitions or tasks, output_settings(output))

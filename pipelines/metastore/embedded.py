@@ -97,7 +97,9 @@ def set_desired_state(
         refresh(settings)
         if not for_now:
             remove_markers(settings.home, pipeline)
-    if registry.pipeline(pipeline).desired == desired:
+    row = registry.pipeline(pipeline)
+    # A stop during a rescale keeps that from starting the pipeline again.
+    if row.desired == desired and not row.resumes:
         return False
     statement = start_pipeline(pipeline) if desired == RUNNING else stop_pipeline(pipeline)
     return execute(statement, settings).changed

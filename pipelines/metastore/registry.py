@@ -45,6 +45,9 @@ _ROWS_GO = 1_000
 # The factor by which `_start_time` compresses a start time that appears to precede the deployment.
 _AHEAD = 10_000
 
+# The fields of a pipeline's definition and of its desired state that a change of generation sets.
+NEXT, RESUMES = "next", "resumes"
+
 
 @dataclass(frozen=True)
 class PipelineDefinition:
@@ -52,6 +55,8 @@ class PipelineDefinition:
 
     If it is a clone, `origin` names the original. For a PySpark pipeline, `script` is set and `sql` is empty.
     `revision` counts the versions of its code. `owners` and `start_schedule` come from a project's `pipelines.toml`.
+    `generation` counts the steps of rescales and imports (`generations.py`). While one is under way, or after it was
+    killed, `next_queries` has its entries, and `resumes` says that it has stopped the pipeline.
     """
 
     name: str
@@ -65,6 +70,9 @@ class PipelineDefinition:
     revision: int = 1
     owners: tuple[str, ...] = ()
     start_schedule: dict[str, str] | None = None
+    generation: int = 0
+    next_queries: tuple[dict[str, Any], ...] = ()
+    resumes: bool = False
 
 
 class DriverRow(Base):
@@ -471,4 +479,7 @@ def _definition(name: str, body: dict[str, Any], desired: dict[str, Any] | None)
         revision=revision,
         owners=tuple((desired or {}).get("owners", ())),
         start_schedule=(desired or {}).get("start_schedule"),
+        generation=body.get("generation", 0),
+        next_queries=tuple(body[NEXT]["fresh"]) if NEXT in body else (),
+        resumes=RESUMES in (desired or {}),
     )

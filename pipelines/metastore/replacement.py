@@ -7,11 +7,12 @@ their topics, so the query resumes from its offsets if a later version brings it
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from pipelines.config import names
 from pipelines.metastore.results import ResultTopics, plans_to_deploy
 from pipelines.plan.editions import Editions, editions_of
 from pipelines.plan.replacement import ADDED, INCOMPATIBLE, REMOVED, UNCHANGED, QueryChange, by_query, compare
@@ -28,6 +29,15 @@ Create = Callable[[Stage], dict[str, str]]
 def all_entries(body: Body) -> list[dict[str, str]]:
     """The stored plans and topic ids of a pipeline's stages, including those of queries that a replacement removed."""
     return [*body["queries"], *body.get("retired", ())]
+
+
+def state_topics(pipeline: str, entry: Mapping[str, Any]) -> dict[str, str]:
+    """The names and ids of the batches topic and the changelog in a stage's entry of a stored definition."""
+    stage, generation = stage_from_json(entry["plan"]).name, entry.get("generation", 0)
+    return {
+        names.batches_topic(pipeline, stage, generation): entry["batches_topic_id"],
+        names.changelog_topic(pipeline, stage, generation): entry["changelog_topic_id"],
+    }
 
 
 def stored_editions(body: Body | None) -> Editions:

@@ -2,8 +2,9 @@
 
 The kinds are `deploy` (deploy a SQL script as a pipeline), `start` and `stop` (RESUME and PAUSE, which set the desired
 state), `drop` (DROP PIPELINE), `sql` (one statement that defines or drops a stream, table or query), `schedule` (set or
-remove a backfill schedule), `describe` (set owners and a start schedule), and `deploy-job` and `add-query` (for a
-PySpark script; see `jobs.py`). The log shows the text to users, but the kind and the names determine the effect.
+remove a backfill schedule), `describe` (set owners and a start schedule), `deploy-job` and `add-query` (for a
+PySpark script; see `jobs.py`), and `generation` (a step of a rescale or an import; see `generations.py`). The log shows
+the text to users, but the kind and the names determine the effect.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ DEPLOY, START, STOP, DROP, SQL = "deploy", "start", "stop", "drop", "sql"
 SCHEDULE = "schedule"
 DEPLOY_JOB, ADD_QUERY = "deploy-job", "add-query"
 DESCRIBE = "describe"
-KINDS = (DEPLOY, START, STOP, DROP, SQL, SCHEDULE, DEPLOY_JOB, ADD_QUERY, DESCRIBE)
+GENERATION = "generation"
+KINDS = (DEPLOY, START, STOP, DROP, SQL, SCHEDULE, DEPLOY_JOB, ADD_QUERY, DESCRIBE, GENERATION)
+BEGIN, SWITCH, CANCEL = "begin", "switch", "cancel"
 _CONTROL = re.compile(r"\s*(?P<verb>RESUME|PAUSE|DROP\s+PIPELINE)\s+(?P<name>[A-Za-z0-9_]+)\s*;?\s*", re.IGNORECASE)
 _VERBS = {"RESUME": START, "PAUSE": STOP}
 
@@ -51,6 +54,22 @@ class Job:
     stages: tuple[Stage, ...]
     archive: str = field(default="", repr=False)
     keep: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True)
+class GenerationStep:
+    """A step towards a new generation of a pipeline's state: `BEGIN`, or `SWITCH` or `CANCEL` of the attempt `number`.
+
+    A begin names the stages that get `fresh` topics, those that are `kept` with a new plan, and new fields of the
+    `script`. `replaces` is the fingerprint of the entries that it was planned from.
+    """
+
+    action: str
+    number: int = 0
+    fresh: tuple[Stage, ...] = ()
+    kept: tuple[Stage, ...] = ()
+    script: dict[str, Any] = field(default_factory=dict)
+    replaces: str = ""
 
 
 @dataclass(frozen=True)
@@ -72,6 +91,7 @@ class Statement:
     job: Job | None = None
     replaces: bool = False
     attributes: dict[str, Any] | None = None
+    generation: GenerationStep | None = None
 
     @property
     def logged(self) -> str:
@@ -120,6 +140,17 @@ def describe_pipeline(pipeline: str, owners: list[str], schedule: dict[str, str]
     return Statement(
         DESCRIBE, pipeline, f"-- set the owners and the start schedule of {pipeline}", attributes=attributes
     )
+
+
+def change_generation(pipeline: str, step: GenerationStep) -> Statement:
+    """A statement that takes one step of a rescale or an import."""
+    stages = ", ".join(f"{stage.name} with {stage.tasks} tasks" for stage in step.fresh)
+    texts = {
+        BEGIN: f"begin a generation of {pipeline}: {stages}",
+        SWITCH: f"switch {pipeline} to generation {step.number}",
+    }
+    text = texts.get(step.action, f"cancel generation {step.number} of {pipeline}")
+    return Statement(GENERATION, pipeline, f"-- {text}", generation=step)
 
 
 def start_pipeline(pipeline: str) -> Statement:

@@ -9,6 +9,7 @@ Definitions by kind:
     pipeline   <name>    {"sql", "sources": [{name, topic}], "queries": [{plan, batches_topic_id, changelog_topic_id}],
                          "deployed_at"}. `queries` has an entry per stage, with `internal_topic_id` if another follows.
                          A clone also has "origin", and a replaced pipeline "revision" and "retired" (`replacement.py`).
+                         A rescale or an import adds "generation" and, while it lasts, "next" (`generations.py`).
     code       <name>    {"archive"}: the files of a PySpark script (`jobs.py`)
     desired    <name>    {"state": "running" or "stopped"}, and "backfill" if it has a schedule (`schedules.py`)
     result     <topic>   {"pipeline"}: the topic's only writer, apart from INSERT INTO queries
@@ -20,18 +21,20 @@ Definitions by kind:
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
 
 from pipelines.config import names
 from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
+from pipelines.metastore.registry import NEXT, RESUMES
 from pipelines.metastore.replacement import (
     all_entries,
     next_revision,
     require_compatible,
     sql_changes,
+    state_topics,
     stored_editions,
     with_changes,
 )
@@ -99,6 +102,9 @@ class ExternalResources(ResultTopics, Protocol):
 
     def create_topics(self, pipeline: str, query: Query | Stage, /) -> dict[str, str]:
         """Create the stage's topics. Returns its entry for the definition: the plan and the topic ids."""
+
+    def create_generation(self, pipeline: str, stage: Stage, old: Mapping[str, Any], number: int) -> dict[str, str]:
+        """Create the state topics of a stage's generation `number`, and return their ids. `old` is its present entry."""
 
     def remove(self, topics: dict[str, str], groups: list[str]) -> list[str]:
         """Delete the groups, and the topics that still have the given ids. Returns the names of what was deleted."""
@@ -328,7 +334,13 @@ def topic_owner(topic: str, snapshot: Definitions) -> str:
         return ""
     stages = [stage_from_json(stored["plan"]) for stored in all_entries(body)]
     internal = {stage.output.topic for stage in stages if stage.output.internal}
-    return pipeline if topic in internal | names.own_topics(pipeline, (stage.name for stage in stages)) else ""
+    internal |= {name for stored in _with_next(body) for name in state_topics(pipeline, stored)}
+    return pipeline if topic in internal | names.own_topics(pipeline, ()) else ""
+
+
+def _with_next(body: dict[str, Any]) -> list[dict[str, Any]]:
+    """The entries of all of a pipeline's stages, and those of a generation that is being loaded."""
+    return [*all_entries(body), *(body[NEXT]["fresh"] if NEXT in body else ())]
 
 
 def require_writable(topic: str, snapshot: Definitions) -> None:
@@ -358,7 +370,8 @@ def kept_topics(topics: Iterable[str], snapshot: Definitions) -> list[Change]:
 
 def _set_desired_state(pipeline: str, state: str, snapshot: Definitions) -> Accepted:
     now = snapshot.get(DESIRED, pipeline) or {}
-    return Accepted(() if now.get("state") == state else (put(DESIRED, pipeline, {**now, "state": state}),))
+    wanted = {**{name: value for name, value in now.items() if name != RESUMES}, "state": state}
+    return Accepted(() if wanted == now else (put(DESIRED, pipeline, wanted),))
 
 
 def _schedule(statement: Statement, snapshot: Definitions) -> Accepted:
@@ -388,10 +401,10 @@ def drop_changes(pipeline: str, snapshot: Definitions) -> Accepted:
     results: set[str] = set()
     changes += [] if snapshot.get(DESIRED, pipeline) is None else [drop(DESIRED, pipeline)]
     changes += [drop(CODE, name) for name in snapshot.names(CODE) if is_code_of(pipeline, name)]
+    for stored in _with_next(body):
+        left["topics"] |= state_topics(pipeline, stored)
     for stored in all_entries(body):
         stage = stage_from_json(stored["plan"])
-        left["topics"][names.batches_topic(pipeline, stage.name)] = stored["batches_topic_id"]
-        left["topics"][names.changelog_topic(pipeline, stage.name)] = stored["changelog_topic_id"]
         left["groups"].append(names.group(pipeline, stage.name))
         if "internal_topic_id" in stored:
             left["topics"][stage.output.topic] = stored["internal_topic_id"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -109,6 +109,13 @@ class EveryTopic:
             plan = replace(query, tasks=TASKS, output_partitions=query.output_partitions or TASKS)
         ids = (names.batches_topic(pipeline, plan.name), names.changelog_topic(pipeline, plan.name))
         return {"plan": stage_of(plan).text, "batches_topic_id": ids[0], "changelog_topic_id": ids[1]}
+
+    def create_generation(self, pipeline: str, stage: Stage, old: Mapping[str, Any], number: int) -> dict[str, str]:
+        """Create no topics, but return their names in place of ids."""
+        return {
+            "batches_topic_id": names.batches_topic(pipeline, stage.name, number),
+            "changelog_topic_id": names.changelog_topic(pipeline, stage.name, number),
+        }
 
     def remove(self, topics: dict[str, str], groups: list[str]) -> list[str]:
         """Do nothing: no topic or group was created."""

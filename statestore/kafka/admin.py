@@ -9,7 +9,7 @@ from functools import partial
 
 import confluent_kafka as ck
 import structlog
-from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, OffsetSpec
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic, OffsetSpec
 
 from statestore.errors import InvalidConfig, InvalidInput
 from statestore.kafka import topic_settings
@@ -204,6 +204,21 @@ class Admin(AdminRequester):
                 raise unavailable("topic creation", "time-out", self._config, topics=", ".join(names))
             time.sleep(0.02)
         return found
+
+    def add_partitions(self, name: str, partitions: int) -> None:
+        """Give the topic at least this many partitions, and wait until it has them."""
+        timeout = self._config.request_timeout_s
+        if self._await([name])[name].partitions >= partitions:
+            return
+        try:
+            self._admin.create_partitions([NewPartitions(name, partitions)], request_timeout=timeout)[name].result()
+        except ck.KafkaException as raised:
+            raise unavailable("create_partitions", raised.args[0].str(), self._config, topic=name) from raised
+        deadline = time.monotonic() + timeout
+        while self._await([name])[name].partitions < partitions:
+            if time.monotonic() >= deadline:
+                raise unavailable("partition creation", "time-out", self._config, topic=name)
+            time.sleep(0.02)
 
     def await_gone(self, name: str) -> None:
         """Wait until the topic is gone. Deletion continues in the background after `delete` has returned."""

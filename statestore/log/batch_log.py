@@ -9,6 +9,7 @@ It is a compacted topic with N + 1 partitions for N tasks, JSON values, and a fe
                   planned           the newest planned batch: number, plan hash, source ranges, time
                   done              the newest finished batch, the clock's progress, the internal topic's end offsets
                   origin            for a clone: the pipeline that it was copied from, and whether the copy is complete
+                  retired           the stage's state was loaded into a new generation, whose number it has
 
 The driver has its own partition because a `read_committed` reader waits for a partition's open transactions. On a
 shared one, a server killed in mid-commit would hide the newest driver until its transaction timed out. The driver
@@ -42,6 +43,7 @@ DONE = b"done"
 POSITION = b"position"
 PLAN_PREFIX = b"plan-"
 ORIGIN = b"origin"
+RETIRED = b"retired"
 # Each commit uses two offsets of the task's partition: the commit record and the transaction marker.
 OFFSETS_PER_COMMIT = 2
 # The states of a clone's origin record: the copy is in progress, or complete.
@@ -286,6 +288,7 @@ class DriverProgress:
     planned: Planned | None
     finished: Done
     origin: dict[str, Any]
+    retired: int = -1
 
 
 @dataclass(frozen=True)
@@ -293,7 +296,8 @@ class DriverLog:
     """The driver's latest records in the batch log: its epoch, the planned and finished batches, and the plan texts.
 
     Before the first driver, `epoch` is -1 and the rest is empty. `origin` is set only for a clone: `state`, `pipeline`,
-    `batch`, `keys`. `finished` is the whole record of batch `done`.
+    `batch`, `keys`. `finished` is the whole record of batch `done`. `retired` is the newest generation that was to
+    replace this topic, or -1. Only a driver whose definition shows that it was given up may run.
     """
 
     epoch: int
@@ -302,6 +306,7 @@ class DriverLog:
     plans: dict[str, str]
     origin: dict[str, Any] = field(default_factory=dict)
     finished: Done = field(default_factory=Done)
+    retired: int = -1
 
 
 def encode(value: object) -> bytes:
@@ -457,7 +462,7 @@ class BatchesLog:
         """
         needed = {DRIVER, PLANNED, DONE, ORIGIN} if is_clone else {DRIVER, PLANNED, DONE}
         found = self._driver_log_of(self._newest(self.driver_partition, needed))
-        return DriverProgress(found.epoch, found.planned, found.finished, found.origin)
+        return DriverProgress(found.epoch, found.planned, found.finished, found.origin, found.retired)
 
     def driver_log(self, *, uncommitted: bool = False) -> DriverLog:
         """Read the driver's latest records from the batch log. Call after `init_transactions` of the driver's id.
@@ -479,4 +484,5 @@ class BatchesLog:
                 if key.startswith(PLAN_PREFIX) and record.value
             },
             origin=_fields(newest[ORIGIN], self.topic) if ORIGIN in newest else {},
+            retired=_fields(newest[RETIRED], self.topic)["generation"] if RETIRED in newest else -1,
         )

@@ -43,6 +43,7 @@ from statestore.log.batch_log import (
     DRIVER,
     PLANNED,
     POSITION,
+    RETIRED,
     BatchesLog,
     CommitRecord,
     DriverLog,
@@ -77,6 +78,11 @@ class Rewritten:
     deletes: int
 
 
+def with_long_transactions(kafka: KafkaConfig) -> KafkaConfig:
+    """The same connection, with the longest transaction timeout that brokers allow by default."""
+    return replace(kafka, transaction_timeout_ms=max(kafka.transaction_timeout_ms, _TRANSACTION_MS))
+
+
 class Rewrite:
     """Fences a query's driver and store servers, and replaces the committed contents of all its state stores.
 
@@ -99,7 +105,7 @@ class Rewrite:
         self._snapshots = snapshots
         self._reader = Reader(kafka)
         self._log = BatchesLog(self._reader, specs[0].batches_topic, tasks=specs[0].tasks)
-        self._config = replace(kafka, transaction_timeout_ms=max(kafka.transaction_timeout_ms, _TRANSACTION_MS))
+        self._config = with_long_transactions(kafka)
         self._producer = TransactionalProducer(self._config, driver_id)
         self._tasks: list[Task] = []
         self._epoch = -1
@@ -142,6 +148,21 @@ class Rewrite:
         """
         committed = TransactionView(self._tasks[task].store, Isolation.READ_COMMITTED)
         return Placement(self.specs[task].store).scan(committed, lower=lower, upper=upper)
+
+    def position(self, task: int) -> CommitRecord | None:
+        """A task's commit record, or None if it has never committed. Call `own` first."""
+        return self._log.position(task)
+
+    def retire(self, generation: int) -> None:
+        """Mark the batches topic as replaced by this generation. Raises `Fenced` if a driver has started since `own`."""
+        try:
+            self._producer.begin()
+            self._to_driver({RETIRED: encode_fields(generation=generation)})
+            self._producer.flush()
+            self._producer.commit()
+        except (ProducerFatal, TransactionAborted) as error:
+            require_newest_nonblocking(self._log, self._epoch, self._driver_id)
+            raise Unavailable("could not retire the old state", error=error, hint="try again") from error
 
     def commit(
         self,

@@ -15,6 +15,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from pipelines.operators.stores import Store
+from pipelines.plan.stage import Stage
 from statestore.errors import InvariantBroken
 from statestore.log.batch_log import StreamProgress
 
@@ -105,6 +106,14 @@ class Rerouting(Protocol):
     def run(self, old: Sequence[OldTask], following: Sequence[OldTask], new: NewTasks) -> None:
         """Fill `new` from the stage's `old` tasks. `following` are the old tasks of the next stage, if there is one."""
         ...
+
+
+@dataclass(frozen=True)
+class RescaledStage:
+    """A stage's plan after a rescale. Without a `rerouting`, it has as many tasks as before and keeps its stores."""
+
+    stage: Stage
+    rerouting: Rerouting | None
 
 
 def rows_by_task(owners: Owners) -> Iterator[tuple[int, pa.Int64Array]]:

@@ -16,6 +16,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql.streaming import StreamingQuery
 
 from pipelines.backfill.live import Backfill, LiveQuery, Request, Steps
+from pipelines.config import names
 from pipelines.config.settings import Settings
 from pipelines.delivery.file_log import sink_target
 from pipelines.delivery.guarantees import is_file_format
@@ -82,7 +83,7 @@ class ScriptBackfills:
         self, frame: DataFrame, planned: PlannedQuery, last: DeployedQuery, fence: Callable[[], None]
     ) -> Backfill:
         """The backfill function of a query on our engine, whose `last` stage is given. Its thread calls it between batches."""
-        identity = identity_of(last.batches_topic, last.batches_topic_id)
+        identity = identity_of(names.batches_topic(last.pipeline, last.stage.name), last.identity)
         return partial(self._backfill, self._query(frame, planned), [identity], nullcontext, fence)
 
     def on_spark(

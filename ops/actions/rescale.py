@@ -1,0 +1,100 @@
+"""Changes a pipeline's number of tasks for the command line and Dagster: stops it, moves its state, and starts it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import Any
+
+import structlog
+
+from ops.drivers import control
+from ops.machine.environment import Progress
+from pipelines.admin.generation import NextGeneration, remove_leftovers
+from pipelines.admin.rescale import Rescaled, move_state
+from pipelines.config.settings import Settings
+from pipelines.metastore.embedded import require_current
+from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
+from pipelines.operators.rerouting.tasks import RescaledStage
+from statestore.errors import RollforwardError
+from statestore.failpoints import reach
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class RescalePlan:
+    """What a rescale changes: all stages of each query that gets other tasks, and fields of a script's definition."""
+
+    queries: Mapping[str, Sequence[RescaledStage]]
+    script: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class RescaleResult:
+    """The rescaled queries, and the driver that runs now. `paused_s` is None unless a running pipeline was stopped."""
+
+    queries: list[Rescaled]
+    pid: int | None
+    paused_s: float | None
+
+
+def rescale(
+    settings: Settings,
+    registry: Registry,
+    row: PipelineDefinition,
+    plan: RescalePlan,
+    tell: Progress = lambda _step, _detail: None,
+) -> RescaleResult:
+    """Carry out a plan that was made for the definition `row`. A plan without queries finishes an interrupted rescale.
+
+    A pipeline that was running is started again, also after an error, and then with its old tasks.
+    """
+    started = time.monotonic()
+    try:
+        moved = _moved(settings, registry, row, plan, tell)
+    except (RollforwardError, KeyboardInterrupt):
+        try:
+            _resume(settings, registry, row.name, tell)
+        except RollforwardError as error:
+            log.error("could not start the pipeline again", pipeline=row.name, error=str(error))
+        raise
+    reach("rescale.before-start")
+    pid = _resume(settings, registry, row.name, tell)
+    return RescaleResult(moved, pid, time.monotonic() - started if moved and row.desired == RUNNING else None)
+
+
+def _moved(
+    settings: Settings, registry: Registry, row: PipelineDefinition, plan: RescalePlan, tell: Progress
+) -> list[Rescaled]:
+    stages = [each for query in plan.queries.values() for each in query]
+    with closing(NextGeneration(row, settings, registry, tell)) as generation:
+        if not stages:
+            generation.cancel(row.generation)
+            return []
+        fresh = [each.stage for each in stages if each.rerouting is not None]
+        generation.begin(fresh, [each.stage for each in stages if each.rerouting is None], plan.script)
+        try:
+            tell(row.name, "stopping after the current batch")
+            control.end_running(settings, registry, row.name)
+            reach("rescale.stopped")
+            moved = [move_state(generation, query) for query in plan.queries.values()]
+            tell(row.name, "switching to the new tasks")
+            generation.switch()
+        except (RollforwardError, KeyboardInterrupt):
+            generation.give_up()
+            raise
+    return moved
+
+
+def _resume(settings: Settings, registry: Registry, name: str, tell: Progress) -> int | None:
+    """Start the pipeline if a rescale has stopped it, unless another rescale is under way."""
+    require_current(settings)
+    row = registry.pipeline(name)
+    remove_leftovers(row, settings)
+    if row.next_queries or not (row.resumes or row.desired == RUNNING):
+        return None
+    tell(name, "starting")
+    return control.start(settings, registry, name, on_progress=tell)
