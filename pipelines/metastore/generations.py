@@ -13,13 +13,14 @@ from __future__ import annotations
 from typing import Any
 
 from pipelines.metastore.command import Change, put
-from pipelines.metastore.registry import NEXT, RESUMES
 from pipelines.metastore.replacement import Body, next_revision, state_topics
 from pipelines.metastore.statement import BEGIN, SWITCH, GenerationStep
 from pipelines.metastore.validate import (
     DESIRED,
     DROPPED,
+    NEXT,
     PIPELINE,
+    RESUMES,
     RUNNING,
     STOPPED,
     Accepted,

@@ -34,7 +34,7 @@ from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
 from pipelines.metastore.agents import AssignmentRow
 from pipelines.metastore.database import Base, execute_alone, open_database, writing
 from pipelines.metastore.projection import Snapshot
-from pipelines.metastore.validate import DESIRED, PIPELINE, RUNNING, STOPPED, unknown_pipeline
+from pipelines.metastore.validate import DESIRED, NEXT, PIPELINE, RESUMES, RUNNING, STOPPED, unknown_pipeline
 from statestore.errors import Fenced
 
 __all__ = ["FINISHED", "RUNNING", "STOPPED", "BatchRow", "DriverRow", "PipelineDefinition", "RecoveryRow", "Registry"]
@@ -44,9 +44,6 @@ ROWS_KEPT = 20_000
 _ROWS_GO = 1_000
 # The factor by which `_start_time` compresses a start time that appears to precede the deployment.
 _AHEAD = 10_000
-
-# The fields of a pipeline's definition and of its desired state that a change of generation sets.
-NEXT, RESUMES = "next", "resumes"
 
 
 @dataclass(frozen=True)

@@ -28,7 +28,6 @@ from typing import Any, Protocol
 
 from pipelines.config import names
 from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
-from pipelines.metastore.registry import NEXT, RESUMES
 from pipelines.metastore.replacement import (
     all_entries,
     next_revision,
@@ -55,6 +54,8 @@ from statestore.errors import InvalidInput
 
 PIPELINE, DESIRED, RESULT, DROPPED = "pipeline", "desired", "result", "dropped"
 RUNNING, STOPPED = "running", "stopped"
+# The fields of a pipeline's definition and of its desired state that a change of generation sets.
+NEXT, RESUMES = "next", "resumes"
 
 
 class Definitions(Protocol):
