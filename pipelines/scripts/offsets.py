@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from pyspark.sql import SparkSession
 
 from pipelines.plan.stage import StageInput
 from pipelines.scripts.definition import CHECKPOINT, EARLIEST, LATEST
 from pipelines.scripts.latest import EARLIEST_OFFSET, LATEST_OFFSET
+from pipelines.scripts.spark_state.checkpoint import CheckpointFiles
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import slot_of
@@ -38,25 +38,8 @@ def read_checkpoint(session: SparkSession, location: str, written: Callable[[], 
 
     written: gives the last batch that the sink is known to hold, which counts as committed.
     """
-    java: Any = session._jvm
-    root = java.org.apache.hadoop.fs.Path(location)
-    files = root.getFileSystem(session._jsparkSession.sessionState().newHadoopConf())
-
-    def path(name: str) -> Any:
-        return java.org.apache.hadoop.fs.Path(root, name)
-
-    def numbers(folder: str) -> list[int]:
-        names = (
-            [each.getPath().getName() for each in files.listStatus(path(folder))] if files.exists(path(folder)) else []
-        )
-        return sorted(int(name) for name in names if name.isdigit())
-
-    def lines(name: str) -> list[str]:
-        stream = files.open(path(name))
-        try:
-            return bytes(stream.readAllBytes()).decode().splitlines()
-        finally:
-            stream.close()
+    files = CheckpointFiles(session, location)
+    numbers, lines = files.numbers, files.lines
 
     def offsets(texts: Sequence[str]) -> tuple[SourceOffsets, ...]:
         return tuple(json.loads(text[text.index("{") :]) for text in texts if "{" in text)

@@ -60,6 +60,7 @@ class CompiledQuery:
     delivered: None if the last stage writes the script's Kafka sink. Otherwise the schema of the rows that it writes to
         its internal topic (as output port 0), from which a further stage passes them to a Spark sink.
     plan: the Catalyst plan that was cut into `nodes`, which are the stateful operators and last the sink.
+    origins: the node of `plan` that each operator was cut from.
     """
 
     stages: tuple[tuple[Stage, Program], ...]
@@ -67,6 +68,7 @@ class CompiledQuery:
     delivered: StructType | None = None
     plan: Any = field(default=None, repr=False, compare=False)
     nodes: tuple[Node, ...] = field(default=(), repr=False, compare=False)
+    origins: Mapping[Node, Any] = field(default_factory=dict, repr=False, compare=False)
 
     @property
     def evaluation(self) -> str:

@@ -56,4 +56,5 @@ def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> Comp
             return RunsOnSpark(str(missing))
         stages = layout.stages(StageOutput(writer.options.get("topic", "").strip()) if to_kafka else None)
     options = tuple(source.options for _, source in layout.inputs)
-    return CompiledQuery(stages, options, None if to_kafka else request.frame.schema, plan, tuple(cutter.nodes))
+    delivered = None if to_kafka else request.frame.schema
+    return CompiledQuery(stages, options, delivered, plan, tuple(cutter.nodes), cutter.origins)

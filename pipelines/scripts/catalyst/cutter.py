@@ -52,6 +52,8 @@ class Cutter:
         self.uses_arrow = uses_arrow
         self.session, self.output_mode, self.deployed_aggregates = session, output_mode, deployed_aggregates
         self.nodes: list[Node] = []
+        # The Catalyst node that each operator was cut from.
+        self.origins: dict[Node, Plan] = {}
         self.delays_ms: dict[str, int] = {}
         self._source_of = source_of
         self._positions = 0
@@ -118,6 +120,7 @@ class Cutter:
             return [_extended(each, kind, _carrying(plan, each.plan, [*maxima.values()])) for each in strands], maxima
         for cut in CUTS.get(kind, ()):
             if (strand := cut(plan, self)) is not None:
+                self.origins[self.nodes[-1]] = plan
                 return [strand], {}
         raise Unsupported(f"our engine has no operator for its {kind} step")
 

@@ -150,8 +150,8 @@ def on_our_engine(spark, script, batches, parts=1):
     return [[rows for output in some if (rows := results(query, output.messages))] for some in outputs]
 
 
-def on_spark(spark, script, batches, folder):
-    """Its results, and whether their order is defined."""
+def on_spark(spark, script, batches, folder, conf=None, after=lambda _number: None):
+    """Its results, and whether their order is defined. `after` is called when Spark has finished a batch of input."""
     source, found, offsets = folder / "source", [], Counter()
     source.mkdir(parents=True)
 
@@ -159,8 +159,12 @@ def on_spark(spark, script, batches, folder):
         rows = _records(frame, writer) if writer.format == "kafka" else _rows(_as_arrow(frame))
         found[-1] += [rows] if rows else []
 
-    with _restored(spark), _reading_files(spark, source):
+    with _restored(spark) as restoring, _reading_files(spark, source):
         spark.conf.set(_PROVIDER, _ROCKSDB if "transformWithState" in script.read_text() else spark.conf.get(_PROVIDER))
+        for name, value in (conf or {}).items():
+            before = spark.conf.get(name, None)
+            restoring.callback(*((spark.conf.unset, name) if before is None else (spark.conf.set, name, before)))
+            spark.conf.set(name, value)
         frame, writer = started(script)
         sink = frame.writeStream.outputMode(writer.output_mode).foreachBatch(collect)
         query = sink.option("checkpointLocation", str(folder / "checkpoint")).start()
@@ -170,6 +174,7 @@ def on_spark(spark, script, batches, folder):
             pq.write_table(_table(messages, offsets), folder / "next")
             (folder / "next").rename(source / f"{number}.parquet")
             query.processAllAvailable()
+            after(number)
     finally:
         query.stop()
     return found, "Sort [" in frame._jdf.queryExecution().analyzed().toString()

@@ -1,0 +1,109 @@
+"""Matches the stateful operators of a compiled query with those of a Spark checkpoint, and converts their state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import PySparkException
+from pyspark.sql import SparkSession
+
+from pipelines.operators.event_time import Measured
+from pipelines.operators.rerouting.tasks import NewTasks
+from pipelines.scripts.catalyst import jvm
+from pipelines.scripts.catalyst.nodes import Node
+from pipelines.scripts.query import CompiledQuery
+from pipelines.scripts.session import job_session
+from pipelines.scripts.spark_state import aggregates  # noqa: F401
+from pipelines.scripts.spark_state.checkpoint import CheckpointFiles, CommittedBatch
+from pipelines.scripts.spark_state.importers import IMPORTERS, Destination, Load
+from pipelines.scripts.spark_state.stored import Mismatch, NotCovered, StoredOperator
+from pipelines.scripts.watermark_clock import FIRST, USED, WATERMARK
+from statestore.errors import InvalidInput
+
+_PARTITIONS = "spark.sql.shuffle.partitions"
+_WITHOUT_STATE = "or deploy with --start-from earliest to rebuild the state from the topics"
+
+
+class QueryImport:
+    """The state that a query takes over from the committed batch `batch` of the checkpoint at `location`.
+
+    Creating it checks every operator, and raises `InvalidInput` for one that differs or cannot be imported.
+    """
+
+    def __init__(self, session: SparkSession, name: str, compiled: CompiledQuery, location: str, batch: int) -> None:
+        self._name, self._compiled = name, compiled
+        self._files = CheckpointFiles(job_session(session), location)
+        self.batch = CommittedBatch.read(self._files, batch)
+        nodes, numbers = list(_in_spark_s_order(compiled.nodes[-1])), self._files.numbers("state")
+        if numbers != list(range(len(nodes))):
+            raise InvalidInput(
+                "the script does not have as many stateful operators as its checkpoint",
+                query=name,
+                script=", ".join(node.label for node in nodes) or "none",
+                checkpoint=len(numbers),
+                hint=f"deploy the script that wrote the checkpoint, {_WITHOUT_STATE}",
+            )
+        self._loads = {node: self._checked(node, number) for number, node in enumerate(nodes)}
+
+    def _checked(self, node: Node, number: int) -> Load:
+        plan, stored = self._compiled.origins[node], StoredOperator(self._files, self.batch, number)
+        with self._reading(node):
+            if (importer := IMPORTERS.get(jvm.kind(plan))) is None:
+                raise NotCovered("Rollforward has no importer for it")
+            load = importer(plan, node, stored)
+            # Spark's reader takes the partitions that it finds, so part of a copy could be missing unnoticed.
+            wanted, found = int(self.batch.conf.get(_PARTITIONS, 1)), self._files.numbers(f"state/{number}")
+            if missing := sorted(set(range(1 if node.single else wanted)) - set(found)):
+                raise NotCovered(f"the checkpoint lacks the folder state/{number}/{missing[0]}")
+            return load
+
+    @contextmanager
+    def _reading(self, node: Node) -> Iterator[None]:
+        where = {"query": self._name, "operator": node.label}
+        try:
+            with jvm.active(self._files.session):
+                yield
+        except Mismatch as error:
+            hint = f"deploy the script that wrote the checkpoint, {_WITHOUT_STATE}"
+            raise InvalidInput("the script does not match its checkpoint", **where, reason=error, hint=hint) from None
+        except NotCovered as error:
+            hint = f"leave the job on Spark, {_WITHOUT_STATE}"
+            raise InvalidInput("an operator's state cannot be imported", **where, reason=error, hint=hint) from None
+        except (Py4JJavaError, PySparkException) as error:
+            hint = "check that the checkpoint is complete, and that this script wrote it"
+            raise InvalidInput("Spark cannot read the state", **where, error=_cause(error), hint=hint) from None
+
+    def fill(self, stage: int, tasks: NewTasks, upstream: Mapping[str, int] | None) -> dict[str, int]:
+        """Give the tasks of the query's n-th stage their state. Returns the stage's progress after Spark's batch.
+
+        `upstream` is what this returned for the stage before.
+        """
+        program, batch = self._compiled.stages[stage][1], self.batch
+        marks = program.clock.marks({WATERMARK: batch.watermark_ms, USED: 0}, upstream)
+        assert not marks[FIRST]
+        steps = [step.operator if isinstance(step, Measured) else step for step in program.steps]
+        for node, load in self._loads.items():
+            if any(step is node.steps[0] for step in steps):
+                watermark_ms = 0 if node.watermarks is None else marks.get(node.watermarks.evict, 0)
+                with self._reading(node):
+                    load(Destination(tasks, batch.time_ms, watermark_ms))
+        return program.clock.progress({WATERMARK: batch.next_watermark_ms}, marks, tasks.notes)
+
+
+def _in_spark_s_order(node: Node) -> Iterator[Node]:
+    """The operators with state that lead to a node, in the order of Spark's ids: each before its inputs, left first."""
+    if node.state is not None:
+        yield node
+    for strand in (strand for feed in node.feeds for strand in feed.strands):
+        if isinstance(strand.origin, Node):
+            yield from _in_spark_s_order(strand.origin)
+
+
+def _cause(error: Py4JJavaError | PySparkException) -> str:
+    """The first line of the innermost cause. Spark wraps it in errors about tasks and jobs."""
+    cause = error.java_exception if isinstance(error, Py4JJavaError) else getattr(error, "_origin", None)
+    while cause is not None and cause.getCause() is not None:
+        cause = cause.getCause()
+    return str(error if cause is None else cause.toString()).splitlines()[0][:300]

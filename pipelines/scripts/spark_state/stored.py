@@ -1,0 +1,134 @@
+"""One stateful operator's state in a Spark checkpoint, read through Spark's `statestore` data source."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import pyarrow as pa
+from pyspark import RDD, StorageLevel
+from pyspark.serializers import NoOpSerializer
+from pyspark.sql import Column, DataFrame
+from pyspark.sql.types import StructField, StructType, _parse_datatype_json_value
+
+from pipelines.scripts.catalyst import jvm, wire
+from pipelines.scripts.catalyst.jvm import Expression
+from pipelines.scripts.catalyst.segments import applied
+from pipelines.scripts.spark_state.checkpoint import CheckpointFiles, CommittedBatch
+
+_PAGE_BYTES = 8 * 1024 * 1024
+# A name that a script gives a column. Spark makes up the others, and may do so differently in each run.
+_GIVEN_NAME = re.compile(r"[^\W_][\w .-]*")
+
+
+class Mismatch(Exception):
+    """The checkpoint's operator is not the script's. The message says how they differ, and holds no literal."""
+
+
+class NotCovered(Exception):
+    """An operator's state cannot be imported. The message completes "it cannot be imported, because ..."."""
+
+
+@dataclass(frozen=True)
+class StoredOperator:
+    """The state that the operator with Spark's id `number` had after `batch`."""
+
+    files: CheckpointFiles
+    batch: CommittedBatch
+    number: int
+
+    @cached_property
+    def metadata(self) -> dict[str, Any]:
+        """Spark's description of the operator. It is empty unless Spark 4 has run the query."""
+        folder = f"state/{self.number}/_metadata"
+        if versions := [each for each in self.files.numbers(f"{folder}/v2") if each <= self.batch.number]:
+            return self.files.record(f"{folder}/v2/{versions[-1]}")
+        return self.files.record(f"{folder}/metadata") if "metadata" in self.files.names(folder) else {}
+
+    def require_kind(self, *names: str) -> None:
+        """Raise `Mismatch` if the checkpoint names the operator, and by none of these names of Spark's."""
+        found = self.metadata.get("operatorInfo", {}).get("operatorName")
+        if found is not None and found not in names:
+            raise Mismatch(f"the checkpoint has the operator {found} in its place")
+
+    def frame(self, **options: str) -> DataFrame:
+        """The state as the `statestore` source gives it with these further options. Nothing but its schema is read yet."""
+        reader = self.files.session.read.format("statestore")
+        return reader.options(batchId=self.batch.number, operatorId=self.number, **options).load(self.files.location)
+
+
+def fields_of(frame: DataFrame, column: str) -> list[StructField]:
+    """The fields of a struct column of stored state, such as `key` or `value`."""
+    kind = frame.schema[column].dataType
+    assert isinstance(kind, StructType)
+    return kind.fields
+
+
+def columns_of(frame: DataFrame, column: str) -> list[Column]:
+    """The fields of a struct column as columns to select. They are taken by position, since their names may repeat."""
+    struct = frame._jdf.queryExecution().analyzed().output().apply(frame.columns.index(column))
+    fields = (jvm.expression("GetStructField", struct, at, jvm.option()) for at in range(len(fields_of(frame, column))))
+    as_column = jvm.sql_object("classic.ExpressionUtils").column
+    return [Column(as_column(field)).alias(f"{column}_{at}") for at, field in enumerate(fields)]
+
+
+def require_columns(what: str, stored: Sequence[StructField], wanted: Sequence[Expression], *, names: bool) -> None:
+    """Raise `Mismatch` unless the stored fields have the types of the named Catalyst columns `wanted`, in this order.
+
+    With `names` they must have their names too, except where Spark has made a name up. `what` is for the message.
+    """
+    theirs = [(each["name"], each["type"]) for each in wire.schema_json(StructType(list(stored)))["fields"]]
+    ours = [(each.name(), wire.type_json(each)) for each in wanted]
+    is_same = [kind for _, kind in theirs] == [kind for _, kind in ours]
+    if is_same and names:
+        pairs = [(old, new) for (old, _), (new, _) in zip(theirs, ours, strict=True)]
+        is_same = all(old.lower() == new.lower() for old, new in pairs if is_given(old) and is_given(new))
+    if not is_same:
+        raise Mismatch(f"its {what} is ({_listed(theirs)}) in the checkpoint and ({_listed(ours)}) in the script")
+
+
+def is_given(name: str) -> bool:
+    """Whether a column's name is the script's own. Any other may differ between runs, and may hold a secret literal."""
+    return _GIVEN_NAME.fullmatch(name) is not None
+
+
+def _listed(columns: Sequence[tuple[str, Any]]) -> str:
+    return ", ".join(
+        f"{name if is_given(name) else '?'} {_parse_datatype_json_value(kind).simpleString()}" for name, kind in columns
+    )
+
+
+def pages(frame: DataFrame) -> Iterator[pa.Table]:
+    """Yield a frame's rows in no particular order, some megabytes at a time, as `wire.schema_of` its columns says.
+
+    Spark keeps them on disk meanwhile, so memory does not depend on their number. No page is empty.
+    """
+    session = frame.sparkSession
+    schema = wire.schema_of(jvm.items(frame._jdf.queryExecution().analyzed().output()))
+    sent = applied(session, frame, lambda plan: wire.sent(plan, schema.names))
+    batches = RDD(sent._jdf.toArrowBatchRdd().toJavaRDD(), session.sparkContext, NoOpSerializer())
+    stored = batches.persist(StorageLevel.DISK_ONLY)._jrdd
+    try:
+        if not stored.count():
+            return
+        sizes = [
+            each.diskSize() for each in session.sparkContext._jsc.sc().getRDDStorageInfo() if each.id() == stored.id()
+        ]
+        # The iterator holds a whole partition, and one of Spark's state partitions can have any size.
+        even = stored.repartition(max(1, math.ceil(sum(sizes) / _PAGE_BYTES)))
+        page: list[pa.RecordBatch] = []
+        size = 0
+        for message in RDD(even, session.sparkContext, NoOpSerializer()).toLocalIterator(prefetchPartitions=True):
+            page.append(pa.ipc.read_record_batch(pa.py_buffer(message), schema))
+            size += len(message)
+            if size >= _PAGE_BYTES:
+                yield pa.Table.from_batches(page).combine_chunks()
+                page, size = [], 0
+        if page:
+            yield pa.Table.from_batches(page).combine_chunks()
+    finally:
+        batches.unpersist()
