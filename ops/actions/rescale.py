@@ -26,10 +26,14 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class RescalePlan:
-    """What a rescale changes: all stages of each query that gets other tasks, and fields of a script's definition."""
+    """What a rescale changes: all stages of each query that gets other tasks, and fields of a script's definition.
+
+    `notices` tell the user what keeps its tasks, and why.
+    """
 
     queries: Mapping[str, Sequence[RescaledStage]]
     script: Mapping[str, Any] = field(default_factory=dict)
+    notices: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
