@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from pipelines.engine.flow.table import ResultRecord, StoredFlowTable
 from pipelines.operators.flow.stored import Stores
+from pipelines.operators.inherited_times import KeyTimes
 from statestore.columnar.murmur2 import partitions_of
 from statestore.store import Entry
 
@@ -50,17 +51,17 @@ def reference_corrections(table: StoredFlowTable, now: Sequence[Stores], then: S
 
 
 def window_corrections(
-    table: StoredFlowTable, written: Iterable[ResultRecord], then: Sequence[Stores], stream_times: Sequence[int]
+    table: StoredFlowTable, written: Iterable[ResultRecord], then: Sequence[Stores], times: KeyTimes
 ) -> list[ResultRecord]:
     """The corrections of a windowed aggregation, given all records of its topic, each key's in order.
 
-    `then` and `stream_times` are each task's at the earlier batch. The windows that were closed then are left alone.
+    `then` are each task's stores at the earlier batch, and `times` are those of that batch. The windows that were closed then are left alone.
     """
     stored = {record.key: record for stores in then for record in table.records(stores)}
     current: dict[bytes, ResultRecord] = {}
     rest = iter(written)
     while chunk := list(islice(rest, _CHUNK_KEYS)):
-        closed = table.are_closed([record.key for record in chunk], stream_times)
+        closed = table.are_closed([record.key for record in chunk], times)
         for record, is_closed in zip(chunk, closed, strict=True):
             if record.value is None:
                 current.pop(record.key, None)

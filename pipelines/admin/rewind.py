@@ -210,7 +210,7 @@ def _corrections(
         reader, begins = Reader(admin.config), admin.begins(topic, partitions=partitions)
         chunks = (chunk for number, begin in begins.items() for chunk in reader.read(topic, number, start=begin))
         written = (ResultRecord(r.key, r.value, r.timestamp_ms) for chunk in chunks for r in chunk if r.key is not None)
-        records = window_corrections(table, written, last.stores(), last.stream_times())
+        records = window_corrections(table, written, last.stores(), last.key_times())
     else:
         records = row_corrections(table, rewrite.stores(-1), last.stores())
     if (at := table.references_stage) is not None:

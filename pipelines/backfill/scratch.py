@@ -26,7 +26,7 @@ from pipelines.plan.stage import Stage
 from pipelines.sources.parts import InMemoryPart, SourcePart
 from statestore.config import RocksConfig
 from statestore.layouts.named import prefix_end
-from statestore.log.batch_log import StreamProgress
+from statestore.log.batch_log import NoteChanges, StreamProgress, changed_notes
 from statestore.rocks.database import Database
 from statestore.runtime.clock import now_ms
 from statestore.server.scans import RangeScan
@@ -55,7 +55,7 @@ class ScratchTask:
         self.notes: Mapping[str, int] = {}
         self._database, self._prefix = database, struct.pack(">HI", position, task)
         self._staged: list[pa.RecordBatch] = []
-        self._changed_notes: dict[str, int] = {}
+        self._changed_notes: dict[str, int | None] = {}
 
     def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
         return pa.array(self._database.get_many(STATE, joined(self._prefix, keys).to_pylist()), pa.binary())
@@ -84,7 +84,7 @@ class ScratchTask:
         # Records are fetched only for dead letters, which the live query has written already.
         return {}
 
-    def close(self, order: StreamProgress | None, notes: Mapping[str, int]) -> None:
+    def close(self, order: StreamProgress | None, notes: NoteChanges) -> None:
         self._changed_notes |= notes
 
     def discard(self) -> None:
@@ -100,7 +100,7 @@ class ScratchTask:
             changes = ChangeColumns(joined(self._prefix, writes["key"]).to_pylist(), values.to_pylist())
             self._database.write({STATE: changes})
             outputs.append(rows.filter(pc.not_equal(rows["emit"], EMIT_NOTHING)))
-        self.notes = {**self.notes, **self._changed_notes}
+        self.notes = changed_notes(self.notes, self._changed_notes)
         self.discard()
         return [rows for rows in outputs if len(rows)]
 

@@ -24,7 +24,7 @@ from statestore.errors import Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.blocks import BlockReader
 from statestore.kafka.offsets import OffsetsGone
-from statestore.log.batch_log import StreamProgress
+from statestore.log.batch_log import NoteChanges, StreamProgress
 from statestore.server.client import StoreClient, WriteStream
 from statestore.server.staging import ADDRESSED
 
@@ -67,7 +67,7 @@ class Attempt(Protocol):
         """Read the source records at these offsets again. Records that no longer exist are left out."""
         ...
 
-    def close(self, order: StreamProgress | None, notes: Mapping[str, int]) -> TaskResult | None:
+    def close(self, order: StreamProgress | None, notes: NoteChanges) -> TaskResult | None:
         """End one of the Python calls that make up a task attempt, and pass on what it changed.
 
         `order` is the new stream time and late-record count, and `notes` the operators' changed commit metadata. The
@@ -171,7 +171,7 @@ class _ServerAttempt:
                     found.update(zip(at, zip(*columns, strict=True), strict=True))
         return found
 
-    def close(self, order: StreamProgress | None, notes: Mapping[str, int]) -> TaskResult | None:
+    def close(self, order: StreamProgress | None, notes: NoteChanges) -> TaskResult | None:
         self._reading.close()
         is_alone = self._part[1] == 1
         if self.is_committed or self._trial or (is_alone and self._writing is None and order is None and not notes):

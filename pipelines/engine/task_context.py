@@ -143,7 +143,8 @@ class AttemptContext:
         """
         attempt = self._attempt
         moved = self.stream_time_ms != attempt.stream_time_ms or self.late
-        notes = {name: int(value) for name, value in self.notes.items() if attempt.notes.get(name) != value}
+        notes: dict[str, int | None] = dict.fromkeys(attempt.notes.keys() - self.notes.keys())
+        notes |= {name: int(value) for name, value in self.notes.items() if attempt.notes.get(name) != value}
         return attempt.close(StreamProgress(int(self.stream_time_ms), int(self.late)) if moved else None, notes)
 
 

@@ -74,14 +74,14 @@ def sql_changes(
     Raises `SqlError`.
     """
     stored = {stage.name: stage for stage in _stages(all_entries(body))}
-    # State cannot move between tasks, so the current `tasks` setting does not apply.
+    # An added query gets as many tasks as the pipeline's others, whatever the `tasks` setting is now.
     tasks = next((stage.tasks for stage in stored.values() if not stage.stateless), default_tasks)
     parse = partial(parse_pipeline, pipeline=pipeline, default_tasks=tasks, editions=editions_of(stored.values()))
     parsed = parse(sql)
     # An earlier release may have serialized the same expressions differently, so replan the deployed SQL and compare
     # with that.
     with suppress(SqlError):
-        for again in parse(body["sql"]).queries if body["sql"] else ():
+        for again in plans_to_deploy(parse(body["sql"]), list(stored.values())) if body["sql"] else ():
             old = stored.get(again.name)
             new = resolved_like(again, old)
             if old is not None and is_same_query(new, old):

@@ -1,7 +1,7 @@
 """Completes newly parsed query plans with facts about their existing result topics.
 
 The facts are the partition count, and how other producers write to the topic. A query that is already deployed keeps
-the values from its first deployment.
+the values from its first deployment, and its number of tasks.
 """
 
 from __future__ import annotations
@@ -50,6 +50,9 @@ def plans_to_deploy(
 
 
 def _completed(query: Query, old: Query | None, parsed: Pipeline, topics: ResultTopics | None) -> Query:
+    if old is not None and old.tasks and query.tasks:
+        # Only a rescale moves state between tasks.
+        query = replace(query, tasks=old.tasks)
     if query.name in parsed.unsized and query.output_partitions:
         found = old.output_partitions if old else topics.partitions_of(query.output_topic) if topics else 0
         query = replace(query, output_partitions=found or query.output_partitions)

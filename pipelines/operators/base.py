@@ -76,7 +76,7 @@ class TaskContext(Protocol):
     """An operator's access to one task during one batch: its state stores, time, and dead-letter output.
 
     notes: small named integers that are committed with the task, such as a cursor or the largest event time. Change
-        them in place. After each batch the stage's clock sees the notes of all tasks.
+        or delete them in place. After each batch the stage's clock sees the notes of all tasks.
     stream_time_ms: the committed stream time, -1 at first. Set it to advance it.
     late: add the number of late rows to it.
     output_partitions: the output topic's number of partitions; 0 if it is not known.

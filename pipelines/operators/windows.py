@@ -11,6 +11,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from pipelines.operators.keys import number_at
 from pipelines.plan import Window
 from statestore.windows import MAX_TIME_MS
 
@@ -62,6 +63,12 @@ def store_keys(keys: pa.BinaryArray, starts: _Ints | None) -> pa.BinaryArray:
     suffixes = np.zeros(len(starts), dtype=_SUFFIX)
     suffixes["start"] = starts
     return suffixed(keys, suffixes)
+
+
+def window_starts(stored: pa.BinaryArray) -> _Ints:
+    """The start of the window with which each window store key ends."""
+    # A start is stored as it is, without the inverted sign of a sortable number.
+    return number_at(stored, SUFFIX_BYTES) ^ np.iinfo(np.int64).min
 
 
 def suffixed(keys: pa.BinaryArray, suffixes: npt.NDArray[np.generic]) -> pa.BinaryArray:

@@ -25,10 +25,10 @@ def in_stages(plans: Iterable[Query | Stage], pipeline: str, deployed: Sequence[
     That stage sends each row change to the tasks of the row's old and new group. Queries among the `deployed` stages
     keep their number of stages.
     """
-    alone = {stage.name for stage in deployed if not stage.upstream}
+    is_split = {stage.name: bool(stage.upstream) for stage in deployed}
     found: list[Query | Stage] = []
     for plan in plans:
-        if isinstance(plan, Query) and plan.changelog and plan.aggregates and plan.tasks > 1 and plan.name not in alone:
+        if isinstance(plan, Query) and plan.changelog and plan.aggregates and is_split.get(plan.name, plan.tasks > 1):
             first = _by_row(plan, pipeline)
             found += [first, replace(plan, changes_topic=first.output.topic)]
         else:
@@ -45,8 +45,13 @@ def _by_row(query: Query, pipeline: str) -> Stage:
         definition={"query": json.loads(query_to_json(query))},
         output=StageOutput(names.internal_topic(pipeline, name), internal=True),
         stores=(NamedStore(OWNERS),),
-        state_schema=fingerprint_of([query.tasks, query.source.key_format, query.source.key_delimiter]),
+        state_schema=by_row_schema(query),
     )
+
+
+def by_row_schema(query: Query) -> str:
+    """The state schema of the routing stage before this aggregation of a table."""
+    return fingerprint_of([query.tasks, query.source.key_format, query.source.key_delimiter])
 
 
 def by_row_query(stage: Stage) -> Query | None:

@@ -22,6 +22,7 @@ from pipelines.metastore.deploy import DeployedQuery
 from pipelines.metastore.registry import Registry
 from pipelines.operators.base import PENDING
 from pipelines.operators.flow.stored import Stores, named_stores
+from pipelines.operators.inherited_times import KeyTimes
 from pipelines.reads.store_reader import StoredEntries, StoreReader, entries_of
 from statestore.config import RocksConfig, TaskSpec
 from statestore.errors import InvalidInput
@@ -88,6 +89,10 @@ class PastVersion:
     def stream_times(self) -> list[int]:
         """Each task's stream time in ms; -1 for one that has none."""
         return [self.stream_time_ms(past.spec) for past in self.cut.tasks]
+
+    def key_times(self) -> KeyTimes:
+        """The stream time that each key has reached."""
+        return KeyTimes(self.stream_times(), self.cut.notes().values())
 
     def stream_time_ms(self, spec: TaskSpec) -> int:
         """The task's stream time as of the selected past batch, or -1 if it does not affect what can be read."""

@@ -131,7 +131,7 @@ class TableReader:
             return self._of_topic(keys)
 
     def _windows_at(self, past: PastVersion, stored: StoredFlowTable, keys: Sequence[Key] | None) -> Iterator[Records]:
-        rows, times = {record.key: record for record in self._of_stores(stored, keys)}, past.stream_times()
+        rows, times = {record.key: record for record in self._of_stores(stored, keys)}, past.key_times()
         for block in self._of_topic(keys):
             written = block.keys.to_pylist()
             yield _only(block, stored.are_closed(written, times) & np.array([key not in rows for key in written]))

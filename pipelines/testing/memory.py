@@ -26,7 +26,7 @@ from pipelines.operators.base import PLANNED_MS, BatchTime, NeedsFallback
 from pipelines.plan.stage import Stage
 from pipelines.sources.parts import InMemoryPart, SourcePart
 from statestore.columnar.headers import with_header_bytes
-from statestore.log.batch_log import PARTIAL, StreamProgress
+from statestore.log.batch_log import PARTIAL, NoteChanges, StreamProgress, changed_notes
 from statestore.server.staging import DELETED, EMIT_NOTHING, SCANNED
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ class _MemoryAttempt:
         self.notes: Mapping[str, int] = dict(task.notes)
         self.rows: list[pa.RecordBatch] = []
         self.order: StreamProgress | None = None
-        self.changed_notes: dict[str, int] = {}
+        self.changed_notes: dict[str, int | None] = {}
         self._entries, self._log = task.entries, log
 
     def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
@@ -104,7 +104,7 @@ class _MemoryAttempt:
             return {each.offset: (each.key, each.value, each.time_ms) for each in log if each.offset is not None}
         return {at: (log[at].key, log[at].value, log[at].time_ms) for at in offsets if at < len(log)}
 
-    def close(self, order: StreamProgress | None, notes: Mapping[str, int]) -> TaskResult | None:
+    def close(self, order: StreamProgress | None, notes: NoteChanges) -> TaskResult | None:
         self.order = (
             StreamProgress(order.stream_time_ms, order.dropped + (self.order or StreamProgress()).dropped)
             if order
@@ -164,7 +164,7 @@ class MemoryStage:
             work()
 
     def _commit(self, task: MemoryTask, attempt: _MemoryAttempt, output: BatchOutput) -> None:
-        task.notes |= attempt.changed_notes
+        task.notes = changed_notes(task.notes, attempt.changed_notes)
         if attempt.order is not None:
             task.order = StreamProgress(attempt.order.stream_time_ms, task.order.dropped + attempt.order.dropped)
             output.late += attempt.order.dropped

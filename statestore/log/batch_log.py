@@ -50,6 +50,8 @@ OFFSETS_PER_COMMIT = 2
 COPYING, COPIED = "copying", "copied"
 # A mark that is present if the stage gets more input before the batch's trigger is complete.
 PARTIAL = "partial"
+# The notes that a batch changes in a task. None deletes one.
+NoteChanges = Mapping[str, int | None]
 
 
 def slot_of(number: int, partition: int) -> int:
@@ -224,6 +226,11 @@ class StreamProgress:
 
     stream_time_ms: int = -1
     dropped: int = 0
+
+
+def changed_notes(notes: Mapping[str, int], changes: NoteChanges) -> dict[str, int]:
+    """A task's notes after these changes."""
+    return {name: value for name, value in {**notes, **changes}.items() if value is not None}
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from threading import Lock
 
@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 
 from statestore.columnar.columns import RECORDS
 from statestore.columnar.headers import has_any
-from statestore.log.batch_log import StreamProgress
+from statestore.log.batch_log import NoteChanges, StreamProgress
 from statestore.server.dead_letter import dead_letter
 from statestore.server.spool import SpillFile, Spool
 from statestore.server.staging import EMIT_NOTHING
@@ -39,7 +39,7 @@ class StagedAttempt:
         self.batch, self.attempt, self.token, self.order = batch, attempt, token, order
         self.file = SpillFile(folder)
         self.changes, self.expired, self.outputs, self.addressed, self.dead = (Spool(self.file) for _ in range(5))
-        self.notes: dict[str, int] = {}
+        self.notes: dict[str, int | None] = {}
         self.rows = 0
         # An attempt arrives in parts, one WRITE stream each. These are the parts that have started and finished.
         self.begun: set[int] = set()
@@ -105,7 +105,7 @@ class StagedAttempt:
                 spool.spill()
             self._held_bytes = 0
 
-    def end_part(self, part: int, order: StreamProgress | None, notes: Mapping[str, int]) -> None:
+    def end_part(self, part: int, order: StreamProgress | None, notes: NoteChanges) -> None:
         """Mark one write stream of the attempt as complete, and merge its stream time, late count and operator notes
         (named integers, such as cursors) into the attempt's.
         """

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.flight as flight
 
 from statestore.config import TaskSpec
-from statestore.log.batch_log import StreamProgress
+from statestore.log.batch_log import NoteChanges, StreamProgress
 from statestore.server import protocol, transport
 from statestore.server.staging import SCANNED, SCHEMA
 
@@ -253,7 +253,7 @@ class WriteStream:
         rows: int = self.finish()["rows"]
         return rows
 
-    def finish(self, *, order: StreamProgress | None = None, notes: Mapping[str, int] | None = None) -> dict[str, Any]:
+    def finish(self, *, order: StreamProgress | None = None, notes: NoteChanges | None = None) -> dict[str, Any]:
         """End the upload of a batch's rows to the store server, and return the server's row counts.
 
         `order` has the task's new stream time. `notes` are the changed named integers that operators commit with the

@@ -34,7 +34,7 @@ from statestore.listener import RestoreListener
 from statestore.local.checkpoint import ChangelogPosition, TaskDatabase
 from statestore.local.directories import corruption_marker
 from statestore.local.directory_lock import FolderLock
-from statestore.log.batch_log import POSITION, BatchesLog, CommitRecord, StreamProgress, encode
+from statestore.log.batch_log import POSITION, BatchesLog, CommitRecord, StreamProgress, changed_notes, encode
 from statestore.rocks.errors import is_corruption
 from statestore.runtime.clock import Moment, now_ms
 from statestore.server import memory
@@ -449,7 +449,7 @@ class Task:
         reach("commit.delivered")
         # 4.4 Send the commit record in the same transaction.
         stores = {spec.store.name: ChangelogPosition(spec.store.changelog_topic_id, sender.changelog_offset)}
-        notes = self.notes | staged.notes or None
+        notes = changed_notes(self.notes, staged.notes) or None
         position = CommitRecord(
             staged.batch, self.epoch, plan, stores, dict(ends), self._order_after(staged), self._written.digest, notes
         )

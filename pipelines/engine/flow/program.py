@@ -111,7 +111,7 @@ class FlowBuilder:
             if self.positions.get(id(base), -1) < position
         ]
         held_ms, follows = hold_ms(node), self.follows(position)
-        has_timers = held_ms is not None or (isinstance(node, Group | Rank) and node.ttl_ms is not None)
+        has_timers = self.has_timers(position)
         is_table = not isinstance(node, Join) or all(each.is_table for each in node.inputs)
         step, rest = self._split(node, self.step(position))
         operator = task.FlowOperator(
@@ -144,6 +144,11 @@ class FlowBuilder:
             pairs.schema, (), where=node.condition, keep=kept, on_error=self.on_error, passed=PASSED
         )
         return pairs, (judge, task.RejectingBySlot(SettleJudged(step), self.plan.topics))
+
+    def has_timers(self, position: int) -> bool:
+        """Whether the passing of time gives the stage results, so that all its tasks run in every batch."""
+        node = self.nodes[position]
+        return hold_ms(node) is not None or (isinstance(node, Group | Rank) and node.ttl_ms is not None)
 
     def follows(self, position: int) -> bool:
         """Whether the stage takes its time from the batch's marks, and not from its own rows."""

@@ -33,12 +33,12 @@ from pipelines.operators.flow.rank import RankStep
 from pipelines.operators.flow.sessions import SessionStep
 from pipelines.operators.flow.stored import Stores
 from pipelines.operators.flow.task import FlowOperator
+from pipelines.operators.inherited_times import KeyTimes
 from pipelines.plan.flow import FOREIGN_KEY, SESSION, Compute, Group, Join, Rank
 from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.stage import Stage
 from pipelines.plan.trees import columns_of, tree_of
-from statestore.columnar.murmur3 import tasks_of
-from statestore.log.batch_log import StreamProgress
+from statestore.log.batch_log import NoteChanges, StreamProgress
 from statestore.runtime.clock import now_ms
 from statestore.server.staging import EMIT_NOTHING, SCANNED
 
@@ -76,7 +76,7 @@ class StoredFlowTable:
     """
 
     def __init__(self, stage: Stage, plan: SqlPlan, spark: Callable[[], SparkSession] | None) -> None:
-        self._plan, self._tasks, self.query = plan, stage.tasks, plan.query
+        self._plan, self.query = plan, plan.query
         self.node = plan.stateful[-1]
         self.window = self.node.window if isinstance(self.node, Group) else None
         self.is_final = isinstance(self.node, Group) and self.node.final and self.window is not None
@@ -159,16 +159,15 @@ class StoredFlowTable:
         columns = [pa.array([key[names.index(part.name)] for key in keys], arrow_type(part.type)) for part in parts]
         return encode_keys(columns, len(keys))
 
-    def are_closed(self, keys: Sequence[bytes], stream_times: Sequence[int]) -> Bools:
-        """For each result key, whether its window is closed when the tasks have these stream times."""
+    def are_closed(self, keys: Sequence[bytes], times: KeyTimes) -> Bools:
+        """For each result key, whether its window is closed when the tasks have reached these times."""
         window, size = self.window, self.bounds_size
         assert window is not None
         # The first bound is a session's end, or another window's start.
         bounds = np.array([int.from_bytes(key[-size:][:_BOUND_BYTES], "big", signed=True) for key in keys], np.int64)
         open_ms = window.size_ms + window.grace_ms - (window.kind != SESSION)
-        limits = np.array(stream_times, np.int64) - open_ms
-        closed: Bools = bounds < limits.min()
-        depends = np.flatnonzero(~closed & (bounds < limits.max()))
+        closed: Bools = bounds < times.earliest_ms - open_ms
+        depends = np.flatnonzero(~closed & (bounds < times.latest_ms - open_ms))
         if len(depends):
             codec, columns = result_key_codec(self.query), self.query.group_by
             skipped = len(codec.header())
@@ -177,7 +176,7 @@ class StoredFlowTable:
                 [_EMPTY.get(column.type) if part is None else part for column, part in zip(columns, key, strict=True)]
                 for key in (codec.read_stored(keys[at][skipped:-size]) for at in depends.tolist())
             ]
-            closed[depends] = bounds[depends] < limits[tasks_of(self.group_keys(values), self._tasks)]
+            closed[depends] = bounds[depends] < times.of(self.group_keys(values)) - open_ms
         return closed
 
 
@@ -222,5 +221,5 @@ class _Scratch:
     def fetch(self, topic: str, partition: int, offsets: Sequence[int]) -> Fetched:
         return {}
 
-    def close(self, order: StreamProgress | None, notes: Mapping[str, int]) -> None:
+    def close(self, order: StreamProgress | None, notes: NoteChanges) -> None:
         return None

@@ -63,7 +63,7 @@ def stateless_program(query: Query, on_error: str) -> Described:
         read_by(query), used, copies, row_keys=row_keys, record_times=orders_keys, passes_headers=bool(query.edition)
     )
     of_values = columns_read(key.expression for key in keys) & {c.name for c in query.source.columns if not c.key}
-    bounds = _bounds(query)
+    bounds = key_bounds(query)
     select = partial(
         expression_segment,
         columns=columns,
@@ -124,7 +124,7 @@ def _unchanged(keys: pa.BinaryArray) -> pa.BinaryArray:
     return keys
 
 
-def _bounds(query: Query) -> tuple[str, ...]:
+def key_bounds(query: Query) -> tuple[str, ...]:
     """The window bounds that follow a result's key, in the order of `formats/windowed_keys.py`."""
     if not query.keeps_window:
         return ()

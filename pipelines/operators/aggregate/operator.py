@@ -26,6 +26,7 @@ from pipelines.operators.base import BatchTime, Inputs, NeedsFallback, TaskConte
 from pipelines.operators.columns import ERROR, KEY, TIME, VALUE
 from pipelines.operators.dead_letters import LATE, BadRows
 from pipelines.operators.headers import alike, measured
+from pipelines.operators.inherited_times import with_inherited
 from pipelines.operators.overlay import Overlay
 from pipelines.operators.windows import SUFFIX_BYTES, first_open, first_windows, last_windows
 from pipelines.plan import Query, Window
@@ -164,7 +165,8 @@ class AggregateOperator:
         """
         times = rows[TIME].to_numpy()
         firsts, ends = first_windows(window, times), last_windows(window, times) + 1
-        opened = np.clip(first_open(window, np.maximum(rows[ORDER].to_numpy(), context.stream_time_ms)), firsts, ends)
+        now = with_inherited(np.maximum(rows[ORDER].to_numpy(), context.stream_time_ms), rows[KEY], context)
+        opened = np.clip(first_open(window, now), firsts, ends)
         records = rows[RECORDS].to_numpy() if self.is_combined else np.ones(len(rows), np.int64)
         context.late += int(np.dot(opened - firsts, records))
         if self.query.on_late == "dead-letter" and (late := opened == ends).any():

@@ -99,6 +99,10 @@ class RowChanges:
             steps = steps.append_column(HEADERS, rows[HEADERS].take(at))
         return pa.concat_batches([steps, *(each.select(steps.schema.names).cast(steps.schema) for each in more)])
 
+    def groups_of(self, stored: pa.BinaryArray) -> pa.BinaryArray:
+        """The key of the group to which each stored contribution belongs."""
+        return self._codec.decode(stored)[1][0]
+
     def only(self, more: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
         """Concatenate precomputed adds and retractions for an aggregation, if a task received no table changes."""
         names = [*self._schema.names, TIME, UNDONE, HALF, *({HEADERS} & set(more[0].schema.names))]

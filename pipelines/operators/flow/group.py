@@ -6,7 +6,7 @@ which is also when its final result is made.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 import numpy as np
@@ -38,10 +38,10 @@ from pipelines.operators.flow.rows import (
 )
 from pipelines.operators.flow.task import EXPIRY, NOW, due_keys, idle_keys, with_primary
 from pipelines.operators.headers import headers_of
-from pipelines.operators.keys import joined, number_at
+from pipelines.operators.keys import joined
 from pipelines.operators.overlay import Overlay
 from pipelines.operators.stores import RawState
-from pipelines.operators.windows import SUFFIX_BYTES, window_ends
+from pipelines.operators.windows import SUFFIX_BYTES, window_ends, window_starts
 from pipelines.plan import ON_COMMIT, GroupKey, Output, Query, Window
 from pipelines.plan.flow import Group, Moves
 from pipelines.plan.names import ROWTIME, WINDOW_BOUNDS
@@ -51,7 +51,7 @@ from statestore.windows import MAX_TIME_MS
 START, END = WINDOW_BOUNDS
 GROUPS = "groups"
 # The note of the latest start of any window that the task has stored.
-_LAST_START = "groups.last-start"
+LAST_START = "groups.last-start"
 
 
 def arguments_of(aggregation: Aggregation) -> list[Output | None]:
@@ -83,6 +83,12 @@ def key_schema(node: Group) -> pa.Schema:
     return schema_of(node.inputs[0].key or ())
 
 
+def implied_notes(notes: Mapping[str, int]) -> dict[str, int]:
+    """What to assume for the notes that a task of a windowed aggregation lacks, given those that it has."""
+    # An earlier release stored windows without the note. The expiry index has listed them.
+    return {LAST_START: MAX_TIME_MS} if f"{EXPIRY}.serial" in notes else {}
+
+
 class _Named:
     """Adapts a named state store to the `RawState` interface by prefixing its keys. Scans are not supported."""
 
@@ -108,16 +114,15 @@ class _Windows(_Named):
     def __init__(self, context: TaskContext) -> None:
         super().__init__(GROUPS, context.primary)
         self._notes = context.notes
-        # A task may have stored windows without the note. Its expiry index has listed them.
-        self.last_start = self._notes.get(_LAST_START, MAX_TIME_MS if "expiry.serial" in self._notes else -1)
+        self.last_start = {**implied_notes(self._notes), **self._notes}.get(LAST_START, -1)
 
     def get(self, keys: pa.BinaryArray) -> pa.BinaryArray:
-        asked = _starts(keys) <= self.last_start
+        asked = window_starts(keys) <= self.last_start
         return super().get(keys.filter(asked)).take(pa.array(np.cumsum(asked) - 1, mask=~asked))
 
     def put(self, keys: pa.BinaryArray, values: pa.BinaryArray, times_ms: pa.Int64Array) -> None:
         super().put(keys, values, times_ms)
-        self._notes[_LAST_START] = int(_starts(keys).max(initial=self._notes.get(_LAST_START, self.last_start)))
+        self._notes[LAST_START] = int(window_starts(keys).max(initial=self._notes.get(LAST_START, self.last_start)))
 
 
 class GroupStep:
@@ -148,7 +153,8 @@ class GroupStep:
         )
         given = [each for each in aggregation.aggregators if each.call.argument is not None]
         values = [(value_column(each.call.name), each.value_type) for each in given]
-        changes = RowChanges(pa.schema([(KEY, pa.binary()), *map(META.field, ORIGIN), *values])) if is_table else None
+        contribution = pa.schema([(KEY, pa.binary()), *map(META.field, ORIGIN), *values])
+        self.changes = changes = RowChanges(contribution) if is_table else None
         updater = Updater(query, aggregation, ORIGIN, keeps_before=False)
         is_routed = isinstance(node.inputs[0].rows, Moves) or bool(node.inputs[0].identity)
         self._operator = AggregateOperator(query, updater, changes=changes, stops=stops, rejects_changes=is_routed)
@@ -192,7 +198,7 @@ class GroupStep:
         is_new = flags(groups.get(touched).is_null())
         stays = ~is_new | (deadlines >= context.stream_time_ms)
         deadlines, closed = due_keys(context, deadlines[is_new], touched.filter(is_new))
-        starts = _starts(closed)
+        starts = window_starts(closed)
         values = state.get(closed) if self._node.final else None
         if values is not None and values.null_count:
             # The index still lists a window that a backfill has removed.
@@ -218,7 +224,7 @@ class GroupStep:
         times, states = self._aggregation.decode(values)
         columns = {ROWTIME: times, **self._aggregation.results(states), **no_origin(len(keys), times.to_numpy())}
         if self._node.window is not None:
-            starts = _starts(keys)
+            starts = window_starts(keys)
             columns |= {START: pa.array(starts), END: window_ends(starts, self._node.window.size_ms)}
         return self._rows(keys, columns)
 
@@ -232,17 +238,12 @@ class GroupStep:
 
 def note_windows(context: TaskContext, window: Window, keys: pa.BinaryArray) -> None:
     """Register windows that were put into the store from outside a batch's rows, so that they are found and close."""
-    context.notes[_LAST_START] = int(_starts(keys).max(initial=_Windows(context).last_start))
+    context.notes[LAST_START] = int(window_starts(keys).max(initial=_Windows(context).last_start))
     ExpiryIndex(context, EXPIRY).add(_deadlines(keys, window), keys)
 
 
 def _deadlines(stored: pa.BinaryArray, window: Window) -> Ints:
-    return _starts(stored) + window.size_ms + window.grace_ms - 1
-
-
-def _starts(stored: pa.BinaryArray) -> Ints:
-    # A start is stored as it is, without the inverted sign of a sortable number.
-    return number_at(stored, SUFFIX_BYTES) ^ np.iinfo(np.int64).min
+    return window_starts(stored) + window.size_ms + window.grace_ms - 1
 
 
 def _delete(state: Overlay, keys: pa.BinaryArray, context: TaskContext) -> None:

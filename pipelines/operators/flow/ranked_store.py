@@ -17,7 +17,17 @@ from pipelines.operators.keys import Ints, delimited, joined, split_delimited
 from pipelines.operators.row_codec import flat
 from pipelines.plan.flow import Rank
 
-_SERIAL, _BY_KEY = "ranked.serial", "ranked.by-key"
+SERIAL_NOTE, BY_KEY_NOTE = "ranked.serial", "ranked.by-key"
+
+
+def has_one_row_per_key(node: Rank) -> bool:
+    """Whether the ranking stores at most one row for each key, so that it can have the layout by key."""
+    return node.most == 1 and not node.inputs[0].is_table
+
+
+def stored_by_key(names: pa.BinaryArray, rows: pa.BinaryArray) -> tuple[pa.BinaryArray, pa.BinaryArray]:
+    """The keys and values that the entries with these names and rows have in the layout by key."""
+    return split_delimited(names)[0], joined(delimited(names), rows)
 
 
 class RankedStore:
@@ -26,14 +36,14 @@ class RankedStore:
     def __init__(self, node: Rank, context: TaskContext) -> None:
         self._store, self._notes = context.store("ranked"), context.notes
         # A task that has ranked rows keeps the layout that it began with.
-        if node.most == 1 and not node.inputs[0].is_table and _SERIAL not in self._notes:
-            self._notes[_BY_KEY] = 1
-        self._by_key = _BY_KEY in self._notes
+        if has_one_row_per_key(node) and SERIAL_NOTE not in self._notes:
+            self._notes[BY_KEY_NOTE] = 1
+        self._by_key = BY_KEY_NOTE in self._notes
 
     def serials(self, count: int) -> Ints:
         """Allocate increasing numbers for a stream's next `count` rows. They break ties in the top-N order."""
-        first = self._notes.get(_SERIAL, 0)
-        self._notes[_SERIAL] = first + count
+        first = self._notes.get(SERIAL_NOTE, 0)
+        self._notes[SERIAL_NOTE] = first + count
         return first + np.arange(count)
 
     def first(self, prefixes: pa.BinaryArray, limit: int) -> tuple[Ints, pa.BinaryArray, pa.BinaryArray]:
@@ -52,8 +62,7 @@ class RankedStore:
     def write(self, deleted: pa.BinaryArray, names: pa.BinaryArray, rows: pa.BinaryArray) -> None:
         """Buffer changes to the top-N store: delete the entries named in `deleted`, and put `rows` under `names`."""
         if self._by_key:
-            rows = joined(delimited(names), rows)
-            deleted, names = split_delimited(deleted)[0], split_delimited(names)[0]
+            deleted, (names, rows) = split_delimited(deleted)[0], stored_by_key(names, rows)
             deleted = deleted.filter(pc.invert(pc.is_in(deleted, value_set=names))) if len(deleted) else deleted
         self._store.delete(deleted)
         self._store.put(names, rows)

@@ -23,7 +23,7 @@ from pipelines.operators.keys import codes_of
 from pipelines.plan.flow import SHOWN
 
 # The task has written results without a filter, which the store does not list. Any hidden row then gets a tombstone.
-_INCOMPLETE = f"{SHOWN}.incomplete"
+INCOMPLETE = f"{SHOWN}.incomplete"
 
 
 @dataclass(frozen=True)
@@ -43,8 +43,8 @@ class DeletingShown:
 
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
         if not self.is_filtered:
-            context.notes[_INCOMPLETE] = 1
-        if not context.notes.get(_INCOMPLETE):
+            context.notes[INCOMPLETE] = 1
+        if not context.notes.get(INCOMPLETE):
             batches = [rows for _, rows in inputs]
             inputs = [(0, self._changes(pa.concat_batches(batches), context))] if batches else []
         return self.projection.process(inputs, context)

@@ -10,7 +10,7 @@ A step between them may evaluate an extra ON condition. It keeps every row, and 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -19,6 +19,7 @@ import pyarrow.compute as pc
 
 from pipelines.operators.base import PENDING, Inputs, TaskContext
 from pipelines.operators.expiry import ExpiryIndex
+from pipelines.operators.inherited_times import with_inherited
 from pipelines.operators.joins.packs import packed, unpacked
 from pipelines.operators.joins.rows import (
     HEAD,
@@ -115,6 +116,12 @@ class StreamJoin:
         return np.where(side == LEFT, before, after), np.where(side == LEFT, after, before)
 
 
+def implied_notes(store: str, notes: Mapping[str, int]) -> dict[str, int]:
+    """What to assume for the notes that a join's task lacks, given those that it has. `store` is the left side's."""
+    # An earlier release buffered rows without this note.
+    return {f"{store}.newest": _FAR_MS} if notes.get(f"{store}.serial") else {}
+
+
 @dataclass(frozen=True)
 class FindPairs:
     """The first half of a stream-stream join: yields every pair of rows within the time bounds, then the new rows.
@@ -135,6 +142,7 @@ class FindPairs:
         if not len(rows):
             return
         now, live = self._on_time(rows, context)
+        implied = implied_notes(self.join.sides[LEFT].store, context.notes)
         serial = context.notes.get(note := f"{self.join.sides[LEFT].store}.serial", 0)
         context.notes[note] = serial + len(rows)
         keys = flat(rows.head.column("__key")).fill_null(b"")
@@ -142,8 +150,7 @@ class FindPairs:
         prefixes = pc.if_else(pa.array(rows.code < 0), b"\xff" * 4, delimited(keys))
         ids = joined(prefixes, sortable(rows.time), sortable(serial + np.arange(len(rows))))
         probes = np.flatnonzero(live & (rows.code >= 0))
-        # A task may have buffered rows without this note.
-        newest = context.notes.get(note := f"{self.join.sides[LEFT].store}.newest", _FAR_MS if serial else -_FAR_MS)
+        newest = {**implied, **context.notes}.get(note := f"{self.join.sides[LEFT].store}.newest", -_FAR_MS)
         context.notes[note] = max(newest, int(rows.time.max()))
         askers = probes[rows.time[probes] - self.join.reach(rows.side[probes])[0] <= newest]
         buffers = [_Buffer(self.join, rows, askers, ids, side, context) for side in (LEFT, RIGHT)]
@@ -166,7 +173,8 @@ class FindPairs:
         if any(side.mark is not None or side.keep_ms is None for side in self.join.sides):
             return np.full(len(rows), -_FAR_MS), np.ones(len(rows), np.bool_)
         now = np.maximum(np.maximum.accumulate(rows.time), context.stream_time_ms)
-        context.stream_time_ms = int(now[-1])
+        reached_ms, now = int(now[-1]), with_inherited(now, flat(rows.head.column("__key")), context)
+        context.stream_time_ms = reached_ms
         late = rows.time + np.array([side.keep_ms for side in self.join.sides])[rows.side] < now
         late &= self.join.buffers_null_keys | (rows.code >= 0)
         context.late += int(late.sum())

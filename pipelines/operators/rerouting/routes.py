@@ -6,9 +6,10 @@ So a new or changed operator cannot have its state misplaced silently.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from itertools import chain
 from typing import Protocol
 
 import pyarrow as pa
@@ -16,8 +17,10 @@ import pyarrow.compute as pc
 
 from pipelines.operators.base import DUE_MS, PENDING
 from pipelines.operators.expiry import ExpiryIndex, listed_in
+from pipelines.operators.inherited_times import INHERITED, KeyTimes
+from pipelines.operators.keys import split_delimited
 from pipelines.operators.rerouting.tasks import NewTasks, OldTask, Owners, Page, parents_of, rows_by_task
-from statestore.columnar.murmur3 import tasks_of
+from statestore.columnar.murmur3 import murmur3
 from statestore.errors import InvariantBroken
 from statestore.layouts import named, timestamped
 from statestore.log.batch_log import StreamProgress
@@ -41,6 +44,16 @@ class Route(Protocol):
 def whole_key(keys: pa.BinaryArray) -> pa.BinaryArray:
     """The routing keys of a store whose keys are hashed as they are."""
     return keys
+
+
+def first_delimited(keys: pa.BinaryArray) -> pa.BinaryArray:
+    """The routing keys of a store whose keys begin with theirs, behind its length."""
+    return pc.binary_replace_slice(split_delimited(keys)[0], 0, 4, b"")
+
+
+def without_suffix(size: int) -> RoutingKeys:
+    """The routing keys of a store whose keys have `size` more bytes at their end."""
+    return lambda keys: pc.binary_slice(keys, 0, -size)
 
 
 @dataclass(frozen=True)
@@ -75,9 +88,10 @@ def own_keys(store: str, keys: pa.BinaryArray) -> pa.BinaryArray:
 
 def owners_of(store: str, routing_keys: pa.BinaryArray, old: OldTask, new: NewTasks) -> Owners:
     """The new task of each routing key. Raises `InvariantBroken` unless all of them belong to the task `old`."""
-    if (tasks_of(routing_keys, old.tasks) != old.number).any():
+    hashes = murmur3(routing_keys)
+    if (hashes % old.tasks != old.number).any():
         raise InvariantBroken("an entry is not in the task that its key hashes to", store=store, task=old.number)
-    return tasks_of(routing_keys, new.count)
+    return hashes % new.count
 
 
 def largest(values: Sequence[int | None]) -> int | None:
@@ -100,36 +114,60 @@ def rebuilt(_values: Sequence[int | None]) -> int | None:
     return None
 
 
-_COMMON_NOTES: dict[str, Merge] = {f"{PENDING}*": largest, DUE_MS: first_due}
+_COMMON_NOTES: dict[str, Merge] = {f"{PENDING}*": largest, DUE_MS: first_due, f"{INHERITED}*": rebuilt}
 
 
 @dataclass(frozen=True)
 class StoreRoutes:
     """A stage's `Rerouting`: a route for each of its `stores` by name, and a merge for each of its `notes`.
 
-    A note's name may have `*`. A new task starts at the smallest stream time of its parents.
+    A note's name may have `*`. If the primary store is the only one, its route gets every entry, since the local key of
+    a table's row can look like a named store's.
+
+    implied: given an old task's notes, returns further ones that it is taken to have, because their absence has a meaning.
+    stream_time: merges the stream times of a new task's parents.
+    inherits_times: the operator reads the notes of `inherited_times.py`, so each key keeps its old task's stream time.
     """
 
     stores: Mapping[str, Route] = field(default_factory=dict)
     notes: Mapping[str, Merge] = field(default_factory=dict)
+    implied: Callable[[Mapping[str, int]], Mapping[str, int]] = field(default=lambda _notes: {})
+    stream_time: Merge = field(default=smallest)
+    inherits_times: bool = False
 
     def run(self, old: Sequence[OldTask], following: Sequence[OldTask], new: NewTasks) -> None:
         """Fill the new tasks with the old tasks' entries, notes, stream times and numbers of late records."""
-        merges = {name: self._merge_of(name) for task in old for name in task.notes}
-        for number in range(new.count):
-            parents = parents_of(number, new.count, old)
-            merged = {name: merge([task.notes.get(name) for task in parents]) for name, merge in merges.items()}
-            new.notes[number] |= {name: value for name, value in merged.items() if value is not None}
-            if any(task.order is not None for task in old):
-                time_ms = min((task.order or StreamProgress()).stream_time_ms for task in parents)
-                # Each old count goes to one task, so the total stays.
-                dropped = sum(task.order.dropped for task in old[number :: new.count] if task.order is not None)
-                new.orders[number] = StreamProgress(time_ms, dropped)
+        self._merge_notes(old, new)
+        if any(task.order is not None for task in old):
+            self._merge_times(old, new)
         for task in old:
-            for store, page in (each for whole in task.pages() for each in by_store(whole)):
+            for store, page in (each for whole in task.pages() for each in self._by_store(whole)):
                 if store not in self.stores:
                     raise InvariantBroken("a store has no rule for moving its entries to other tasks", store=store)
                 self.stores[store].move(store, page, task, new)
+
+    def _by_store(self, page: Page) -> Iterable[tuple[str, Page]]:
+        return [(PRIMARY, page)] if list(self.stores) == [PRIMARY] else by_store(page)
+
+    def _merge_notes(self, old: Sequence[OldTask], new: NewTasks) -> None:
+        notes = [{**self.implied(task.notes), **task.notes} for task in old]
+        merges = {name: self._merge_of(name) for name in dict.fromkeys(chain(*notes))}
+        for number in range(new.count):
+            parents = [notes[task.number] for task in parents_of(number, new.count, old)]
+            merged = {name: merge([each.get(name) for each in parents]) for name, merge in merges.items()}
+            new.notes[number] |= {name: value for name, value in merged.items() if value is not None}
+
+    def _merge_times(self, old: Sequence[OldTask], new: NewTasks) -> None:
+        orders = [task.order or StreamProgress() for task in old]
+        reached = KeyTimes([each.stream_time_ms for each in orders], (task.notes for task in old))
+        for number in range(new.count):
+            parents = parents_of(number, new.count, old)
+            time_ms = self.stream_time([orders[task.number].stream_time_ms for task in parents])
+            assert time_ms is not None
+            # Each old count goes to one task, so the total stays.
+            new.orders[number] = StreamProgress(time_ms, sum(each.dropped for each in orders[number :: new.count]))
+            if self.inherits_times:
+                new.notes[number] |= reached.notes_for(number, new.count, time_ms)
 
     def _merge_of(self, note: str) -> Merge:
         indexes = (name for name, route in self.stores.items() if isinstance(route, Expiries))

@@ -10,6 +10,7 @@ from pipelines.admin.corrections import reference_corrections, row_corrections, 
 from pipelines.engine.flow.table import ResultRecord, stored_table
 from pipelines.operators.flow import task
 from pipelines.operators.flow.stored import named_stores
+from pipelines.operators.inherited_times import KeyTimes
 from tests.support.flow_world import END, World
 from tests.support.flows import FlowRun
 
@@ -52,6 +53,10 @@ def stores_of(tasks):
     return [of(each.entries) for each in tasks]
 
 
+def times_of(tasks):
+    return KeyTimes([each.order.stream_time_ms for each in tasks], [each.notes for each in tasks])
+
+
 def table_of(records):
     return {key: value for key, value in {r.key: r.value for r in records}.items() if value is not None}
 
@@ -70,8 +75,7 @@ class History:
 
     def corrections(self, written, now, then):
         if self.table.window is not None:
-            times = [each.order.stream_time_ms for each in then[-1]]
-            return window_corrections(self.table, written, stores_of(then[-1]), times)
+            return window_corrections(self.table, written, stores_of(then[-1]), times_of(then[-1]))
         found = row_corrections(self.table, stores_of(now[-1]), stores_of(then[-1]))
         if (at := self.table.references_stage) is not None:
             found += reference_corrections(self.table, stores_of(now[at]), stores_of(then[at]))
@@ -102,7 +106,7 @@ def test_stored_rows_are_those_of_the_result_topic(sql):
         written = table_of(history.written[:count])
         stored = table_of(record for stores in stores_of(stages[-1]) for record in table.records(stores))
         if table.window is not None:
-            closed = table.are_closed(list(written), [each.order.stream_time_ms for each in stages[-1]])
+            closed = table.are_closed(list(written), times_of(stages[-1]))
             written = {
                 key: value for (key, value), is_closed in zip(written.items(), closed, strict=True) if not is_closed
             }

@@ -1,0 +1,118 @@
+"""Every SQL operator gives the same results, and keeps the same state, with and without rescaling."""
+
+import random
+from typing import get_args
+
+import pytest
+
+from pipelines.operators import expiry
+from pipelines.operators.base import PENDING
+from pipelines.operators.flow import task
+from pipelines.operators.inherited_times import INHERITED
+from pipelines.operators.joins import streams
+from pipelines.plan import flow
+from pipelines.plan.sql_plan import sql_plan_of
+from statestore.errors import InvariantBroken
+from statestore.layouts.named import store_prefix
+from tests.support.flows import message
+from tests.support.rescaled_sql import KEYS, QUERIES, TIMED, Run, deployed, rounds, stream_row, ticks
+
+full = pytest.mark.full
+
+
+def cases(names, quick=()):
+    return [pytest.param(QUERIES[name], id=name, marks=() if name in quick else full) for name in names]
+
+
+def compare_runs(sql, seed, counts):
+    """Run the query with `counts[0]` tasks, and beside it rescaled to each further count, before time's results are out."""
+    plain, rescaled, results = Run(sql, counts[0]), Run(sql, counts[0]), 0
+    for batch, then in zip([*rounds(seed, len(counts)), ticks(10**7)], [*counts[1:], 0, 0], strict=True):
+        expected = plain.send(batch)
+        assert expected == rescaled.send(batch, [then] if then else [])
+        assert plain.sizes() == rescaled.sizes()
+        results += len(expected["results"])
+    assert results
+    return rescaled
+
+
+@pytest.mark.parametrize("sql", cases(QUERIES, quick=("table with negative keys", "final", "top of a table")))
+def test_results_are_the_same_across_4_7_2_tasks(sql):
+    assert all(compare_runs(sql, 0, (4, 7, 2)).sizes().values())
+
+
+@full
+@pytest.mark.parametrize(("seed", "counts"), [(1, (1, 3, 6, 1, 2)), (2, (2, 1, 4))])
+@pytest.mark.parametrize("sql", cases(QUERIES))
+def test_results_are_the_same_from_and_to_one_task(sql, seed, counts):
+    compare_runs(sql, seed, counts)
+
+
+@full
+@pytest.mark.parametrize("sql", cases(["final", "final sessions", "full join", "outer join, final"]))
+def test_work_that_is_pending_is_finished_by_the_new_tasks(sql, monkeypatch):
+    for module, name in ((expiry, "_ENTRY_KEYS"), (expiry, "_PAGE_ENTRIES"), (task, "EXPIRED_MAX")):
+        monkeypatch.setattr(module, name, 3)
+    monkeypatch.setattr(streams, "_EXPIRED_MIN", 3)
+    plain, rescaled = Run(sql, 4), Run(sql, 4)
+    for run in (plain, rescaled):
+        list(map(run.send, rounds(3, 2)))
+    end, rescale = [message("s", "end", 10**7, c="end", v=0)], rescaled.rescale
+
+    def while_pending(*counts):
+        assert any(each.notes.get(PENDING) for each in rescaled.tasks)
+        rescale(*counts)
+
+    rescaled.rescale = while_pending
+    assert plain.send(end) == rescaled.send(end, [7, 2])
+    assert plain.sizes() == rescaled.sizes()
+
+
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=full), pytest.param(2, marks=full)])
+@pytest.mark.parametrize("sql", cases(TIMED, quick=("tumbling", "sessions", "inner join")))
+def test_each_key_keeps_its_stream_time_when_tasks_have_different_ones(sql, seed):
+    """Rows in time order are late only by the time that their key had reached. So a rescale must change nothing."""
+    pick, plain, rescaled = random.Random(seed), Run(sql, 4), Run(sql, 4)
+    # One task has no row at all if no key of `ends` is its own.
+    ends = dict(zip(pick.sample(KEYS, 5), range(1060, 1400, 70), strict=True))
+    uneven = [stream_row(pick, now, key) for now in range(1000, 1400, 4) for key in ends if now < ends[key]]
+    assert plain.send(uneven) == rescaled.send(uneven, [7])
+    late = 0
+    for start, then in ((1000, [2]), (1130, [4, 3]), (1260, [])):
+        again = [stream_row(pick, now, pick.choice([*ends, None])) for now in range(start, start + 130)]
+        expected = plain.send(again)
+        assert expected == rescaled.send(again, then)
+        late += expected["late"]
+    assert late
+    for time in (10**7, 10**7 + 1):
+        assert plain.send(ticks(time)) == rescaled.send(ticks(time))
+    assert plain.sizes() == rescaled.sizes()
+    assert not [name for each in rescaled.tasks for name in each.notes if name.startswith(INHERITED)]
+
+
+@full
+def test_the_queries_fill_every_store_of_every_kind_of_node():
+    """A new store or note of an operator then fails the tests above until it has a rule."""
+    nodes = [node for sql in QUERIES.values() for node in sql_plan_of(deployed(sql, 2)[-1]).stateful]
+    assert set(get_args(flow.Stateful)) == set(map(type, nodes))
+    joins = {flow.STREAM_TABLE, flow.AS_OF, flow.STREAM_STREAM, flow.TABLE_TABLE, flow.FOREIGN_KEY}
+    assert joins == {node.kind for node in nodes if isinstance(node, flow.Join)}
+    declared, filled = set(), set()
+    for sql in QUERIES.values():
+        run = Run(sql, 2)
+        run.send(next(rounds(0, 1)))
+        declared |= {store.name for each in run.memory.stages for store in each.stage.stores}
+        filled |= {store for _, store in run.sizes()}
+    assert declared | {""} == filled
+
+
+@pytest.mark.parametrize("sql", cases(["aggregates", "lookup"], quick=["aggregates", "lookup"]))
+@pytest.mark.parametrize("unknown", ["store", "note"])
+def test_a_store_or_note_without_a_rule_stops_the_rescale(sql, unknown):
+    run = Run(sql, 1)
+    if unknown == "store":
+        run.tasks[0].entries[store_prefix("new") + b"key"] = bytes(8)
+    else:
+        run.tasks[0].notes["new"] = 1
+    with pytest.raises(InvariantBroken, match="rule for"):
+        run.rescale(2)
