@@ -59,7 +59,7 @@ def rescale(
     started = time.monotonic()
     try:
         moved = _moved(settings, registry, row, plan, tell)
-    except (RollforwardError, KeyboardInterrupt):
+    except BaseException:
         try:
             _resume(settings, registry, row.name, tell)
         except RollforwardError as error:
@@ -87,7 +87,7 @@ def _moved(
             moved = [move_state(generation, query) for query in plan.queries.values()]
             tell(row.name, "switching to the new tasks")
             generation.switch()
-        except (RollforwardError, KeyboardInterrupt):
+        except BaseException:
             generation.give_up()
             raise
     return moved
