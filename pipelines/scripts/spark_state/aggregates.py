@@ -6,16 +6,18 @@ from functools import partial
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
+from pyspark.sql.types import IntegerType
 
 from pipelines.operators.buffers import Buffers, RestoreBuffers
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.event_time import event_times
 from pipelines.operators.expiry import ExpiryIndex
 from pipelines.operators.sessions import RestoreSessions
-from pipelines.scripts.catalyst import jvm
 from pipelines.scripts.catalyst.jvm import Plan
 from pipelines.scripts.catalyst.nodes import Node
+from pipelines.scripts.spark_state.buffers import buffer_columns, buffer_fields, constant_groups, groups_of
 from pipelines.scripts.spark_state.importers import Destination, Load, imports
+from pipelines.scripts.spark_state.sessions import stored_sessions
 from pipelines.scripts.spark_state.stored import StoredOperator, columns_of, fields_of, pages, require_columns
 
 _FORMAT = "spark.sql.streaming.aggregation.stateFormatVersion"
@@ -28,26 +30,35 @@ def import_aggregate(plan: Plan, node: Node, stored: StoredOperator) -> Load:
     assert isinstance(restore, RestoreBuffers | RestoreSessions)
     buffers = restore.buffers
     stored.require_kind("sessionWindowStateStoreSaveExec" if buffers.sessions else "stateStoreSave")
-    parts = jvm.sql_object("catalyst.planning.PhysicalAggregation").unapply(plan).get()
-    groups, frame = [each.toAttribute() for each in jvm.items(parts._1())], stored.frame()
+    groups, constants = groups_of(plan), constant_groups(plan)
+    frame = stored_sessions(stored) if buffers.sessions else stored.frame()
+    varying = [each for at, each in enumerate(groups) if at not in constants]
     values, fields = columns_of(frame, "value"), fields_of(frame, "value")
     if buffers.sessions:
-        # The value is the whole row. Our operators have the session after the other grouping columns.
-        require_columns("key", fields[: len(groups)], groups, names=True)
-        order = sorted(range(len(groups)), key=lambda at: groups[at].metadata().contains("spark.sessionWindow"))
-        keys, skipped = [values[at] for at in order], len(groups)
+        # The value is the whole row.
+        skipped = len(varying)
+        keys, key_fields = values[:skipped], fields[:skipped]
     else:
-        require_columns("key", fields_of(frame, "key"), groups, names=True)
-        # Format 1 repeats the key in the value. A global aggregate has a constant key here.
-        keys = columns_of(frame, "key") or [F.lit(True)]
-        skipped = len(groups) if stored.batch.conf.get(_FORMAT, "1") == "1" else 0
-    require_columns("aggregation buffer", fields[skipped:], node.feeds[0].columns[buffers.keys :], names=True)
+        keys, key_fields = columns_of(frame, "key"), fields_of(frame, "key")
+        # Format 1 repeats the key in the value.
+        skipped = len(keys) if stored.batch.conf.get(_FORMAT, "1") == "1" else 0
+    # If all keys are constant, Spark groups by a zero.
+    if varying or not groups or [each.dataType for each in key_fields] != [IntegerType()]:
+        require_columns("key", key_fields, varying, names=True)
+    require_columns("aggregation buffer", fields[skipped:], buffer_fields(stored.optimized()), names=True)
+    unused = iter(keys)
+    keys = [constants[at] if at in constants else next(unused) for at in range(len(groups))]
+    # Our operators have the session after the other grouping columns, and a constant key for a global aggregate.
+    order = sorted(range(len(groups)), key=lambda at: groups[at].metadata().contains("spark.sessionWindow"))
+    keys = [keys[at] for at in order] or [F.lit(True)]
+    rows = frame.select(*keys, *buffer_columns(plan, stored.optimized(), values[skipped:]))
     index = restore.index if isinstance(restore, RestoreSessions) and buffers.time is not None else None
-    return partial(_load, frame.select(*keys, *values[skipped:]), buffers, index)
+    return partial(_load, rows, buffers, index)
 
 
 def _load(frame: DataFrame, buffers: Buffers, index: str | None, destination: Destination) -> None:
     for rows in pages(frame):
+        assert rows.schema.types == buffers.schema.types
         routing = encode_keys(rows.columns[: buffers.keys - buffers.sessions], len(rows))
         keys, values = buffers.stored_keys(rows, None if buffers.sessions else routing), buffers.values(rows)
         for task, own in destination.split(routing):

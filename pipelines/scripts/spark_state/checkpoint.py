@@ -50,6 +50,7 @@ class CommittedBatch:
     time_ms: its processing time.
     watermark_ms: the query's watermark in this batch, and `next_watermark_ms` that for the following one.
     conf: the Spark settings that the checkpoint has fixed, such as the state store provider and format versions.
+    has_state_ids: its state files have unique ids in their names, as in checkpoint format 2.
     """
 
     number: int
@@ -57,6 +58,7 @@ class CommittedBatch:
     watermark_ms: int
     next_watermark_ms: int
     conf: Mapping[str, str]
+    has_state_ids: bool = False
 
     @classmethod
     def read(cls, files: CheckpointFiles, number: int) -> CommittedBatch:
@@ -64,4 +66,5 @@ class CommittedBatch:
         planned, commit = files.record(f"offsets/{number}"), files.record(f"commits/{number}")
         watermark_ms = planned.get("batchWatermarkMs", 0)
         following_ms = max(watermark_ms, commit.get("nextBatchWatermarkMs", 0))
-        return cls(number, planned.get("batchTimestampMs", 0), watermark_ms, following_ms, planned.get("conf", {}))
+        time_ms, conf = planned.get("batchTimestampMs", 0), planned.get("conf", {})
+        return cls(number, time_ms, watermark_ms, following_ms, conf, bool(commit.get("stateUniqueIds")))

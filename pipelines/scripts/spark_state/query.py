@@ -4,25 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import cached_property, partial
 
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
-from pyspark.sql import SparkSession
+from pyspark.sql import DataFrame
 
 from pipelines.operators.event_time import Measured
 from pipelines.operators.rerouting.tasks import NewTasks
 from pipelines.scripts.catalyst import jvm
+from pipelines.scripts.catalyst.jvm import Plan
 from pipelines.scripts.catalyst.nodes import Node
 from pipelines.scripts.query import CompiledQuery
 from pipelines.scripts.session import job_session
-from pipelines.scripts.spark_state import aggregates  # noqa: F401
+from pipelines.scripts.spark_state import aggregates, deduplicate  # noqa: F401
 from pipelines.scripts.spark_state.checkpoint import CheckpointFiles, CommittedBatch
 from pipelines.scripts.spark_state.importers import IMPORTERS, Destination, Load
 from pipelines.scripts.spark_state.stored import Mismatch, NotCovered, StoredOperator
-from pipelines.scripts.watermark_clock import FIRST, USED, WATERMARK
+from pipelines.scripts.watermark_clock import USED, WATERMARK, WatermarkClock
 from statestore.errors import InvalidInput
 
 _PARTITIONS = "spark.sql.shuffle.partitions"
+_FORMAT = "spark.sql.streaming.stateStore.checkpointFormatVersion"
+_POLICY = "spark.sql.streaming.multipleWatermarkPolicy"
 _WITHOUT_STATE = "or deploy with --start-from earliest to rebuild the state from the topics"
 
 
@@ -32,10 +36,12 @@ class QueryImport:
     Creating it checks every operator, and raises `InvalidInput` for one that differs or cannot be imported.
     """
 
-    def __init__(self, session: SparkSession, name: str, compiled: CompiledQuery, location: str, batch: int) -> None:
-        self._name, self._compiled = name, compiled
-        self._files = CheckpointFiles(job_session(session), location)
+    def __init__(self, frame: DataFrame, name: str, compiled: CompiledQuery, location: str, batch: int) -> None:
+        self._frame, self._name, self._compiled = frame, name, compiled
+        self._files = CheckpointFiles(job_session(frame.sparkSession), location)
         self.batch = CommittedBatch.read(self._files, batch)
+        # Spark's reader takes all other settings from the checkpoint.
+        self._files.session.conf.set(_FORMAT, "2" if self.batch.has_state_ids else "1")
         nodes, numbers = list(_in_spark_s_order(compiled.nodes[-1])), self._files.numbers("state")
         if numbers != list(range(len(nodes))):
             raise InvalidInput(
@@ -45,10 +51,33 @@ class QueryImport:
                 checkpoint=len(numbers),
                 hint=f"deploy the script that wrote the checkpoint, {_WITHOUT_STATE}",
             )
+        self._require_policy()
+        self._nodes = nodes
         self._loads = {node: self._checked(node, number) for number, node in enumerate(nodes)}
 
+    def _require_policy(self) -> None:
+        """Spark keeps the policy that the checkpoint began with, whatever the script sets later."""
+        clock, stored = self._compiled.stages[-1][1].clock, self.batch.conf.get(_POLICY, "min").lower()
+        if isinstance(clock, WatermarkClock) and len(clock.delays_ms) > 1 and clock.choose.__name__ != stored:
+            hint = f"set {_POLICY} to {stored} in the script"
+            raise InvalidInput("the checkpoint has another policy for several watermarks", query=self._name, hint=hint)
+
+    @cached_property
+    def _optimized_plan(self) -> Plan:
+        optimizer = self._files.session._jsparkSession.sessionState().optimizer()
+        return optimizer.execute(self._frame._jdf.queryExecution().analyzed())
+
+    def _optimized(self, node: Node) -> Plan:
+        kind = jvm.kind(self._compiled.origins[node])
+        ours = [each for each in self._nodes if jvm.kind(self._compiled.origins[each]) == kind]
+        theirs = [each for each in _streaming(self._optimized_plan) if jvm.kind(each) == kind]
+        if len(theirs) != len(ours):
+            raise NotCovered("Spark's optimizer adds or removes such an operator")
+        return theirs[ours.index(node)]
+
     def _checked(self, node: Node, number: int) -> Load:
-        plan, stored = self._compiled.origins[node], StoredOperator(self._files, self.batch, number)
+        plan = self._compiled.origins[node]
+        stored = StoredOperator(self._files, self.batch, number, partial(self._optimized, node))
         with self._reading(node):
             if (importer := IMPORTERS.get(jvm.kind(plan))) is None:
                 raise NotCovered("Rollforward has no importer for it")
@@ -81,8 +110,8 @@ class QueryImport:
         `upstream` is what this returned for the stage before.
         """
         program, batch = self._compiled.stages[stage][1], self.batch
+        # With `USED` in the progress before it, no batch is the first, so initial state is not applied again.
         marks = program.clock.marks({WATERMARK: batch.watermark_ms, USED: 0}, upstream)
-        assert not marks[FIRST]
         steps = [step.operator if isinstance(step, Measured) else step for step in program.steps]
         for node, load in self._loads.items():
             if any(step is node.steps[0] for step in steps):
@@ -99,6 +128,14 @@ def _in_spark_s_order(node: Node) -> Iterator[Node]:
     for strand in (strand for feed in node.feeds for strand in feed.strands):
         if isinstance(strand.origin, Node):
             yield from _in_spark_s_order(strand.origin)
+
+
+def _streaming(plan: Plan) -> Iterator[Plan]:
+    """The streaming nodes of a Catalyst plan, each before its children."""
+    if plan.isStreaming():
+        yield plan
+        for child in jvm.items(plan.children()):
+            yield from _streaming(child)
 
 
 def _cause(error: Py4JJavaError | PySparkException) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -16,7 +16,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql.types import StructField, StructType, _parse_datatype_json_value
 
 from pipelines.scripts.catalyst import jvm, wire
-from pipelines.scripts.catalyst.jvm import Expression
+from pipelines.scripts.catalyst.jvm import Expression, Plan
 from pipelines.scripts.catalyst.segments import applied
 from pipelines.scripts.spark_state.checkpoint import CheckpointFiles, CommittedBatch
 
@@ -35,11 +35,15 @@ class NotCovered(Exception):
 
 @dataclass(frozen=True)
 class StoredOperator:
-    """The state that the operator with Spark's id `number` had after `batch`."""
+    """The state that the operator with Spark's id `number` had after `batch`.
+
+    `optimized` gives the operator's node in the plan that Spark's optimizer makes of the script's query.
+    """
 
     files: CheckpointFiles
     batch: CommittedBatch
     number: int
+    optimized: Callable[[], Plan]
 
     @cached_property
     def metadata(self) -> dict[str, Any]:
@@ -69,11 +73,12 @@ def fields_of(frame: DataFrame, column: str) -> list[StructField]:
 
 
 def columns_of(frame: DataFrame, column: str) -> list[Column]:
-    """The fields of a struct column as columns to select. They are taken by position, since their names may repeat."""
-    struct = frame._jdf.queryExecution().analyzed().output().apply(frame.columns.index(column))
-    fields = (jvm.expression("GetStructField", struct, at, jvm.option()) for at in range(len(fields_of(frame, column))))
-    as_column = jvm.sql_object("classic.ExpressionUtils").column
-    return [Column(as_column(field)).alias(f"{column}_{at}") for at, field in enumerate(fields)]
+    """The fields of a struct column as columns to select. Always use this: their names may repeat.
+
+    They are renamed first, because Spark's optimizer looks up a field of a scanned struct by name, even given its position.
+    """
+    fields = [StructField(f"{column}_{at}", each.dataType) for at, each in enumerate(fields_of(frame, column))]
+    return [frame[column].cast(StructType(fields)).getField(each.name).alias(each.name) for each in fields]
 
 
 def require_columns(what: str, stored: Sequence[StructField], wanted: Sequence[Expression], *, names: bool) -> None:

@@ -33,9 +33,10 @@ def spark_run(spark, script, batches, folder, half=2, conf=None):
 def imported(spark, script, checkpoint, batch=None, tasks=3):
     """The compiled query, and a `MemoryQuery` with the state after `batch`, by default the last committed one."""
     with _restored(spark):
-        query = compiled(*started(script), tasks=tasks)
+        frame, writer = started(script)
+        query = compiled(frame, writer, tasks=tasks)
         batch = CheckpointFiles(spark, str(checkpoint)).numbers("commits")[-1] if batch is None else batch
-        state = QueryImport(spark, "q", query, str(checkpoint), batch)
+        state = QueryImport(frame, "q", query, str(checkpoint), batch)
     memory, upstream = MemoryQuery(query.stages, lambda: spark), None
     for number, stage in enumerate(memory.stages):
         new = NewTasks(len(stage.tasks), partial(_write, stage))
@@ -87,4 +88,6 @@ def assert_continues(spark, script, batches, folder, half=2, conf=None):
     assert memory.drain() == [], "Spark had no batch without data left to run"
     actual = continued(query, memory, batches, half)
     assert any(expected)
-    assert (actual == expected) if is_ordered else (unordered(actual) == unordered(expected))
+    if not is_ordered:
+        actual, expected = unordered(actual), unordered(expected)
+    assert actual == expected, f"{actual} here, and on Spark {expected}"

@@ -1,0 +1,91 @@
+"""Finds an aggregate's grouping columns and buffers in Spark's state.
+
+Spark stores them as its optimized plan has them. The optimizer reorders and merges calls, drops constant keys, and sums
+small decimals as integers, so the columns are matched through that plan and not by position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from pyspark.sql import Column
+from pyspark.sql import functions as F
+
+from pipelines.scripts.catalyst import jvm, wire
+from pipelines.scripts.catalyst.jvm import Attribute, Expression, Plan
+from pipelines.scripts.spark_state.stored import NotCovered
+
+
+def groups_of(aggregate: Plan) -> list[Attribute]:
+    """The grouping columns of a Catalyst `Aggregate`."""
+    return [each.toAttribute() for each in jvm.items(_parts(aggregate)._1())]
+
+
+def constant_groups(aggregate: Plan) -> dict[int, Column]:
+    """The values of the grouping columns that are constant, by position."""
+    for rule in ("ConstantFolding", "FoldablePropagation") * 2:
+        aggregate = jvm.sql_object(f"catalyst.optimizer.{rule}").apply(aggregate)
+    as_column = jvm.sql_object("classic.ExpressionUtils").column
+    groups = enumerate(jvm.items(aggregate.groupingExpressions()))
+    return {at: Column(as_column(each)).alias(f"constant_{at}") for at, each in groups if each.foldable()}
+
+
+def buffer_fields(aggregate: Plan) -> list[Attribute]:
+    """The fields of all buffers of a Catalyst `Aggregate`."""
+    return [field for call in _calls(aggregate) for field in _fields(call)]
+
+
+def buffer_columns(aggregate: Plan, optimized: Plan, stored: Sequence[Column]) -> list[Column]:
+    """The columns of the buffers of `aggregate`, computed from the `stored` fields of its `optimized` form."""
+    unused = iter(stored)
+    buffers = [(call, list(islice(unused, len(_fields(call))))) for call in _calls(optimized)]
+    # A call keeps its id when it is rewritten. Equal calls share one buffer.
+    rewritten = {call.resultId().id(): call for call in _calls_in(jvm.items(optimized.aggregateExpressions()))}
+    columns = []
+    for call in _calls(aggregate):
+        same = rewritten.get(call.resultId().id())
+        found = next((each for each in buffers if same is not None and _is_same(each[0], same)), None)
+        if found is None:
+            raise NotCovered(f"Spark's optimizer has removed its {call.aggregateFunction().prettyName()}")
+        columns += _converted(call, *found)
+    return [column.alias(f"buffer_{at}") for at, column in enumerate(columns)]
+
+
+def _is_same(call: Expression, other: Expression) -> bool:
+    return bool(call.resultId().id() == other.resultId().id() or call.semanticEquals(other))
+
+
+def _converted(call: Expression, theirs: Expression, columns: list[Column]) -> list[Column]:
+    function, stored = call.aggregateFunction(), theirs.aggregateFunction()
+    if jvm.kind(function) == jvm.kind(stored):
+        if [*map(wire.type_json, _fields(call))] == [*map(wire.type_json, _fields(theirs))]:
+            return columns
+        if jvm.kind(stored) in ("Sum", "Average") and jvm.kind(stored.child()) == "UnscaledValue":
+            # Through text, because arithmetic on decimals may round.
+            exponent = F.lit(f"E-{stored.child().child().dataType().scale()}")
+            digits = F.coalesce(columns[0], F.lit(0)).cast("decimal(38,0)").cast("string")
+            total = F.concat(digits, exponent).cast(_fields(call)[0].dataType().catalogString())
+            # The second field is an average's count, or says whether a sum is empty.
+            return [total, columns[1] if columns[1:] else columns[0].isNull()]
+    raise NotCovered(f"Spark's optimizer has given its {function.prettyName()} another buffer")
+
+
+def _parts(aggregate: Plan) -> Plan:
+    return jvm.sql_object("catalyst.planning.PhysicalAggregation").unapply(aggregate).get()
+
+
+def _calls(aggregate: Plan) -> list[Expression]:
+    return jvm.items(_parts(aggregate)._2())
+
+
+def _fields(call: Expression) -> list[Attribute]:
+    return jvm.items(call.aggregateFunction().aggBufferAttributes())
+
+
+def _calls_in(expressions: Sequence[Expression]) -> Iterator[Expression]:
+    for each in expressions:
+        if jvm.kind(each) == "AggregateExpression":
+            yield each
+        else:
+            yield from _calls_in(jvm.items(each.children()))

@@ -1,0 +1,101 @@
+"""Imports both kinds of deduplication, and the count of a limit."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+import pyarrow as pa
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.types import StructField
+
+from pipelines.operators.canonical import encode_keys
+from pipelines.operators.deduplicate import Deduplicate, DeduplicateWithinWatermark
+from pipelines.operators.event_time import event_times, timed_keys
+from pipelines.operators.expiry import ExpiryIndex
+from pipelines.operators.keys import sortable
+from pipelines.operators.limit import Limit
+from pipelines.scripts.catalyst import jvm
+from pipelines.scripts.catalyst.jvm import Attribute, Plan
+from pipelines.scripts.catalyst.nodes import Node
+from pipelines.scripts.spark_state.importers import Destination, Load, imports
+from pipelines.scripts.spark_state.stored import Mismatch, StoredOperator, columns_of, fields_of, pages, require_columns
+
+
+@imports("Deduplicate", "DeduplicateWithinWatermark")
+def import_deduplication(plan: Plan, node: Node, stored: StoredOperator) -> Load:
+    """Check that the checkpoint has this kind of deduplication, by the same columns."""
+    operator, positions = node.steps[0], list(node.feeds[0].keys)
+    assert isinstance(operator, Deduplicate | DeduplicateWithinWatermark)
+    is_plain = isinstance(operator, Deduplicate)
+    frame = _state(stored, *(("dedupe", "__dummy__") if is_plain else ("dedupeWithinWatermark", "expiresAtMicros")))
+    output, fields, columns = jvm.items(plan.child().output()), fields_of(frame, "key"), columns_of(frame, "key")
+    wanted = [output[at] for at in positions]
+    order = _by_name(fields, wanted)
+    require_columns("key", [fields[at] for at in order], wanted, names=True)
+    keys, expiry = [columns[at] for at in order], F.lit(0) if is_plain else columns_of(frame, "value")[0]
+    if any(kind in frame.schema["key"].simpleString() for kind in ("float", "double")):
+        # Earlier versions of Spark keep 0.0 and -0.0 as two keys, which are one here.
+        rows = frame.groupBy(*keys).agg(F.max(expiry))
+    else:
+        rows = frame.select(*keys, expiry)
+    if isinstance(operator, Deduplicate):
+        time = positions.index(operator.time) if operator.expires and operator.time is not None else None
+        return partial(_load_keys, rows, operator.store, time)
+    return partial(_load_expiring_keys, rows, operator)
+
+
+def _state(stored: StoredOperator, kind: str, value: str) -> DataFrame:
+    """The state of an operator whose value has one field. Its name tells the kind where Spark has not recorded that."""
+    stored.require_kind(kind)
+    frame = stored.frame()
+    if [each.name for each in fields_of(frame, "value")] != [value]:
+        raise Mismatch("the checkpoint has another kind of operator in its place")
+    return frame
+
+
+def _by_name(fields: Sequence[StructField], wanted: Sequence[Attribute]) -> list[int]:
+    """The positions of the stored key's fields in the order of the columns `wanted`. Spark orders them by a hash."""
+    free = {at: field.name.lower() for at, field in enumerate(fields)}
+    order = []
+    for column in wanted:
+        at = next((at for at, name in free.items() if name == column.name().lower()), None)
+        if at is not None:
+            del free[at]
+        order.append(at)
+    if len(free) > 1 and len(fields) == len(wanted):
+        raise Mismatch("several of its key columns have other names in the checkpoint, so their order is ambiguous")
+    # A version of Spark may name a computed column in its own way.
+    rest = iter(free)
+    return [at for each in order if (at := next(rest, None) if each is None else each) is not None] + list(rest)
+
+
+def _load_keys(frame: DataFrame, store: str, time: int | None, destination: Destination) -> None:
+    for rows in pages(frame):
+        routing = encode_keys(rows.columns[:-1], len(rows))
+        keys = routing if time is None else timed_keys(event_times(rows.column(time)), routing)
+        for task, own in destination.split(routing):
+            task.store(store).put(keys.take(own), pa.repeat(pa.scalar(b"", pa.binary()), len(own)))
+
+
+def _load_expiring_keys(frame: DataFrame, operator: DeduplicateWithinWatermark, destination: Destination) -> None:
+    for rows in pages(frame):
+        keys = encode_keys(rows.columns[:-1], len(rows))
+        for task, own in destination.split(keys):
+            deadlines = rows.columns[-1].take(own).to_numpy()
+            task.store(operator.store).put(keys.take(own), sortable(deadlines))
+            ExpiryIndex(task, operator.index).add(deadlines, keys.take(own))
+
+
+@imports("GlobalLimit")
+def import_limit(_plan: Plan, node: Node, stored: StoredOperator) -> Load:
+    """Check that the checkpoint has a limit. Its state is the number of rows that have passed."""
+    limit, frame = node.steps[0], _state(stored, "globalLimit", "value")
+    assert isinstance(limit, Limit)
+
+    def load(destination: Destination) -> None:
+        counts = (rows.column(0).to_numpy().sum() for rows in pages(frame.select("value.value")))
+        destination.task(0).notes[limit.note] = int(sum(counts))
+
+    return load
