@@ -17,7 +17,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from itertools import pairwise
 from pathlib import Path
 
@@ -48,9 +48,9 @@ def key(number: int) -> bytes:
     return b"key-%012d" % number
 
 
-def one_record_per_key(keys: int) -> Iterator[pa.RecordBatch]:
+def one_record_per_key(keys: int, first: int = 0) -> Iterator[pa.RecordBatch]:
     now_ms = int(time.time() * 1000)
-    for start in range(0, keys, topics.CHUNK):
+    for start in range(first, keys, topics.CHUNK):
         some = [key(number) for number in range(start, min(keys, start + topics.CHUNK))]
         yield pa.record_batch([some, [VALUE] * len(some), [now_ms] * len(some)], schema=RECORDS)
 
@@ -130,12 +130,9 @@ def measure(settings: Settings, registry: Registry, keys: int, rounds: int) -> d
     return found
 
 
-def main() -> None:
-    """Entry point."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--keys", type=int, default=10_000_000)
-    parser.add_argument("--rounds", type=int, default=3)
-    arguments = parser.parse_args()
+@contextmanager
+def own_stack() -> Iterator[tuple[Settings, Registry]]:
+    """Default settings on a new broker, and their registry."""
     with tempfile.TemporaryDirectory(prefix="bench-replace-") as folder:
         stack = Stack(Path(folder) / "stack")
         try:
@@ -145,11 +142,21 @@ def main() -> None:
             settings = Settings(home=home, bootstrap_servers=bootstrap, metastore_url="")
             with closing(Registry(settings.metastore)) as registry:
                 try:
-                    found = measure(settings, registry, arguments.keys, arguments.rounds)
+                    yield settings, registry
                 finally:
                     control.end_driver(registry, NAME, timeout_s=0)
         finally:
             stack.down(wipe=True)
+
+
+def main() -> None:
+    """Entry point."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--keys", type=int, default=10_000_000)
+    parser.add_argument("--rounds", type=int, default=3)
+    arguments = parser.parse_args()
+    with own_stack() as (settings, registry):
+        found = measure(settings, registry, arguments.keys, arguments.rounds)
     for name, pauses in found.items():
         print(f"{name}: median {statistics.median(pauses):.1f} s of {pauses}")
 
