@@ -7,9 +7,10 @@ became dead letters when they arrived. Expired windows are counted but not writt
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import asdict, astuple, dataclass, field, replace
 from functools import cache
+from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -28,15 +29,16 @@ from pipelines.operators.aggregate.operator import AggregateOperator
 from pipelines.operators.base import BatchTime, Inputs, TaskContext
 from pipelines.operators.columns import ERROR, KEY, TIME
 from pipelines.operators.failed_rows import FailedRows
+from pipelines.operators.inherited_times import KeyTimes
 from pipelines.operators.overlay import Overlay
 from pipelines.operators.stores import RawState, Store, entries_of
+from pipelines.operators.windows import SUFFIX_BYTES, window_starts
 from pipelines.plan import ON_COMMIT, Query
 from pipelines.plan.periods import require_time_group
 from pipelines.plan.sql_plan import single_query
 from pipelines.plan.stage import Stage
 from statestore.layouts import named, timestamped, window
 from statestore.layouts.local import is_local
-from statestore.layouts.segments import Segments, default_interval_ms
 from statestore.runtime.clock import now_ms
 
 if TYPE_CHECKING:
@@ -124,11 +126,11 @@ def backfill_program(stage: Stage, period: Period, report: Callable[[int, Compar
 
 
 def compare(
-    known: dict[bytes, bytes], wanted: dict[bytes, bytes], readable_from: int | None = None
+    known: dict[bytes, bytes], wanted: dict[bytes, bytes], expired: Set[bytes]
 ) -> tuple[ComparisonCounts, dict[bytes, bytes | None]]:
     """Compare the stored entries (`known`) with the recomputed ones (`wanted`). Returns counts and corrective writes.
 
-    Only groups are counted. Set elements, which have entries of their own, are compared only by presence.
+    A missing entry is not written if it is `expired`. Only groups are counted. Set elements, which have entries of their own, are compared only by presence.
     """
     writes: dict[bytes, bytes | None] = dict.fromkeys(sorted(known.keys() - wanted.keys()))
     counts = dict.fromkeys(("keys", "equal", "changed", "added", "expired"), 0)
@@ -137,7 +139,7 @@ def compare(
         if key in known:
             outcome = "equal" if known[key] == state or is_local(key) else "changed"
         else:
-            outcome = "expired" if readable_from is not None and window.unpack(key)[1] < readable_from else "added"
+            outcome = "expired" if key in expired else "added"
         if outcome in ("changed", "added"):
             writes[key] = state
         if not is_local(key):
@@ -165,19 +167,16 @@ class _Correction:
 
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
         computed = self.aggregate.compute(inputs, _Scratch(context.task, context.tasks, context.time, context))
-        entries, readable_from, now = computed.state.seal(), self._readable_from(context), now_ms()
-        mine = self._in_period()
+        entries, now, mine = computed.state.seal(), now_ms(), self._in_period()
         pairs = zip(entries["key"].to_pylist(), entries["value"].to_pylist(), strict=True)
         wanted = {key: state for key, state in pairs if mine(key)}
-        known = {
-            key: state
-            for key, state in entries_of(context.primary, b"", _ABOVE_ALL_KEYS)
-            if mine(key) and (readable_from is None or window.unpack(key)[1] >= readable_from)
-        }
+        known = {key: state for key, state in entries_of(context.primary, b"", _ABOVE_ALL_KEYS) if mine(key)}
+        expired = self._expired([*known, *wanted], context)
+        known = {key: state for key, state in known.items() if key not in expired}
         groups = [key for key in known if not is_local(key)] if self.query.layouts else []
         migrated = self.aggregation.migrated(pa.array([known[key] for key in groups], pa.binary()))
         known.update(zip(groups, migrated.to_pylist(), strict=True))
-        compared, writes = compare(known, wanted, readable_from)
+        compared, writes = compare(known, wanted, expired)
         self.report(context.task, compared)
         if not writes:
             return
@@ -205,13 +204,13 @@ class _Correction:
         of_elements = cache(holds)
         return lambda key: of_elements(group_of(key, windowed=False)) if is_local(key) else holds(key)
 
-    def _readable_from(self, context: TaskContext) -> int | None:
-        """The start of the first window that the store still has; None without windows."""
-        if self.query.window is None:
-            return None
-        retention_ms = self.query.window.retention_ms
-        segments = Segments(self.query.store, retention_ms, default_interval_ms(retention_ms))
-        return segments.readable_from(context.stream_time_ms)
+    def _expired(self, keys: list[bytes], context: TaskContext) -> set[bytes]:
+        """The keys whose windows are past the store's retention, also by the time that they had before a rescale."""
+        if self.query.window is None or not keys:
+            return set()
+        groups = pa.array([group_of(key, windowed=True) if is_local(key) else key for key in keys], pa.binary())
+        times = KeyTimes([context.stream_time_ms], [context.notes]).of(pc.binary_slice(groups, 0, -SUFFIX_BYTES))
+        return set(compress(keys, window_starts(groups) <= times - self.query.window.retention_ms))
 
 
 @dataclass

@@ -101,8 +101,10 @@ class PastVersion:
 
     def may_be_undone(self) -> bool:
         """Whether windows that were closed at this batch may be open now, because a rewind or reset has gone further back."""
-        newest = (past.history.steps.get(past.history.newest) for past in self.cut.tasks)
+        newest = [past.history.steps.get(past.history.newest) for past in self.cut.tasks]
         now = [-1 if step is None or step.order is None else step.order.stream_time_ms for step in newest]
+        if KeyTimes(now, (step.notes or {} for step in newest if step)).latest_ms < self.key_times().latest_ms:
+            return True
         if now == self.stream_times():
             # A batch closes only so many windows.
             return PENDING in self.cut.driver.finished.progress and self.cut.batch != self.cut.driver.done

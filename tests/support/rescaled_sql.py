@@ -71,6 +71,9 @@ QUERIES = TIMED | {
     "top 1": f"{TABLE} k, v, c FROM {ranked('k', 'v DESC', 's')} WHERE place = 1",
     "top 3": f"{TABLE} k, place, v, c FROM {ranked('k', 'v', 's')} WHERE place <= 3",
     "top 2 with ttl": f"{WITH_TTL} k, place, v, c FROM {ranked('k', 'v DESC', 's')} WHERE place <= 2",
+    "top of all": f"{TABLE} place, v FROM (SELECT *, ROW_NUMBER() OVER (ORDER BY v DESC) place FROM s) WHERE place <= 2",
+    "top with a null key": f"{TABLE} c, v FROM {ranked('c', 'v', 's')} WHERE place = 1",
+    "top by a part of the key": f"{TABLE} k, m, n FROM {ranked('k', 'n DESC', PAIRS)} WHERE place = 1",
     "first row": f"{STREAM} k, v FROM {ranked('k', 'ROWTIME', 's')} WHERE place = 1",
     "top of a table": f"{TABLE} ref, place, id, x FROM {ranked('ref', 'x', 'a')} WHERE place <= 2",
 }

@@ -37,6 +37,7 @@ from pipelines.operators.rerouting.sql_routes import (
     Places,
     RankedByKey,
     RowOwners,
+    ranked_rows,
     with_fields,
 )
 from pipelines.operators.rerouting.tasks import Rerouting
@@ -89,19 +90,20 @@ def flow_rerouting(plan: SqlPlan, position: int) -> Rerouting:
         routes = _OF_JOIN[node.kind]
     else:
         routes = _of_ranking(node) if isinstance(node, Rank) else _of_groups(node, builder, position)
+    routes = replace(routes, notes={**routes.notes, NEWEST: largest})
     if not builder.has_timers(position):
         # Only a task with rows runs, so no other could end the note. What is pending is to delete expired entries.
         routes = replace(routes, notes={**routes.notes, PENDING: rebuilt})
     elif not builder.follows(position):
         # The next batch takes every task to the largest event time of all, with or without a rescale.
-        routes = replace(routes, notes={**routes.notes, NEWEST: largest}, stream_time=largest)
+        routes = replace(routes, stream_time=largest)
     is_last = position == len(builder.nodes) - 1
     return _with_shown(routes, plan) if is_last and plan.tracks_shown else routes
 
 
 def _held_rows(builder: FlowBuilder, position: int) -> HeldRows:
     if isinstance(builder.nodes[position], Rank):
-        return Places()
+        return ranked_rows
     step = builder.step(position)
     assert isinstance(step, GroupStep) and step.changes is not None
     return Contributions(GROUPS, step.changes)

@@ -32,8 +32,10 @@ from statestore.columnar.murmur3 import tasks_of
 from statestore.errors import InvariantBroken
 from statestore.layouts import local, named, timestamped
 
-# Pages of a table's rows in one old task: their primary keys, their routing keys, and stored values with a timestamp.
-HeldRows = Callable[[OldTask], Iterator[tuple[pa.BinaryArray, pa.BinaryArray, pa.BinaryArray]]]
+# Rows of a table: their primary keys, their routing keys, and stored values that begin with a timestamp.
+Rows = tuple[pa.BinaryArray, pa.BinaryArray, pa.BinaryArray]
+# Yields the rows that an old task aggregates or ranks, a page at a time.
+HeldRows = Callable[[OldTask], Iterator[Rows]]
 PLACES = "places"
 
 
@@ -58,9 +60,10 @@ class Groups:
     def move(self, store: str, page: Page, old: OldTask, new: NewTasks) -> None:
         """Give each entry to the task of its group."""
         keys, values = page
-        if store == PRIMARY and self.window is not None and old.order is not None:
+        if store == PRIMARY and (window := self.window) is not None and old.order is not None:
             # Reads no longer see these windows. They would again, in a task with an earlier stream time.
-            retained = window_starts(keys) > old.order.stream_time_ms - self.window.retention_ms
+            kept_ms = max(window.retention_ms, window.size_ms + window.grace_ms)
+            retained = window_starts(keys) > old.order.stream_time_ms - kept_ms
             keys, values = keys.filter(retained), values.filter(retained)
         own = own_keys(store, keys)
         groups = own if self.window is None else without_suffix(SUFFIX_BYTES)(own)
@@ -86,7 +89,7 @@ class Contributions:
     store: str
     changes: RowChanges
 
-    def __call__(self, task: OldTask) -> Iterator[tuple[pa.BinaryArray, pa.BinaryArray, pa.BinaryArray]]:
+    def __call__(self, task: OldTask) -> Iterator[Rows]:
         prefix = _prefix(self.store) + local.PREFIX
         for keys, values in task.pages(prefix, named.prefix_end(prefix)):
             yield pc.binary_replace_slice(keys, 0, len(prefix), b""), self.changes.groups_of(values), values
@@ -99,9 +102,11 @@ class Places:
         """Give each entry to the task that ranks its row."""
         new.put(owners_of(store, first_delimited(_untimed(page[1])), old, new), *page)
 
-    def __call__(self, task: OldTask) -> Iterator[tuple[pa.BinaryArray, pa.BinaryArray, pa.BinaryArray]]:
-        for keys, values in task.pages(_prefix(PLACES), named.prefix_end(_prefix(PLACES))):
-            yield own_keys(PLACES, keys), first_delimited(_untimed(values)), values
+
+def ranked_rows(task: OldTask) -> Iterator[Rows]:
+    """The `HeldRows` of a table's ranking."""
+    for keys, values in task.pages(_prefix(PLACES), named.prefix_end(_prefix(PLACES))):
+        yield own_keys(PLACES, keys), first_delimited(_untimed(values)), values
 
 
 class RankedByKey:

@@ -132,6 +132,13 @@ def test_parts_are_committed_together(worker):
     assert worker.results() == [b"first", b"last"]
 
 
+def test_a_batch_can_delete_a_note(worker):
+    for notes in ({"a": 1, "b": 2}, {"a": None}):
+        worker.begin(result(b"any")).finish(notes=notes)
+        worker.commit()
+    assert worker.client.act("figures")["tasks"][0]["notes"] == {"b": 2}
+
+
 def test_an_attempt_number_that_is_used_again_does_not_double_rows(worker):
     worker.begin(result(b"first"), (0, 2)).finish()
     worker.begin(result(b"first"), (0, 2)).finish()

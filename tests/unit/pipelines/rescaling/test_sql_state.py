@@ -6,14 +6,15 @@ import struct
 import pytest
 
 from pipelines.admin.corrections import window_corrections
+from pipelines.engine.backfill_job import Period, backfill_program
+from pipelines.engine.flow import rerouting
 from pipelines.engine.flow.table import ResultRecord, stored_table
 from pipelines.engine.rescaling import rescaled_sql
-from pipelines.operators.flow.shown import INCOMPLETE
 from pipelines.operators.flow.stored import named_stores
 from pipelines.operators.inherited_times import KeyTimes
 from pipelines.operators.rerouting.tasks import NewTasks
 from pipelines.plan.stage import stage_from_json
-from pipelines.testing.memory import MemoryTask
+from pipelines.testing.memory import MemoryQuery, MemoryTask
 from statestore.columnar.murmur3 import task_of
 from statestore.errors import InvariantBroken
 from tests.support.backfill.in_memory import MemoryLive
@@ -97,15 +98,15 @@ def test_the_shown_keys_find_their_tasks(sql):
     assert_same_afterwards(sql, lambda _run: None)
 
 
-def test_shown_keys_that_do_not_name_their_task_are_given_up():
-    sql = f"""{TABLE} b.id, a.x FROM a LEFT JOIN b ON a.id = b.id
-        JOIN (SELECT k, COUNT(*) n FROM s GROUP BY k) t ON a.id = t.k WHERE x > 4"""
+def test_shown_keys_that_do_not_name_their_task_are_given_up(monkeypatch):
+    monkeypatch.setattr(rerouting, "_routing_of_results", lambda _plan: None)
+    sql = QUERIES["filtered tables"]
     plain, rescaled, tables = Run(sql, 4), Run(sql, 4), ({}, {})
     for batch, tasks in zip(rounds(1, 3), (7, 2, 1), strict=True):
         for table, sent in zip(tables, (plain.send(batch), rescaled.send(batch, [tasks])), strict=True):
             table |= {key: values[-1] for key, values in sent["results"].items()}
     assert {k: v for k, v in tables[0].items() if v} == {k: v for k, v in tables[1].items() if v} != {}
-    print(INCOMPLETE in rescaled.tasks[-1].notes)
+    assert ("r", "shown") in plain.sizes().keys() - rescaled.sizes().keys()
 
 
 def test_windows_past_their_retention_do_not_become_readable_again():
@@ -114,6 +115,17 @@ def test_windows_past_their_retention_do_not_become_readable_again():
     run.rescale(2)
     starts = [int.from_bytes(key[-12:-4]) for task in run.tasks for key in task.entries if b"k1" in key]
     assert [990, 990, 1000, 1000] == sorted(starts)
+
+
+def test_a_backfill_does_not_bring_back_the_windows_that_a_faster_task_had_expired():
+    run, counts = Run(QUERIES["hopping, distinct"].replace("1 DAY", "50 MILLISECONDS"), 4), {}
+    uneven(run)
+    run.rescale(1)
+    (live,) = run.memory.stages
+    backfill = MemoryQuery([(live.stage, backfill_program(live.stage, Period(0, 1500), counts.__setitem__))])
+    backfill.stages[0].tasks = live.tasks
+    assert [] == backfill.run(run.memory._log["s", 0], NOW_MS).messages
+    assert 0 < counts[0].expired == counts[0].keys - counts[0].equal < counts[0].keys
 
 
 def test_an_entry_in_the_wrong_task_stops_the_rescale():
