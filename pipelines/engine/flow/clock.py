@@ -17,6 +17,19 @@ from pipelines.operators.flow.task import NEWEST, NOW
 _RELEASED = "released"
 
 
+class ClockWithoutTimers(Clock):
+    """The clock of a stage whose tasks run only when they have rows.
+
+    A batch without input could not finish a task's pending work, so the clock asks for none. That work only deletes
+    expired entries, and goes on with the task's next rows.
+    """
+
+    def progress(
+        self, before: Progress, marks: Mapping[str, int], notes: Sequence[Mapping[str, int]]
+    ) -> dict[str, int]:
+        return super().progress(before, marks, ())
+
+
 @dataclass(frozen=True)
 class FlowClock(Clock):
     """Computes each batch's watermark for one stage of a multi-stage SQL query.
@@ -43,3 +56,14 @@ class FlowClock(Clock):
 
     def is_due(self, progress: Progress, now_ms: int) -> bool:
         return super().is_due(progress, now_ms) or progress.get(NEWEST, -1) > progress.get(NOW, -1)
+
+
+class FollowingClock(ClockWithoutTimers, FlowClock):
+    """The clock of a stage that has no timers, and passes on the watermark of the stage before it."""
+
+
+def flow_clock(*, has_timers: bool, follows: bool, hold_ms: int) -> Clock:
+    """The clock of a flow's stage. `FlowClock` explains `follows` and `hold_ms`."""
+    if has_timers:
+        return FlowClock(follows, hold_ms)
+    return FollowingClock(follows) if follows else ClockWithoutTimers()

@@ -13,8 +13,7 @@ from dataclasses import replace
 import pyarrow as pa
 
 from pipelines.engine.batch_input import internal_branch
-from pipelines.engine.clock import Clock
-from pipelines.engine.flow.clock import FlowClock
+from pipelines.engine.flow.clock import flow_clock
 from pipelines.engine.flow.reading import FlowSource
 from pipelines.engine.program import ArrowSegment, Branch, Program, Routing, Segment, Step
 from pipelines.engine.segments import expression_segment, output_schema
@@ -110,8 +109,7 @@ class FlowBuilder:
             for base in waiting
             if self.positions.get(id(base), -1) < position
         ]
-        held_ms, follows = hold_ms(node), self.follows(position)
-        has_timers = self.has_timers(position)
+        has_timers, follows = self.has_timers(position), self.follows(position)
         is_table = not isinstance(node, Join) or all(each.is_table for each in node.inputs)
         step, rest = self._split(node, self.step(position))
         operator = task.FlowOperator(
@@ -127,7 +125,7 @@ class FlowBuilder:
             (operator, *rest, *(self._result(self.step(position).schema) if is_last else ())),
             every_task=has_timers,
             internal=not is_last,
-            clock=FlowClock(follows, held_ms or 0) if has_timers or follows else Clock(),
+            clock=flow_clock(has_timers=has_timers, follows=follows, hold_ms=hold_ms(node) or 0),
         )
 
     def _split(self, node: Stateful, step: task.Step) -> tuple[task.Step, tuple[Step, ...]]:

@@ -10,7 +10,6 @@ from pipelines.engine.flow.program import FlowBuilder
 from pipelines.engine.sql.stateless import key_bounds
 from pipelines.engine.sql.steps import STOP
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.operators.base import PENDING
 from pipelines.operators.flow import group, ranked_store
 from pipelines.operators.flow.group import GROUPS, GroupStep
 from pipelines.operators.flow.sessions import SERIAL_NOTE, SessionStep
@@ -25,7 +24,6 @@ from pipelines.operators.rerouting.routes import (
     StoreRoutes,
     first_delimited,
     largest,
-    rebuilt,
     without_suffix,
 )
 from pipelines.operators.rerouting.sql_routes import (
@@ -91,10 +89,7 @@ def flow_rerouting(plan: SqlPlan, position: int) -> Rerouting:
     else:
         routes = _of_ranking(node) if isinstance(node, Rank) else _of_groups(node, builder, position)
     routes = replace(routes, notes={**routes.notes, NEWEST: largest})
-    if not builder.has_timers(position):
-        # Only a task with rows runs, so no other could end the note. What is pending is to delete expired entries.
-        routes = replace(routes, notes={**routes.notes, PENDING: rebuilt})
-    elif not builder.follows(position):
+    if builder.has_timers(position) and not builder.follows(position):
         # The next batch takes every task to the largest event time of all, with or without a rescale.
         routes = replace(routes, stream_time=largest)
     is_last = position == len(builder.nodes) - 1

@@ -36,7 +36,7 @@ def compare_runs(sql, seed, counts):
     return rescaled
 
 
-@pytest.mark.parametrize("sql", cases(QUERIES, quick=("table with negative keys", "final", "top of a table")))
+@pytest.mark.parametrize("sql", cases(QUERIES, quick=("table with negative keys", "top of a table")))
 def test_results_are_the_same_across_4_7_2_tasks(sql):
     assert all(compare_runs(sql, 0, (4, 7, 2)).sizes().values())
 
@@ -68,8 +68,16 @@ def test_work_that_is_pending_is_finished_by_the_new_tasks(sql, monkeypatch):
     assert plain.sizes() == rescaled.sizes()
 
 
+@full
+def test_a_sessions_later_rows_stay_the_later_ones():
+    plain, rescaled = Run(QUERIES["sessions"], 4), Run(QUERIES["sessions"], 4)
+    first = [*ticks(1000), *(message("s", KEYS[0], 1000, v=1) for _ in range(300))]
+    for batch, then in ((first, [7]), ([message("s", KEYS[0], 1000, v=2)], [])):
+        assert plain.send(batch) == rescaled.send(batch, then)
+
+
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=full), pytest.param(2, marks=full)])
-@pytest.mark.parametrize("sql", cases(TIMED, quick=("tumbling", "sessions", "inner join")))
+@pytest.mark.parametrize("sql", cases(TIMED, quick=("tumbling", "sessions")))
 def test_each_key_keeps_its_stream_time_when_tasks_have_different_ones(sql, seed):
     """Rows in time order are late only by the time that their key had reached. So a rescale must change nothing."""
     pick, plain, rescaled = random.Random(seed), Run(sql, 4), Run(sql, 4)

@@ -7,6 +7,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from pipelines.operators import expiry
+from pipelines.operators.flow import task
 from pipelines.operators.joins.packs import packed, unpacked
 from pipelines.operators.keys import delimited, joined, sortable
 from statestore.server.staging import SCANNED
@@ -93,6 +95,18 @@ def test_an_inner_join_does_not_store_rows_that_its_filter_rejects():
     # Without the row that it rejects, this filter would pass an unmatched one.
     run = FlowRun(sql.format("LEFT JOIN", "w IS NULL"))
     assert run.run(rows, [message("u", "z", 10**8, w=1)]) == []
+
+
+@pytest.mark.parametrize("rows", ["s", "s LEFT JOIN u WITHIN 1 MILLISECOND GRACE PERIOD 0 SECONDS ON s.k = u.k"])
+def test_windows_that_wait_to_be_deleted_do_not_keep_a_query_running_without_input(rows, monkeypatch):
+    for module, name in ((expiry, "_ENTRY_KEYS"), (expiry, "_PAGE_ENTRIES"), (task, "EXPIRED_MAX")):
+        monkeypatch.setattr(module, name, 2)
+    counts = f"SELECT s.k, COUNT(*) n FROM {rows} WINDOW TUMBLING (SIZE 1 SECOND, GRACE PERIOD 0 SECONDS) GROUP BY s.k"
+    run = FlowRun(f"CREATE TABLE r AS SELECT * FROM ({counts});", 1)
+    run.run([message("s", str(key), 1, v=1) for key in range(30)], *([message("s", "p", at, v=1)] for at in (9, 9_000)))
+    run.run([message("s", "p", 9_500, v=1)])
+    assert run.memory.stages[-1].tasks[0].notes["pending"]
+    assert {(1,)} == {run.table[str(key), 0, 1_000] for key in range(30)}
 
 
 def test_windows_that_were_stored_without_the_note_of_their_start_are_found():
