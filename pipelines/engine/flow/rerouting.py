@@ -118,7 +118,7 @@ def _of_groups(node: Group, builder: FlowBuilder, position: int) -> StoreRoutes:
 
 
 def _of_ranking(node: Rank) -> StoreRoutes:
-    stores = {"ranked": _BY_PREFIX, PLACES: Places(), **_OF_TTL}
+    stores: dict[str, Route] = {"ranked": _BY_PREFIX, PLACES: Places(), **_OF_TTL}
     notes = {ranked_store.SERIAL_NOTE: largest}
     if not ranked_store.has_one_row_per_key(node):
         return StoreRoutes(stores, notes)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -140,7 +141,9 @@ class RowOwners:
         """Give each row's task the number of the new task that holds the row."""
         StoreRoutes({OWNERS: Discarded()}).run(old, following, new)
         for rows, keys, values in (page for task in following for page in self.held(task)):
-            owners = joined(pc.binary_slice(values, 0, timestamped.SIZE), sortable(tasks_of(keys, new.count)))
+            owners = joined(
+                pc.binary_slice(values, 0, timestamped.SIZE), sortable(tasks_of(keys, new.count).astype(np.int64))
+            )
             new.put(tasks_of(rows, new.count), joined(_prefix(OWNERS), rows), owners)
 
 
