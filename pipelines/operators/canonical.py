@@ -54,6 +54,17 @@ def decode_rows(rows: pa.BinaryArray, types: Sequence[pa.DataType]) -> list[pa.A
     return columns
 
 
+def leading_fields(rows: pa.BinaryArray, count: int) -> pa.BinaryArray:
+    """The first `count` fields of each binary row or key, still encoded. Other bytes may follow them in `rows`."""
+    if not len(rows):
+        return rows
+    data, ends = _buffers(rows)
+    at = ends[:-1]
+    for _ in range(count):
+        at = at + 4 + np.maximum(data[at[:, None] + _LENGTH].view("<i4").ravel(), 0)
+    return _slices(data, ends[:-1], at, np.zeros(len(rows), np.bool_))
+
+
 def _row(columns: Sequence[pa.Array], count: int, *, canonical: bool) -> pa.BinaryArray:
     if not columns or not count:
         return pa.repeat(_NOTHING, count)

@@ -70,6 +70,17 @@ def find_unfinished(row: PipelineDefinition, body: Body, settings: Settings, *, 
     return found
 
 
+def has_earlier_work(chain: Sequence[DeployedQuery], current: str, settings: Settings) -> bool:
+    """Whether a query is within a trigger or batch that another version of its script than `current` has worked on.
+
+    It fences no driver, and may count work that the current version could finish.
+    """
+    logs = [log_of(each, settings).driver_log(uncommitted=True) for each in chain]
+    if logs[0].planned is None or set(map(_planned_by, logs)) <= {None, current}:
+        return False
+    return any(past.done < logs[0].planned.batch or is_unfinished(past.finished.progress) for past in logs)
+
+
 def unfinished_of(
     stages: Sequence[Stage], logs: Sequence[DriverLog], begun: Sequence[bool], current: str, moved: set[str]
 ) -> Unfinished | None:

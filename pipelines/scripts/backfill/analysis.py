@@ -24,6 +24,7 @@ from pipelines.scripts.catalyst.jvm import Expression
 from pipelines.scripts.definition import Script
 from pipelines.scripts.kafka_columns import SinkColumns
 from pipelines.scripts.query import CompiledQuery, QueryRequest, RunsOnSpark
+from pipelines.scripts.task_counts import planned_tasks
 from pipelines.scripts.variables import Secrets
 from statestore.errors import InvalidInput
 
@@ -76,7 +77,8 @@ class ScriptQuery:
         if live is not None and live.delivered is not None:
             return live
         request = QueryRequest(
-            *(self.pipeline, self.name, self.frame, self.planned.writer, self.script.code, self.script.tasks),
+            *(self.pipeline, self.name, self.frame, self.planned.writer, self.script.code),
+            tasks=planned_tasks(self.planned.stages, self.script.tasks),
             partitions=lambda _topic: 1,
             is_service_kafka=lambda given: share_a_broker(given, [settings.bootstrap_servers, *settings.kafka_aliases]),
             deterministic=self.script.deterministic,

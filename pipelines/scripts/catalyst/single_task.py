@@ -9,6 +9,7 @@ from pipelines.scripts.catalyst import jvm
 from pipelines.scripts.catalyst.cutter import Cutter
 from pipelines.scripts.catalyst.jvm import Plan
 from pipelines.scripts.catalyst.nodes import Node, Strand, cuts_at
+from pipelines.scripts.task_counts import GATHER, LIMIT
 
 
 @cuts_at("Sort")
@@ -16,7 +17,7 @@ def cut_sort(plan: Plan, cutter: Cutter) -> Strand:
     """Build the node of a sort: all rows go to one partition, which Spark sorts."""
     output = jvm.items(plan.output())
     feed = cutter.feed(plan.child(), output, stateful=False)
-    strand = cutter.after(Node("gather", (feed,), (PassThrough(feed.schema),), single=True), output)
+    strand = cutter.after(Node(GATHER, (feed,), (PassThrough(feed.schema),), single=True), output)
     return replace(strand, plan=jvm.logical("Sort", plan.order(), False, strand.plan, jvm.option()), steps=("Sort",))
 
 
@@ -28,4 +29,4 @@ def cut_limit(plan: Plan, cutter: Cutter) -> Strand:
     per_batch = cutter.output_mode == "complete" and jvm.contains(child, "AGGREGATE")
     note = "" if per_batch else f"limit.{cutter.next_operator().position}"
     limit = Limit(feed.schema, int(plan.limitExpr().eval(None)), note)
-    return cutter.after(Node("limit", (feed,), (limit,), single=True, state=note or None), output)
+    return cutter.after(Node(LIMIT, (feed,), (limit,), single=True, state=note or None), output)

@@ -31,6 +31,7 @@ from pipelines.scripts.catalyst.prepare import is_deterministic
 from pipelines.scripts.catalyst.segments import Physical, Replay
 from pipelines.scripts.kafka_columns import SourceColumns
 from pipelines.scripts.query import QueryRequest
+from pipelines.scripts.task_counts import as_deployed, planned_tasks
 from pipelines.scripts.watermark_clock import TimedOperator, WatermarkClock
 
 # What Spark takes for deterministic although it may read a clock, a service or a table that changes.
@@ -67,6 +68,7 @@ class Layout:
 
     def __init__(self, request: QueryRequest, cutter: Cutter) -> None:
         self._request, self._cutter = request, cutter
+        self._tasks = planned_tasks(request.deployed, request.tasks)
         self._drafts: list[_Draft] = []
         self.inputs: list[tuple[str, Source]] = []
         first = cutter.nodes[0]
@@ -89,7 +91,7 @@ class Layout:
             draft.steps.append(self._after_node(draft, feed, strand))
             sides = {0: 0}
         else:
-            tasks = 1 if node.single else self._request.tasks
+            tasks = 1 if node.single else self._tasks
             draft = _Draft(Routing.KEY, tasks) if node.shuffles else _Draft(Routing.SOURCE)
             self._drafts.append(draft)
             sides = {}
@@ -196,7 +198,8 @@ class Layout:
             )
             found.append((stage, replace(program, runs_user_code=any(node.runs_user_code for node in draft.nodes))))
             inputs, upstream = (StageInput(written.topic),), name
-        return tuple(found)
+        stages, programs = zip(*found, strict=True)
+        return tuple(zip(as_deployed(stages, request.deployed), programs, strict=True))
 
     def _clock(self, draft: _Draft, delays_ms: Mapping[str, int]) -> WatermarkClock:
         setting = self._cutter.session.conf.get
