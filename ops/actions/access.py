@@ -68,10 +68,16 @@ def accesses(
                 "topic",
                 own,
                 True,
-                _OWN,
-                "result, changelog, batch log and dead-letter topics; deploy creates them, drop deletes the state topics",
+                (*_OWN, "Alter"),
+                "result, state and dead-letter topics; deploy creates them, rescale adds partitions, drop deletes state",
             ),
-            Access("transactional-id", own, True, ("Describe", "Write"), "transactions of the driver and its tasks"),
+            Access(
+                "transactional-id",
+                own,
+                True,
+                ("Describe", "Write"),
+                "transactions of the driver, its tasks and a rescale",
+            ),
             Access(
                 "group", own, True, ("Read", "Describe", "Delete"), "source offsets, committed for lag monitoring tools"
             ),

@@ -189,7 +189,8 @@ def _wait(
         if row.state in (DONE, FAILED):
             return row
         status = control.status(registry, pipeline)
-        if until_stop and status.desired != RUNNING:
+        # A pipeline that a rescale has stopped is started again.
+        if until_stop and status.desired != RUNNING and not registry.pipeline(pipeline).is_wanted:
             fate = "is cancelled" if rows.withdraw(request) else "continues at the next start"
             raise PipelineStopped(f"pipeline was stopped; the backfill {fate}", pipeline=pipeline, query=row.query)
         state = status.state

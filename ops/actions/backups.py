@@ -10,7 +10,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.degraded import MetastoreDegraded
 from pipelines.metastore.embedded import metastore
 
-DAMAGED = "-damaged.jsonl"
+FOLDER, DAMAGED = "backups", "-damaged.jsonl"
 
 
 def back_up(settings: Settings, *, keep: int) -> Path:
@@ -20,7 +20,7 @@ def back_up(settings: Settings, *, keep: int) -> Path:
     A damaged log is saved as `…-damaged.jsonl` and raises `MetastoreDegraded`. Such files are never deleted and do not
     count towards `keep`, so they never displace a good backup.
     """
-    folder = in_home(settings.home, "backups")
+    folder = in_home(settings.home, FOLDER)
     path = folder / f"{settings.service}-{datetime.now(UTC).strftime('%Y%m%dT%H%M%SZ')}.jsonl"
     # The file gets its final name only once the log is known to be intact.
     unproven = path.with_name(f"{path.stem}{DAMAGED}")

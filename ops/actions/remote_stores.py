@@ -1,4 +1,4 @@
-"""The stores on the machines of `store_server_addresses`, for `servers`, `verify`, `recover --dry-run` and `drop`."""
+"""The stores on the machines of `store_server_addresses`, for the commands that inspect or delete them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from statestore.errors import RollforwardError
 from statestore.integrity.store_check import Comparison
 from statestore.integrity.verification import Mismatch, VerificationResult
 from statestore.local.checkpoint import ChangelogPosition, Checkpoint
-from statestore.server import liveness, protocol
+from statestore.server import folders, liveness, protocol
 from statestore.server.client import StoreClient
 
 
@@ -69,9 +69,8 @@ class RemoteStores:
         def rank(store: RemoteStore) -> tuple[bool, int]:
             if store.checkpoint is None:
                 return False, -2
-            # A server that was down during a drop still has the stores of an earlier pipeline of this name.
-            is_current = all(at.topic_id == spec.store.changelog_topic_id for at in store.checkpoint.stores.values())
-            return is_current, store.checkpoint.batch
+            # A server that was down during a drop or a rescale still has the earlier stores of this name.
+            return folders.is_version_of(spec, store.checkpoint), store.checkpoint.batch
 
         return max(filter(None, (self.at(address, spec) for address in self.addresses)), key=rank, default=None)
 
@@ -101,11 +100,35 @@ class RemoteStores:
         left, specs = dict(self.unreachable), list(specs)
         for address in self.addresses:
             try:
-                for spec in specs:
+                for spec in [*_beyond(address, specs), *specs]:
                     _ask(address, "delete-folder", spec)
             except RollforwardError as error:
                 left[address] = str(error)
         return left
+
+    def delete_old(self, stages: Sequence[TaskSpec]) -> dict[str, str]:
+        """Delete the stores that a rescale has replaced. `stages` has one current task of each rescaled stage.
+
+        Returns the servers that may still have some, each with the reason.
+        """
+        left = dict(self.unreachable)
+        for address in self.addresses:
+            try:
+                for spec in stages:
+                    _ask(address, "delete-old", spec)
+            except RollforwardError as error:
+                left[address] = str(error)
+        return left
+
+
+def _beyond(address: str, specs: Sequence[TaskSpec]) -> list[TaskSpec]:
+    """The tasks of a pipeline that a server still stores although a rescale has removed their numbers."""
+    if not specs:
+        return []
+    with StoreClient(address, pipeline=specs[0].pipeline) as client:
+        stored = client.stored_tasks()
+    found = (spec for first in specs if first.number == 0 for spec in folders.stage_specs(first, stored))
+    return [spec for spec in found if spec.number >= spec.tasks]
 
 
 def verified_of(fields: dict[str, Any]) -> VerificationResult:

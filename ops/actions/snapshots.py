@@ -5,6 +5,7 @@ Store servers take them; listing and garbage collection use the storage directly
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -21,7 +22,7 @@ from statestore.kafka.admin import Admin
 from statestore.server.client import StoreClient
 from statestore.server.transport import may_listen
 from statestore.snapshots.collect import GcResult, collect_garbage
-from statestore.snapshots.layout import TaskLayout, pipeline_prefix, stored_tasks, topic_folder
+from statestore.snapshots.layout import StoredTask, TaskLayout, pipeline_prefix, stored_tasks, topic_folder
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository, UnreadableManifest
 from statestore.snapshots.service import Snapshots
@@ -117,18 +118,33 @@ def collect_dropped(
     """Garbage-collect the snapshots of dropped pipelines with this name. A dry run only reports what would be deleted.
 
     Snapshots are stored under the id of their query's batches topic, and a redeployed pipeline has new ids. A query
-    counts as dropped if that id is neither in Kafka nor in the deployed definition. Kafka is queried after the storage
-    is listed, so a live query in the listing is always found.
+    counts as dropped if that id is neither in Kafka nor in the deployed definition.
+    """
+    objects = Snapshots(config_of(settings)).objects
+    stored = stored_tasks(info.key for info in objects.list(pipeline_prefix(names.require_name(pipeline, "pipeline"))))
+    return _collect_orphans(pipeline, registry.find(pipeline), stored, settings, tell, dry_run=dry_run)
+
+
+def _collect_orphans(
+    pipeline: str,
+    row: PipelineDefinition | None,
+    stored: Sequence[StoredTask],
+    settings: Settings,
+    tell: Progress,
+    *,
+    dry_run: bool,
+) -> list[GcResult]:
+    """Delete the snapshots of those stored tasks whose batches topic is neither in Kafka nor in the definition `row`.
+
+    Kafka is queried after the storage was listed, so a live query in the listing is found even if `row` is outdated.
     """
     config, admin = config_of(settings), Admin(settings.kafka_config())
     admin.check()
-    objects = Snapshots(config).objects
-    stored = stored_tasks(info.key for info in objects.list(pipeline_prefix(names.require_name(pipeline, "pipeline"))))
-    topics = admin.describe(sorted({names.batches_topic(pipeline, task.query) for task in stored}))
-    row = registry.find(pipeline)
+    own = {name for name in admin.topics() if name.startswith(f"{pipeline}-") and name.endswith("-batches")}
+    topics = admin.describe(sorted(own | {names.batches_topic(pipeline, task.query) for task in stored}))
     deployed = [] if row is None else [one.batches_topic_id for one in deployed_queries(row)]
     living = {topic_folder(topic_id) for topic_id in [*deployed, *(topic.topic_id for topic in topics.values())]}
-    collected = []
+    objects, collected = Snapshots(config).objects, []
     for task in stored:
         if task.topic_folder not in living:
             tell(task.prefix, "finding expired snapshots and unreferenced files")
@@ -137,11 +153,30 @@ def collect_dropped(
     return collected
 
 
+def _replaced_tasks(row: PipelineDefinition, settings: Settings) -> list[StoredTask]:
+    """The stored tasks of the pipeline's earlier generations.
+
+    A task with an object from before the deploy belongs to a dropped pipeline of the same name, and is left out.
+    """
+    if not row.generation:
+        return []
+    listed = list(Snapshots(config_of(settings)).objects.list(pipeline_prefix(row.name)))
+    dropped = set(stored_tasks(info.key for info in listed if info.modified_at_s < row.deployed_at))
+    current = {topic_folder(each.batches_topic_id) for each in deployed_queries(row)}
+    stored = stored_tasks(info.key for info in listed)
+    return [task for task in stored if task not in dropped and task.topic_folder not in current]
+
+
 def collect_all(row: PipelineDefinition, settings: Settings, tell: Progress, *, dry_run: bool) -> list[GcResult]:
-    """Garbage-collect every task's snapshots. A dry run only reports what would be deleted."""
+    """Garbage-collect every task's snapshots. A dry run only reports what would be deleted.
+
+    Those from before a rescale cannot be restored, and are deleted once they have the minimum age.
+    """
     config = config_of(settings)
     collected = []
     for task, repository in repositories(row, settings).items():
         tell(task, "finding expired snapshots and unreferenced files")
         collected.append(collect_garbage(repository, config, dry_run=dry_run))
+    if replaced := _replaced_tasks(row, settings):
+        collected += _collect_orphans(row.name, row, replaced, settings, tell, dry_run=dry_run)
     return collected

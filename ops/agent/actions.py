@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy.exc import SQLAlchemyError
 
 from infra.errors import InfraError
-from ops.actions import drop
+from ops.actions import drop, old_stores
 from ops.actions.recovery_plans import plans_of
 from ops.actions.snapshots import take_all
 from ops.actions.verification import verify_pipeline
@@ -129,6 +129,10 @@ def _delete(call: Call) -> None:
     drop.delete_folders(call.settings, call.pipeline)
 
 
+def _delete_old(call: Call) -> None:
+    old_stores.delete_here(call.settings, call.registry, call.pipeline)
+
+
 _ACTIONS: dict[str, Callable[..., Any]] = {
     tables.LAUNCH: _launch,
     tables.END: _end,
@@ -138,4 +142,5 @@ _ACTIONS: dict[str, Callable[..., Any]] = {
     tables.VERIFY: _verify,
     tables.SNAPSHOT: _snapshot,
     tables.DELETE: _delete,
+    tables.DELETE_OLD: _delete_old,
 }

@@ -25,7 +25,7 @@ def register(app: typer.Typer) -> None:
         "gc",
         epilog="[bold]rollforward snapshots gc flights --dry-run[/]\n\n[bold]rollforward snapshots gc flights --dropped[/]\n\n"
         "Keeps each task's newest snapshot_keep snapshots, all snapshots younger than snapshot_retention_s, and all "
-        "files younger than snapshot_minimum_age_s.",
+        "files younger than snapshot_minimum_age_s. Snapshots from before a rescale are kept only for that minimum age.",
     )(gc)
     app.add_typer(group, name="snapshots")
 

@@ -76,13 +76,16 @@ def status(json: Json = False) -> None:
     """Show the state of the local stack's processes and of every pipeline.
 
     The records column is the number of input records read, summed over the pipeline's queries.
+
+    Notes below the tables name an unfinished rescale or import, and suggest more tasks where too few limit throughput.
     """
     settings = settings_of_here()
     stack = stack_of(settings).status()
-    pipelines, agent = pipeline_statuses(settings), _agent_status(settings)
+    pipelines, agent, rescales = pipeline_statuses(settings), _agent_status(settings), _rescales(settings)
     if json:
         kafka = stack.bootstrap_servers or settings.bootstrap_servers or None
-        found = {"stack": stack.to_json(), "bootstrap_servers": kafka, "pipelines": [p.to_json() for p in pipelines]}
+        shown = [{**each.to_json(), **rescales.get(each.pipeline, {})} for each in pipelines]
+        found = {"stack": stack.to_json(), "bootstrap_servers": kafka, "pipelines": shown}
         answer({**found, "agent": agent} if agent else found)
         return
     if agent:
@@ -104,8 +107,32 @@ def status(json: Json = False) -> None:
         if queries := [(pipeline.pipeline, *query.values()) for pipeline in pipelines for query in pipeline.queries]:
             say()
             table(("pipeline", "query", "runs on", "state", "sink", "guarantee", "repeated writes"), queries)
+        for name, fields in rescales.items():
+            for each in filter(None, fields.values()):
+                say(f"\n{name}: {each['text']}")
     elif stack.bootstrap_servers or settings.bootstrap_servers:
         say("\nNo pipeline is deployed: rollforward deploy FILE --pipeline NAME")
+
+
+def _rescales(settings: Settings) -> dict[str, dict[str, Any]]:
+    """By pipeline, the JSON fields of an unfinished rescale or import, and of the advice to rescale."""
+    if not has_registry(settings):
+        return {}
+    from contextlib import closing
+
+    from ops.rescaling.advice import suggest_rescale
+    from ops.rescaling.pending import pending_change
+    from pipelines.metastore.registry import Registry
+
+    found = {}
+    with closing(Registry(settings.metastore)) as registry:
+        for row in registry.pipelines():
+            both = {
+                "pending_change": pending_change(row),
+                "suggested_rescale": suggest_rescale(settings, registry, row),
+            }
+            found[row.name] = {field: each and each.to_json() for field, each in both.items()}
+    return found
 
 
 def _agent_status(settings: Settings) -> dict[str, Any]:

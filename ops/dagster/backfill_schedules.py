@@ -26,7 +26,7 @@ from pipelines.metastore.embedded import stored_schedule
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.schedules import BackfillSchedule, schedule_of
-from pipelines.metastore.validate import DESIRED, RUNNING
+from pipelines.metastore.validate import DESIRED
 from pipelines.plan.backfills import BackfillPlan
 from statestore.errors import InvalidInput, RollforwardError
 
@@ -156,7 +156,7 @@ def _tick(
         row, schedule = registry.find(pipeline), stored_schedule(registry, pipeline)
     if row is None or schedule is None or (schedule.cron, schedule.timezone) != (loaded.cron, loaded.timezone):
         return dg.SkipReason(f"The backfill schedule of {pipeline} has been changed or removed.")
-    if row.desired != RUNNING:
+    if not row.is_wanted:
         return dg.SkipReason(f"Pipeline {pipeline} is stopped.")
     tags = {BACKFILL_TAG: pipeline}
     for run in context.instance.get_runs(dg.RunsFilter(tags=tags, statuses=UNFINISHED), limit=1):

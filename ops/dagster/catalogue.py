@@ -154,6 +154,8 @@ def _written(result: Result) -> str:
 def _store(pipeline: Deployed, result: Result, store: Store) -> dg.AssetSpec:
     keys, name = pipeline.outline.keys, markdown.code(result.name)
     stage = store.name if store.name in result.stage_tasks else result.name
+    generation = pipeline.generations.get(store.name, 0)
+    changelog = names.changelog_topic(pipeline.name, store.name, generation)
     has_state = store.columns or store.holds_state
     what = f"State store of {name}." if has_state else f"Task positions of {name}, which keeps no other state."
     return dg.AssetSpec(
@@ -161,7 +163,7 @@ def _store(pipeline: Deployed, result: Result, store: Store) -> dg.AssetSpec:
         deps=[keys.tables[result.name]],
         description=(
             f"{what}\n\nEach task keeps its part in RocksDB on local disk. A part that is lost or out of date is restored "
-            f"from a snapshot and the changelog topic {markdown.code(store.changelog_topic)}. The Events tab lists "
+            f"from a snapshot and the changelog topic {markdown.code(changelog)}. The Events tab lists "
             "recoveries."
         ),
         group_name=pipeline.name,
@@ -169,8 +171,8 @@ def _store(pipeline: Deployed, result: Result, store: Store) -> dg.AssetSpec:
         code_version=result.version,
         metadata={
             "store": store.name,
-            "changelog topic": store.changelog_topic,
-            "batches topic": names.batches_topic(pipeline.name, stage),
+            "changelog topic": changelog,
+            "batches topic": names.batches_topic(pipeline.name, store.name, generation),
             "tasks": result.stage_tasks[stage],
             **({"dagster/column_schema": table_schema(store.columns)} if store.columns else {}),
         },

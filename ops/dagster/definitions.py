@@ -30,6 +30,7 @@ from ops.dagster.maintenance import WORK_JOBS
 from ops.dagster.project import apply_project, start_schedules
 from ops.dagster.reconcile import reconcile
 from ops.dagster.replacing import replace_pipeline
+from ops.dagster.rescaling import rescale_pipeline
 from ops.dagster.resetting import RESET_JOBS
 from ops.dagster.snapshots import observe_snapshots, snapshot_assets
 from ops.dagster.verification import verify_pipeline
@@ -44,6 +45,7 @@ ALL_JOBS = [
     verify_pipeline,
     apply_project,
     replace_pipeline,
+    rescale_pipeline,
     old_runs.delete_old_runs,
     scheduled_backfill,
 ]

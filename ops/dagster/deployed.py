@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 from sqlalchemy import func, select
@@ -13,6 +13,7 @@ from ops.dagster.keys import key_part
 from ops.dagster.outline import Outline
 from ops.dagster.script_outline import script_outline
 from ops.dagster.sql_outline import sql_outline
+from ops.rescaling.pending import PendingChange, pending_change
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh
 from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
@@ -28,7 +29,7 @@ class Deployed:
     """A pipeline whose definition was read successfully.
 
     `sources` are (stream, topic) pairs, including those that no query reads. `queries` are the SQL queries among its
-    `stages`.
+    `stages`. `generations` has the number in each stage's topic names, and `pending` an unfinished rescale or import.
     """
 
     name: str
@@ -41,6 +42,8 @@ class Deployed:
     owners: tuple[str, ...] = ()
     start_schedule: dict[str, str] | None = None
     revision: int = 1
+    generations: Mapping[str, int] = field(default_factory=dict)
+    pending: PendingChange | None = None
 
     @cached_property
     def outline(self) -> Outline:
@@ -144,6 +147,8 @@ def deployed(row: PipelineDefinition) -> Deployed:
         stages=stages,
         owners=row.owners,
         revision=row.revision,
+        generations={stage.name: each.get("generation", 0) for stage, each in zip(stages, row.queries, strict=True)},
+        pending=pending_change(row),
         start_schedule=row.start_schedule,
         script=None if row.script is None else Script.from_json(row.script),
     )

@@ -14,12 +14,13 @@ from pydantic import Field
 
 from ops.dagster import status
 from ops.dagster.catalogue import program_metadata
-from ops.dagster.deployed import Deployed, current
+from ops.dagster.deployed import Deployed, current, deployed
 from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.jobs import RECOVER_OP, START_TIMEOUT, STOP_OP, start_driver
 from ops.dagster.lag import newest_batches
 from ops.dagster.maintenance import SNAPSHOT_OP, snapshot_pipelines
 from ops.dagster.replacing import REPLACE_OP, replace_pipeline
+from ops.dagster.rescaling import RESCALE_OP, rescale_pipeline
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import RECOVER_JOB, STOP_JOB
 from ops.dagster.verification import VERIFY_OP, VERIFY_PIPELINE_JOB
@@ -60,7 +61,7 @@ def job_assets(pipelines: Sequence[Deployed]) -> list[dg.AssetsDefinition]:
                 pipeline, starts = by_key[key], key in context.selected_asset_keys
                 with failures.of(pipeline.name):
                     # Raises for a pipeline that was dropped after the definitions were loaded.
-                    registry.pipeline(pipeline.name)
+                    pipeline = deployed(registry.pipeline(pipeline.name))
                     if starts:
                         context.log.info(f"Starting {pipeline.name}")
                         require_lasting_machine(context.instance)
@@ -93,6 +94,8 @@ def _spec(pipeline: Deployed) -> dg.AssetSpec:
     verify = launchpad_link(VERIFY_PIPELINE_JOB, VERIFY_OP, one)
     preview = launchpad_link(replace_pipeline.name, REPLACE_OP, {**one, "dry_run": True})
     replace = launchpad_link(replace_pipeline.name, REPLACE_OP, one)
+    tasks = max((stage.tasks for stage in pipeline.stages if not stage.stateless), default=1)
+    rescale = launchpad_link(rescale_pipeline.name, RESCALE_OP, {**one, "tasks": tasks, "dry_run": False})
     return dg.AssetSpec(
         pipeline.outline.keys.job,
         description=(
@@ -101,6 +104,7 @@ def _spec(pipeline: Deployed) -> dg.AssetSpec:
             f"- [Recover]({recover}) it: replace a failed driver and restore its stores.\n"
             f"- [Snapshot]({snapshot}) its stores.\n"
             f"- [Verify]({verify}) its stores against what was committed.\n"
+            f"- [Rescale]({rescale}) it: enter another number of `tasks`.\n"
             f"- [Replace]({replace}) its code by that in the project, or [Preview]({preview}) what that would do.\n\n"
             "Each link opens a prepared run; click **Launch Run** there. The metadata shows the current `state`, the "
             "`revision` of its code and the `lag` in source offsets."

@@ -6,6 +6,7 @@ run never stops a driver. All three jobs are safe to repeat.
 
 # No `from __future__ import annotations`: Dagster needs evaluated annotations to find the config.
 import logging
+import time
 from typing import Any
 
 import dagster as dg
@@ -18,12 +19,13 @@ from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import LAUNCH_JOB, PRIORITIES, RECOVER_JOB, STOP_JOB, tag_run
 from ops.drivers import control
 from ops.machine.environment import settings_now
-from pipelines.metastore.embedded import set_desired_state
+from pipelines.metastore.embedded import refresh, set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 
 LAUNCH_OP, STOP_OP, RECOVER_OP = "launch", "stop", "recover"
 _TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": "3600"}
 START_TIMEOUT = "Seconds to wait until the driver is running, including the recovery of its stores."
+_POLL_S = 2.0
 _LINKED = "The pipeline's job asset links here with the configuration filled in."
 
 
@@ -41,6 +43,9 @@ class LaunchConfig(PipelineConfig):
     """Options of the job that starts a pipeline."""
 
     timeout_s: float = Field(default=900.0, description=START_TIMEOUT)
+    rescale_wait_s: float = Field(
+        default=0.0, description="Seconds to wait for a rescale, which a start cancels. Start schedules set this."
+    )
 
 
 class StopConfig(PipelineConfig):
@@ -78,10 +83,24 @@ def launch(context: dg.OpExecutionContext, config: LaunchConfig) -> dict[str, An
         require_lasting_machine(context.instance)
         context.log.info(f"Starting {config.pipeline}: {config.reason or 'requested manually'}")
         if not config.only_if_desired:
+            _await_rescale(context.log, registry, config.pipeline, config.rescale_wait_s)
             set_desired_state(config.pipeline, RUNNING, settings_now(), registry)
         pid = start_driver(context.log, registry, config.pipeline, timeout_s=config.timeout_s)
         context.add_output_metadata({"driver pid": pid, **spark_page(registry, config.pipeline)})
         return {"pipeline": config.pipeline, "pid": pid}
+
+
+def _await_rescale(log: logging.Logger, registry: Registry, pipeline: str, timeout_s: float) -> None:
+    """Wait for a rescale or an import to end. There is a timeout, because its command may have been killed."""
+    deadline = time.monotonic() + timeout_s
+    if timeout_s and registry.pipeline(pipeline).next_queries:
+        log.info(f"Waiting up to {timeout_s:.0f} s for the rescale or import of {pipeline} to end")
+    while registry.pipeline(pipeline).next_queries:
+        if time.monotonic() >= deadline:
+            log.warning(f"This start cancels the unfinished rescale or import of {pipeline}")
+            return
+        time.sleep(_POLL_S)
+        refresh(settings_now())
 
 
 def start_driver(log: logging.Logger, registry: Registry, pipeline: str, *, timeout_s: float) -> int:

@@ -45,7 +45,6 @@ class Store:
     """A state store. If it has no columns and `holds_state` is False, it holds only its tasks' commit records."""
 
     name: str
-    changelog_topic: str
     columns: tuple[Column, ...] = ()
     holds_state: bool = False
 

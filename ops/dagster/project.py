@@ -5,6 +5,7 @@ The folder comes from the settings, never from a run's configuration. Dagster ha
 
 # No `from __future__ import annotations`: Dagster needs evaluated annotations to find the config.
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import dagster as dg
@@ -17,10 +18,13 @@ from ops.dagster.jobs import LAUNCH_OP, launch_pipeline
 from ops.dagster.maintenance import TAGS
 from ops.dagster.reload import reload_definitions
 from ops.dagster.run_launcher import require_lasting_machine
-from ops.dagster.runs import PIPELINE_TAG
+from ops.dagster.runs import LAUNCH_JOB, PIPELINE_TAG, run_in_progress
 from ops.machine.environment import settings_now
 from pipelines.config.settings import Settings
 from statestore.errors import InvalidConfig
+
+# The wait and the start must fit into the launch job's hour.
+_SCHEDULED = {"reason": "its schedule", "rescale_wait_s": 2400.0}
 
 
 class ApplyConfig(dg.Config):
@@ -75,6 +79,12 @@ def apply_project() -> None:
     apply_op()
 
 
+def _has_no_launch(pipeline: str, context: dg.ScheduleEvaluationContext) -> bool:
+    """Whether no run is starting the pipeline now, such as that of an earlier tick which waits for a rescale."""
+    run = run_in_progress(context.instance, pipeline)
+    return run is None or run.job_name != LAUNCH_JOB
+
+
 def start_schedules(pipelines: Sequence[Deployed]) -> list[dg.ScheduleDefinition]:
     """A schedule for each script that has a start schedule. A tick does nothing if the script is still running."""
     return [
@@ -83,7 +93,8 @@ def start_schedules(pipelines: Sequence[Deployed]) -> list[dg.ScheduleDefinition
             job=launch_pipeline,
             cron_schedule=schedule["cron"],
             execution_timezone=schedule["timezone"],
-            run_config={"ops": {LAUNCH_OP: {"config": {"pipeline": pipeline.name, "reason": "its schedule"}}}},
+            run_config={"ops": {LAUNCH_OP: {"config": {"pipeline": pipeline.name, **_SCHEDULED}}}},
+            should_execute=partial(_has_no_launch, pipeline.name),
             tags={PIPELINE_TAG: pipeline.name},
             default_status=dg.DefaultScheduleStatus.RUNNING,
             description=f"Runs the script of {pipeline.name}.",

@@ -15,7 +15,7 @@ from ops.dagster.failure import as_dagster_failure
 from ops.dagster.project import project_folder, reload_location
 from ops.dagster.reported import table
 from ops.dagster.run_launcher import require_lasting_machine
-from ops.dagster.runs import tag_run
+from ops.dagster.runs import progress_log, tag_run
 from ops.machine.environment import settings_now
 from pipelines.metastore.registry import RUNNING
 from pipelines.plan.replacement import QueryChange
@@ -44,14 +44,7 @@ def replace_op(context: dg.OpExecutionContext, config: ReplaceConfig) -> dict[st
     from ops.project.manifest import MANIFEST, read_manifest
     from pipelines.metastore.replacement import require_compatible
 
-    said = [""]
-
-    def tell(step: str, detail: str) -> None:
-        if said[-1] != (text := f"{step}: {detail}"):
-            said.append(text)
-            context.log.info(text)
-
-    name, settings = config.pipeline, settings_now()
+    name, settings, tell = config.pipeline, settings_now(), progress_log(context)
     with as_dagster_failure(), current(settings) as registry:
         before, folder = registry.pipeline(name), project_folder(settings)
         if (entry := read_manifest(folder).get(name)) is None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import socket
 import time
+from collections.abc import Callable
 
 import dagster as dg
 import psutil
@@ -29,6 +30,19 @@ UNFINISHED = [Status.NOT_STARTED, Status.QUEUED, Status.STARTING, Status.STARTED
 def tag_run(context: dg.OpExecutionContext, pipeline: str) -> None:
     """Tag the run with the pipeline and with this process as its worker."""
     context.instance.add_run_tags(context.run_id, {PIPELINE_TAG: pipeline, WORKER_TAG: _this_process()})
+
+
+def progress_log(context: dg.OpExecutionContext) -> Callable[[str, str], None]:
+    """A function of (step, detail) that writes progress to the run's log, without repeating a line."""
+    last = ""
+
+    def tell(step: str, detail: str) -> None:
+        nonlocal last
+        if last != (text := f"{step}: {detail}"):
+            last = text
+            context.log.info(text)
+
+    return tell
 
 
 def run_in_progress(instance: dg.DagsterInstance, pipeline: str, *, now: float | None = None) -> dg.DagsterRun | None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ops.dagster.outline import Column, Outline, Program, Result, Rows, Source, Store, Target
-from pipelines.config import names
 from pipelines.plan.stage import Stage
 from pipelines.scripts.definition import QueryRecord, Script
 
@@ -14,19 +13,15 @@ def script_outline(pipeline: str, script: Script, stages: Sequence[Stage]) -> Ou
     """Describe a PySpark script for Dagster: its file names, and one result for each of its queries."""
     program = Program("python", "\n".join([f"# code {script.code[:12]}", *(f"# {name}" for name in script.files)]))
     results = tuple(
-        _result(pipeline, query, [stage for stage in stages if stage.query == query.name], program, script.code)
+        _result(query, [stage for stage in stages if stage.query == query.name], program, script.code)
         for query in script.queries
     )
     return Outline(pipeline, program, results)
 
 
-def _result(pipeline: str, query: QueryRecord, stages: Sequence[Stage], program: Program, code: str) -> Result:
+def _result(query: QueryRecord, stages: Sequence[Stage], program: Program, code: str) -> Result:
     topics = [each.topic for each in stages[0].inputs] if stages else query.topics
-    stores = tuple(
-        Store(stage.name, names.changelog_topic(pipeline, stage.name), holds_state=True)
-        for stage in stages
-        if stage.state_schema
-    )
+    stores = tuple(Store(stage.name, holds_state=True) for stage in stages if stage.state_schema)
     writes = {f"writes {kind} {target}": f"{level}: {reason}" for kind, target, level, reason in query.writes}
     repeated = {(kind, target): count for kind, target, count in query.repeated_writes}
     if repeated:

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from ops.dagster.outline import Column, Outline, Program, Result, Rows, Source, Store
-from pipelines.config import names
 from pipelines.plan import DEVIATION, LISTS, VARIANCE, Aggregate, Query, plan_hash
 from pipelines.plan import Source as PlanSource
 from pipelines.plan.flow import Flow, flow_of
@@ -21,9 +20,9 @@ _COMPUTED = "computed"
 
 def sql_outline(pipeline: str, sql: str, queries: Sequence[Query], stages: Sequence[Stage] = ()) -> Outline:
     """Describe a SQL pipeline for Dagster, with one result for each query and one for each external sink."""
-    results = [_result(pipeline, query) for query in queries]
+    results = [_result(query) for query in queries]
     results += [
-        _of_flow(pipeline, flow, [each for each in stages if each.query == stage.query])
+        _of_flow(flow, [each for each in stages if each.query == stage.query])
         for stage in stages
         if not stage.output.internal and (flow := flow_of(stage))
     ]
@@ -32,16 +31,16 @@ def sql_outline(pipeline: str, sql: str, queries: Sequence[Query], stages: Seque
     return Outline(pipeline, Program("sql", sql), tuple(results))
 
 
-def _of_flow(pipeline: str, flow: Flow, chain: Sequence[Stage]) -> Result:
+def _of_flow(flow: Flow, chain: Sequence[Stage]) -> Result:
     """Describe for Dagster the output, source topics and stores of a SQL query with several sources or stages.
 
     Each stage's stores share one changelog.
     """
     sources = {read.source.topic: read.source for read in flow.reads}
     return replace(
-        _result(pipeline, flow.query),
+        _result(flow.query),
         sources=tuple(_source(source) for source in sources.values()),
-        stores=tuple(Store(stage.name, names.changelog_topic(pipeline, stage.name), ()) for stage in chain),
+        stores=tuple(Store(stage.name) for stage in chain),
         version=chain[-1].fingerprint[:12],
         rows=Rows.UNKNOWN if flow.query.changelog else Rows.WRITTEN,
     )
@@ -70,7 +69,7 @@ def _sink(stage: Stage, plan: SinkPlan, upstream: Result) -> Result:
     )
 
 
-def _result(pipeline: str, query: Query) -> Result:
+def _result(query: Query) -> Result:
     keys = tuple(Column(key.name, key.type, "key") for key in query.group_by)
     state = () if query.stateless else (*keys, *(Column(a.name, a.type, _call(a)) for a in query.aggregates))
     before = [by_row_stage(query.name)] if query.changes_topic else []
@@ -79,10 +78,7 @@ def _result(pipeline: str, query: Query) -> Result:
         is_table=query.changelog or not query.stateless,
         topic=query.output_topic,
         sources=(_source(query.source),),
-        stores=(
-            *(Store(stage, names.changelog_topic(pipeline, stage), ()) for stage in before),
-            Store(query.store, names.changelog_topic(pipeline, query.store), state),
-        ),
+        stores=(*map(Store, before), Store(query.store, state)),
         columns=(*keys, *_values(query)),
         program=Program("sql", query.sql),
         version=plan_hash(query)[:12],

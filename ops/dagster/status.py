@@ -91,9 +91,12 @@ def statuses(
     found = control.statuses(registry, {pipeline.name: pipeline.deployed_at for pipeline in pipelines})
     agents = read_group(registry, settings.agent)
     revisions = {pipeline.name: pipeline.revision for pipeline in pipelines}
+    pending = {pipeline.name: pipeline.pending.text for pipeline in pipelines if pipeline.pending}
     return {
         name: Status(
-            *_state(seen, recovering=name in recovering, agent_down=agents.problem(name)),
+            *_state(
+                seen, recovering=name in recovering, agent_down=agents.problem(name), pending=pending.get(name, "")
+            ),
             lags[name],
             seen.spark_url,
             revisions[name],
@@ -104,9 +107,13 @@ def statuses(
     }
 
 
-def _state(seen: control.PipelineStatus, *, recovering: bool, agent_down: str = "") -> tuple[str, str]:
+def _state(
+    seen: control.PipelineStatus, *, recovering: bool, agent_down: str = "", pending: str = ""
+) -> tuple[str, str]:
     error = f" Last error: {seen.error}" if seen.error else ""
     if seen.desired != desired.RUNNING:
+        if pending:
+            return STOPPING if seen.alive else STOPPED, pending
         if seen.alive:
             return STOPPING, "The driver is finishing its batch."
         if seen.state == desired.FINISHED:

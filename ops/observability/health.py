@@ -16,6 +16,7 @@ from pipelines.metastore.deploy import DeployedQuery, deployed_chains, source_po
 from pipelines.metastore.registry import RUNNING, BatchRow, PipelineDefinition, Registry
 from pipelines.plan import Query
 from pipelines.plan.stage import Stage, stage_of
+from statestore.config import TaskSpec
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import StableReader
 from statestore.log.batch_log import BatchesLog
@@ -122,13 +123,14 @@ def _snapshots(
     ages: list[float] = []
     without = 0
     for deployed, spec in tasks:
-        position = BatchesLog(reader, spec.batches_topic, tasks=spec.tasks).position(spec.number)
+        log = BatchesLog(reader, spec.batches_topic, tasks=spec.tasks)
+        position = log.position(spec.number)
         if position is None:
             continue
         snapshot = kept[spec.name].newest_readable()
         without += snapshot is None
         whole = snapshot is not None and snapshot.batch >= position.batch
-        ages.append(0.0 if whole else time.time() - _lacking_since(registry, deployed, snapshot))
+        ages.append(0.0 if whole else time.time() - _lacking_since(registry, deployed, snapshot, log, spec))
     if not ages:
         return Finding("snapshot_age", True, "no task has committed a batch yet", 0.0)
     age = round(max(ages), 1)
@@ -141,12 +143,16 @@ def _snapshots(
     return Finding("snapshot_age", not desired or age <= settings.check_snapshot_age_s_max, text, age)
 
 
-def _lacking_since(registry: Registry, deployed: DeployedQuery, snapshot: Manifest | None) -> float:
+def _lacking_since(
+    registry: Registry, deployed: DeployedQuery, snapshot: Manifest | None, log: BatchesLog, spec: TaskSpec
+) -> float:
     """The time since which the snapshot has been out of date: when the first batch after it finished, or when it was
     taken if that is later.
 
-    The current time if neither is known.
+    The current time if neither is known. Without a snapshot since a rescale, it is the time of the task's first commit.
     """
+    if snapshot is None and deployed.generation:
+        return min((each.at_ms / 1000 for each in log.positions(spec.number)), default=time.time())
     behind = registry.first_batch(
         deployed.pipeline, deployed.stage.query, after=-1 if snapshot is None else snapshot.batch
     )

@@ -17,6 +17,7 @@ from pipelines.reads.agent_reads import ENTRIES_PATH
 from pipelines.reads.store_reader import StoredEntries
 from statestore.errors import InvalidInput
 from statestore.server import ENTRIES
+from statestore.server.protocol import other_generation
 from statestore.store import Isolation
 
 _Hex = Annotated[str, Field(pattern=r"^([0-9a-f]{2})*$")]
@@ -25,11 +26,12 @@ _Hex = Annotated[str, Field(pattern=r"^([0-9a-f]{2})*$")]
 class EntriesIn(BaseModel):
     """Which entries of a task's store to read: one key, a key range, or all. Keys are stored bytes in hexadecimal.
 
-    The read fails if the task has not committed batch `at_least`.
+    The read fails if the task has not committed batch `at_least`, or has another changelog than `changelog_id`.
     """
 
     isolation: Isolation = Isolation.READ_COMMITTED
     at_least: int = -1
+    changelog_id: str | None = None
     key: _Hex | None = None
     lower: _Hex | None = None
     upper: _Hex | None = None
@@ -43,6 +45,9 @@ def store_routes(settings: Settings, registry: Registry) -> APIRouter:
     def entries(name: str, task: str, body: EntriesIn) -> StreamingResponse:
         stages = deployed_queries(registry.pipeline(name))
         spec = next((each for stage in stages for each in stage.task_specs(settings.states) if each.name == task), None)
+        current = {stage.changelog_topic_id for stage in stages} if spec is None else {spec.store.changelog_topic_id}
+        if body.changelog_id is not None and body.changelog_id not in current:
+            raise other_generation(task)
         if spec is None:
             raise InvalidInput("pipeline has no such task", pipeline=name, task=task)
         bounds = body.model_dump(include={"key", "lower", "upper"}, exclude_none=True)

@@ -21,6 +21,7 @@ from pipelines.metastore.embedded import execute
 from pipelines.metastore.jobs import stored_archive
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.replacement import state_topics
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.stage import Stage
 from pipelines.scripts import shared_variables, variables
@@ -230,6 +231,7 @@ def _written(row: PipelineDefinition) -> Iterator[str]:
     """Every topic, path and table that a pipeline is known to write, including its state."""
     stages = [each.stage for each in deployed_queries(row)]
     yield from names.own_topics(row.name, (stage.name for stage in stages))
+    yield from (topic for entry in row.queries for topic in state_topics(row.name, entry))
     yield from (stage.output.topic for stage in stages if stage.output.topic)
     for query in () if row.script is None else Script.from_json(row.script).queries:
         yield from _destinations(query)

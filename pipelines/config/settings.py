@@ -33,6 +33,7 @@ _SECRET = frozenset(
 # The owners that Dagster accepts.
 _OWNER = re.compile(r"team:.+|[A-Za-z0-9._%+-]+@[A-Za-z0-9.-]+\.[A-Za-z]{2,7}")
 _JVM_SIZE = re.compile(r"\d{1,18}([kmgtp]b?|b)?", re.IGNORECASE)
+TASKS_MAX = 1024
 _INT_MAX = 2**63 - 1
 _KEY_LENGTH_MIN = 32
 # Longer waits overflow the system's timers.
@@ -217,8 +218,9 @@ class Settings(BaseSettings):
         description="Memory budget of a store server for the caches and buffers of all its tasks. Default: 2 GiB for "
         "a server of the pool, and none for a driver's own.",
     )
-    tasks: Annotated[int, Field(ge=1, le=1024)] = Field(
-        4, description="Number of tasks (state partitions) of a newly deployed query."
+    tasks: Annotated[int, Field(ge=1, le=TASKS_MAX)] = Field(
+        4,
+        description="Number of tasks (state partitions) of a newly deployed query. `rollforward rescale` changes it later.",
     )
     replication_factor: Annotated[int, Field(ge=-1, le=32_767)] = Field(
         -1, description="Replication factor of the topics that Rollforward creates. -1 uses the broker's default."

@@ -23,7 +23,7 @@ def explain_deployed(deployed: DeployedQuery, spark: Callable[[], SparkSession])
     """A deployed query's plan as (property, value) rows. Raises `InvalidInput` for a script's query."""
     if (flow := flow_of(deployed.stage)) is not None:
         return explain_flow(flow, deployed.pipeline)
-    return _with_spark_plan(deployed.query, deployed.pipeline, spark())
+    return _with_spark_plan(deployed.query, deployed.pipeline, spark(), deployed.generation)
 
 
 def explain_planned(plan: SqlPlan, pipeline: str, spark: Callable[[], SparkSession]) -> list[tuple[str, str]]:
@@ -33,11 +33,11 @@ def explain_planned(plan: SqlPlan, pipeline: str, spark: Callable[[], SparkSessi
     return _with_spark_plan(cast(Query, in_stages([plan.query], pipeline)[-1]), pipeline, spark())
 
 
-def _with_spark_plan(query: Query, pipeline: str, session: SparkSession) -> list[tuple[str, str]]:
-    return [*explain_rows(query, pipeline), ("spark plan", spark_plan(query, session))]
+def _with_spark_plan(query: Query, pipeline: str, session: SparkSession, generation: int = 0) -> list[tuple[str, str]]:
+    return [*explain_rows(query, pipeline, generation), ("spark plan", spark_plan(query, session))]
 
 
-def explain_rows(query: Query, pipeline: str) -> list[tuple[str, str]]:
+def explain_rows(query: Query, pipeline: str, generation: int = 0) -> list[tuple[str, str]]:
     """The output of EXPLAIN for a query that only filters, projects or aggregates, as (property, value) rows."""
     tasks = f"{query.tasks} ({query.name}-0 …)" if query.tasks else "one for each source partition"
     rows = [
@@ -49,11 +49,12 @@ def explain_rows(query: Query, pipeline: str) -> list[tuple[str, str]]:
         ("results", f"one for each {'record' if query.emission == 'every-record' else 'changed key and batch'}"),
         ("tasks", tasks),
         ("dead letters", names.dead_letter_topic(pipeline)),
-        ("batches", names.batches_topic(pipeline, query.name)),
+        ("batches", names.batches_topic(pipeline, query.name, generation)),
     ]
     if not query.stateless:
         kept = ", ".join(f"{a.name} = {a.function}({a.argument or ''})" for a in query.aggregates)
-        rows += [("store", query.store), ("changelog", names.changelog_topic(pipeline, query.store)), ("state", kept)]
+        changelog = names.changelog_topic(pipeline, query.store, generation)
+        rows += [("store", query.store), ("changelog", changelog), ("state", kept)]
     if query.window is not None:
         rows.append(("window", f"{query.window.kind} {query.window.size_ms} ms, grace {query.window.grace_ms} ms"))
         rows.append(("late records", "dead letters" if query.on_late == "dead-letter" else "dropped"))

@@ -85,7 +85,7 @@ class GroupCoordinator:
     # The queries of other pipelines.
 
     def refresh(self) -> None:
-        """Reload other pipelines' definitions if any was deployed, replaced or dropped. Registry errors propagate."""
+        """Reload other pipelines' definitions if any was deployed, changed or dropped. Registry errors propagate."""
         if self._rounds:
             self._read_definitions()
 
@@ -157,6 +157,9 @@ class GroupCoordinator:
 
         This is for runs that stop at the end of their input, which would otherwise wait forever.
         """
+        if any(blocker.error for _, blocker in self._blockers(0.0)):
+            # Nothing else refreshes the definitions in such a run, and a rescaled upstream has other topics.
+            self.refresh()
         for rounds, blocker in self._blockers(min(_REPORTED_AFTER_S, self._settings.upstream_wait_s)):
             if blocker.query not in self._logged:
                 self._logged.add(blocker.query)

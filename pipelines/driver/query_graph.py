@@ -32,11 +32,11 @@ from pipelines.sources.time_order import TimeOrder
 
 @dataclass(frozen=True)
 class QueryNode:
-    """A deployed query. The id of its first batches topic distinguishes it from an earlier query of the same name."""
+    """A deployed query. The ids of its batches topics distinguish it from itself before a redeploy or a rescale."""
 
     pipeline: str
     name: str
-    batches_topic_id: str
+    batches_topic_ids: str
     stages: tuple[DeployedQuery, ...] = field(compare=False)
 
     def __str__(self) -> str:
@@ -100,6 +100,11 @@ class QueryNode:
     def holds_rows(self) -> bool:
         """Whether the query delays some results, and so writes them after newer ones; see `plan/delays.py`."""
         return self.plan is not None and any(hold_ms(node) is not None for node in self.plan.stateful)
+
+    @property
+    def had_several_tasks(self) -> bool:
+        """Whether several tasks write the query's results, or may have written some before a rescale."""
+        return self.first.tasks > 1 or any(each.generation for each in self.stages)
 
     @property
     def skips_changes(self) -> bool:
@@ -217,7 +222,7 @@ class QueryGraph:
     def _is_interleaved(self, topic: str) -> bool:
         """Whether the order of the topic's records depends on when tasks committed or delayed results were released."""
         feeding = self._feeding(topic)
-        return any(each.holds_rows or each.first.tasks > 1 or len(self.writers(each.output)) > 1 for each in feeding)
+        return any(each.holds_rows or each.had_several_tasks or len(self.writers(each.output)) > 1 for each in feeding)
 
     def _has_key_order(self, topic: str) -> bool:
         """Whether each key's records are in a defined order in the topic, whichever task committed first."""
@@ -237,7 +242,7 @@ class QueryGraph:
 def query_nodes(pipeline: PipelineDefinition) -> list[QueryNode]:
     """Return a dependency graph node for each of the pipeline's queries, except SQL sinks."""
     return [
-        QueryNode(pipeline.name, name, stages[0].batches_topic_id, tuple(stages))
+        QueryNode(pipeline.name, name, " ".join(each.batches_topic_id for each in stages), tuple(stages))
         for name, stages in deployed_chains(pipeline).items()
         if stages[0].stage.kind != SQL_SINK
     ]

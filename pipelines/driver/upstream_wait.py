@@ -108,7 +108,7 @@ class UpstreamWait:
                 else:
                     blocker = blocker or Blocker(query, self._since)
             except RollforwardError as error:
-                # Its topics may be gone because it was dropped, which the driver learns later.
+                # Its topics may be gone because it was dropped or rescaled, which the driver learns later.
                 blocker = blocker or Blocker(query, self._since, text_of(error)[:300])
         for topic in () if self._left else list(self._unsettled):
             if self._is_settled(topic):

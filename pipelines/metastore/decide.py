@@ -23,8 +23,10 @@ from pipelines.metastore.statement import DROP, SQL, START, Job, Statement, depl
 from pipelines.metastore.validate import (
     DESIRED,
     DROPPED,
+    NEXT,
     PIPELINE,
     RESULT,
+    RESUMES,
     RUNNING,
     STOPPED,
     Accepted,
@@ -106,6 +108,11 @@ def _described(pipeline: str, attributes: dict[str, Any], snapshot: Definitions)
         raise unknown_pipeline(pipeline, snapshot.names(PIPELINE))
     now = snapshot.get(DESIRED, pipeline) or {}
     wanted = {**now, **attributes, **({"state": now["state"]} if "owners" in now else {})}
+    if wanted.get("state") != now.get("state") and NEXT in snapshot.get(PIPELINE, pipeline):
+        # A driver would fence the rescale that is under way, so that starts the pipeline at its end instead.
+        wanted |= {"state": STOPPED, RESUMES: True}
+    elif wanted.get("state") != STOPPED:
+        wanted.pop(RESUMES, None)
     return Accepted(() if wanted == now else (put(DESIRED, pipeline, wanted),))
 
 

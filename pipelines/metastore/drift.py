@@ -22,6 +22,7 @@ from pipelines.metastore.deploy import (
     deployed_queries,
     output_settings,
 )
+from pipelines.metastore.generations import unused_topics
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.results import plans_to_deploy
 from pipelines.metastore.service import Metastore
@@ -78,9 +79,20 @@ def find_drift(metastore: Metastore, settings: Settings) -> list[Finding]:
         findings += checker.pipeline(name, body, desired.get(name))
     for name, left in dropped.items():
         findings += checker.dropped(metastore, name, left)
+    findings = _without_changed(findings, bodies, metastore)
     if metastore.projection.position().topic_id:
         findings += _stores(settings, set(bodies))
     return findings
+
+
+def _without_changed(findings: list[Finding], bodies: dict[str, Any], metastore: Metastore) -> list[Finding]:
+    """Leave out the findings of pipelines that have changed since `bodies` was read: a rescale deletes their topics."""
+    if not findings:
+        return []
+    metastore.refresh()
+    with metastore.projection.snapshot() as snapshot:
+        changed = {name for name, body in bodies.items() if snapshot.get(PIPELINE, name) != body}
+    return [finding for finding in findings if finding.pipeline not in changed]
 
 
 def repair(findings: list[Finding]) -> list[Finding]:
@@ -211,6 +223,7 @@ class _DriftChecker:
         topic = self._admin.describe([name]).get(name)
         hint = f"its state is lost: drop {pipeline} and deploy it again to recompute everything"
         if topic is None:
+            hint += "; but if the metastore was restored to before a rescale, restore a later backup instead"
             yield Finding(pipeline, "topic", f"topic {name} does not exist", hint=hint)
         elif not is_same_id(topic_id, topic.topic_id):
             yield Finding(pipeline, "topic", f"topic {name} was deleted and recreated", hint=hint)
@@ -268,5 +281,7 @@ class _DriftChecker:
         ours = [name for name, topic in present.items() if topic.topic_id == left["topics"][name]]
         ours += sorted(set(left["groups"]) & self._groups)
         if ours:
-            text = f"it was dropped, but these still exist: {', '.join(ours)}"
-            yield Finding(pipeline, "leftover", text, "delete them", act=lambda: metastore.clean(pipeline))
+            owner = pipeline.removeprefix(unused_topics(""))
+            why = "it was dropped, but these" if owner == pipeline else "unused topics of a rescale or an import"
+            text = f"{why} still exist: {', '.join(ours)}"
+            yield Finding(owner, "leftover", text, "delete them", act=lambda: metastore.clean(pipeline))

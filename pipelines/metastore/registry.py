@@ -71,6 +71,11 @@ class PipelineDefinition:
     next_queries: tuple[dict[str, Any], ...] = ()
     resumes: bool = False
 
+    @property
+    def is_wanted(self) -> bool:
+        """Whether the pipeline is marked as running, or will be again at the end of a rescale."""
+        return self.desired == RUNNING or self.resumes
+
 
 class DriverRow(Base):
     """The newest driver of a pipeline.

@@ -32,6 +32,7 @@ from statestore.local.checkpoint import TaskDatabase
 from statestore.local.placement import Placement
 from statestore.snapshots.service import Snapshots
 from statestore.store import Entry, Isolation
+from statestore.timetravel.commit_history import BEGIN
 from statestore.timetravel.query_history import QueryVersion, read_query_version
 from statestore.timetravel.task_version import OutOfReach
 
@@ -153,12 +154,29 @@ def past_version(
         batch=batch,
         at_ms=at_ms,
     )
+    if deployed.generation or deployed.origin:
+        _require_in_history(deployed, cut)
     with _own_folder(settings) as folder:
         version = PastVersion(deployed, settings, folder, cut, tell)
         try:
             yield version
         finally:
             version.close()
+
+
+def _require_in_history(deployed: DeployedQuery, cut: QueryVersion) -> None:
+    """Raise `OutOfReach` for a batch before the stage's topics got their state, when its stores would look empty."""
+    oldest = min((batch for task in cut.tasks for batch in task.history.steps if batch != BEGIN), default=BEGIN)
+    if cut.batch < oldest:
+        event = "its last rescale or import" if deployed.generation else "the batch at which it was cloned"
+        raise OutOfReach(
+            "batch is before the query's history",
+            query=deployed.stage.query,
+            batch=cut.batch,
+            oldest=oldest,
+            reason=f"a query has no versions from before {event}",
+            hint=f"choose batch {oldest} or a later one",
+        )
 
 
 def task_entries(

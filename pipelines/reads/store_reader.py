@@ -34,6 +34,8 @@ from statestore.local.checkpoint import TaskDatabase
 from statestore.local.placement import Placement
 from statestore.log.batch_log import BatchesLog
 from statestore.server.client import StoreClient, require_answer
+from statestore.server.folders import is_version_of
+from statestore.server.protocol import other_generation
 from statestore.server.service import entry_batches
 from statestore.server.transport import is_remote, may_listen
 from statestore.store import Isolation
@@ -73,13 +75,15 @@ class StoredEntries:
     ) -> Iterator[pa.RecordBatch]:
         """A task's keys and stored values: those of one key, of a key range, or all.
 
-        Raises `Unavailable` if the task's server has not committed batch `at_least`.
+        Raises `Unavailable` if the task's server has not committed batch `at_least`, or if the store belongs to another
+        changelog than `spec`, as around a rescale.
         """
         socket = self._socket(spec)
+        expected = {"at_least": at_least, "changelog_id": spec.store.changelog_topic_id}
+        command = {"isolation": isolation.value, **expected, **bounds}
         if socket is not None:
             if is_remote(socket):
                 require_answer(socket, self._settings.answer_timeout_s)
-            command = {"isolation": isolation.value, "at_least": at_least, **bounds}
             if "key" in bounds:
                 yield from self._of_key(spec, socket, command)
                 return
@@ -88,8 +92,7 @@ class StoredEntries:
             return
         agent = None if self._registry is None else agent_with_stores(self._registry, spec.pipeline)
         if agent is not None:
-            wanted = {"isolation": isolation.value, "at_least": at_least, **bounds}
-            yield from read_entries(agent, self._settings, spec, wanted)
+            yield from read_entries(agent, self._settings, spec, command)
         else:
             yield from self._offline(spec, **bounds)
 
@@ -131,6 +134,8 @@ class StoredEntries:
             checkpoint = database.checkpoint()
             if checkpoint is None or checkpoint.batch != position.batch:
                 raise Unavailable("the local store does not match the last commit", task=spec.name, hint=hint)
+            if not is_version_of(spec, checkpoint):
+                raise other_generation(spec.name)
             now = -1 if position.order is None else position.order.stream_time_ms
             yield from entries_of(database, spec.store, now, **bounds)
         finally:

@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import shutil
 import time
+from collections.abc import Iterable
 from contextlib import closing, suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from statestore.config import RocksConfig, ServerConfig, TaskSpec
+from statestore.config import KafkaConfig, RocksConfig, ServerConfig, TaskSpec
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.integrity.store_check import Comparison, StoreCheck
-from statestore.kafka.admin import Admin
+from statestore.kafka.admin import Admin, is_same_id
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
 from statestore.local.directories import OWNER, staging_folder, sync
 from statestore.recovery import rates
@@ -56,8 +57,15 @@ def stored_tasks(folder: Path) -> dict[str, float]:
     return ages
 
 
+def stage_specs(first: TaskSpec, names: Iterable[str]) -> list[TaskSpec]:
+    """The specs of those named tasks that belong to the stage of `first`, including numbers that it no longer has."""
+    parts = (name.rpartition("-") for name in names)
+    numbers = {int(number) for stage, _, number in parts if stage == first.query and number.isdecimal()}
+    return [replace(first, number=number) for number in sorted(numbers)]
+
+
 def discard_store(spec: TaskSpec) -> None:
-    """Delete the store of a closed task that has moved to another server.
+    """Delete the store of a closed task that has moved to another server, or that a rescale has replaced.
 
     It first gets the name of an unfinished restore, so that a crash cannot leave a part of it to be opened.
     """
@@ -106,14 +114,46 @@ def require_dropped(spec: TaskSpec, config: ServerConfig) -> None:
         raise InvalidInput("the task's changelog still exists, so its store is kept", task=spec.name)
 
 
-def delete_folder(spec: TaskSpec) -> dict[str, Any]:
-    """Delete a closed task's store and its sibling files, and the pipeline's directory if it is then empty."""
-    existed = spec.folder.exists()
+def require_current(spec: TaskSpec, kafka: KafkaConfig) -> None:
+    """Raise `InvalidInput` unless the task's changelog exists. An outdated spec would make the newer stores look old."""
+    found = Admin(kafka).describe([spec.store.changelog_topic]).get(spec.store.changelog_topic)
+    if found is None or not is_same_id(spec.store.changelog_topic_id, found.topic_id):
+        raise InvalidInput("the stage's changelog no longer exists, so its stores are kept", task=spec.name)
+
+
+def is_old(spec: TaskSpec) -> bool:
+    """Whether the task's directory belongs to another changelog, or has a number that the stage no longer has."""
+    if spec.number >= spec.tasks:
+        return True
+    checkpoint = stored_version(spec)[0]
+    return checkpoint is not None and not is_version_of(spec, checkpoint)
+
+
+def is_version_of(spec: TaskSpec, checkpoint: Checkpoint) -> bool:
+    """Whether a store with this checkpoint was built from the task's changelog, and not from an earlier one."""
+    return all(is_same_id(spec.store.changelog_topic_id, at.topic_id) for at in checkpoint.stores.values())
+
+
+def delete_if_old(spec: TaskSpec) -> None:
+    """Delete the directory of a closed task if it is from before a rescale."""
+    if spec.folder.exists() and is_old(spec):
+        discard_store(spec)
+    if spec.number >= spec.tasks:
+        _delete_paths(spec)
+
+
+def _delete_paths(spec: TaskSpec) -> None:
     for path in (spec.folder, *spec.folder.parent.glob(f"{spec.folder.name}.*")):
         if path.is_dir():
             shutil.rmtree(path)
         else:
             path.unlink(missing_ok=True)
+
+
+def delete_folder(spec: TaskSpec) -> dict[str, Any]:
+    """Delete a closed task's store and its sibling files, and the pipeline's directory if it is then empty."""
+    existed = spec.folder.exists()
+    _delete_paths(spec)
     (spec.folder.parent / rates.FILE).unlink(missing_ok=True)
     with suppress(OSError):
         spec.folder.parent.rmdir()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -155,6 +155,21 @@ class HostedTasks:
             if (task := self._tasks.pop(_key(spec), None)) is not None:
                 task.close()
             return folders.delete_folder(spec)
+
+    def delete_old(self, first: TaskSpec, stored: Iterable[str]) -> None:
+        """Close and delete a stage's tasks from before a rescale. They are still open if their driver was killed.
+
+        `first` is any task of the stage's current generation, and `stored` names the pipeline's tasks with a store here.
+        """
+        folders.require_current(first, self._config.kafka)
+        names = [*stored, *(task.spec.name for task in self.all(first.pipeline))]
+        for spec in map(self.localized, folders.stage_specs(first, names)):
+            with self._lock(key := _key(spec)):
+                if (task := self._tasks.get(key)) is not None:
+                    if task.spec.store.changelog_topic_id == spec.store.changelog_topic_id:
+                        continue
+                    self._tasks.pop(key).close()
+                folders.delete_if_old(spec)
 
     def driver_seen(self, pipeline: str) -> None:
         """Note that the pipeline has a running driver."""

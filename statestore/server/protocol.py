@@ -60,6 +60,15 @@ def from_flight(error: Exception) -> errors.RollforwardError:
     return errors.Unavailable("store server is not responding", error=first_line)
 
 
+def other_generation(task: str) -> errors.Unavailable:
+    """The error for a read that expects other keys in a task than its store has, as around a rescale."""
+    return errors.Unavailable(
+        "the store and the reader's definition are from before and after a rescale or a redeploy",
+        task=task,
+        hint="try again; if the pipeline is stopped, start it to restore its stores",
+    )
+
+
 def task_to_fields(spec: TaskSpec) -> dict[str, Any]:
     """A `TaskSpec` as a JSON object."""
     store = {

@@ -4,7 +4,7 @@
                  scan    key ranges in, their committed entries out
                  write   rows in (`staging.SCHEMA`), one acknowledgement when the attempt is complete
     do_action    open, close, commit-tasks, commit, commit-load, snapshot, figures, restoring, requests, ping, stored,
-                 drain; describe-, verify- and delete-folder
+                 drain; describe-, verify- and delete-folder; delete-old
     do_get       entries of a store, for queries
 
 There is one process per core, because tasks in one process compete for the GIL. See `server/transport.py` for addresses
@@ -256,6 +256,10 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 return folders.verify_folder(self._spec(command), self._config, command)
             case "delete-folder":
                 return self._tasks.delete(self._spec(command))
+            case "delete-old":
+                first = self._spec(command)
+                self._tasks.delete_old(first, folders.stored_tasks(self._states() / first.pipeline))
+                return {}
             case _:
                 raise InvalidInput("unknown store server action", action=name)
 
@@ -308,6 +312,8 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         return figures
 
     def _entries(self, task: Task, command: dict[str, Any]) -> Iterator[pa.RecordBatch]:
+        if command.get("changelog_id") not in (None, task.spec.store.changelog_topic_id):
+            raise protocol.other_generation(task.spec.name)
         if task.committed_batch < command.get("at_least", -1):
             raise Unavailable(
                 "the store server is behind the last commit", task=task.spec.name, hint="another driver has taken over"

@@ -241,7 +241,7 @@ def test_a_result_may_have_several_sources_and_stores_and_no_sql(world, monkeypa
         is_table=False,
         topic="paid",
         sources=(Source("orders"), Source("payments")),
-        stores=(Store("left", "l-changelog", columns), Store("right", "r-changelog", columns)),
+        stores=(Store("left", columns), Store("right", columns)),
         columns=columns,
         program=code,
         version="1",

@@ -249,6 +249,7 @@ def test_each_link_of_a_job_asset_holds_a_complete_configuration(world, name):
         "Recover": "recover_pipeline",
         "Snapshot": "snapshot_pipelines",
         "Verify": "verify_pipeline",
+        "Rescale": "rescale_pipeline",
         "Replace": "replace_pipeline",
         "Preview": "replace_pipeline",
     }

@@ -1,0 +1,129 @@
+"""Decides from a pipeline's recorded batches whether more tasks would raise its throughput.
+
+A task runs on one core at a time, and a query's stages run one after the other. So the tasks are the limit if
+
+    1 the query has computed batches for nearly all of the last two minutes,
+    2 its backlog would not be gone within five more, and
+    3 the tasks of the pipeline's busy queries leave at least a third of Spark's cores unused.
+
+Batch metrics cannot show how evenly keys are spread, or what other pipelines take from the same machine.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from ops.drivers import control
+from pipelines.config.settings import TASKS_MAX, Settings
+from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
+from pipelines.plan.stage import SCRIPT, Stage, stage_from_json
+
+_WINDOW_S = 120.0
+_BATCHES_MIN = 4
+# More rows than a query reports in the window, at two per second.
+_ROWS = 300
+_BUSY_MIN = 0.8
+_CATCH_UP_MAX_S = 300.0
+_CORES_USED_MAX = 2 / 3
+_TASKS_PER_CORE = 2
+_LOCAL = re.compile(r"local(?:\[(\d+|\*)(?:\s*,\s*\d+)?\])?")
+
+
+@dataclass(frozen=True)
+class Suggestion:
+    """Advice to rescale to `tasks`, because these `queries` stay behind and use only some of the `cores`."""
+
+    queries: tuple[str, ...]
+    cores: int
+    tasks: int
+    text: str
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def suggest_rescale(settings: Settings, registry: Registry, row: PipelineDefinition) -> Suggestion | None:
+    """Advise more tasks if they limit the running pipeline's throughput; None if they do not, or if that is unknown."""
+    driver = registry.driver(row.name)
+    if driver is None or driver.state != "running" or not control.is_alive(driver):
+        return None
+    cores = spark_cores(settings, None if control.is_elsewhere(driver) else os.cpu_count())
+    chains: dict[str, list[Stage]] = {}
+    for stage in (stage_from_json(each["plan"]) for each in row.queries):
+        chains.setdefault(stage.query, []).append(stage)
+    used, limited = 0.0, dict[str, int]()
+    for name, stages in chains.items():
+        batches = _recent(registry.last_batches(row.name, name, limit=_ROWS), driver.started_at)
+        busy, tasks = _busy_share(batches), max(stage.tasks for stage in stages)
+        used += busy * tasks
+        if busy >= _BUSY_MIN and _stays_behind(batches) and _gains_from_tasks(row, stages, batches, settings):
+            limited[name] = tasks
+    wanted = min(_TASKS_PER_CORE * cores, TASKS_MAX)
+    if not limited or max(used, sum(limited.values())) > _CORES_USED_MAX * cores or wanted <= max(limited.values()):
+        return None
+    text = (
+        f"The backlog of {', '.join(limited)} is not being caught up, and its tasks can use only "
+        f"{sum(limited.values())} of Spark's {cores} cores. More tasks help unless a few keys get most records: "
+        f"`rollforward rescale {row.name} --tasks {wanted} --dry-run`."
+    )
+    return Suggestion(tuple(limited), cores, wanted, text)
+
+
+def spark_cores(settings: Settings, machine: int | None) -> int:
+    """How many Spark tasks a driver with these settings runs at once; 0 if they do not say.
+
+    `machine` is the number of cores of the driver's machine, if that is known.
+    """
+    if local := _LOCAL.fullmatch(settings.spark_master):
+        threads = machine or 0 if local[1] == "*" else int(local[1] or 1)
+        return min(threads, machine or threads)
+
+    def number(option: str, default: int = 0) -> int:
+        value = settings.spark_conf.get(f"spark.{option}", "").strip()
+        return int(value) if value.isdecimal() else default
+
+    return number("cores.max") or number("executor.instances") * number("executor.cores", 1)
+
+
+def _recent(newest_first: Sequence[BatchRow], started_at: float) -> list[BatchRow]:
+    """The driver's batches of the last `_WINDOW_S`, oldest first, after the one that finished before them.
+
+    Empty if the driver has not computed batches for that long.
+    """
+    own = [batch for batch in newest_first if batch.finished_at > started_at]
+    before = next((at for at, batch in enumerate(own) if batch.finished_at <= time.time() - _WINDOW_S), None)
+    return [] if before is None else own[before::-1]
+
+
+def _busy_share(batches: Sequence[BatchRow]) -> float:
+    """The share of the time since the first of these batches ended that the query has spent on the others."""
+    if not batches:
+        return 0.0
+    return min(1.0, sum(batch.seconds for batch in batches[1:]) / (time.time() - batches[0].finished_at))
+
+
+def _stays_behind(batches: Sequence[BatchRow]) -> bool:
+    """Whether each batch left more input than it took, and the backlog is not about to be caught up."""
+    if len(batches) <= _BATCHES_MIN or any(batch.lag <= batch.records / batch.batches for batch in batches):
+        return False
+    first, last = batches[0], batches[-1]
+    return (first.lag - last.lag) * _CATCH_UP_MAX_S < last.lag * (last.finished_at - first.finished_at)
+
+
+def _gains_from_tasks(
+    row: PipelineDefinition, stages: Sequence[Stage], batches: Sequence[BatchRow], settings: Settings
+) -> bool:
+    """Whether a rescale changes the query, and its batches' time is spent in tasks that Spark runs in parallel."""
+    stateful = [stage.tasks for stage in stages if not stage.stateless]
+    if not stateful:
+        return False
+    if row.script is None:
+        # The driver computes small batches itself.
+        return sum(each.records for each in batches) > settings.small_batch_records * sum(e.batches for e in batches)
+    # The time of an external sink is part of the batch's. An aggregate without keys always has one task.
+    return stages[-1].kind == SCRIPT and max(stateful) == row.script["tasks"]
