@@ -171,6 +171,8 @@ GENERATION_POINTS = (
     "generation.renamed",
 )
 RESCALE_POINTS = ("rescale.stopped", "rescale.before-start")
+# In a deploy that imports state from Spark, before `GENERATION_POINTS`. The first is in the process that runs the script.
+IMPORT_POINTS = ("import.in-read", "import.registered", "import.delivery-moved")
 CLONE_POINTS = ("clone.deployed", "clone.marked")
 ROLLBACK_POINTS = ("rollback.before-delete",)
 # In the order of a metastore statement. The next two groups are for checkpointing and restoring the command log.
@@ -249,6 +251,7 @@ ALL_POINTS = (
     *AGENT_POINTS,
     *TAKEOVER_POINTS,
     *MOVE_POINTS,
+    *IMPORT_POINTS,
     *CLONE_POINTS,
     *GENERATION_POINTS,
     *RESCALE_POINTS,

@@ -61,12 +61,12 @@ def rescale(
         moved = _moved(settings, registry, row, plan, tell)
     except BaseException:
         try:
-            _resume(settings, registry, row.name, tell)
+            resume(settings, registry, row.name, tell)
         except RollforwardError as error:
             log.error("could not start the pipeline again", pipeline=row.name, error=str(error))
         raise
     reach("rescale.before-start")
-    pid = _resume(settings, registry, row.name, tell)
+    pid = resume(settings, registry, row.name, tell)
     return RescaleResult(moved, pid, time.monotonic() - started if moved and row.desired == RUNNING else None)
 
 
@@ -93,8 +93,11 @@ def _moved(
     return moved
 
 
-def _resume(settings: Settings, registry: Registry, name: str, tell: Progress) -> int | None:
-    """Start the pipeline if a rescale has stopped it, unless another rescale is under way."""
+def resume(settings: Settings, registry: Registry, name: str, tell: Progress) -> int | None:
+    """Delete what earlier generations have left, and start the pipeline if a rescale or an import has stopped it.
+
+    It stays stopped while another of those is under way.
+    """
     require_current(settings)
     row = registry.pipeline(name)
     remove_leftovers(row, settings)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import asdict
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -12,7 +13,7 @@ import typer
 from ops.cli import deploy_changes, schedule
 from ops.cli.context import settings_of_here
 from ops.machine.registry import registry_of
-from ops.terminal.output import answer, say
+from ops.terminal.output import answer, note, say
 
 if TYPE_CHECKING:
     from pipelines.metastore.schedules import BackfillSchedule
@@ -28,6 +29,7 @@ class Guarantee(StrEnum):
 class Start(StrEnum):
     """The starting positions that `deploy --start-from` accepts for a script's input."""
 
+    STATE = "state"
     EARLIEST = "earliest"
     CHECKPOINT = "checkpoint"
     LATEST = "latest"
@@ -54,7 +56,7 @@ Variables = Annotated[
 Require = Annotated[Guarantee | None, typer.Option(help="Reject a script whose sinks have a weaker guarantee.")]
 StartFrom = Annotated[
     Start | None,
-    typer.Option(help="Where a stateful query with a Spark checkpoint starts. Spark's state is not imported."),
+    typer.Option(help="Where a stateful query with a Spark checkpoint starts. `state` imports Spark's state."),
 ]
 Deterministic = Annotated[
     bool,
@@ -128,7 +130,9 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
             deploy_changes.show_dry_run(pipeline, script_changes(request, settings, registry), json=json)
             return
         before = registry.find(pipeline)
-        done = deploy_script(request, settings, registry, backfill=backfill)
+        done = deploy_script(
+            request, settings, registry, lambda step, detail: note(f"{step}: {detail}"), backfill=backfill
+        )
         if before is None:
             check_start(done.row, settings, registry)
         elif request.replaces:
@@ -146,6 +150,7 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
         about: dict[str, object] = {
             "queries": queries,
             "script": shown,
+            "imported": [asdict(each) for each in done.imported],
             "warnings": [*done.notices, *warnings],
             "dagster": dagster or None,
         }
@@ -153,7 +158,7 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
         version = {"revision": done.row.revision, "changes": [each.to_json() for each in done.changes]}
         answer({"pipeline": pipeline, "changed": done.changed, **about, **version})
         return
-    if before is not None and done.row.revision != before.revision:
+    if before is not None and request.replaces and done.row.revision != before.revision:
         say(f"Pipeline {pipeline} is replaced by revision {done.row.revision}.")
         deploy_changes.show_changes(done.changes)
     else:
@@ -165,6 +170,8 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
     for query in script.queries:
         say("\n" + describe(query, done.evaluation.get(query.name, ""), plans[query.name].describe()))
     say()
+    for each in done.imported:
+        say(f"Imported {each.entries:,} entries into {each.query}, which continues after Spark's batch {each.batch}.")
     for notice in done.notices:
         say(f"Notice: {notice}.")
     schedule.show_schedule(scheduled, warnings)

@@ -53,7 +53,7 @@ class Entry(_Table):
     files: list[str] = []
     env: dict[str, str] = {}
     require: Literal["", "exactly-once"] = ""
-    start_from: Literal["", "earliest", "checkpoint", "latest"] = ""
+    start_from: Literal["", "state", "earliest", "checkpoint", "latest"] = ""
     deterministic: bool = False
     time_column: str | list[str] = []
 

@@ -12,22 +12,24 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import IO
 
 from ops.actions.replace import current_body
 from ops.machine.environment import Progress, driver_environment, with_spark
 from ops.scripts.jvm_output import filtered_stderr
+from ops.scripts.spark_state import Imported, import_state
 from pipelines.config.names import require_name
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
-from pipelines.metastore.jobs import require_same_code
+from pipelines.metastore.jobs import awaiting_state, require_same_code
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.metastore.replacement import retired_stages, stage_changes
+from pipelines.metastore.replacement import all_entries, retired_stages, stage_changes
 from pipelines.metastore.schedules import BackfillSchedule
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.replacement import QueryChange
 from pipelines.scripts import shared_variables, variables
-from pipelines.scripts.definition import Inspection, Request, Script
+from pipelines.scripts.definition import STATE, Inspection, Request, Script
 from pipelines.scripts.unfinished import codes_in_use
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
@@ -39,7 +41,8 @@ _SUBMIT_ARGS = "PYSPARK_SUBMIT_ARGS"
 class Deployment:
     """The pipeline after a deploy. `notices` tell the user what was overridden or needs attention.
 
-    `evaluation` says, for each query on the engine, which steps run in Arrow and which in Spark.
+    `evaluation` says, for each query on the engine, which steps run in Arrow and which in Spark. `imported` are the
+    queries that this deploy has given their state from Spark.
     """
 
     row: PipelineDefinition
@@ -48,6 +51,7 @@ class Deployment:
     notices: tuple[str, ...]
     changes: tuple[QueryChange, ...] = ()
     evaluation: Mapping[str, str] = field(default_factory=dict)
+    imported: tuple[Imported, ...] = ()
 
 
 def deploy_script(
@@ -67,7 +71,26 @@ def deploy_script(
     before = registry.find(pipeline)
     if before is not None and before.script is None:
         require_same_code(pipeline, None, {})
-    found = _inspect(request, with_spark(settings, on_progress), registry)
+    settings.home.mkdir(parents=True, exist_ok=True)
+    # Not in the temporary folder, which may be in memory.
+    with tempfile.TemporaryFile(dir=settings.home) as spool:
+        found = _inspect(request, with_spark(settings, on_progress), registry, spool)
+        done = _register(request, found, before, settings, registry, backfill)
+        if not found.imports and done.script.start_from != STATE:
+            return done
+        imported = tuple(import_state(settings, registry, done.row, found, spool, on_progress))
+    return replace(done, row=registry.pipeline(pipeline), changed=done.changed or bool(imported), imported=imported)
+
+
+def _register(
+    request: Request,
+    found: Inspection,
+    before: PipelineDefinition | None,
+    settings: Settings,
+    registry: Registry,
+    backfill: BackfillSchedule | None,
+) -> Deployment:
+    pipeline = require_name(request.pipeline, "pipeline")
     changes: tuple[QueryChange, ...] = ()
     keep: frozenset[str] = frozenset()
     if before is not None and request.replaces:
@@ -77,7 +100,8 @@ def deploy_script(
     variables.save(settings.home, pipeline, found.script.code, found.variables)
     if found.variables:
         shared_variables.save(settings, pipeline, found.script.code, found.variables)
-    job = Job(found.script.to_json(), found.stages, base64.b64encode(found.archive).decode(), keep)
+    imports = frozenset(name for query in found.imports for name in query.stages)
+    job = Job(found.script.to_json(), found.stages, base64.b64encode(found.archive).decode(), keep, imports)
     outcome = execute(deploy_job(pipeline, job, replaces=request.replaces, backfill=backfill), settings)
     row = registry.pipeline(pipeline)
     assert row.script is not None
@@ -117,20 +141,24 @@ def _saved_variables(settings: Settings, pipeline: str, deployed: Script) -> dic
     return saved
 
 
-def _inspect(request: Request, settings: Settings, registry: Registry) -> Inspection:
+def _inspect(request: Request, settings: Settings, registry: Registry, spool: IO[bytes] | None = None) -> Inspection:
     before = registry.find(request.pipeline)
     deployed = None if before is None or before.script is None else Script.from_json(before.script)
     chains = {} if before is None else deployed_chains(before)
     stored = {name: [each.stage for each in stages] for name, stages in chains.items()}
+    waiting = awaiting_state(() if before is None else before.queries)
     if request.replaces:
-        stored |= retired_stages(current_body(settings, registry, request.pipeline))
+        body = current_body(settings, registry, request.pipeline)
+        stored, waiting = stored | retired_stages(body), awaiting_state(all_entries(body))
+    descriptor = None if spool is None else spool.fileno()
     saved = {} if deployed is None else _saved_variables(settings, request.pipeline, deployed)
     with tempfile.TemporaryDirectory() as folder, filtered_stderr() as output:
         result = Path(folder, "result")
         # Arguments and variables may be secrets, so they go through stdin.
         ended = subprocess.run(
             [sys.executable, "-m", "ops.scripts.inspect", str(result)],
-            input=pickle.dumps((request, deployed, stored)),
+            input=pickle.dumps((request, deployed, stored, waiting, descriptor)),
+            pass_fds=() if descriptor is None else (descriptor,),
             stdout=output,
             stderr=output,
             env={**saved, **driver_environment(settings)},

@@ -9,10 +9,11 @@ from pathlib import Path
 
 from infra.errors import InfraError
 from ops.machine.environment import script_jars
-from ops.terminal.output import log_to_stderr
+from ops.terminal.output import log_to_stderr, note
 from pipelines.config.settings import load_settings
 from pipelines.scripts.definition import Inspection, Packages
 from pipelines.scripts.inspection import Inspector
+from pipelines.scripts.spark_state.script import Importing
 from pipelines.spark import jvm
 from statestore.errors import InvalidInput, RollforwardError
 
@@ -24,7 +25,9 @@ def main() -> None:
     """
     log_to_stderr()
     result, settings = Path(sys.argv[1]), load_settings()
-    request, deployed, stored = pickle.load(sys.stdin.buffer)
+    request, deployed, stored, waiting, descriptor = pickle.load(sys.stdin.buffer)
+    spool = None if descriptor is None else os.fdopen(descriptor, "wb")
+    importing = Importing(waiting, spool, lambda query, detail: note(f"{query}: {detail}"))
 
     def jars(packages: Packages) -> list[Path]:
         try:
@@ -32,7 +35,7 @@ def main() -> None:
         except InfraError as error:
             raise InvalidInput(str(error).removesuffix(f" hint: {error.hint}"), hint=error.hint) from None
 
-    inspector = Inspector(request, settings, jars, deployed, stored)
+    inspector = Inspector(request, settings, jars, deployed, stored, importing)
     found: Inspection | Exception
     try:
         found = inspector.run()

@@ -13,6 +13,7 @@ import structlog
 
 from pipelines.config import names
 from pipelines.metastore.deploy import DeployedQuery
+from pipelines.metastore.statement import SPARK_CHECKPOINT
 from statestore.config import KafkaConfig
 from statestore.errors import Fenced, InvalidConfig, Unavailable
 from statestore.failpoints import reach
@@ -59,8 +60,15 @@ class BatchLogWriter:
     def own(self) -> DriverProgress:
         """Fence earlier drivers of the stage, and return the state that they left in the batches topic.
 
-        Raises `InvalidConfig` for an incomplete clone, and `Fenced` if a rescale or an import is replacing the stage.
+        Raises `InvalidConfig` for an incomplete clone or import, and `Fenced` if a new generation is replacing the stage.
         """
+        if self._origin == SPARK_CHECKPOINT:
+            # Before it takes the transactional id, which an import that is under way may hold.
+            raise InvalidConfig(
+                "the query's state has not been imported from its Spark checkpoint yet",
+                query=self._stage.query,
+                hint="run the same `rollforward deploy` again, or drop the pipeline",
+            )
         self.epoch = self._start()
         self._log = self._log.bind(epoch=self.epoch)
         reach("driver.owned")

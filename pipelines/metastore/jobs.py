@@ -6,17 +6,21 @@ no route or page shows. Only `rollforward deploy` and the pipeline's driver make
 
 A replacement lists in `earlier` the versions that may have a batch to finish, and keeps their `code` definitions. The
 first deploy's is named after the pipeline, and later ones `<pipeline>/<fingerprint>`.
+
+A new stage that is to get its state from Spark has `SPARK_CHECKPOINT` as its `origin`. Like an incomplete clone it cannot
+run, and only the switch to a generation with that state clears the mark (`generations.py`).
 """
 
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
-from pipelines.metastore.replacement import next_revision, stage_changes, with_changes
-from pipelines.metastore.statement import DEPLOY_JOB, Job, Statement
+from pipelines.metastore.replacement import Body, all_entries, next_revision, stage_changes, with_changes
+from pipelines.metastore.statement import DEPLOY_JOB, SPARK_CHECKPOINT, Job, Statement
 from pipelines.metastore.validate import (
     DESIRED,
     DROPPED,
@@ -29,7 +33,8 @@ from pipelines.metastore.validate import (
     require_writable,
     unknown_pipeline,
 )
-from pipelines.plan.replacement import REMOVED
+from pipelines.plan.replacement import REMOVED, QueryChange
+from pipelines.plan.stage import stage_from_json
 from statestore.errors import InvalidInput
 
 
@@ -79,7 +84,7 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
     found = stage_changes(body, [stage for stage in job.stages if stage.query in names])
     started = [change for change in found if change.change != REMOVED]
     body = {
-        **with_changes(pipeline, body, started, partial(resources.create_topics, pipeline)),
+        **_with_queries(pipeline, body, started, job, resources),
         "sources": [{"name": topic, "topic": topic} for topic in read],
         "script": script,
     }
@@ -87,6 +92,26 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
         # Set last, because a query that is added to a clone does not count as copied.
         body["origin"] = statement.origin
     return Accepted((put(PIPELINE, pipeline, body), *changes, *kept_topics([*read, *written], snapshot)), names)
+
+
+def _with_queries(
+    pipeline: str, old: Body, changes: Sequence[QueryChange], job: Job, resources: ExternalResources
+) -> Body:
+    """The definition with these changes. New stages that are to import state are marked."""
+    body = with_changes(pipeline, old, changes, partial(resources.create_topics, pipeline))
+    if not job.imports:
+        return body
+    new = job.imports - {stage_from_json(entry["plan"]).name for entry in all_entries(old)}
+    queries = [
+        {**entry, "origin": SPARK_CHECKPOINT} if stage_from_json(entry["plan"]).name in new else entry
+        for entry in body["queries"]
+    ]
+    return {**body, "queries": queries}
+
+
+def awaiting_state(entries: Iterable[Mapping[str, Any]]) -> frozenset[str]:
+    """The queries among these entries of a definition that wait for their state from a Spark checkpoint."""
+    return frozenset(stage_from_json(each["plan"]).query for each in entries if each.get("origin") == SPARK_CHECKPOINT)
 
 
 def _with_backfills(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[str, Any]:
@@ -119,7 +144,7 @@ def _replaced(
     written = [query["topic"] for query in records if query["topic"]]
     for topic in written:
         require_writable(topic, snapshot)
-    body = with_changes(pipeline, old, stage_changes(old, job.stages), partial(resources.create_topics, pipeline))
+    body = _with_queries(pipeline, old, stage_changes(old, job.stages), job, resources)
     same = _with_backfills(old["script"], job.script)
     if body == old and all(same[field] == value for field, value in job.script.items() if field != "queries"):
         return Accepted(() if same == old["script"] else (put(PIPELINE, pipeline, {**old, "script": same}),))

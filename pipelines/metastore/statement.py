@@ -38,6 +38,8 @@ DESCRIBE = "describe"
 GENERATION = "generation"
 KINDS = (DEPLOY, START, STOP, DROP, SQL, SCHEDULE, DEPLOY_JOB, ADD_QUERY, DESCRIBE, GENERATION)
 BEGIN, SWITCH, CANCEL = "begin", "switch", "cancel"
+# The origin of a stage that waits for its state from Spark. No pipeline can have this name.
+SPARK_CHECKPOINT = "a Spark checkpoint"
 _CONTROL = re.compile(r"\s*(?P<verb>RESUME|PAUSE|DROP\s+PIPELINE)\s+(?P<name>[A-Za-z0-9_]+)\s*;?\s*", re.IGNORECASE)
 _VERBS = {"RESUME": START, "PAUSE": STOP}
 
@@ -48,12 +50,14 @@ class Job:
 
     archive: at deploy, the script's files as a ZIP archive in base64.
     keep: when replacing a script, the code fingerprints of earlier versions that may still have a batch to finish.
+    imports: the stages that must not run until they have their state from a Spark checkpoint.
     """
 
     script: dict[str, Any]
     stages: tuple[Stage, ...]
     archive: str = field(default="", repr=False)
     keep: frozenset[str] = frozenset()
+    imports: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)

@@ -6,15 +6,18 @@ import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pipelines.plan.stage import Stage
 from statestore.errors import InvalidInput
 
+if TYPE_CHECKING:
+    from pipelines.scripts.spark_state.spool import SpooledQuery
+
 ROLLFORWARD, SPARK = "rollforward", "spark"
 EXACTLY_ONCE = "exactly-once"
 # Where a stateful query starts if Spark has left a checkpoint for it.
-CHECKPOINT, EARLIEST, LATEST = "checkpoint", "earliest", "latest"
+STATE, CHECKPOINT, EARLIEST, LATEST = "state", "checkpoint", "earliest", "latest"
 # Sinks that write nothing outside the driver.
 HARMLESS_SINKS = ("console", "memory", "noop")
 
@@ -205,7 +208,8 @@ class Request:
 class Inspection:
     """What a deploy learned from running a script, and stores: its queries, their stages, its files and its variables.
 
-    `evaluation`, which is not stored, says by query which steps run in Arrow and which in Spark.
+    `evaluation`, which is not stored, says by query which steps run in Arrow and which in Spark. `imports` are the
+    queries whose state was read from a Spark checkpoint.
     """
 
     script: Script
@@ -214,6 +218,7 @@ class Inspection:
     variables: Mapping[str, str] = field(repr=False)
     notices: tuple[str, ...]
     evaluation: Mapping[str, str] = field(default_factory=dict)
+    imports: tuple[SpooledQuery, ...] = ()
 
 
 def _tupled(value: Any) -> Any:

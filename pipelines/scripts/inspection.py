@@ -37,6 +37,7 @@ from pipelines.scripts.live import LiveQuery, Queries
 from pipelines.scripts.planner import PlannedQuery, Planner
 from pipelines.scripts.redirects import redirect_writes, redirected
 from pipelines.scripts.spark_options import without_included
+from pipelines.scripts.spark_state.script import Importing, ScriptImport
 from statestore.errors import InvalidInput, RollforwardError
 
 _QUIET_S = 10.0
@@ -60,7 +61,9 @@ class Inspector:
         jars: Callable[[Packages], Sequence[Path]],
         deployed: Script | None,
         stored: Mapping[str, Sequence[Stage]],
+        importing: Importing | None = None,
     ) -> None:
+        self._import = ScriptImport(request, settings, deployed, stored, importing or Importing())
         self._request, self._settings, self._deployed, self._stored = request, settings, deployed, stored
         self._environment = {**os.environ, **request.variables}
         self.work = spark_folder(settings.home, request.pipeline)
@@ -110,6 +113,8 @@ class Inspector:
                 hint="it must call writeStream.start() or toTable(); its output is above",
             )
         self._notices += require_used(self._request.time_columns, self._planned)
+        imports = self._import.run()
+        self._notices += self._import.notices
         bundle, script, _ = self._first
         script = replace(script, queries=tuple(each.record for each in self._planned))
         stages = tuple(stage for each in self._planned for stage in each.stages)
@@ -118,7 +123,7 @@ class Inspector:
             f"the libraries in {each} are not stored; other machines need them too" for each in bundle.libraries
         ]
         evaluation = {each.record.name: each.compiled.evaluation for each in self._planned if each.compiled is not None}
-        return Inspection(script, stages, bundle.packed(), values, tuple(notices), evaluation)
+        return Inspection(script, stages, bundle.packed(), values, tuple(notices), evaluation, imports)
 
     def _main(self) -> None:
         request = self._request
@@ -203,6 +208,7 @@ class Inspector:
         if planned.is_new or self._request.replaces or self._request.time_columns:
             query = ScriptQuery(self._request.pipeline, script, self._settings, frame, planned)
             planned = with_backfill(query, self._secrets)
+        self._import.add(script, frame, planned)
         self._planned.append(planned)
         self._notices += planned.notices
         live = LiveQuery(self._queries, planned.record, writer.query_name, planned.record.name)
@@ -243,7 +249,13 @@ class Inspector:
             script = replace(deployed, variables=script.variables, require=request.require or deployed.require)
         script = replace(script, time_columns=request.time_columns or (deployed.time_columns if deployed else ()))
         planner = Planner(
-            request.pipeline, script, self._stored, self._settings, self._secrets, replaces=request.replaces
+            request.pipeline,
+            script,
+            self._stored,
+            self._settings,
+            self._secrets,
+            replaces=request.replaces,
+            imports=True,
         )
         return bundle, script, planner
 

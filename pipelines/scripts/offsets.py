@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pyspark.sql import SparkSession
 
 from pipelines.plan.stage import StageInput
-from pipelines.scripts.definition import CHECKPOINT, EARLIEST, LATEST
+from pipelines.scripts.definition import CHECKPOINT, EARLIEST, LATEST, STATE
 from pipelines.scripts.latest import EARLIEST_OFFSET, LATEST_OFFSET
 from pipelines.scripts.spark_state.checkpoint import CheckpointFiles
 from statestore.errors import InvalidInput
@@ -74,7 +74,7 @@ def continuation(
     """
     if checkpoint is None or not checkpoint.planned:
         return 0 if checkpoint is None else checkpoint.next_batch, {}
-    if checkpoint.has_state and start_from != CHECKPOINT:
+    if checkpoint.has_state and start_from not in (STATE, CHECKPOINT):
         return checkpoint.next_batch + 1, {}
     return checkpoint.next_batch, {str(slot): end for slot, end in _by_slot(inputs, checkpoint.planned).items()}
 
@@ -111,15 +111,15 @@ def with_starts(
 ) -> tuple[StageInput, ...]:
     """Set each input topic's starting offsets, from the query's Spark checkpoint or else its source options.
 
-    Raises `InvalidInput` if the checkpoint has Spark state, which cannot be imported, and `start_from` is not given.
+    Raises `InvalidInput` if the checkpoint has Spark state, and `start_from` is not given.
     """
     if checkpoint is not None and checkpoint.has_state and not start_from:
         raise InvalidInput(
-            "the query's checkpointLocation holds Spark's state, which Rollforward cannot import",
-            hint=f"deploy with --start-from {EARLIEST} to rebuild the state from the topics, or with --start-from "
-            f"{CHECKPOINT} or {LATEST} to continue with empty state",
+            "the query's checkpointLocation holds Spark's state",
+            hint=f"stop the Spark job, and deploy with --start-from {STATE} to continue with that state; "
+            f"--start-from {EARLIEST} rebuilds it from the topics, and {CHECKPOINT} or {LATEST} begin with empty state",
         )
-    if checkpoint is not None and checkpoint.has_state and start_from != CHECKPOINT:
+    if checkpoint is not None and checkpoint.has_state and start_from not in (STATE, CHECKPOINT):
         checkpoint, options = None, [{"startingoffsets": start_from}] * len(inputs)
     started = []
     for number, (each, given) in enumerate(zip(inputs, options, strict=True)):

@@ -28,7 +28,7 @@ from pipelines.driver.triggers import FIRST_TRIGGER
 from pipelines.plan.migration import stage_slots
 from pipelines.plan.stage import Stage
 from pipelines.scripts.catalyst import compile_query, kafka_sources, reads_socket
-from pipelines.scripts.definition import EXACTLY_ONCE, ROLLFORWARD, SPARK, QueryRecord, Script
+from pipelines.scripts.definition import EXACTLY_ONCE, ROLLFORWARD, SPARK, STATE, QueryRecord, Script
 from pipelines.scripts.kafka_options import SERVERS, ignored_notices, java_sink_options, java_source_options
 from pipelines.scripts.latest import LatestOffsets
 from pipelines.scripts.live import Queries
@@ -64,7 +64,8 @@ class Planner:
     """Plans each streaming query that a PySpark script starts in one run.
 
     `stored` has the deployed stages of the queries that have state or offsets. With `replaces`, those queries are
-    planned anew as well, and the metastore decides whether the new plans fit their state.
+    planned anew as well, and the metastore decides whether the new plans fit their state. `imports` says that the caller
+    imports a new query's state from Spark, which only a deploy can.
     """
 
     def __init__(
@@ -76,8 +77,9 @@ class Planner:
         secrets: Secrets,
         *,
         replaces: bool = False,
+        imports: bool = False,
     ) -> None:
-        self._replaces = replaces
+        self._replaces, self._imports = replaces, imports
         self._pipeline, self._script, self._settings, self._secrets = pipeline, script, settings, secrets
         self._records = {record.name: record for record in script.queries}
         self._stages = {name: tuple(stages) for name, stages in stored.items()}
@@ -159,6 +161,12 @@ class Planner:
         location = own_checkpoint(session, request.writer)
         checkpoint = None
         if location is not None:
+            if self._script.start_from == STATE and not (self._imports or request.deployed) and has_state(compiled):
+                raise InvalidInput(
+                    "deploy has not seen this query, so it has not imported its state",
+                    query=request.name,
+                    hint="start it before the script first waits, and deploy with --replace; or choose another --start-from",
+                )
             checkpoint = read_checkpoint(session, location, partial(last_written, session, request.writer, location))
         first, *rest = (stage for stage, _ in compiled.stages)
         try:
@@ -321,6 +329,11 @@ def _require_same(name: str, compiled: CompiledQuery | RunsOnSpark, stored: Sequ
         reason=reason,
         hint="restore its environment variables and configuration files, or deploy it under another pipeline name",
     )
+
+
+def has_state(compiled: CompiledQuery) -> bool:
+    """Whether any operator of the query keeps state."""
+    return any(stage.state_schema for stage, _ in compiled.stages)
 
 
 def own_checkpoint(session: SparkSession, writer: Writer) -> str | None:

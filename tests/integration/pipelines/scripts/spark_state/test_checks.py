@@ -1,0 +1,89 @@
+"""What a deploy with `--start-from state` rejects before it creates anything."""
+
+import json
+import shutil
+from dataclasses import replace
+from io import BytesIO
+from pathlib import Path
+
+import pytest
+
+from pipelines.delivery.writer import Writer
+from pipelines.scripts.definition import Request, Script
+from pipelines.scripts.live import Queries
+from pipelines.scripts.planner import Planner
+from pipelines.scripts.spark_state.script import Importing, ScriptImport
+from pipelines.scripts.variables import Secrets
+from statestore.errors import InvalidInput
+from tests.support.scripts import ScriptWorld
+
+pytestmark = pytest.mark.full
+SCRIPT = Script("job.py", "code", start_from="state")
+
+
+def test_checkpoints_that_do_not_fit_the_deploy(settings, unique, tmp_path, script_spark):
+    world = ScriptWorld(settings, unique, tmp_path / "project")
+    world.registry.close()
+    world.send("a", "b", "a")
+    script_spark.conf.set("spark.sql.shuffle.partitions", 1)
+    kafka = {"kafka.bootstrap.servers": settings.bootstrap_servers, "startingOffsets": "earliest"}
+    frame = script_spark.readStream.format("kafka").load(**kafka, subscribe=unique).select("value").distinct()
+    written, folder = tmp_path / "written", tmp_path / "checkpoint"
+    frame.writeStream.trigger(availableNow=True).start(
+        format="noop", checkpointLocation=str(written)
+    ).awaitTermination()
+    writer, lines = (
+        Writer("console", {"checkpointlocation": str(folder)}),
+        (written / "offsets/0").read_text().splitlines(),
+    )
+
+    def plan(**options):
+        return Planner(unique, SCRIPT, {}, world.settings, Secrets(), **options).plan(frame, writer, Queries())
+
+    def deploy(*, asked="state", deployed=None, known=None, waiting=(), tell=lambda *_: None, script=SCRIPT):
+        request, importing = Request(unique, Path("job.py"), start_from=asked), Importing(waiting, BytesIO(), tell)
+        state = ScriptImport(request, world.settings, deployed, known or {}, importing)
+        state.add(script, frame, plan(imports=True))
+        return state.run(), state.notices
+
+    def with_sources(*sources):
+        (folder / "offsets/0").write_text("\n".join([*lines[:2], *map(json.dumps, sources)]))
+
+    with pytest.raises(InvalidInput, match="no Spark checkpoint to import"):
+        deploy()
+    assert deploy(deployed=SCRIPT) == ((), ["query_1 has no Spark checkpoint, and starts with empty state"])
+    with pytest.raises(InvalidInput, match="deploy has not seen this query"):
+        plan()
+
+    shutil.copytree(written, folder, ignore=shutil.ignore_patterns(".*.crc"))
+    ((found,), _), ends = deploy(), json.loads(lines[2])[unique]
+    assert (found.batch, found.starts) == (0, (ends,))
+    known = {"query_1": plan(imports=True).stages}
+    assert deploy(deployed=SCRIPT, known=known, waiting=known)[0] == (found,)
+    assert deploy(deployed=SCRIPT, known=known) == ((), [])
+    without = replace(SCRIPT, start_from="checkpoint")
+    with pytest.raises(InvalidInput, match="already deployed, without Spark's state"):
+        deploy(deployed=without, script=without, known=known)
+    with pytest.raises(InvalidInput, match="was interrupted"):
+        deploy(asked="earliest", deployed=SCRIPT, known=known, waiting=known)
+
+    with pytest.raises(InvalidInput, match="changed while it was read"):
+        deploy(tell=lambda *_: shutil.copy(folder / "offsets/0", folder / "offsets/1"))
+    with pytest.raises(InvalidInput, match=r"has not committed.*availableNow=True"):
+        deploy()
+    (folder / "offsets/1").unlink()
+
+    for sources, message in (
+        ([{"other": ends}], "does not read the topics"),
+        ([{"logOffset": 0}], "does not read the topics"),
+        ([{unique: {**ends, "0": 100}}], "past the end of the topic"),
+        ([{unique: {**ends, "2": 0}}], "past the end of the topic"),
+        ([{unique: ends}, {unique: {**ends, "0": 1}}], "at different offsets"),
+    ):
+        with_sources(*sources)
+        with pytest.raises(InvalidInput, match=message):
+            deploy()
+    with_sources({unique: {"0": 1}}, {unique: {"0": 1}})
+    assert deploy()[0][0].starts == ({"0": 1, "1": 0},)
+    with pytest.raises(InvalidInput, match=r"Spark has run since.*rollforward drop"):
+        deploy(deployed=SCRIPT, known=known, waiting=known)
