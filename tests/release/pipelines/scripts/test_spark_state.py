@@ -49,6 +49,8 @@ STATE = ("--start-from", "state")
 @pytest.fixture
 def world(settings, unique, tmp_path):
     world = ScriptWorld(settings, unique, tmp_path / "project")
+    for suffix in ("-copy", "-out"):
+        world.admin.create(unique + suffix, partitions=2, settings={})
     yield world
     world.close()
 
