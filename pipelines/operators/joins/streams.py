@@ -110,10 +110,19 @@ class StreamJoin:
             return 0
         return max(1, (self.before_ms + self.after_ms) // 4)
 
+    def tracks(self, side: int) -> bool:
+        """Whether the join stores which of this side's rows have matched."""
+        return self.sides[side].keeps_unmatched or (self.semi and side == LEFT)
+
     def reach(self, side: Ints) -> tuple[Ints, Ints]:
         """For each row, given its join side, how many ms back and ahead in event time it can match the other side."""
         before, after = (_FAR_MS if bound is None else bound for bound in (self.before_ms, self.after_ms))
         return np.where(side == LEFT, before, after), np.where(side == LEFT, after, before)
+
+
+def row_ids(keys: pa.BinaryArray, times: Ints, serials: Ints) -> pa.BinaryArray:
+    """The store keys of buffered rows. A null join key gets a prefix that no key has, so that it never matches."""
+    return joined(delimited(keys).fill_null(b"\xff" * 4), sortable(times), sortable(serials))
 
 
 def implied_notes(store: str, notes: Mapping[str, int]) -> dict[str, int]:
@@ -145,10 +154,7 @@ class FindPairs:
         implied = implied_notes(self.join.sides[LEFT].store, context.notes)
         serial = context.notes.get(note := f"{self.join.sides[LEFT].store}.serial", 0)
         context.notes[note] = serial + len(rows)
-        keys = flat(rows.head.column("__key")).fill_null(b"")
-        # Rows with a null key get a prefix that no key has, so that they never match.
-        prefixes = pc.if_else(pa.array(rows.code < 0), b"\xff" * 4, delimited(keys))
-        ids = joined(prefixes, sortable(rows.time), sortable(serial + np.arange(len(rows))))
+        ids = row_ids(flat(rows.head.column("__key")), rows.time, serial + np.arange(len(rows)))
         probes = np.flatnonzero(live & (rows.code >= 0))
         newest = {**implied, **context.notes}.get(note := f"{self.join.sides[LEFT].store}.newest", -_FAR_MS)
         context.notes[note] = max(newest, int(rows.time.max()))
@@ -332,7 +338,7 @@ class SettlePairs:
             if self.join.semi:
                 pairs = self._first_matches(pairs, matched[LEFT], context)
             for side in (LEFT, RIGHT):
-                if self._tracks(side):
+                if self.join.tracks(side):
                     ids = pairs.column(_IDS[side]).filter(pairs.column(_IDS[1 - side]).is_valid())
                     matched[side].update(ids.unique().drop_null().to_pylist())
             yield pairs.select(self.schema.names)
@@ -345,9 +351,6 @@ class SettlePairs:
                 yield from unmatched
         if pending or PENDING in context.notes:
             context.notes[PENDING] = int(pending)
-
-    def _tracks(self, side: int) -> bool:
-        return self.join.sides[side].keeps_unmatched or (self.join.semi and side == LEFT)
 
     def _first_matches(self, pairs: pa.RecordBatch, seen: set[bytes], context: TaskContext) -> pa.RecordBatch:
         ids = pairs.column(_IDS[LEFT])
@@ -390,7 +393,7 @@ class SettlePairs:
             index.add(times + own.keep_ms, keys)
         store.put(keys, entries)
         store.delete(gone)
-        if not self._tracks(side):
+        if not self.join.tracks(side):
             return [], more
         just_matched = pa.array(sorted(matched), pa.binary())
         leaving = pa.concat_arrays([gone, ids.filter(~stays)])

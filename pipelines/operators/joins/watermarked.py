@@ -54,10 +54,12 @@ class FindTimelyPairs:
         return FindPairs(self.join).process(prepared, context)
 
     def _prepared(self, side: int, batch: pa.RecordBatch, context: TaskContext) -> pa.Table:
-        at, payload, rows = self.columns[side], self.join.sides[side].payload, pa.Table.from_batches([batch])
-        if at.late is not None:
-            rows = self.watermarks.on_time(rows, at.late, context)
-        count = len(rows)
+        late, rows = self.columns[side].late, pa.Table.from_batches([batch])
+        return self.join_rows(side, rows if late is None else self.watermarks.on_time(rows, late, context))
+
+    def join_rows(self, side: int, rows: pa.Table) -> pa.Table:
+        """Convert one side's input rows to the join's own form: its metadata columns (`HEAD`), then the user's."""
+        at, payload, count = self.columns[side], self.join.sides[side].payload, len(rows)
         times = np.full(count, _NEVER_MS)
         if at.expires is not None:
             times = np.minimum(-(-event_times(rows.column(at.expires)).to_numpy() // 1000), _NEVER_MS)

@@ -49,6 +49,7 @@ class Process:
     late_column: the position of the stream's event-time column, if late rows are dropped.
     output_time: the position of the output's event-time column, if later operators have a watermark on it.
     tells_time: whether the processor can read the current time even if the query has no `timeMode`.
+    deleted: the names that its `init` passes to `deleteIfExists`.
     """
 
     name: str
@@ -66,6 +67,7 @@ class Process:
     output_time: int | None = None
     tells_time: bool = False
     fired_max: int = EVICTED_MAX
+    deleted: frozenset[str] = frozenset()
 
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
         sides: dict[int, list[pa.RecordBatch]] = {}

@@ -16,7 +16,8 @@ import pyarrow as pa
 from pyspark.sql.types import StructType
 
 from pipelines.operators.base import TaskContext
-from pipelines.operators.expiry import ExpiryIndex
+from pipelines.operators.expiry import ExpiryIndex, StoresAndNotes
+from pipelines.operators.keys import Ints, joined, sortable
 from pipelines.operators.processor.tables import Table, Wave
 from pipelines.operators.processor.timers import Timers
 from pipelines.operators.processor.values import TupleCodec
@@ -93,6 +94,27 @@ def is_live(stored: bytes, now_ms: int) -> bool:
 def expiry_store(variable: Variable) -> str:
     """The name of the expiry index store of a variable with a TTL."""
     return f"{variable.store}/expiry"
+
+
+def load_entries(
+    task: StoresAndNotes, variable: Variable, keys: pa.BinaryArray, values: pa.BinaryArray, expiries_ms: Ints
+) -> None:
+    """Write entries of a variable to a task that is being filled. `values` are canonical rows, and expiry 0 is never."""
+    task.store(variable.store).put(keys, joined(_numbers(expiries_ms), values))
+    expires = expiries_ms > 0
+    ExpiryIndex(task, expiry_store(variable)).add(expiries_ms[expires], keys.filter(expires))
+
+
+def list_keys(task: StoresAndNotes, variable: Variable, groups: pa.BinaryArray, positions: Ints) -> pa.BinaryArray:
+    """The keys of list elements at these `positions`, which are not negative. Later appends will follow them."""
+    note = f"{variable.store}.next"
+    task.notes[note] = max(task.notes.get(note, 0), int(positions.max()))
+    return joined(groups, _numbers(positions))
+
+
+def _numbers(numbers: Ints) -> pa.BinaryArray:
+    """`_NUMBER.pack` for a column."""
+    return sortable(numbers ^ np.iinfo(np.int64).min)
 
 
 class ValueState(_State):
@@ -206,6 +228,7 @@ class Declarations:
 
     def __init__(self, name: str, parse: Callable[[str], Any], *, allows_ttl: bool) -> None:
         self.variables: dict[str, Variable] = {}
+        self.deleted: set[str] = set()
         self._name, self._parse, self._allows_ttl = name, parse, allows_ttl
 
     def getValueState(self, stateName: str, schema: StructType | str, ttlDurationMs: int | None = None) -> None:
@@ -224,7 +247,8 @@ class Declarations:
         self._declare(stateName, MAP, valueSchema, userKeySchema, ttlDurationMs)
 
     def deleteIfExists(self, stateName: str) -> None:
-        """Do nothing instead of deleting a state variable: a query with changed variables gets empty stores."""
+        """Record that an import leaves this variable out. A deployed query with changed variables gets empty stores."""
+        self.deleted.add(stateName)
 
     def _declare(self, name: str, kind: str, value: Any, key: Any, ttl_ms: int | None) -> None:
         if name in self.variables:

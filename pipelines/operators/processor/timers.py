@@ -5,6 +5,8 @@ from __future__ import annotations
 import pyarrow as pa
 
 from pipelines.operators.base import TaskContext
+from pipelines.operators.expiry import StoresAndNotes
+from pipelines.operators.keys import Ints, joined, sortable
 from pipelines.operators.processor.tables import Table, Wave
 
 NEVER = 2**63 - 1
@@ -23,6 +25,17 @@ def timer_time(raw: bytes) -> int:
 def timer_stores(name: str) -> tuple[str, str]:
     """Return the names of a processor's two timer stores: one by grouping key, and one by firing time."""
     return f"{name}-timers", f"{name}-timers-by-time"
+
+
+def load_timers(task: StoresAndNotes, name: str, groups: pa.BinaryArray, times_ms: Ints) -> int:
+    """Write timers of the processor `name` to a task that is being filled. Returns the time of the task's earliest."""
+    by_group, by_time = map(task.store, timer_stores(name))
+    times, nothing = sortable(times_ms), pa.repeat(pa.scalar(b"", pa.binary()), len(groups))
+    by_group.put(joined(groups, times), nothing)
+    by_time.put(joined(times, groups), nothing)
+    note = f"{name}.earliest"
+    task.notes[note] = min(task.notes.get(note, NEVER), int(times_ms.min()))
+    return task.notes[note]
 
 
 class Timers:

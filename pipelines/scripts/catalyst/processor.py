@@ -152,6 +152,7 @@ def _cut(child: Plan, cutter: Cutter, call: _Call, output: list[Attribute]) -> S
         time_mode=call.time_mode,
         watermarks=watermarks,
         late_column=time if call.time_mode == EVENT_TIME else None,
+        deleted=frozenset(declared.deleted),
         **call.options,
     )
     variables = sorted(declared.variables.values(), key=lambda each: each.store)

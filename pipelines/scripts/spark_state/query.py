@@ -17,7 +17,7 @@ from pipelines.scripts.catalyst.jvm import Plan
 from pipelines.scripts.catalyst.nodes import Node
 from pipelines.scripts.query import CompiledQuery
 from pipelines.scripts.session import job_session
-from pipelines.scripts.spark_state import aggregates, deduplicate  # noqa: F401
+from pipelines.scripts.spark_state import aggregates, deduplicate, joins, processors  # noqa: F401
 from pipelines.scripts.spark_state.checkpoint import CheckpointFiles, CommittedBatch
 from pipelines.scripts.spark_state.importers import IMPORTERS, Destination, Load
 from pipelines.scripts.spark_state.stored import Mismatch, NotCovered, StoredOperator

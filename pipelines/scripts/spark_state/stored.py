@@ -61,6 +61,8 @@ class StoredOperator:
 
     def frame(self, **options: str) -> DataFrame:
         """The state as the `statestore` source gives it with these further options. Nothing but its schema is read yet."""
+        # The reader's stores report to Spark's coordinator, which starts with the manager of streaming queries.
+        self.files.session._jsparkSession.streams()
         reader = self.files.session.read.format("statestore")
         return reader.options(batchId=self.batch.number, operatorId=self.number, **options).load(self.files.location)
 

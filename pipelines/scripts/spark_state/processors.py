@@ -1,0 +1,186 @@
+"""Imports the variables and timers of `transformWithState`, and the states and timeouts of `applyInPandasWithState`."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.streaming.state import GroupState
+from pyspark.sql.types import StructField, StructType
+
+from pipelines.operators.base import DUE_MS
+from pipelines.operators.canonical import encode_keys, encode_rows
+from pipelines.operators.keys import joined
+from pipelines.operators.processor.frames import PandasForm
+from pipelines.operators.processor.operator import EVENT_TIME, NO_TIME, PROCESSING_TIME, Process
+from pipelines.operators.processor.state import LIST, MAP, VALUE, Variable, list_keys, load_entries
+from pipelines.operators.processor.timers import load_timers
+from pipelines.operators.row_codec import flat
+from pipelines.scripts.catalyst import jvm
+from pipelines.scripts.catalyst.jvm import Plan
+from pipelines.scripts.catalyst.nodes import Node
+from pipelines.scripts.spark_state.importers import Destination, Load, imports
+from pipelines.scripts.spark_state.stored import (
+    Mismatch,
+    NotCovered,
+    StoredOperator,
+    columns_of,
+    fields_of,
+    pages,
+    require_columns,
+)
+
+_TIME_MODES = {NO_TIME: "None", PROCESSING_TIME: "ProcessingTime", EVENT_TIME: "EventTime"}
+_KINDS = {"ValueState": VALUE, "ListState": LIST, "MapState": MAP}
+# The column in which Spark's reader gives each kind's values.
+_VALUES = {VALUE: "value", LIST: "list_element", MAP: "user_map_value"}
+_GROUP_FORMAT = "spark.sql.streaming.flatMapGroupsWithState.stateFormatVersion"
+
+
+@imports("TransformWithStateInPySpark", "UpdateEventTimeWatermarkColumn")
+def import_processor(_plan: Plan, node: Node, stored: StoredOperator) -> Load:
+    """Check the time mode, and each stored variable against its declaration. A new variable starts empty."""
+    process = node.steps[0]
+    assert isinstance(process, Process)
+    stored.require_kind("transformWithStateInPySparkExec", "transformWithStateInPandasExec")
+    if not stored.metadata:
+        raise Mismatch("the checkpoint was written before Spark 4, so it has another operator in its place")
+    properties = json.loads(stored.metadata["operatorPropertiesJson"])
+    if (theirs := properties["timeMode"]) != (ours := _TIME_MODES[process.time_mode]):
+        raise Mismatch(f"its time mode is {theirs} in the checkpoint and {ours} in the script")
+    loads = []
+    for described in properties["stateVariables"]:
+        name = described["stateName"]
+        if described["stateVariableType"] == "TimerState":
+            frame = _with_checked_key(stored.frame(readRegisteredTimers="true"), process, stored)
+            loads.append(partial(_load_timers, process, frame.select("key", "expiration_timestamp_ms")))
+        elif name in process.variables:
+            frame = _with_checked_key(stored.frame(stateVarName=name), process, stored)
+            variable = process.variables[name]
+            loads.append(partial(_load_variable, variable, _entries(frame, variable, described)))
+        elif name not in process.deleted:
+            raise Mismatch(
+                f"the checkpoint has the state variable {name}, which the processor's init must declare, "
+                "or discard with handle.deleteIfExists"
+            )
+    return partial(_load_all, loads)
+
+
+@imports("FlatMapGroupsInPandasWithState")
+def import_group_state(_plan: Plan, node: Node, stored: StoredOperator) -> Load:
+    """Check the key, the state's schema and whether there are timeouts. The stored value is that of `GroupFunction`."""
+    process = node.steps[0]
+    assert isinstance(process, Process)
+    stored.require_kind("applyInPandasWithState")
+    frame, (variable,) = stored.frame(), process.variables.values()
+    if stored.batch.conf.get(_GROUP_FORMAT, "1") != "2":
+        raise NotCovered("its state is not in format version 2")
+    names = [each.name for each in fields_of(frame, "value")]
+    if names[:1] != ["groupState"]:
+        raise Mismatch("the checkpoint has another operator than applyInPandasWithState in its place")
+    if (has_timeouts := "timeoutTimestamp" in names) != (process.time_mode != NO_TIME):
+        raise Mismatch(f"it has timeouts only in the {'checkpoint' if has_timeouts else 'script'}")
+    _require("key", fields_of(frame, "key"), process.key)
+    _require("state", fields_of(frame.select("value.groupState"), "groupState"), variable.value[0].dataType)
+    state = F.col("value.groupState")
+    timeout = F.col("value.timeoutTimestamp") if has_timeouts else F.lit(GroupState.NO_TIMESTAMP).cast("long")
+    waits = timeout != GroupState.NO_TIMESTAMP
+    entries = frame.where(state.isNotNull() | waits).select("key", F.struct(state, timeout), _never())
+    loads = [partial(_load_variable, variable, entries)]
+    if has_timeouts:
+        # A group times out once the time is past its timeout; a timer fires when the time has reached it.
+        loads.append(partial(_load_timers, process, frame.where(waits).select("key", timeout + 1)))
+    return partial(_load_all, loads)
+
+
+def _require(what: str, stored: Sequence[StructField], wanted: Any) -> None:
+    """`require_columns` for the fields of the PySpark schema `wanted`."""
+    schema = jvm.sql_object("types.DataType").fromJson(wanted.json())
+    attributes = jvm.items(jvm.sql_object("catalyst.types.DataTypeUtils").toAttributes(schema))
+    require_columns(what, stored, attributes, names=True)
+
+
+def _with_checked_key(frame: DataFrame, process: Process, stored: StoredOperator) -> DataFrame:
+    fields = fields_of(frame, "key")
+    _require("key", fields, process.key)
+    has_times = re.search(r"\btimestamp\b", StructType(fields).simpleString())
+    if isinstance(process.form, PandasForm) and has_times and _are_keys_shifted(frame, process.form.zone, stored):
+        raise NotCovered(
+            "Spark has stored its keys with shifted timestamps, as it does for transformWithStateInPandas if the "
+            "session's time zone is not the machine's"
+        )
+    return frame
+
+
+def _are_keys_shifted(frame: DataFrame, zone: str, stored: StoredOperator) -> bool:
+    """Whether the stored keys differ from those of their rows, which chose their partition.
+
+    With one partition that cannot be seen, so Spark's machines are taken to have had this one's time zone.
+    """
+    partitions = int(stored.batch.conf["spark.sql.shuffle.partitions"])
+    if partitions > 1:
+        return not frame.where(F.pmod(F.hash(*columns_of(frame, "key")), partitions) != F.col("partition_id")).isEmpty()
+    zones = jvm.sql_object("catalyst.util.DateTimeUtils")
+    java: Any = frame.sparkSession._jvm
+    return not zones.getZoneId(zone).getRules().equals(java.java.time.ZoneId.systemDefault().getRules())
+
+
+def _entries(frame: DataFrame, variable: Variable, described: dict[str, Any]) -> DataFrame:
+    """Check a stored variable. Returns its entries: grouping key, value, expiry time, and list position or map key."""
+    what, kind = f"state variable {described['stateName']}", _KINDS[described["stateVariableType"]]
+    if kind != variable.kind:
+        raise Mismatch(f"its {what} is a {kind} in the checkpoint and a {variable.kind} in the script")
+    if described["ttlEnabled"] != bool(variable.ttl_ms):
+        raise Mismatch(f"its {what} has a time to live only in the {'script' if variable.ttl_ms else 'checkpoint'}")
+    value, expiry, element = F.col(_VALUES[kind]), _never(), []
+    if variable.ttl_ms:
+        value, expiry = value["value"], F.greatest(value["ttlExpirationMs"], _never())
+    if kind == MAP:
+        _require(f"map key of the {what}", fields_of(frame, "user_map_key"), variable.key)
+        element = [F.col("user_map_key")]
+    elif kind == LIST:
+        # The reader gives a list's elements one after the other, so no list has to fit into memory.
+        element = [F.monotonically_increasing_id()]
+    entries = frame.select("key", value.alias("entry"), expiry, *element)
+    _require(what, fields_of(entries, "entry"), variable.value)
+    return entries
+
+
+def _never() -> Column:
+    return F.lit(0).cast("long")
+
+
+def _load_all(loads: Sequence[Load], destination: Destination) -> None:
+    for load in loads:
+        load(destination)
+
+
+def _load_variable(variable: Variable, entries: DataFrame, destination: Destination) -> None:
+    for page in pages(entries):
+        groups, values = encode_keys(_fields(page, 0), len(page)), encode_rows(_fields(page, 1), len(page))
+        keys = joined(groups, encode_rows(_fields(page, 3), len(page))) if variable.kind == MAP else groups
+        for task, own in destination.split(groups):
+            own_keys = keys.take(own)
+            if variable.kind == LIST:
+                own_keys = list_keys(task, variable, own_keys, page.column(3).take(own).to_numpy())
+            load_entries(task, variable, own_keys, values.take(own), page.column(2).take(own).to_numpy())
+
+
+def _load_timers(process: Process, timers: DataFrame, destination: Destination) -> None:
+    for page in pages(timers):
+        groups = encode_keys(_fields(page, 0), len(page))
+        for task, own in destination.split(groups):
+            earliest_ms = load_timers(task, process.name, groups.take(own), page.column(1).take(own).to_numpy())
+            if process.time_mode == PROCESSING_TIME:
+                task.notes[DUE_MS] = max(0, earliest_ms)
+
+
+def _fields(page: pa.Table, column: int) -> list[pa.Array]:
+    fields: list[pa.Array] = flat(page.column(column)).flatten()
+    return fields
