@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from ops.actions.rescale import RescalePlan
 from ops.machine.environment import Progress
+from ops.scripts.rescale import plan_script_rescale
 from pipelines.config.settings import TASKS_MAX, Settings
 from pipelines.engine.rescaling import rescaled_sql
 from pipelines.metastore.deploy import DeployedQuery, deployed_chains, deployed_queries
@@ -45,7 +46,7 @@ def plan_rescale(
         raise InvalidInput("invalid number of tasks", tasks=tasks, hint=f"choose one from 1 to {TASKS_MAX}")
     require_current(settings)
     row = registry.pipeline(name)
-    plan = _sql_plan(row, tasks) if row.script is None else _script_plan(settings, registry, row, tasks, tell)
+    plan = _sql_plan(row, tasks) if row.script is None else plan_script_rescale(settings, registry, row, tasks, tell)
     if plan.queries:
         _require_possible(row, plan, Admin(settings.kafka_config()))
     return Proposal(row, tasks, plan)
@@ -55,12 +56,6 @@ def _sql_plan(row: PipelineDefinition, tasks: int) -> RescalePlan:
     chains = {name: [each.stage for each in stages] for name, stages in deployed_chains(row).items()}
     rescaled = {name: rescaled_sql(stages, row.name, tasks) for name, stages in chains.items()}
     return RescalePlan({name: stages for name, stages in rescaled.items() if stages})
-
-
-def _script_plan(
-    settings: Settings, registry: Registry, row: PipelineDefinition, tasks: int, tell: Progress
-) -> RescalePlan:
-    raise InvalidInput("a script cannot be rescaled yet", pipeline=row.name)
 
 
 def _why_kept(stages: Sequence[DeployedQuery]) -> str:

@@ -17,7 +17,7 @@ from pipelines.metastore.jobs import awaiting_state
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from pipelines.scripts.definition import Inspection
 from pipelines.scripts.spark_state.spool import SpooledQuery
-from statestore.errors import RollforwardError, Unavailable
+from statestore.errors import Unavailable
 from statestore.failpoints import reach
 
 
@@ -66,7 +66,7 @@ def _loaded(
             control.end_running(settings, registry, row.name)
             counts = [load_query(generation, query, spool, settings) for query in queries]
             generation.switch()
-        except (RollforwardError, KeyboardInterrupt):
+        except BaseException:
             generation.give_up()
             raise
     return [Imported(query.name, query.batch, count) for query, count in zip(queries, counts, strict=True)]

@@ -117,7 +117,7 @@ def pages(frame: DataFrame) -> Iterator[pa.Table]:
     session = frame.sparkSession
     schema = wire.schema_of(jvm.items(frame._jdf.queryExecution().analyzed().output()))
     sent = applied(session, frame, lambda plan: wire.sent(plan, schema.names))
-    batches = RDD(sent._jdf.toArrowBatchRdd().toJavaRDD(), session.sparkContext, NoOpSerializer())
+    batches: RDD[bytes] = RDD(sent._jdf.toArrowBatchRdd().toJavaRDD(), session.sparkContext, NoOpSerializer())
     stored = batches.persist(StorageLevel.DISK_ONLY)._jrdd
     try:
         if not stored.count():
@@ -126,10 +126,11 @@ def pages(frame: DataFrame) -> Iterator[pa.Table]:
             each.diskSize() for each in session.sparkContext._jsc.sc().getRDDStorageInfo() if each.id() == stored.id()
         ]
         # The iterator holds a whole partition, and one of Spark's state partitions can have any size.
-        even = stored.repartition(max(1, math.ceil(sum(sizes) / _PAGE_BYTES)))
+        parts = max(1, math.ceil(sum(sizes) / _PAGE_BYTES))
+        even: RDD[bytes] = RDD(stored.repartition(parts), session.sparkContext, NoOpSerializer())
         page: list[pa.RecordBatch] = []
         size = 0
-        for message in RDD(even, session.sparkContext, NoOpSerializer()).toLocalIterator(prefetchPartitions=True):
+        for message in even.toLocalIterator(prefetchPartitions=True):
             page.append(pa.ipc.read_record_batch(pa.py_buffer(message), schema))
             size += len(message)
             if size >= _PAGE_BYTES:
