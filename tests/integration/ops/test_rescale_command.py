@@ -44,7 +44,7 @@ def single(settings, unique, monkeypatch):
 
 def test_the_command_and_the_job_rescale_a_sql_pipeline(pipeline, instance):
     name = pipeline.name
-    pipeline.process()
+    pipeline.run_round()
     before = pipeline.registry.pipeline(name)
     estimated = pipeline.rescale(3, "--dry-run")
     assert [("cities", 4, 3, 30)] == [tuple(each.values())[:4] for each in estimated["queries"]]
@@ -66,7 +66,7 @@ def test_the_command_and_the_job_rescale_a_sql_pipeline(pipeline, instance):
     )
     assert "invalid number" in failure(run(rescale_pipeline, "rescale", instance, pipeline=name, tasks=0)).description
 
-    pipeline.process()
+    pipeline.run_round()
     assert pipeline.sent == pipeline.counts()
 
 
@@ -74,8 +74,8 @@ def test_the_command_and_the_job_rescale_a_sql_pipeline(pipeline, instance):
 def test_other_commands_know_the_new_topics_and_reject_earlier_batches(single):
     name, settings, registry = single.name, single.settings, single.registry
     single.produce(b"not json")
-    single.process()
-    single.process()
+    single.run_round()
+    single.run_round()
     (settings.home / "backups").mkdir()
     old = single.deployed
     batch = single.rescale(7)["queries"][0]["batch"]
@@ -104,21 +104,21 @@ def test_other_commands_know_the_new_topics_and_reject_earlier_batches(single):
     corrections.write_text(json.dumps({**letter, "value": '{"city": "c1"}'}))
     single.command("dead-letters", name, "--replay", corrections)
     single.sent["c1"] += 1
-    single.process()
+    single.run_round()
     assert single.sent == single.counts()
 
 
 @pytest.mark.full
 def test_snapshots_from_before_a_rescale_are_collected_once_old_enough(single):
     name, folder = single.name, single.settings.home / "snapshots" / single.name / "cities"
-    single.process()
+    single.run_round()
     (old,) = folder.iterdir()
     single.rescale(2)
     assert [] == single.command("snapshots", "list", name)["snapshots"]
     admin = Admin(single.settings.kafka_config())
     findings = table_findings(single.settings, single.registry, admin, name, single.deployed.stage)
     assert [] == [each for each in findings if not each.passed]
-    single.process()
+    single.run_round()
 
     def files():
         return {path for path in folder.rglob("*") if path.is_file()}

@@ -44,7 +44,7 @@ def test_a_pool_loses_the_old_tasks_even_if_a_killed_driver_left_them_open(setti
                 pipeline.command("stop", unique)
             assert [] == pipeline.rescale(3)["notices"]
             assert [] == stored()
-            pipeline.process()
+            pipeline.run_round()
             assert pipeline.sent == pipeline.counts()
 
 

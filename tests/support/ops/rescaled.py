@@ -21,7 +21,7 @@ CITIES = [f"c{number}" for number in range(30)]
 
 
 class Counting(PipelineUnderTest):
-    """The pipeline is stopped between the calls of `process`. Commands of this process use its settings."""
+    """The pipeline is stopped between the calls of `run_round`. Commands of this process use its settings."""
 
     def __init__(self, settings, name, monkeypatch, more=""):
         create_topic(settings.bootstrap_servers, f"{name}_in", 2)
@@ -44,7 +44,7 @@ class Counting(PipelineUnderTest):
         self.produce(*(json.dumps({"city": city}) for city in CITIES))
         self.sent.update(CITIES)
 
-    def process(self):
+    def run_round(self):
         """Send a record for each city, and run to the end of the input."""
         self.send()
         assert self.run_until_end() == 0, self.tail()

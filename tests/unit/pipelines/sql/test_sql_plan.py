@@ -35,6 +35,7 @@ KNOW_THE_KIND = {
     "pipelines/plan/layouts.py",
     "pipelines/plan/migration.py",
     "pipelines/plan/replacement.py",
+    "pipelines/engine/rescaling.py",
     # The planner chooses the kind, and the engine compiles each.
     "pipelines/sql/planner/pipeline.py",
     "pipelines/sql/planner/query.py",
