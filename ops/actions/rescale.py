@@ -79,8 +79,8 @@ def _moved(
             generation.cancel(row.generation)
             return []
         fresh = [each.stage for each in stages if each.rerouting is not None]
-        generation.begin(fresh, [each.stage for each in stages if each.rerouting is None], plan.script)
         try:
+            generation.begin(fresh, [each.stage for each in stages if each.rerouting is None], plan.script)
             tell(row.name, "stopping after the current batch")
             control.end_running(settings, registry, row.name)
             reach("rescale.stopped")

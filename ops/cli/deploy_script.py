@@ -14,6 +14,7 @@ from ops.cli import deploy_changes, schedule
 from ops.cli.context import settings_of_here
 from ops.machine.registry import registry_of
 from ops.terminal.output import answer, note, say
+from statestore.runtime.logs import only_warnings
 
 if TYPE_CHECKING:
     from pipelines.metastore.schedules import BackfillSchedule
@@ -130,9 +131,10 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
             deploy_changes.show_dry_run(pipeline, script_changes(request, settings, registry), json=json)
             return
         before = registry.find(pipeline)
-        done = deploy_script(
-            request, settings, registry, lambda step, detail: note(f"{step}: {detail}"), backfill=backfill
-        )
+        with only_warnings():
+            done = deploy_script(
+                request, settings, registry, lambda step, detail: note(f"{step}: {detail}"), backfill=backfill
+            )
         if before is None:
             check_start(done.row, settings, registry)
         elif request.replaces:

@@ -11,6 +11,7 @@ from ops.cli.options import Json, PipelineName
 from ops.cli.schedule import reload_dagster
 from ops.machine.registry import registry_of
 from ops.terminal.output import answer, duration, note, progress, say, table
+from statestore.runtime.logs import only_warnings
 
 if TYPE_CHECKING:
     from ops.actions.rescale import RescaleResult
@@ -45,7 +46,7 @@ def rescale(
     from ops.rescaling.plan import plan_rescale
 
     settings = settings_of_here()
-    with registry_of(settings) as registry, progress(f"Rescaling {pipeline}") as tell:
+    with registry_of(settings) as registry, progress(f"Rescaling {pipeline}") as tell, only_warnings():
         proposal = plan_rescale(settings, registry, pipeline, tasks, tell)
         expected = estimate(registry, proposal)
         applied = None if dry_run else apply_rescale(settings, registry, proposal, tell)

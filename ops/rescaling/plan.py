@@ -14,6 +14,7 @@ from pipelines.metastore.deploy import DeployedQuery, deployed_chains, deployed_
 from pipelines.metastore.embedded import require_current
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan.sink import SQL_SINK
+from pipelines.plan.sql_plan import single_query
 from statestore.errors import InvalidConfig, InvalidInput
 from statestore.kafka.admin import NO_TOPIC_ID, Admin
 
@@ -55,7 +56,12 @@ def plan_rescale(
 def _sql_plan(row: PipelineDefinition, tasks: int) -> RescalePlan:
     chains = {name: [each.stage for each in stages] for name, stages in deployed_chains(row).items()}
     rescaled = {name: rescaled_sql(stages, row.name, tasks) for name, stages in chains.items()}
-    return RescalePlan({name: stages for name, stages in rescaled.items() if stages})
+    notices = [
+        f"{name} aggregates a table in one stage, so every task gets every change; deploy it anew to divide that work"
+        for name, (first, *rest) in chains.items()
+        if rescaled[name] and tasks > 1 and not rest and (query := single_query(first)) and query.changelog
+    ]
+    return RescalePlan({name: stages for name, stages in rescaled.items() if stages}, notices=tuple(notices))
 
 
 def _why_kept(stages: Sequence[DeployedQuery]) -> str:

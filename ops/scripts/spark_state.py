@@ -61,8 +61,8 @@ def _loaded(
 ) -> list[Imported]:
     loaded = {name for query in queries for name in query.stages}
     with closing(NextGeneration(row, settings, registry, tell)) as generation:
-        generation.begin([each.stage for name, each in generation.old.items() if name in loaded])
         try:
+            generation.begin([each.stage for name, each in generation.old.items() if name in loaded])
             control.end_running(settings, registry, row.name)
             counts = [load_query(generation, query, spool, settings) for query in queries]
             generation.switch()

@@ -168,7 +168,8 @@ class NextGeneration:
         """After an error, release the old generation and cancel this attempt. A further error is only logged."""
         try:
             self.close()
-            self.cancel(self._number)
+            # An interrupted `begin` may have been committed, and then has the next number.
+            self.cancel(self._number or self._row.generation + 1)
         except RollforwardError as error:
             log.warning("could not delete the unused topics", pipeline=self._row.name, error=str(error))
 

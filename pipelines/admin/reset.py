@@ -23,6 +23,7 @@ from pipelines.config.settings import Settings
 from pipelines.formats.registry import result_key_codec
 from pipelines.metastore.deploy import DeployedQuery, log_of, require_unchanged
 from pipelines.metastore.registry import Registry
+from pipelines.operators.base import IMPORTED_TRIGGER, TRIGGER
 from pipelines.sources.archive import archived_spans
 from pipelines.sources.inputs import of_input
 from statestore.config import ObjectsConfig
@@ -157,7 +158,7 @@ def _require_possible(
                 topic=r.topic,
                 hint="drop the pipeline and deploy it again",
             )
-    if only_new and before is not None and (before.batch > 0 or any(r.end > r.start for r in before.ranges)):
+    if only_new and before is not None and _has_run(before):
         raise InvalidInput(
             "query has already processed records",
             pipeline=deployed.pipeline,
@@ -165,6 +166,12 @@ def _require_possible(
             batch=before.batch,
             hint=f"to start over with the full history, run `rollforward reset {deployed.pipeline} --to {HISTORY}`",
         )
+
+
+def _has_run(planned: Planned) -> bool:
+    """Whether the query has processed records. An imported one has, on Spark."""
+    has_input = any(r.end > r.start for r in planned.ranges)
+    return planned.batch > 0 or has_input or planned.marks.get(TRIGGER) == IMPORTED_TRIGGER
 
 
 def _source(name: str, admin: Admin) -> Topic:

@@ -16,16 +16,13 @@ from pipelines.config.settings import Settings
 from pipelines.delivery.stage import DELIVERY
 from pipelines.engine.clock import is_unfinished
 from pipelines.metastore.deploy import DeployedQuery
-from pipelines.operators.base import DUE_MS, TRIGGER
+from pipelines.operators.base import DUE_MS, IMPORTED_TRIGGER, TRIGGER
 from pipelines.plan.stage import StageInput
 from pipelines.scripts.spark_state.spool import SpooledQuery
 from statestore.errors import InvalidConfig
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import Done, Planned, Range
-
-# The next trigger is the first, so the sink gets the delivery stage's `first_batch` as its id.
-_BEFORE_FIRST = {TRIGGER: -1}
 
 
 def load_query(generation: NextGeneration, spooled: SpooledQuery, spool: IO[bytes], settings: Settings) -> int:
@@ -41,7 +38,7 @@ def load_query(generation: NextGeneration, spooled: SpooledQuery, spool: IO[byte
             ranges = internal_end(deployed, admin)
         else:
             ranges = _at_starts(deployed.stage.inputs, spooled.starts, admin)
-        marks = {mark: value for mark, value in stage.progress.items() if mark != DUE_MS} | _BEFORE_FIRST
+        marks = {mark: value for mark, value in stage.progress.items() if mark != DUE_MS} | {TRIGGER: IMPORTED_TRIGGER}
         planned = Planned(batch, "", ranges, processing_ms=spooled.time_ms, marks=marks)
         entries += generation.load(name, partial(stage.replay, spool), planned, Done(batch, stage.progress))
     return entries

@@ -50,6 +50,7 @@ class DeployedQuery:
     generation: the number in the names of its state topics; 0 until a rescale or an import.
     first_topic_id: the id of its first batches topic, if it has had others since.
     known_generation: the pipeline's `generation` in the definition that this was read from.
+    was_cloned: it had an `origin` until a rescale.
     """
 
     pipeline: str
@@ -61,6 +62,7 @@ class DeployedQuery:
     generation: int = 0
     first_topic_id: str = ""
     known_generation: int = field(default=0, compare=False)
+    was_cloned: bool = False
 
     @property
     def identity(self) -> str:
@@ -137,6 +139,7 @@ def deployed_queries(row: PipelineDefinition) -> list[DeployedQuery]:
             q.get("generation", 0),
             q.get("first_topic_id", ""),
             row.generation,
+            q.get("cloned", False),
         )
         for q in row.queries
     ]

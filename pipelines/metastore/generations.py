@@ -14,7 +14,7 @@ from typing import Any
 
 from pipelines.metastore.command import Change, put
 from pipelines.metastore.replacement import Body, next_revision, state_topics
-from pipelines.metastore.statement import BEGIN, SWITCH, GenerationStep
+from pipelines.metastore.statement import BEGIN, SPARK_CHECKPOINT, SWITCH, GenerationStep
 from pipelines.metastore.validate import (
     DESIRED,
     DROPPED,
@@ -83,7 +83,9 @@ def _begun(
     def fresh(stage: Stage) -> dict[str, Any]:
         old = entries[stage.name]
         # The state is complete at the switch, so a driver has no copy to wait for.
-        own = {"plan": stage.text, "generation": number, "origin": ""}
+        own: dict[str, Any] = {"plan": stage.text, "generation": number, "origin": ""}
+        if old.get("origin", body.get("origin", "")) not in ("", SPARK_CHECKPOINT):
+            own["cloned"] = True
         first = {"first_topic_id": old["batches_topic_id"]}
         return {**first, **old, **own, **resources.create_generation(pipeline, stage, old, number)}
 

@@ -64,7 +64,9 @@ LAST_COMMIT = _gauge(
     "last_commit_timestamp_seconds", "Unix time of the last commit; 0 before this driver's first.", "query"
 )
 BATCH = _gauge("newest_batch", "Number of the last batch that this driver committed; absent before its first.", "query")
-EPOCH = _gauge("driver_epoch", "The query's epoch, which increases with each new driver.", "query")
+EPOCH = _gauge(
+    "driver_epoch", "The query's epoch, which increases with each new driver and starts again at a rescale.", "query"
+)
 LAG = _gauge(
     "source_lag_records",
     "Offsets of the source partition that are in no planned batch yet, including transaction markers.",

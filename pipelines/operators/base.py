@@ -24,6 +24,8 @@ PENDING = "pending"
 DUE_MS = "due_ms"
 # Marks of a query with triggers: the trigger's number and, in each of its batches but the first, when that was planned.
 TRIGGER, PLANNED_MS = "trigger", "planned_ms"
+# The number in the batch that holds imported state. The next trigger is then the first, and has Spark's next batch id.
+IMPORTED_TRIGGER = -1
 
 
 class UserCodeFailed(Exception):

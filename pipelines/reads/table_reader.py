@@ -120,7 +120,7 @@ class TableReader:
         if keys is None or not isinstance(stored.node, Group) or stored.window is not None:
             return self._of_topic(keys)
         # A clone's topic lacks the rows that have not changed since it was made.
-        is_clone = bool(self._table.writer.origin)
+        is_clone = bool(self._table.writer.origin) or self._table.writer.was_cloned
         if not is_clone and not stored.is_repeatable:
             return self._of_topic(keys)
         try:

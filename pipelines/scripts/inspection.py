@@ -113,7 +113,12 @@ class Inspector:
                 hint="it must call writeStream.start() or toTable(); its output is above",
             )
         self._notices += require_used(self._request.time_columns, self._planned)
-        imports = self._import.run()
+        try:
+            imports = self._import.run()
+        except InvalidInput as rejected:
+            # Spark's errors and column names can hold a script's literals.
+            fields = {name: self._secrets.masked(str(value)) for name, value in rejected.fields.items()}
+            raise InvalidInput(rejected.message, **fields, hint=rejected.hint) from None
         self._notices += self._import.notices
         bundle, script, _ = self._first
         script = replace(script, queries=tuple(each.record for each in self._planned))

@@ -139,7 +139,7 @@ class Planner:
 
         An unnamed query is recognised by its checkpoint, or else by its position.
         """
-        checkpoint, taken = _checkpoint_hash(writer), set(self._names.values())
+        checkpoint, taken = checkpoint_hash(writer), set(self._names.values())
         identity = ("name", writer.query_name) if writer.query_name else checkpoint or object()
         if identity not in self._names:
             numbers = range(1, len(taken) + 2)
@@ -220,7 +220,7 @@ class Planner:
             topics=tuple(dict.fromkeys(filter(None, topics))),
             topic=writer.options.get("topic", "").strip() if to_kafka else "",
             output_mode=writer.output_mode,
-            checkpoint=_checkpoint_hash(writer),
+            checkpoint=checkpoint_hash(writer),
             columns=tuple((masked(field.name), field.dataType.simpleString()) for field in request.frame.schema),
             stages=tuple(stage.name for stage in stages),
             is_bounded=bool(writer.trigger.keys() & {"once", "availableNow"}),
@@ -353,7 +353,8 @@ def is_recoverable(writer: Writer) -> bool:
     return writer.format.lower() != "memory" or writer.output_mode == "complete"
 
 
-def _checkpoint_hash(writer: Writer) -> str:
+def checkpoint_hash(writer: Writer) -> str:
+    """A hash of the `checkpointLocation` option, which may hold a secret; empty without one."""
     location = writer.options.get("checkpointlocation", writer.replaced_checkpoint).rstrip("/")
     return hashlib.sha256(location.encode()).hexdigest()[:16] if location else ""
 

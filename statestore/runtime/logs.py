@@ -1,8 +1,8 @@
 """Configures structured logging. Logs go to stderr, because stdout carries command output and protocol data."""
 
 import sys
-from collections.abc import Callable, MutableMapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, MutableMapping
+from contextlib import contextmanager, suppress
 from typing import Any, TextIO
 
 import structlog
@@ -36,6 +36,23 @@ def mask_with(masked: Callable[[str], str]) -> None:
 
     *steps, render = structlog.get_config()["processors"]
     structlog.configure(processors=[*steps, mask, render])
+
+
+@contextmanager
+def only_warnings() -> Iterator[None]:
+    """Drop log events below the level of a warning, for a command that shows its own progress."""
+
+    def drop(_logger: object, level: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+        if level in ("debug", "info"):
+            raise structlog.DropEvent
+        return fields
+
+    steps = structlog.get_config()["processors"]
+    structlog.configure(processors=[drop, *steps])
+    try:
+        yield
+    finally:
+        structlog.configure(processors=steps)
 
 
 def _masked(value: Any, masked: Callable[[str], str]) -> Any:

@@ -23,6 +23,7 @@ from pipelines.scripts.catalyst.jvm import Attribute, Expression, Plan
 from pipelines.scripts.catalyst.nodes import Feed, Node
 from pipelines.scripts.spark_state.importers import Destination, Load, imports
 from pipelines.scripts.spark_state.stored import (
+    JOIN,
     Mismatch,
     NotCovered,
     StoredOperator,
@@ -34,7 +35,8 @@ from pipelines.scripts.spark_state.stored import (
 
 _FORMAT = "spark.sql.streaming.join.stateFormatVersion"
 # A side's store by format version. Its key is the join key, then the row's index or, in version 4, its time.
-_STORES = {"1": "keyWithIndexToValue", "2": "keyWithIndexToValue", "3": "keyWithIndexToValue", "4": "keyWithTsToValues"}
+# Version 1, of Spark 2, does not say which rows have matched.
+_STORES = {"2": "keyWithIndexToValue", "3": "keyWithIndexToValue", "4": "keyWithTsToValues"}
 
 
 @imports("Join")
@@ -42,20 +44,18 @@ def import_join(plan: Plan, node: Node, stored: StoredOperator) -> Load:
     """Check that each side's stored rows have the columns that the join reads, and keys of its types."""
     find, version = node.steps[0], stored.batch.conf.get(_FORMAT, "1")
     assert isinstance(find, FindTimelyPairs)
-    stored.require_kind("symmetricHashJoin")
-    if not stored.metadata and "left-keyToNumValues" not in stored.files.names(f"state/{stored.number}/0"):
+    stored.require_kind(JOIN)
+    if not stored.metadata and not stored.has_join_stores:
         raise Mismatch("the checkpoint has another operator than a join in its place")
     if version not in _STORES:
-        raise NotCovered(f"its state has the unknown format version {version}")
-    if version == "1" and plan.joinType().sql() != "INNER":
-        raise NotCovered("its state has format version 1, which does not say which rows have matched")
+        raise NotCovered(f"its state has format version {version}")
     frames = []
     for name, child, feed in zip(("left", "right"), jvm.items(plan.children()), node.feeds, strict=True):
         frame = stored.frame(storeName=f"{name}-{_STORES[version]}")
         _require_key(fields_of(frame, "key")[:-1], [feed.columns[at] for at in feed.keys])
         if version != "4":
             frame = frame.sortWithinPartitions(columns_of(frame, "key")[-1])
-        frames.append(_as_input(frame, name, child, feed, has_flag=version != "1"))
+        frames.append(_as_input(frame, name, child, feed))
     return partial(_load, find, frames)
 
 
@@ -66,14 +66,13 @@ def _require_key(stored: Sequence[StructField], wanted: Sequence[Attribute]) -> 
         require_columns("key", stored, wanted, names=False)
 
 
-def _as_input(frame: DataFrame, side: str, child: Plan, feed: Feed, *, has_flag: bool) -> DataFrame:
+def _as_input(frame: DataFrame, side: str, child: Plan, feed: Feed) -> DataFrame:
     """A side's stored rows as the columns of `feed`, then a serial in the frame's order, and whether they have matched.
 
     The keys are computed from the rows again, so they are those that new rows get.
     """
     values, fields = columns_of(frame, "value"), fields_of(frame, "value")
-    matched = values[-1] if has_flag else F.lit(False)
-    fields = fields[: len(fields) - has_flag]
+    matched, fields = values[-1], fields[:-1]
     names = {each.name.lower() for each in fields}
     constants = [each for each in _constants(child) if each.name().lower() not in names]
     left_out = set(map(jvm.identity, constants))

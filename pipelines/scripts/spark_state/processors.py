@@ -36,7 +36,7 @@ from pipelines.scripts.spark_state.stored import (
     require_columns,
 )
 
-_TIME_MODES = {NO_TIME: "None", PROCESSING_TIME: "ProcessingTime", EVENT_TIME: "EventTime"}
+_TIME_MODES = {NO_TIME: "NoTime", PROCESSING_TIME: "ProcessingTime", EVENT_TIME: "EventTime"}
 _KINDS = {"ValueState": VALUE, "ListState": LIST, "MapState": MAP}
 # The column in which Spark's reader gives each kind's values.
 _VALUES = {VALUE: "value", LIST: "list_element", MAP: "user_map_value"}

@@ -11,11 +11,13 @@ from typing import IO
 from pyspark.sql import DataFrame
 
 from pipelines.config.settings import Settings
+from pipelines.delivery.file_log import last_written
 from pipelines.delivery.stage import DELIVERY
+from pipelines.delivery.writer import Writer
 from pipelines.plan.stage import Stage
 from pipelines.scripts.definition import EARLIEST, STATE, Request, Script
 from pipelines.scripts.offsets import read_checkpoint
-from pipelines.scripts.planner import PlannedQuery, has_state, own_checkpoint
+from pipelines.scripts.planner import PlannedQuery, checkpoint_hash, has_state, own_checkpoint
 from pipelines.scripts.query import CompiledQuery
 from pipelines.scripts.spark_state.checkpoint import CheckpointFiles
 from pipelines.scripts.spark_state.query import QueryImport
@@ -47,6 +49,7 @@ class _Started:
     name: str
     frame: DataFrame
     compiled: CompiledQuery
+    writer: Writer
     location: str | None
     # With the offsets and the batch id that the checkpoint had when the query was first planned.
     stages: Sequence[Stage]
@@ -90,7 +93,8 @@ class ScriptImport:
             raise InvalidInput("the import of the query's state was interrupted", query=name, hint=hint)
         if is_waiting or (script.start_from == STATE and name not in self.known):
             location = own_checkpoint(frame.sparkSession, planned.writer)
-            self._queries[name] = _Started(name, frame, compiled, location, self.known.get(name, planned.stages))
+            stages = self.known.get(name, planned.stages)
+            self._queries[name] = _Started(name, frame, compiled, planned.writer, location, stages)
         elif asked == STATE and is_stateful and self.deployed is not None and self.deployed.start_from != STATE:
             if not self.request.replaces:
                 raise InvalidInput("the query is already deployed, without Spark's state", query=name, hint=self._drop)
@@ -119,14 +123,26 @@ class ScriptImport:
             if has_state(query.compiled):
                 self._without_checkpoint(query, is_required=is_waiting or self.deployed is None)
             return None
-        if not checkpoint.has_state and not (checkpoint.next_batch and has_state(query.compiled)):
+        if not checkpoint.has_state and not (
+            (checkpoint.next_batch or checkpoint.planned) and has_state(query.compiled)
+        ):
             return None
+        if not is_waiting:
+            self._require_intended(query)
         if checkpoint.planned:
             raise InvalidInput(
                 "Spark has planned a batch that it has not committed, and the sink may hold part of it",
                 query=name,
                 batch=checkpoint.next_batch,
                 hint=f"if the job still runs, stop it; then {SETTLE}",
+            )
+        if (written := last_written(session, query.writer, location)) >= checkpoint.next_batch:
+            raise InvalidInput(
+                "the sink holds batches that the checkpoint does not know, which would be written again",
+                query=name,
+                checkpoint=checkpoint.next_batch - 1,
+                sink=written,
+                hint="use the newest copy of the checkpoint, or write to a new folder or table",
             )
         inputs, admin = query.compiled.stages[0][0].inputs, Admin(self.settings.kafka_config())
         starts = checked_starts(name, inputs, checkpoint.sources, admin)
@@ -136,6 +152,22 @@ class ScriptImport:
             raise InvalidInput("Spark has run since this import began", query=name, hint=hint)
         state = QueryImport(query.frame, name, query.compiled, location, checkpoint.next_batch - 1)
         return _Checked(query, state, starts, CheckpointFiles(session, location))
+
+    def _require_intended(self, query: _Started) -> None:
+        """A query that a replacement adds may be a renamed one, whose checkpoint is long outdated."""
+        if self.deployed is None:
+            return
+        own = checkpoint_hash(query.writer)
+        if earlier := [each.name for each in self.deployed.queries if own and each.checkpoint == own]:
+            raise InvalidInput(
+                "the query's checkpointLocation is that of a deployed query, so Spark's state there is outdated",
+                query=query.name,
+                deployed=earlier[0],
+                hint=f"give it another checkpointLocation, or deploy with --start-from {EARLIEST}",
+            )
+        if self.request.start_from != STATE:
+            hint = f"deploy with --start-from {STATE} to import it, or {EARLIEST} to rebuild the state from the topics"
+            raise InvalidInput("a new query's checkpointLocation holds Spark's state", query=query.name, hint=hint)
 
     def _without_checkpoint(self, query: _Started, *, is_required: bool) -> None:
         if is_required:

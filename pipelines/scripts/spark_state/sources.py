@@ -9,8 +9,11 @@ from pipelines.scripts.offsets import SourceOffsets
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 
-# How to make Spark end on a committed batch, with all sources at the ends of their topics.
-SETTLE = "run the job on Spark once more with `.trigger(availableNow=True)`, let it end by itself, and deploy again"
+# How to make Spark end on a committed batch. With processing-time timers or TTLs, `availableNow` never ends.
+SETTLE = (
+    "run a copy of the job on Spark with `.trigger(availableNow=True)`, or `once=True` if it uses processing time; "
+    "let it end by itself, and deploy again"
+)
 
 
 def checked_starts(

@@ -20,6 +20,7 @@ from pipelines.scripts.catalyst.jvm import Expression, Plan
 from pipelines.scripts.catalyst.segments import applied
 from pipelines.scripts.spark_state.checkpoint import CheckpointFiles, CommittedBatch
 
+JOIN = "symmetricHashJoin"
 _PAGE_BYTES = 8 * 1024 * 1024
 # A name that a script gives a column. Spark makes up the others, and may do so differently in each run.
 _GIVEN_NAME = re.compile(r"[^\W_][\w .-]*")
@@ -53,9 +54,14 @@ class StoredOperator:
             return self.files.record(f"{folder}/v2/{versions[-1]}")
         return self.files.record(f"{folder}/metadata") if "metadata" in self.files.names(folder) else {}
 
+    @property
+    def has_join_stores(self) -> bool:
+        """Whether its folders are those of a join in Spark 3."""
+        return "left-keyToNumValues" in self.files.names(f"state/{self.number}/0")
+
     def require_kind(self, *names: str) -> None:
         """Raise `Mismatch` if the checkpoint names the operator, and by none of these names of Spark's."""
-        found = self.metadata.get("operatorInfo", {}).get("operatorName")
+        found = self.metadata.get("operatorInfo", {}).get("operatorName") or (JOIN if self.has_join_stores else None)
         if found is not None and found not in names:
             raise Mismatch(f"the checkpoint has the operator {found} in its place")
 

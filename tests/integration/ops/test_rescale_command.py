@@ -13,6 +13,8 @@ from ops.dagster import jobs
 from ops.dagster.definitions import build_definitions
 from ops.dagster.rescaling import rescale_pipeline
 from ops.observability.health import table_findings
+from ops.rescaling.apply import apply_rescale
+from ops.rescaling.plan import plan_rescale
 from pipelines.admin.generation import NextGeneration
 from pipelines.config import names
 from pipelines.engine.rescaling import rescaled_sql
@@ -68,6 +70,17 @@ def test_the_command_and_the_job_rescale_a_sql_pipeline(pipeline, instance):
 
     pipeline.run_round()
     assert pipeline.sent == pipeline.counts()
+
+
+def test_a_rescale_that_is_interrupted_as_it_begins_is_cancelled(single, monkeypatch):
+    def interrupt(_point):
+        raise KeyboardInterrupt
+
+    single.command("stop", single.name)
+    monkeypatch.setattr("pipelines.admin.generation.reach", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        apply_rescale(single.settings, single.registry, plan_rescale(single.settings, single.registry, single.name, 3))
+    assert ((), 4) == (single.registry.pipeline(single.name).next_queries, single.deployed.stage.tasks)
 
 
 @pytest.mark.full

@@ -217,6 +217,19 @@ def test_a_console_query_continues_on_a_new_machine_from_the_metastore_backup(in
 
 
 @pytest.mark.full
+def test_the_state_of_the_release_moves_to_other_tasks(installation, released, upgraded):
+    tree = installation.working_tree
+    tree.cli("stop", PIPELINE, "--json")
+    [answer] = tree.cli("rescale", PIPELINE, "--tasks", "5", "--json")
+    assert released.stateful <= {each["query"] for each in answer["queries"]}
+    installation.produce(UNFINISHED_WAVE + 2)
+    tree.cli("run", PIPELINE, "--until-end")
+    for query in (query for query in QUERIES if not query.into):
+        test_results_equal_the_model(installation, upgraded, query)
+    test_every_bad_record_is_a_dead_letter_exactly_once_per_query(installation, upgraded)
+
+
+@pytest.mark.full
 def test_a_new_pipeline_bootstraps_from_the_archive_of_the_release(installation, upgraded):
     """Last in the module, because it deletes source records that the other tests need."""
     tree, totals, topic = installation.working_tree, BY_NAME["totals"], topic_of("sales")

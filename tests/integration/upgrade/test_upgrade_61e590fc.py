@@ -103,16 +103,21 @@ def world(tmp_path_factory, kafka, machine, schemas):
     return Shop(folder, Topics(kafka), settings)
 
 
-@pytest.fixture(scope="module")
-def released(world, database, schemas):
-    """Runs the release, and then adds the last wave. Returns what the release left behind."""
+def run_release(world, database):
+    """Deploys both pipelines, and interrupts them before the last wave. Returns each query's unfinished batch."""
     for wave in WAVES[: UNFINISHED_WAVE + 1]:
         world.produce(wave)
     (world.folder / "shop.sql").write_text(shop.SQL)
     unfinished = world.deploy_and_interrupt(SQL_PIPELINE, "shop.sql")
     shutil.copy(HERE / "shop_job.py", world.folder)
     arguments = (world.topics.bootstrap_servers, world.folder / "out", database.jdbc["url"], POSTGRES_DRIVER)
-    unfinished |= world.deploy_and_interrupt(SCRIPT_PIPELINE, "shop_job.py", "--", *arguments)
+    return unfinished | world.deploy_and_interrupt(SCRIPT_PIPELINE, "shop_job.py", "--", *arguments)
+
+
+@pytest.fixture(scope="module")
+def released(world, database, schemas):
+    """Runs the release, and then adds the last wave. Returns what the release left behind."""
+    unfinished = run_release(world, database)
     world.produce(WAVES[-1])
     return SimpleNamespace(
         unfinished=unfinished,

@@ -114,9 +114,11 @@ def test_a_trigger_that_began_with_more_tasks_reaches_the_sink_whole(world, poin
     world.write("job.py", START + UNIQUE)
     world.deploy("--", "v1")
     world.send(*events(0, 1, 2, 0, 1, 3))
-    failpoints.arm(points, "trigger.continued")
+    # Both stages have finished the trigger's first batch.
+    failpoints.arm(points, "driver.before-plan", passes=2)
     world.run_until_end(code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points))
     assert [] == batches(world)
+    world.command("stop", world.name)
     rescale(world, 7)
     rescale(world, 2)
     world.deploy("--replace", "--", "v2")

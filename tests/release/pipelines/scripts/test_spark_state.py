@@ -91,8 +91,9 @@ def test_state_watermarks_and_batch_ids_continue_after_a_killed_import(world, po
     killed_deploy(world, points, "generation.in-load", *STATE)
     assert awaiting_state(world.registry.pipeline(world.name).queries) == {"windows"}
     done = world.deploy(*STATE)
-    assert "Imported 7 entries into windows, which continues after Spark's batch 3." in done.stdout
-    assert "windows: reading Spark's state after batch 3" in done.stderr
+    assert "entries into windows, which continues after Spark's batch 3." in done.stdout
+    assert "windows: reading Spark's state after batch 3" in done.stderr and "task opened" not in done.stderr
+    assert "already processed" in " ".join(world.command("bootstrap", world.name, "--yes", code=1).stderr.split())
 
     world.send(*third)
     world.run_until_end()

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from pipelines.metastore.command import put
 from pipelines.metastore.decide import decide
 from pipelines.metastore.generations import unused_topics
 from pipelines.metastore.statement import (
@@ -67,6 +68,18 @@ def test_only_the_switch_changes_the_tasks_and_lists_the_old_topics(log):
     assert (log.tasks, log.unused) == (2, ["p-t-g1-batches", "p-t-g1-changelog"])
     assert log.get(PIPELINE, "p")["queries"][0]["first_topic_id"] == "p-t-batches"
     assert topic_owner("p-t-g3-changelog", log) == "p"
+
+
+def test_a_rescaled_clone_waits_for_no_copy_and_is_still_known_as_a_clone(log):
+    log.step(SWITCH, log.begin(2))
+    assert "cloned" not in log.get(PIPELINE, "p")["queries"][0]
+    clone = Log()
+    clone.run(deploy_script(SQL, "p"))
+    clone.apply([put(PIPELINE, "p", {**clone.get(PIPELINE, "p"), "origin": "first"})])
+    for tasks in (7, 2):
+        clone.step(SWITCH, clone.begin(tasks))
+        (entry,) = clone.get(PIPELINE, "p")["queries"]
+        assert (entry["origin"], entry["cloned"]) == ("", True)
 
 
 @pytest.mark.parametrize(

@@ -67,6 +67,29 @@ def test_checkpoints_that_do_not_fit_the_deploy(settings, unique, tmp_path, scri
     with pytest.raises(InvalidInput, match="was interrupted"):
         deploy(asked="earliest", deployed=SCRIPT, known=known, waiting=known)
 
+    # A replacement adds the query.
+    with pytest.raises(InvalidInput, match="holds Spark's state"):
+        deploy(asked="", deployed=SCRIPT)
+    assert deploy(deployed=SCRIPT)[0] == (found,)
+    with pytest.raises(InvalidInput, match="that of a deployed query"):
+        deploy(deployed=replace(SCRIPT, queries=(replace(plan(imports=True).record, name="before"),)))
+
+    # Spark was killed in its first batch, whose rows the sink may hold.
+    (folder / "commits/0").rename(tmp_path / "commit")
+    with pytest.raises(InvalidInput, match="has not committed"):
+        deploy()
+    (tmp_path / "commit").rename(folder / "commits/0")
+
+    # The checkpoint is an old copy.
+    console, writer = writer, Writer("parquet", {**writer.options, "path": str(tmp_path / "out")})
+    (tmp_path / "out/_spark_metadata").mkdir(parents=True)
+    (tmp_path / "out/_spark_metadata/0").write_text("v1")
+    assert deploy()[0][0].batch == 0
+    (tmp_path / "out/_spark_metadata/1").write_text("v1")
+    with pytest.raises(InvalidInput, match="batches that the checkpoint does not know"):
+        deploy()
+    writer = console
+
     with pytest.raises(InvalidInput, match="changed while it was read"):
         deploy(tell=lambda *_: shutil.copy(folder / "offsets/0", folder / "offsets/1"))
     with pytest.raises(InvalidInput, match=r"has not committed.*availableNow=True"):

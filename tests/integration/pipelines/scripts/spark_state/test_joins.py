@@ -16,7 +16,6 @@ WITH_IDS = {**CHANGELOG, "spark.sql.streaming.stateStore.checkpointFormatVersion
 FORMAT_4 = {FORMAT: "4", "spark.sql.streaming.join.stateFormatV4.enabled": "true"}
 CONFS = {
     "hdfs-2": {FORMAT: "2"},
-    "hdfs-1": {**TWO, FORMAT: "1"},
     "rocksdb-2": {**WITH_IDS, FORMAT: "2"},
     "rocksdb-3": {**ROCKSDB, **TWO, FORMAT: "3"},
     "rocksdb-4": {**ROCKSDB, **FORMAT_4},
@@ -24,7 +23,6 @@ CONFS = {
 }
 # The other scripts run with Spark's default, the first of `CONFS`.
 OTHER_CONFS = {
-    "join_inner": ["hdfs-1"],
     "join_full_outer": ["rocksdb-3", "changelog-4"],
     "join_left_outer": ["rocksdb-2"],
     "join_semi": ["hdfs-2", "rocksdb-4"],
@@ -85,10 +83,15 @@ def test_constant_repeated_and_nested_columns(script_spark, tmp_path):
     assert_continues(script_spark, script, crowded_batches()[:2], tmp_path, half=1)
 
 
-def test_format_1_is_rejected_for_a_join_that_needs_to_know_what_has_matched(script_spark, tmp_path):
+def test_format_1_is_rejected(script_spark, tmp_path):
+    """Spark 4 can no longer write it, so the test changes the version in the offset log."""
     script = tmp_path / "job.py"
     script.write_text(PAIRS.format(f"o.shop = r.shop AND {NEAR}", "inner"))
-    _, _, checkpoint = spark_run(script_spark, script, [[order(1, 0, shop="oslo")]], tmp_path, 1, {FORMAT: "1"})
-    script.write_text(PAIRS.format(f"o.shop = r.shop AND {NEAR}", "left"))
-    with pytest.raises(InvalidInput, match=r"cannot be imported.*left outer join.*format version 1"):
+    _, _, checkpoint = spark_run(script_spark, script, [[order(1, 0, shop="oslo")]], tmp_path, 1, {FORMAT: "2"})
+    for file in (checkpoint / "offsets").iterdir():
+        if file.suffix == ".crc":
+            file.unlink()
+        else:
+            file.write_text(file.read_text().replace(f'"{FORMAT}":"2"', f'"{FORMAT}":"1"'))
+    with pytest.raises(InvalidInput, match=r"cannot be imported.*inner join.*format version 1"):
         imported(script_spark, script, checkpoint)

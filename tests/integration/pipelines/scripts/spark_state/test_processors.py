@@ -87,7 +87,7 @@ class Keeps(StatefulProcessor):
         return iter(())
 
 
-keyed = orders().groupBy("shop", "amount", "ts", F.to_date("ts").alias("day"))
+keyed = orders().withColumn("day", F.to_date("ts")).groupBy("shop", "amount", "ts", "day")
 keyed.transformWithState(Keeps(), "n int", "update", "None").writeStream.outputMode("update").foreachBatch(save).start()
 """
 
@@ -215,7 +215,7 @@ def test_a_changed_processor_is_rejected(script_spark, tmp_path, timed, old, new
 
 
 def test_another_time_mode_is_rejected(script_spark, timed):
-    with pytest.raises(InvalidInput, match="time mode is ProcessingTime in the checkpoint and None in the script"):
+    with pytest.raises(InvalidInput, match="time mode is ProcessingTime in the checkpoint and NoTime in the script"):
         imported(script_spark, JOBS / "processor_rows.py", timed[2])
 
 
