@@ -124,14 +124,21 @@ def test_other_commands_know_the_new_topics_and_reject_earlier_batches(single):
 @pytest.mark.full
 def test_snapshots_from_before_a_rescale_are_collected_once_old_enough(single):
     name, folder = single.name, single.settings.home / "snapshots" / single.name / "cities"
-    single.run_round()
+
+    def take_snapshots():
+        single.send()
+        single.command("start", name)
+        await_("the counts", lambda: single.sent == single.counts())
+        single.command("stop", name)
+
+    take_snapshots()
     (old,) = folder.iterdir()
     single.rescale(2)
     assert [] == single.command("snapshots", "list", name)["snapshots"]
     admin = Admin(single.settings.kafka_config())
     findings = table_findings(single.settings, single.registry, admin, name, single.deployed.stage)
     assert [] == [each for each in findings if not each.passed]
-    single.run_round()
+    take_snapshots()
 
     def files():
         return {path for path in folder.rglob("*") if path.is_file()}

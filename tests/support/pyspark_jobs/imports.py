@@ -4,6 +4,7 @@ One uninterrupted run on Spark gives both the expected results and, copied on th
 """
 
 import shutil
+import time
 from collections import Counter
 from dataclasses import replace
 from functools import partial
@@ -86,7 +87,7 @@ def assert_continues(spark, script, batches, folder, half=2, conf=None):
     query, memory = imported(spark, script, checkpoint)
     assert files_of(checkpoint) == before
     assert memory.drain() == [], "Spark had no batch without data left to run"
-    actual = continued(query, memory, batches, half)
+    actual = continued(query, memory, batches, half, time.time_ns() // 1_000_000)
     assert any(expected)
     if not is_ordered:
         actual, expected = unordered(actual), unordered(expected)

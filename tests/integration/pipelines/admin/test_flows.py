@@ -136,6 +136,19 @@ def test_a_clone_can_accept_gaps_in_a_source_table(desk, monkeypatch):
 
 
 @pytest.mark.full
+def test_a_rescaled_clone_finds_the_rows_that_its_topic_lacks(desk):
+    flows, copy = FlowDesk(desk, ["recent"]), f"{desk.name}_copy"
+    flows.advance(40)
+    row = selected(desk, "SELECT * FROM recent;")[0]
+    desk.cli("clone", "@", "--as", copy, "--stopped")
+    desk.cli("rescale", copy, "--tasks", "3")
+    assert [] == flows.records("@_copy-recent")
+    assert [row] == flows.query(f"{copy}.recent", "--key", row["K"])
+    shutil.rmtree(desk.settings.states / copy)
+    desk.cli("query", f"{copy}.recent", "--key", row["K"], code=1)
+
+
+@pytest.mark.full
 def test_what_is_read_by_key_equals_the_result_topic(desk):
     flows = FlowDesk(desk, QUERIES)
     then = flows.advance(40)

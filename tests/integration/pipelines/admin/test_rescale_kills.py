@@ -134,7 +134,9 @@ def test_a_suspended_rescale_cannot_switch_once_the_pipeline_has_run_again(shop,
     assert other.run_until_end() == 0, other.tail()
     command.send_signal(signal.SIGCONT)
     assert command.wait(120) != 0
-    shop.send_round()
+    # This machine's database lacks the other driver's batches, so only new input of both queries shows progress.
+    shop.send_round(waits=False)
+    shop.await_caught_up()
     shop.require_only(4)
     shop.require_results_of_twin()
 

@@ -21,7 +21,10 @@ FIXED = {
 
 
 def outputs(query, memory, batches, counts=None):
-    """The sorted rows of each trigger, which has two batches. `counts` has the numbers of tasks after some of them."""
+    """The sorted rows of each trigger, which has two batches. `counts` has the numbers of tasks after some of them.
+
+    An aggregate counts late rows after each task has combined its own, so only their presence is compared.
+    """
     found, counts, programs = [], counts or {}, [program for _, program in query.stages]
     for number, messages in enumerate(batches):
         own = []
@@ -31,7 +34,7 @@ def outputs(query, memory, batches, counts=None):
                 rescaled = rescaled_script([each.stage for each in memory.stages], counts[number, half])
                 rescale_memory(memory, rescaled, programs)
         assert not any(is_unfinished(each.progress) for each in memory.stages)
-        found += [(sorted(results(query, each.messages)), each.late) for each in (*own, *memory.drain())]
+        found += [(sorted(results(query, each.messages)), each.late > 0) for each in (*own, *memory.drain())]
     return found
 
 
@@ -57,7 +60,7 @@ def test_a_rescale_changes_no_result(script_spark, name):
     [
         ("top_shops", 4, 1, [1, 1]),
         pytest.param("top_shops", 1, 4, [1], marks=pytest.mark.full),
-        pytest.param("window_over_window", 1, 4, [4, 4], marks=pytest.mark.full),
+        pytest.param("window_over_window", 1, 4, [2, 4, 4], marks=pytest.mark.full),
         pytest.param("union_after_state", 4, 7, [7, 7], marks=pytest.mark.full),
     ],
 )

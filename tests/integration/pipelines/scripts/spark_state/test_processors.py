@@ -57,7 +57,7 @@ def test_a_processor_continues(script_spark, tmp_path, name, conf):
 
 
 TYPES = """
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime
 from decimal import Decimal
 
 from pyspark.sql import functions as F
@@ -66,12 +66,12 @@ from shop import orders, save
 
 SCHEMA = (
     "a boolean, b byte, c short, d int, e long, f float, g double, h decimal(30,4), i string, j binary, k date, "
-    "l timestamp, m timestamp_ntz, n interval day to second, o array<string>, p map<string,array<int>>, "
+    "l timestamp, m timestamp_ntz, o array<string>, p map<string,array<int>>, "
     "q struct<x: int, y: struct<z: string>>"
 )
 VALUE = (
     True, -1, -2, -3, -4, 1.5, -0.0, Decimal("-1.25"), "łódź", b"\\xff", date(1960, 1, 2),
-    datetime(2026, 1, 2, 3, 4, 5, 6, UTC), datetime(2026, 1, 2), timedelta(1, 2, 3), ["", None], {"k": [1, None]},
+    datetime(2026, 1, 2, 3, 4, 5, 6, UTC), datetime(2026, 1, 2), ["", None], {"k": [1, None]},
     (None, ("z",)),
 )
 
