@@ -9,12 +9,13 @@ from ops.rescaling.plan import Proposal
 from pipelines.metastore.deploy import deployed_queries
 from pipelines.metastore.registry import Registry
 
-# Seconds to stop the driver, run the metastore's commands and start a new driver.
-FIXED_S = 15.0
+# These fit `tests/benchmarks/rescale_pause.py` on two cores.
+# Seconds to stop the driver, run the metastore's commands and start a new driver. A script also waits for Spark.
+FIXED_S, SPARK_S = 8.0, 6.0
 # Seconds to fence an old task, or to create and verify a new one, whatever it stores.
 TASK_S = 0.3
 # The rates at which entries are read, loaded and verified. The times for keys and for bytes on disk add up.
-KEYS_PER_S = 150_000
+KEYS_PER_S = 200_000
 BYTES_PER_S = 40_000_000
 
 
@@ -44,7 +45,7 @@ def estimate(registry: Registry, proposal: Proposal) -> Estimate:
     """Estimate a planned rescale. A query without a recorded batch counts as empty."""
     old = {each.stage.name: each.stage.tasks for each in deployed_queries(proposal.row)}
     newest = {batch.query: batch for batch in registry.newest_batches(proposal.row.name)}
-    queries, seconds = [], 0.0
+    queries, seconds = [], 0.0 if proposal.row.script is None else SPARK_S
     for name, stages in proposal.plan.queries.items():
         moved = [each.stage for each in stages if each.rerouting is not None]
         keys, size = (newest[name].state_keys, newest[name].state_bytes) if name in newest else (None, None)
