@@ -35,7 +35,8 @@ def import_state(
 ) -> list[Imported]:
     """Load the state that an inspection has spooled into the pipeline `row`, which was registered from it.
 
-    A running pipeline is stopped meanwhile. With nothing to load, this completes an import that was killed after its switch.
+    A running pipeline is stopped meanwhile. With nothing to load, this completes an import that was killed after
+    its switch.
     """
     waiting = awaiting_state(row.queries)
     queries = [each for each in found.imports if each.name in waiting]

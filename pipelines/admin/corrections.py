@@ -55,7 +55,8 @@ def window_corrections(
 ) -> list[ResultRecord]:
     """The corrections of a windowed aggregation, given all records of its topic, each key's in order.
 
-    `then` are each task's stores at the earlier batch, and `times` are those of that batch. The windows that were closed then are left alone.
+    `then` are each task's stores at the earlier batch, and `times` are those of that batch. The windows that were closed
+    then are left alone.
     """
     stored = {record.key: record for stores in then for record in table.records(stores)}
     current: dict[bytes, ResultRecord] = {}

@@ -46,7 +46,6 @@ from pipelines.metastore.registry import STOPPED, BatchRow, PipelineDefinition, 
 from pipelines.metastore.service import Metastore
 from pipelines.metrics.traces import traces_of
 from pipelines.plan.sink import SQL_SINK
-from pipelines.plan.stage import stage_from_json
 from pipelines.spark import jvm
 from pipelines.spark.background import run_in_background, warm_up_in_background
 from pipelines.spark.cluster import Application
@@ -96,9 +95,6 @@ class PipelineDriver:
         self.totals = Totals()
         self._row = pipeline
         identity = f"{settings.service}/{pipeline.name}/{pipeline.deployed_at}"
-        # The default share of a Spark cluster follows `tasks`, which a rescale may have exceeded.
-        rescaled = (stage_from_json(each["plan"]).tasks for each in pipeline.queries if each.get("generation"))
-        settings = settings.model_copy(update={"tasks": max([settings.tasks, *rescaled])})
         self._application = Application(settings, identity, self._is_current)
         self._settings = self._application.settings
         self._registry = registry

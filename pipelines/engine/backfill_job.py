@@ -130,7 +130,8 @@ def compare(
 ) -> tuple[ComparisonCounts, dict[bytes, bytes | None]]:
     """Compare the stored entries (`known`) with the recomputed ones (`wanted`). Returns counts and corrective writes.
 
-    A missing entry is not written if it is `expired`. Only groups are counted. Set elements, which have entries of their own, are compared only by presence.
+    A missing entry is not written if it is `expired`. Only groups are counted. Set elements, which have entries of their
+    own, are compared only by presence.
     """
     writes: dict[bytes, bytes | None] = dict.fromkeys(sorted(known.keys() - wanted.keys()))
     counts = dict.fromkeys(("keys", "equal", "changed", "added", "expired"), 0)

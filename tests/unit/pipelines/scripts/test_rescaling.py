@@ -2,26 +2,20 @@
 
 import json
 import random
-from contextlib import closing
 from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
 
 import pyarrow as pa
 import pytest
-from pyspark import SparkConf
 
-from pipelines.config.settings import Settings
 from pipelines.delivery.stage import delivery_stage
-from pipelines.driver.pipeline import PipelineDriver
 from pipelines.engine.clock import is_unfinished
-from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.event_time import timed_keys
 from pipelines.plan.stage import NamedStore, Stage, StageOutput
 from pipelines.scripts.key_layouts import begins_with_time, grouping_fields
 from pipelines.scripts.rescaling import rescaled_script
 from pipelines.scripts.task_counts import as_deployed, planned_tasks
-from pipelines.spark.cluster import with_cluster_defaults
 from pipelines.testing.memory import MemoryQuery, MemoryTask, Message
 from statestore.columnar.murmur3 import task_of
 from statestore.errors import InvalidInput, InvariantBroken
@@ -237,13 +231,3 @@ def test_a_stage_with_a_sort_a_limit_or_a_global_aggregate_keeps_its_one_task():
         assert [] == rescaled_script([stage], 4)
     # A replacement that adds a sort to a rescaled stage then differs from it, and is rejected.
     assert [sorting] == as_deployed([sorting], [stage_of(["aggregate-1"], _aggregate(None), 4)])
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(("generation", "cores"), [(0, "4"), (1, "16")])
-def test_a_rescaled_pipeline_asks_a_cluster_for_a_core_per_task(tmp_path, generation, cores):
-    settings = Settings(home=tmp_path, spark_master="spark://127.0.0.1:7077", tasks=4, metrics=False)
-    row = PipelineDefinition("p", "", [], [{"plan": stage_of(tasks=16).text, "generation": generation}], 0.0)
-    with closing(Registry(settings.metastore)) as registry:
-        driver = PipelineDriver(row, settings, registry, until_end=False)
-    assert cores == with_cluster_defaults(SparkConf(loadDefaults=False), driver._settings).get("spark.cores.max")
