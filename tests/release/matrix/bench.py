@@ -215,8 +215,13 @@ class Bench:
         return found
 
     def jvm(self) -> psutil.Process:
-        """The driver's JVM."""
-        (found,) = [process for process in self.driver.children() if process.name() == "java"]
+        """The driver's JVM. A driver that computes small batches itself commits them before it has one."""
+
+        def jvms() -> list[psutil.Process]:
+            return [process for process in self.driver.children() if process.name() == "java"]
+
+        self.await_("the JVM has started", lambda: bool(jvms()))
+        (found,) = jvms()
         return found
 
     def workers(self) -> list[psutil.Process]:

@@ -49,6 +49,11 @@ def one(found: list[psutil.Process], choose: random.Random) -> psutil.Process:
     return choose.choice(sorted(found, key=lambda process: process.pid))
 
 
+def _a_worker(bench: Bench, choose: random.Random) -> psutil.Process:
+    bench.await_("Spark has a Python worker", lambda: bool(bench.workers()))
+    return one(bench.workers(), choose)
+
+
 # SIGKILL.
 
 
@@ -64,7 +69,7 @@ def kill_jvm(bench: Bench, choose: random.Random) -> None:
 
 @fault
 def kill_worker(bench: Bench, choose: random.Random) -> None:
-    one(bench.workers(), choose).kill()
+    _a_worker(bench, choose).kill()
 
 
 @fault
@@ -94,7 +99,7 @@ def stop_jvm(bench: Bench, choose: random.Random) -> None:
 @fault
 def stop_worker(bench: Bench, choose: random.Random) -> None:
     # The daemon that forks the workers is among them: stopped, it must be noticed as well.
-    _stopped_is_killed(bench, one(bench.workers(), choose))
+    _stopped_is_killed(bench, _a_worker(bench, choose))
 
 
 def _stopped_is_killed(bench: Bench, process: psutil.Process) -> None:
@@ -197,7 +202,7 @@ def _stopped_at(bench: Bench, point: str, among: Callable[[], list[psutil.Proces
 
 FAULTS["zombie-driver-alone"] = _zombie(lambda bench, _: bench.driver)
 FAULTS["zombie-jvm"] = _zombie(lambda bench, _: bench.jvm())
-FAULTS["zombie-worker"] = _zombie(lambda bench, choose: one(bench.workers(), choose))
+FAULTS["zombie-worker"] = _zombie(_a_worker)
 FAULTS["zombie-server"] = _zombie(_in_its_transaction)
 
 
