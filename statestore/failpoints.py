@@ -7,6 +7,7 @@ processes reach it or are restarted. Without that variable a point costs one com
 
 from __future__ import annotations
 
+import fcntl
 import os
 import signal
 from pathlib import Path
@@ -283,14 +284,18 @@ def reach(name: str) -> None:
         return
     point = Path(FOLDER, name)
     try:
-        count, name_of_signal = point.read_text().split()
-        passes = int(count)
+        with point.open("r+") as file:
+            # Servers reach a point at the same moment. Each must count, and only one may take it.
+            fcntl.flock(file, fcntl.LOCK_EX)
+            count, name_of_signal = file.read().split()
+            if int(count) > 0:
+                file.seek(0)
+                file.write(f"{int(count) - 1} {name_of_signal}")
+                file.truncate()
+                return
+            point.unlink()
     except (FileNotFoundError, ValueError):
         return
-    if passes > 0:
-        point.write_text(f"{passes - 1} {name_of_signal}")
-        return
-    point.unlink(missing_ok=True)
     die(signal.Signals[name_of_signal])
 
 
