@@ -152,7 +152,9 @@ def _inspect(request: Request, settings: Settings, registry: Registry, spool: IO
         stored, waiting = stored | retired_stages(body), awaiting_state(all_entries(body))
     descriptor = None if spool is None else spool.fileno()
     saved = {} if deployed is None else _saved_variables(settings, request.pipeline, deployed)
-    with tempfile.TemporaryDirectory() as folder, filtered_stderr() as output:
+    environment, secrets = {**saved, **driver_environment(settings)}, variables.Secrets()
+    secrets.learn_environment({**environment, **request.variables})
+    with tempfile.TemporaryDirectory() as folder, filtered_stderr(secrets.masked) as output:
         result = Path(folder, "result")
         # Arguments and variables may be secrets, so they go through stdin.
         ended = subprocess.run(
@@ -161,7 +163,7 @@ def _inspect(request: Request, settings: Settings, registry: Registry, spool: IO
             pass_fds=() if descriptor is None else (descriptor,),
             stdout=output,
             stderr=output,
-            env={**saved, **driver_environment(settings)},
+            env=environment,
             cwd=request.directory,
             check=False,
         )

@@ -97,9 +97,9 @@ class Secrets:
         found = (str(value) for name, value in options.items() if _SECRET_NAME.search(name))
         self._values |= {value for value in found if len(value) >= _SECRET_LENGTH_MIN}
 
-    def learn_environment(self) -> None:
-        """Remember the values of this process's variables whose names suggest a secret, except the machine's own."""
-        self.learn({name: value for name, value in os.environ.items() if not _MACHINE.fullmatch(name)})
+    def learn_environment(self, environment: Mapping[str, str] = os.environ) -> None:
+        """Remember the values of the variables whose names suggest a secret, except the machine's own."""
+        self.learn({name: value for name, value in environment.items() if not _MACHINE.fullmatch(name)})
 
     def masked(self, text: str) -> str:
         """The text without known secrets, and without what looks like a password."""

@@ -123,6 +123,21 @@ def test_an_import_is_offered_and_nothing_runs_until_it_is_complete(world, point
     assert values(world, "-out") == ["oslo:2", "oslo:3", "rome:1"]
 
 
+def test_an_error_of_the_import_shows_no_secret(world, script_spark):
+    secret = world.variables["API_TOKEN"] = "hidden-7f3a91"
+    counts = 'visits.groupBy("shop").count().writeStream.outputMode("update").foreachBatch(save)'
+    location = """os.path.abspath("spark/" + os.environ["API_TOKEN"])"""
+    started = f'{counts}.queryName("totals").trigger(availableNow=True).start(checkpointLocation={location})'
+    world.write("job.py", f"{HEAD}{started}.awaitTermination()")
+    world.send("1,oslo,1", "2,rome,2")
+    run_on_spark(world)
+    # Spark's error names the missing file.
+    (world.folder / "spark" / secret / "state/0/1/1.delta").unlink()
+    done = world.deploy(*STATE, code=1)
+    assert "Spark cannot read the state" in " ".join(done.stderr.split())
+    assert secret not in "".join((done.stdout + done.stderr).split())
+
+
 def test_a_kill_after_the_delivery_stage_was_moved_leaves_the_batch_ids(world, points, script_spark):
     counts = 'visits.groupBy("shop").count().writeStream.outputMode("update").foreachBatch(save)'
     world.write("job.py", f'{HEAD}start({counts}, "totals").awaitTermination()')
