@@ -226,7 +226,13 @@ class Bench:
 
     def workers(self) -> list[psutil.Process]:
         """Spark's Python workers, and last the daemon that forks them."""
-        return sorted(self.jvm().children(recursive=True), key=lambda process: -process.pid)
+        # Ordered by ancestry, since process ids wrap around. The JVM also runs short commands such as chmod.
+        found: list[psutil.Process] = []
+        for child in self.jvm().children():
+            with suppress(psutil.NoSuchProcess):
+                if any(word.endswith(".worker_daemon") for word in child.cmdline()):
+                    found = [*child.children(recursive=True), *found, child]
+        return found
 
     @property
     def broker(self) -> psutil.Process:

@@ -11,7 +11,7 @@ import shutil
 import signal
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 
 import confluent_kafka as ck
@@ -50,8 +50,21 @@ def one(found: list[psutil.Process], choose: random.Random) -> psutil.Process:
 
 
 def _a_worker(bench: Bench, choose: random.Random) -> psutil.Process:
-    bench.await_("Spark has a Python worker", lambda: bool(bench.workers()))
-    return one(bench.workers(), choose)
+    return one(_workers(bench), choose)
+
+
+def _workers(bench: Bench) -> list[psutil.Process]:
+    """At least one Python worker, and last their daemon.
+
+    A driver that computes small batches itself has only those of its warm-up. Spark ends them when they are idle, and no
+    job replaces them after a fault, so the driver is restarted for new ones.
+    """
+    if bench.settings.small_batch_records:
+        with bench.unsupervised():
+            _stop(bench)
+            bench.launch()
+    bench.await_("Spark has a Python worker", lambda: len(bench.workers()) > 1)
+    return bench.workers()
 
 
 # SIGKILL.
@@ -382,12 +395,14 @@ FAULTS["delete-both"] = _delete("spark", "stores")
 @fault
 def retried_attempts(bench: Bench, choose: random.Random) -> None:
     """Kill workers repeatedly. Spark retries their tasks, which may already have staged part of a batch."""
-    killed = 0
+    killed, workers = 0, _workers(bench)
     for _ in range(5):
-        for worker in bench.workers()[:-1]:
-            worker.kill()
-            killed += 1
+        for worker in workers[:-1]:
+            with suppress(psutil.NoSuchProcess):
+                worker.kill()
+                killed += 1
         time.sleep(choose.uniform(0.1, 0.6))
+        workers = bench.workers()
     assert killed, "there was no worker to kill"
 
 
