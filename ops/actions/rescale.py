@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,7 +11,7 @@ import structlog
 
 from ops.drivers import control
 from ops.machine.environment import Progress
-from pipelines.admin.generation import NextGeneration, remove_leftovers
+from pipelines.admin.generation import NextGeneration, cancel_attempt, remove_leftovers
 from pipelines.admin.rescale import Rescaled, move_state
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import require_current
@@ -74,22 +73,18 @@ def _moved(
     settings: Settings, registry: Registry, row: PipelineDefinition, plan: RescalePlan, tell: Progress
 ) -> list[Rescaled]:
     stages = [each for query in plan.queries.values() for each in query]
-    with closing(NextGeneration(row, settings, registry, tell)) as generation:
-        if not stages:
-            generation.cancel(row.generation)
-            return []
-        fresh = [each.stage for each in stages if each.rerouting is not None]
-        try:
-            generation.begin(fresh, [each.stage for each in stages if each.rerouting is None], plan.script)
-            tell(row.name, "stopping after the current batch")
-            control.end_running(settings, registry, row.name)
-            reach("rescale.stopped")
-            moved = [move_state(generation, query) for query in plan.queries.values()]
-            tell(row.name, "switching to the new tasks")
-            generation.switch()
-        except BaseException:
-            generation.give_up()
-            raise
+    if not stages:
+        cancel_attempt(row.name, row.generation, settings)
+        return []
+    fresh = [each.stage for each in stages if each.rerouting is not None]
+    with NextGeneration(row, settings, registry, tell) as generation:
+        generation.begin(fresh, [each.stage for each in stages if each.rerouting is None], plan.script)
+        tell(row.name, "stopping after the current batch")
+        control.end_running(settings, registry, row.name)
+        reach("rescale.stopped")
+        moved = [move_state(generation, query) for query in plan.queries.values()]
+        tell(row.name, "switching to the new tasks")
+        generation.switch()
     return moved
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import closing
 from dataclasses import dataclass
 from typing import IO
 
@@ -61,13 +60,9 @@ def _loaded(
     tell: Progress,
 ) -> list[Imported]:
     loaded = {name for query in queries for name in query.stages}
-    with closing(NextGeneration(row, settings, registry, tell)) as generation:
-        try:
-            generation.begin([each.stage for name, each in generation.old.items() if name in loaded])
-            control.end_running(settings, registry, row.name)
-            counts = [load_query(generation, query, spool, settings) for query in queries]
-            generation.switch()
-        except BaseException:
-            generation.give_up()
-            raise
+    with NextGeneration(row, settings, registry, tell) as generation:
+        generation.begin([each.stage for name, each in generation.old.items() if name in loaded])
+        control.end_running(settings, registry, row.name)
+        counts = [load_query(generation, query, spool, settings) for query in queries]
+        generation.switch()
     return [Imported(query.name, query.batch, count) for query, count in zip(queries, counts, strict=True)]

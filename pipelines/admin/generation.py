@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import pyarrow as pa
 import structlog
@@ -38,7 +38,7 @@ from pipelines.plan.stage import Stage, fingerprint_of
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
-from statestore.local.directories import OWNER, corruption_marker, staging_folder, swap_in
+from statestore.local.directories import OWNER, corruption_marker, discard_store, staging_folder, swap_in
 from statestore.local.directory_lock import FolderLock
 from statestore.log.batch_log import PLAN_PREFIX, Done, DriverLog, Planned
 from statestore.rocks.errors import LockHeld
@@ -51,8 +51,9 @@ _KEYS_PER_REPORT = 500_000
 
 
 class NextGeneration:
-    """One attempt to give stages of the pipeline `row` a new generation. Call its steps in order, and `close` it.
+    """One attempt to give stages of the pipeline `row` a new generation. Call its steps in order, in a `with` block.
 
+    An error in the block cancels the attempt.
     `old` and `new` have the deployed stages by name; `new` only those that get new topics.
     """
 
@@ -66,6 +67,15 @@ class NextGeneration:
         self._number = 0
         self._owned: dict[str, Rewrite] = {}
         self._held = ExitStack()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None:
+            self.close()
+        else:
+            self._give_up()
 
     def begin(
         self, fresh: Sequence[Stage], kept: Sequence[Stage] = (), script: Mapping[str, Any] | None = None
@@ -160,16 +170,12 @@ class NextGeneration:
                     _delete_store(folder)
                 corruption_marker(folder).unlink(missing_ok=True)
 
-    def cancel(self, number: int) -> None:
-        """End the attempt with this number and delete its topics, unless it has already ended."""
-        execute(change_generation(self._row.name, GenerationStep(CANCEL, number)), self._settings)
-
-    def give_up(self) -> None:
+    def _give_up(self) -> None:
         """After an error, release the old generation and cancel this attempt. A further error is only logged."""
         try:
             self.close()
             # An interrupted `begin` may have been committed, and then has the next number.
-            self.cancel(self._number or self._row.generation + 1)
+            cancel_attempt(self._row.name, self._number or self._row.generation + 1, self._settings)
         except RollforwardError as error:
             log.warning("could not delete the unused topics", pipeline=self._row.name, error=str(error))
 
@@ -180,6 +186,11 @@ class NextGeneration:
     def close(self) -> None:
         """Release the old generation's transactional ids and folders, and delete the stores that were not installed."""
         self._held.close()
+
+
+def cancel_attempt(pipeline: str, generation: int, settings: Settings) -> None:
+    """End the attempt with this number and delete its topics, unless it has already ended."""
+    execute(change_generation(pipeline, GenerationStep(CANCEL, generation)), settings)
 
 
 def remove_leftovers(row: PipelineDefinition, settings: Settings) -> None:
@@ -203,7 +214,5 @@ def _work_folder(settings: Settings, pipeline: str, generation: int) -> Path:
 
 def _delete_store(folder: Path) -> None:
     if folder.exists():
-        # Under this name, a part that a crash leaves is never opened.
-        shutil.rmtree(staging_folder(folder), ignore_errors=True)
-        shutil.rmtree(folder.rename(staging_folder(folder)))
+        discard_store(folder)
     folder.with_name(folder.name + OWNER).unlink(missing_ok=True)

@@ -71,6 +71,18 @@ def finish_swap(folder: Path) -> None:
     shutil.rmtree(old, ignore_errors=True)
 
 
+def discard_store(folder: Path) -> None:
+    """Delete the store of a closed task that has moved to another server, or that a rescale has replaced.
+
+    It first gets the name of an unfinished restore, so that a crash cannot leave a part of it to be opened.
+    """
+    unfinished = staging_folder(folder)
+    shutil.rmtree(unfinished, ignore_errors=True)
+    folder.rename(unfinished)
+    reach("move.discarding")
+    shutil.rmtree(unfinished, ignore_errors=True)
+
+
 def sync(path: Path) -> None:
     """Fsync a file or directory."""
     descriptor = os.open(path, os.O_RDONLY)

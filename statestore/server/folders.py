@@ -17,11 +17,10 @@ from typing import Any
 
 from statestore.config import KafkaConfig, RocksConfig, ServerConfig, TaskSpec
 from statestore.errors import InvalidInput
-from statestore.failpoints import reach
 from statestore.integrity.store_check import Comparison, StoreCheck
 from statestore.kafka.admin import Admin, is_same_id
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
-from statestore.local.directories import OWNER, staging_folder, sync
+from statestore.local.directories import OWNER, discard_store, sync
 from statestore.recovery import rates
 from statestore.recovery.facts import UNUSABLE, unusable, why_not_opened
 
@@ -62,18 +61,6 @@ def stage_specs(first: TaskSpec, names: Iterable[str]) -> list[TaskSpec]:
     parts = (name.rpartition("-") for name in names)
     numbers = {int(number) for stage, _, number in parts if stage == first.query and number.isdecimal()}
     return [replace(first, number=number) for number in sorted(numbers)]
-
-
-def discard_store(spec: TaskSpec) -> None:
-    """Delete the store of a closed task that has moved to another server, or that a rescale has replaced.
-
-    It first gets the name of an unfinished restore, so that a crash cannot leave a part of it to be opened.
-    """
-    unfinished = staging_folder(spec.folder)
-    shutil.rmtree(unfinished, ignore_errors=True)
-    spec.folder.rename(unfinished)
-    reach("move.discarding")
-    shutil.rmtree(unfinished, ignore_errors=True)
 
 
 def stored_version(spec: TaskSpec) -> tuple[Checkpoint | None, str]:
@@ -137,7 +124,7 @@ def is_version_of(spec: TaskSpec, checkpoint: Checkpoint) -> bool:
 def delete_if_old(spec: TaskSpec) -> None:
     """Delete the directory of a closed task if it is from before a rescale."""
     if spec.folder.exists() and is_old(spec):
-        discard_store(spec)
+        discard_store(spec.folder)
     if spec.number >= spec.tasks:
         _delete_paths(spec)
 

@@ -17,6 +17,7 @@ from statestore.config import ServerConfig, TaskSpec
 from statestore.errors import InvalidInput, Unavailable
 from statestore.kafka.reader import Reader
 from statestore.listener import RestoreMeter
+from statestore.local.directories import discard_store
 from statestore.log.batch_log import BatchesLog
 from statestore.server import folders, memory
 from statestore.server.fencing import require_newest
@@ -145,7 +146,7 @@ class HostedTasks:
                 return False
             self._tasks.pop(key).close()
             if copied_batch is not None and task.committed_batch <= copied_batch and self._config.states is not None:
-                folders.discard_store(task.spec)
+                discard_store(task.spec.folder)
             return True
 
     def delete(self, spec: TaskSpec) -> dict[str, Any]:

@@ -118,6 +118,13 @@ def project(columns: Iterable[Expression], child: Plan) -> Plan:
     return logical("Project", seq(columns), child)
 
 
+def fold_constants(plan: Plan) -> Plan:
+    """The plan with constant expressions, and references to them, replaced by their values."""
+    for rule in ("ConstantFolding", "FoldablePropagation") * 2:
+        plan = sql_object(f"catalyst.optimizer.{rule}").apply(plan)
+    return plan
+
+
 def pattern(name: str) -> Any:
     """A `TreePattern`, by which Catalyst finds a kind of node without a walk."""
     return getattr(sql_object("catalyst.trees.TreePattern"), name)()

@@ -24,10 +24,8 @@ def groups_of(aggregate: Plan) -> list[Attribute]:
 
 def constant_groups(aggregate: Plan) -> dict[int, Column]:
     """The values of the grouping columns that are constant, by position."""
-    for rule in ("ConstantFolding", "FoldablePropagation") * 2:
-        aggregate = jvm.sql_object(f"catalyst.optimizer.{rule}").apply(aggregate)
     as_column = jvm.sql_object("classic.ExpressionUtils").column
-    groups = enumerate(jvm.items(aggregate.groupingExpressions()))
+    groups = enumerate(jvm.items(jvm.fold_constants(aggregate).groupingExpressions()))
     return {at: Column(as_column(each)).alias(f"constant_{at}") for at, each in groups if each.foldable()}
 
 

@@ -91,9 +91,7 @@ def _as_input(frame: DataFrame, side: str, child: Plan, feed: Feed) -> DataFrame
 def _constants(child: Plan) -> list[Expression]:
     """The constant columns of a join's input, as aliases of their values. Spark's optimizer keeps them out of the state."""
     output = jvm.items(child.output())
-    plan = jvm.project([jvm.alias(each, each.name()) for each in output], child)
-    for rule in ("ConstantFolding", "FoldablePropagation") * 2:
-        plan = jvm.sql_object(f"catalyst.optimizer.{rule}").apply(plan)
+    plan = jvm.fold_constants(jvm.project([jvm.alias(each, each.name()) for each in output], child))
     values = zip(output, (each.child() for each in jvm.items(plan.projectList())), strict=True)
     return [jvm.alias(value, own.name(), own) for own, value in values if value.foldable()]
 
