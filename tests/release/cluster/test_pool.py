@@ -39,9 +39,9 @@ class Running:
                 self.feed.send(60)
 
     def homes(self):
-        """The number of each task's server, as the driver reports it."""
-        row = self.pipeline.registry.driver(self.name)
-        servers = [] if row is None or row.pid != self.pipeline.process.pid else row.servers
+        """The number of each task's server, as the living driver reports it."""
+        row, driver = self.pipeline.registry.driver(self.name), self.pipeline.process
+        servers = row.servers if row is not None and row.pid == driver.pid and driver.poll() is None else []
         return {task: self.pool.addresses.index(server["socket"]) for server in servers for task in server["tasks"]}
 
     def await_spread(self, *numbers):

@@ -49,7 +49,7 @@ def _uncommitted_batch_applied() -> None:
         space, entries = self._database.entries(checkpoint)
         changes = [(row["key"], row["value"]) for rows in staged.changes for row in rows.to_pylist()]
         self._database.database.write({self.spec.store.name: changes, space: entries})
-        original(self, staged)
+        return original(self, staged)
 
     Task.close_stage = close_stage  # type: ignore[method-assign]
 
@@ -61,8 +61,9 @@ def _part_of_a_task_committed() -> None:
     original = Task.close_stage
 
     def close_stage(self, staged):  # type: ignore[no-untyped-def]
-        original(self, staged)
+        load = original(self, staged)
         self.commit(batch=staged.batch, attempt=staged.attempt, plan="canary")
+        return load
 
     Task.close_stage = close_stage  # type: ignore[method-assign]
 

@@ -40,7 +40,9 @@ def crash_in_commit_and_replace(world, points):
     world.deploy("--", "v1")
     world.send(*WORDS)
     failpoints.arm(points, "commit.delivered")
-    world.run_until_end(code=1, ROLLFORWARD_FAILPOINTS=str(points), ROLLFORWARD_BATCH_ATTEMPTS="1")
+    # A batch that the driver computes itself would get a second attempt.
+    once = {"ROLLFORWARD_BATCH_ATTEMPTS": "1", "ROLLFORWARD_SMALL_BATCH_RECORDS": "0"}
+    world.run_until_end(code=1, ROLLFORWARD_FAILPOINTS=str(points), **once)
     (stage,) = deployed_queries(world.registry.pipeline(world.name))
     log = log_of(stage, world.settings)
     assert [log.position(task) is None for task in range(2)].count(True) == 1
