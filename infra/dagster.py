@@ -16,11 +16,11 @@ import hashlib
 import json
 import os
 import sys
-import urllib.error
 import urllib.request
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from http.client import HTTPException
 from importlib.metadata import version
 from pathlib import Path
 
@@ -149,7 +149,7 @@ class Dagster:
         try:
             with urllib.request.urlopen(f"{self.url}/server_info", timeout=PROBE_TIMEOUT_S) as response:
                 return bool(response.status == 200)
-        except (urllib.error.URLError, OSError, ValueError):
+        except (OSError, HTTPException, ValueError):
             return False
 
     def load_error(self) -> str | None:
@@ -217,7 +217,7 @@ class Dagster:
         """Raise `StartFailed` if the definitions do not load. The webserver would run without them and look healthy."""
         try:
             reason = self.load_error()
-        except (OSError, ValueError, KeyError, TypeError):
+        except (OSError, HTTPException, ValueError, KeyError, TypeError):
             return
         if reason is not None:
             raise StartFailed(

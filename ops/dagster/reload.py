@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import urllib.request
+from http.client import HTTPException
 from typing import Any
 
 _WORKSPACE = "{ workspaceOrError { ... on Workspace { locationEntries { name } } } }"
@@ -22,7 +23,7 @@ def reload_definitions(dagster_url: str, *, timeout_s: float = 30.0) -> bool:
         found = ask_graphql(dagster_url, _WORKSPACE, {}, timeout_s)["workspaceOrError"]["locationEntries"]
         answers = [ask_graphql(dagster_url, _RELOAD, {"name": entry["name"]}, timeout_s) for entry in found]
         loaded = [answer["reloadRepositoryLocation"]["locationOrLoadError"]["__typename"] for answer in answers]
-    except (OSError, ValueError, KeyError, TypeError):
+    except (OSError, HTTPException, ValueError, KeyError, TypeError):
         return False
     return bool(loaded) and all(kind == "RepositoryLocation" for kind in loaded)
 

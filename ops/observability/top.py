@@ -9,6 +9,7 @@ import time
 import urllib.request
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from http.client import HTTPException
 from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
@@ -160,7 +161,7 @@ def scrape(url: str | None) -> tuple[str, str]:
     try:
         with urllib.request.urlopen(url, timeout=SCRAPE_S) as answer:
             return answer.read().decode(), ""
-    except (OSError, ValueError) as error:
+    except (OSError, HTTPException, ValueError) as error:
         return "", f"cannot read the driver's metrics: {error}"
 
 
