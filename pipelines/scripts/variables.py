@@ -93,8 +93,12 @@ class Secrets:
         self._values: frozenset[str] = frozenset()
 
     def learn(self, options: Mapping[str, object]) -> None:
-        """Remember, for masking in messages, the values of options whose names suggest a secret. Skips short ones."""
-        found = (str(value) for name, value in options.items() if _SECRET_NAME.search(name))
+        """Remember, for masking in messages, the values of options whose names suggest a secret. Skips short ones.
+
+        Each line of a value is remembered too, because output is masked line by line.
+        """
+        found = [str(value).strip() for name, value in options.items() if _SECRET_NAME.search(name)]
+        found += [line.strip() for value in found for line in value.splitlines()]
         self._values |= {value for value in found if len(value) >= _SECRET_LENGTH_MIN}
 
     def learn_environment(self, environment: Mapping[str, str] = os.environ) -> None:
