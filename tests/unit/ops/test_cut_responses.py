@@ -5,6 +5,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
+from infra import ports
+from infra.dagster import Dagster
 from ops.dagster.reload import reload_definitions
 from ops.observability.top import scrape
 
@@ -33,3 +35,14 @@ def test_top_says_that_it_cannot_read_the_metrics(url):
 
 def test_a_reload_of_dagster_reports_failure(url):
     assert reload_definitions(url) is False
+
+
+def test_dagster_does_not_count_as_up_if_its_status_line_is_cut(tmp_path):
+    class HalfALine(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.wfile.write(b"HTTP/1.1 2")
+
+    with HTTPServer(("127.0.0.1", 0), HalfALine) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        ports.keep(tmp_path, {"webserver": server.server_port})
+        assert Dagster(tmp_path, tmp_path, tmp_path).answers() is False
