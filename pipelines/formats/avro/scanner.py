@@ -44,7 +44,7 @@ _long: Any = np.int64
 
 @compiled_in_place
 def _varint(data: Bytes, at: int, end: int) -> tuple[int, int]:
-    """Read the zigzag varint at offset `at`. Returns the offset after it, or -1 if it is invalid, and its value.
+    """Read the zigzag varint at offset `at`. Returns the offset after it and its value, or (-1, 0) if it is invalid.
 
     A varint that is padded with zeros counts as invalid: Java's decoder rejects some.
     """
@@ -53,7 +53,9 @@ def _varint(data: Bytes, at: int, end: int) -> tuple[int, int]:
         byte = _long(data[_index(at)])
         bits, shift, at = bits | (byte & 0x7F) << shift, shift + 7, at + 1
         if byte < 0x80:
-            return at if byte or shift == 7 else -1, (bits >> 1 & 0x7FFFFFFFFFFFFFFF) ^ -(bits & 1)
+            if byte == 0 and shift > 7:
+                break
+            return at, (bits >> 1 & 0x7FFFFFFFFFFFFFFF) ^ -(bits & 1)
     return -1, 0
 
 

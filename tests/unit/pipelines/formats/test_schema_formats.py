@@ -245,3 +245,14 @@ def test_a_json_schema_gives_columns():
         Schema("JSON", json.dumps(document), (("address.json", address),))
     )
     assert ["bigint", "array<string>", "double", "string", "map<string,boolean>"] == [t.spark for t in inferred.inner]
+
+
+def test_avro_does_not_read_outside_a_record_after_a_padded_negative_count():
+    codec = codec_of("avro", {"a": "array<double>"}, wrapped=False)
+    reader = codec.body_reader(Schema("AVRO", '{"type": "array", "items": "double"}'))
+    # Read from the byte before it, this record would be a list of one number.
+    raws = pa.array([b"\x81\x00" + bytes(7), *[b"\x00"] * 100])
+    _, offsets, data = raws.buffers()
+    data = pa.py_buffer(b"\x10" + data.to_pybytes()).slice(1)
+    _, undecided = reader.read_block(pa.Array.from_buffers(pa.binary(), len(raws), [None, offsets, data]))
+    assert [0] == undecided.tolist()
