@@ -19,13 +19,13 @@ from statestore.log.batch_log import slot_of, split_slot
 class MemoryLive:
     """A `MemoryQuery` as the `LiveQuery` and `Topics` of a backfill. `output` has all records that it has written.
 
-    `without_history` names the table topics that count as compacted.
+    `without_history` names the table topics that count as compacted. `corrections` counts those that were committed.
     """
 
     def __init__(self, memory, *, page=1000, chunk=1000, session=None, backfill=sql_backfill):
         self.memory, self.page, self.chunk, self.session, self._backfill = memory, page, chunk, session, backfill
         self.stages, self.topics = [replace(each.stage, tasks=len(each.tasks)) for each in memory.stages], self
-        self.output, self.without_history = [], set()
+        self.output, self.without_history, self.corrections = [], set(), 0
         self._inputs = [each.topic for each in self.stages[0].inputs]
 
     def run(self, *batches, now_ms=10**12):
@@ -57,6 +57,7 @@ class MemoryLive:
         correct(context)
         context.close()
         stage._commit(stage.tasks[task], attempt, output)
+        self.corrections += 1
         self.output += output.messages
 
     def positions(self):

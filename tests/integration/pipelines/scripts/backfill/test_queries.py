@@ -48,9 +48,14 @@ def counted(frame):
 
 
 def live_batches(script, batches):
-    """Runs the first batch while the backfill reads, and the second while it corrects."""
-    by_step = iter([batches[:1], [], [], [], [], batches[1:]])
-    return lambda: script.run(*next(by_step, ()))
+    """Runs the first batch while the backfill reads, and the second after its first correction."""
+    waiting, before = list(batches), script.live.corrections
+
+    def between():
+        if waiting and (len(waiting) == len(batches) or script.live.corrections > before):
+            script.run(waiting.pop(0))
+
+    return between
 
 
 def marked(session, is_fixed, topic="orders"):
