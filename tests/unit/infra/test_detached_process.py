@@ -20,6 +20,7 @@ from infra import process
 from infra.errors import CopiedHome, InfraError, StartFailed
 from infra.files import write_json
 from infra.process import MARK, ProcessRecord, ProcessSpec
+from tests.support.infra.processes import await_exec, start_sleep
 
 pytestmark = pytest.mark.usefixtures("leftovers")
 Leftovers = Callable[[], list[int]]
@@ -63,13 +64,14 @@ def start_python(folder: Path, code: str, *args: str) -> tuple[ProcessSpec, Proc
     process.await_ready(spec, record, ready.exists, timeout_s=60)
     if args or code == PARENT:
         process.await_ready(spec, record, lambda: ready.read_text() != "", timeout_s=60)
+    if code == PARENT:
+        await_exec(spec, record, int(ready.read_text()), "python")
     return spec, record, ready.read_text()
 
 
 def test_process_leads_its_own_session_with_an_explicit_environment(tmp_path: Path) -> None:
     spec = spec_of(tmp_path, "/bin/sleep", "600")
-    record = process.start(spec)
-    process.await_ready(spec, record, lambda: psutil.Process(record.pid).name() == "sleep", timeout_s=60)
+    record = start_sleep(spec)
     assert record == process.read_record(spec.record)
     assert process.is_alive(record)
     assert (record.pid, record.pid) == (os.getsid(record.pid), os.getpgid(record.pid))
@@ -141,7 +143,7 @@ def test_child_started_by_this_module_outlives_its_starter(tmp_path: Path) -> No
 
 
 def test_process_that_reuses_the_pid_is_not_recognized_or_stopped(tmp_path: Path) -> None:
-    other = process.start(spec_of(tmp_path / "other", "/bin/sleep", "600"))
+    other = start_sleep(spec_of(tmp_path / "other", "/bin/sleep", "600"))
     stale = dataclasses.replace(other, since_boot_s=other.since_boot_s - 100)
     write_json(tmp_path / "stale.json", dataclasses.asdict(stale))
     assert not process.is_alive(stale)
@@ -155,7 +157,7 @@ def test_process_is_recognized_after_the_clock_was_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moved_s: int
 ) -> None:
     spec = spec_of(tmp_path, "/bin/sleep", "600")
-    record = process.start(spec)
+    record = start_sleep(spec)
     moved, now = psutil.boot_time() + moved_s, time.time() + moved_s
     # The kernel derives the boot time from the wall clock.
     with monkeypatch.context() as clock:
@@ -170,14 +172,14 @@ def test_process_is_recognized_after_the_clock_was_changed(
 
 def test_process_of_another_boot_is_not_recognized(tmp_path: Path) -> None:
     spec = spec_of(tmp_path, "/bin/sleep", "600")
-    record = process.start(spec)
+    record = start_sleep(spec)
     assert not process.is_alive(dataclasses.replace(record, boot="another"))
     process.stop(spec.record)
 
 
 def test_record_of_an_earlier_release_is_understood(tmp_path: Path) -> None:
     spec = spec_of(tmp_path, "/bin/sleep", "600")
-    record = process.start(spec)
+    record = start_sleep(spec)
     old = {"pid": record.pid, "create_time": record.create_time, "command": ["/bin/sleep", "600"], "log": record.log}
     write_json(spec.record, {**old, "create_time": record.create_time - 2})
     stale = process.read_record(spec.record)
@@ -202,7 +204,7 @@ def test_moved_record_still_identifies_its_process_and_children(tmp_path: Path, 
 def test_record_reached_by_another_path_is_the_same(tmp_path: Path) -> None:
     (tmp_path / "home").mkdir()
     spec = spec_of(tmp_path / "home", "/bin/sleep", "600")
-    record = process.start(spec)
+    record = start_sleep(spec)
     # As with a second mount of the folder, resolving the path does not give the original one.
     other = tmp_path / "test.json"
     os.link(spec.record, other)
@@ -214,7 +216,7 @@ def test_record_reached_by_another_path_is_the_same(tmp_path: Path) -> None:
 
 def test_copied_record_identifies_and_stops_no_process(tmp_path: Path) -> None:
     spec = spec_of(tmp_path / "home", "/bin/sleep", "600")
-    record = process.start(spec)
+    record = start_sleep(spec)
     copy = tmp_path / "copy" / "test.json"
     shutil.copytree(tmp_path / "home", tmp_path / "copy")
     copied = process.read_record(copy)
@@ -233,7 +235,7 @@ def test_process_without_a_readable_record_is_found_by_its_mark(
     tmp_path: Path, leftovers: Leftovers, content: str | None
 ) -> None:
     spec = spec_of(tmp_path, "/bin/sleep", "600")
-    record = process.start(spec)
+    record = start_sleep(spec)
     spec.record.unlink() if content is None else spec.record.write_text(content)
     assert process.read_record(spec.record) is None
     assert process.stop(spec.record)
@@ -243,8 +245,8 @@ def test_process_without_a_readable_record_is_found_by_its_mark(
 
 def test_second_start_replaces_the_first(tmp_path: Path, leftovers: Leftovers) -> None:
     spec = spec_of(tmp_path, "/bin/sleep", "600")
-    first = process.start(spec)
-    second = process.start(spec)
+    first = start_sleep(spec)
+    second = start_sleep(spec)
     assert not process.is_alive(first)
     assert [second.pid] == leftovers()
     process.stop(spec.record)

@@ -44,6 +44,7 @@ from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow, PipelineDe
 from pipelines.metastore.validate import PIPELINE
 from pipelines.reads import as_of as past
 from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable
+from tests.support.infra.processes import start_sleep
 from tests.support.ops.dagster_world import World, living_driver, world
 
 __all__ = ["living_driver", "world"]
@@ -316,7 +317,7 @@ def test_down_in_a_copied_data_directory_leaves_the_originals_drivers_alone(
     world.deploy("sales")
     world.driver_row("sales", living_driver)
     record = world.home / "run" / "kafka.json"
-    process.start(ProcessSpec("kafka", ("/bin/sleep", "600"), {}, world.home, world.home / "kafka.log", record))
+    start_sleep(ProcessSpec("kafka", ("/bin/sleep", "600"), {}, world.home, world.home / "kafka.log", record))
     try:
         shutil.copytree(world.home, tmp_path / "copy")
         monkeypatch.setenv("ROLLFORWARD_HOME", str(tmp_path / "copy"))
