@@ -10,8 +10,8 @@ opened: RocksDB is opened read-only, files that the owner deletes later stay rea
 them. To see a newer commit, open the stores again, which takes a few milliseconds plus the time to read the WAL.
 
 An open could see an inconsistent state while a secondary store is being copied, while RocksDB creates or deletes files,
-while a store adds a segment, or during a restore. All of these are visible in the directories, so the open is retried
-if they occurred.
+while a store adds a segment, or during a restore. All of these are visible in the directories or the MANIFEST, so the
+open is retried if they occurred.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class CommittedStores(TaskStores):
         return database
 
     def _fingerprint(self) -> tuple[int, ...]:
-        """The store directories' modification times and MANIFEST sizes, to detect changes during a read-only open.
+        """The store directories' modification times, to detect changes during a read-only open.
 
         Raises `Unavailable` while a commit is being copied or the stores are being restored.
         """
@@ -92,9 +92,7 @@ class CommittedStores(TaskStores):
                 file=copying,
                 hint="retry; if the task that owns the folder is not running, start it",
             )
-        # A new column family changes only the MANIFEST's size. There can briefly be more than one MANIFEST.
-        manifests = [path.stat().st_size for path in self.committed.glob("MANIFEST-*")]
-        return (*(path.stat().st_mtime_ns for path in (self.folder, self.committed)), *manifests)
+        return tuple(path.stat().st_mtime_ns for path in (self.folder, self.committed))
 
     def transaction(self, store: str, mechanism: TransactionalMechanism | None, *, persistent: bool) -> Transaction:
         if not persistent:

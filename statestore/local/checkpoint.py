@@ -17,13 +17,13 @@ import time
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_fixed
+from tenacity import Retrying, retry_if_exception, retry_if_exception_type, stop_after_delay, wait_fixed
 
 from statestore.config import RocksConfig
 from statestore.errors import FormatUnsupported, InvalidConfig, TaskCorrupted
 from statestore.failpoints import reach
 from statestore.rocks.database import Database
-from statestore.rocks.errors import is_corruption
+from statestore.rocks.errors import ChangedWhileOpening, is_corruption
 from statestore.spaces.base import CHECKPOINT, OWN_SPACES, Changes
 from statestore.store import Isolation
 from statestore.transactions.base import Transaction
@@ -34,6 +34,8 @@ _KEY = b"checkpoint"
 _APPLYING = b"applying"
 # How long a read-only open is retried if the store looks corrupt, which it can while its owner is writing.
 _CORRUPTION_RETRY_S = 1.0
+# How long it is retried if the owner keeps changing the store's files.
+_CHANGING_S = 10.0
 # How long such a reader waits for the owner to finish copying a spilled batch.
 _APPLYING_S = 5.0
 
@@ -100,10 +102,13 @@ class TaskDatabase:
     def open_read_only(cls, folder: Path, stores: list[str], config: RocksConfig) -> TaskDatabase:
         """Open the database read-only, even while its owner has it open.
 
-        The owner may delete files during the open, which looks like corruption, so this retries briefly before it
-        raises `TaskCorrupted`. It also waits for a spilled batch to be copied, but the result may still be
-        `is_between_versions`.
+        An open during which the owner changes the files is repeated, for ten seconds before this raises `Unavailable`.
+        What looks like corruption is retried briefly before this raises `TaskCorrupted`. It also waits for a spilled
+        batch to be copied, but the result may still be `is_between_versions`.
         """
+        until_unchanged = Retrying(
+            retry=retry_if_exception_type(ChangedWhileOpening), stop=stop_after_delay(_CHANGING_S), reraise=True
+        )
         retrying = Retrying(
             retry=retry_if_exception(lambda error: isinstance(error, TaskCorrupted) and is_corruption(error)),
             stop=stop_after_delay(_CORRUPTION_RETRY_S),
@@ -112,7 +117,7 @@ class TaskDatabase:
         )
         deadline = time.monotonic() + _APPLYING_S
         while True:
-            opened = retrying(cls, folder, stores, config, read_only=True)
+            opened: TaskDatabase = retrying(until_unchanged, cls, folder, stores, config, read_only=True)
             if time.monotonic() >= deadline or not opened.is_between_versions:
                 return opened
             opened.close()

@@ -34,7 +34,7 @@ from statestore.failpoints import reach
 from statestore.iterator import Flat
 from statestore.rocks import files
 from statestore.rocks.cursor import Cursor
-from statestore.rocks.errors import LockHeld, translated
+from statestore.rocks.errors import ChangedWhileOpening, LockHeld, translated
 from statestore.rocks.options import rocks_options
 from statestore.rocks.scan import CHUNK, Scan, stop_at_bound
 from statestore.rocks.view import IteratorCache, PinnedIterator, View
@@ -48,7 +48,10 @@ Held = TypeVar("Held", Scan, PinnedIterator)
 
 
 class Database(Backend):
-    """An open RocksDB database. It has the column families found in `folder`, and `families` are created if missing."""
+    """An open RocksDB database. It has the column families found in `folder`, and `families` are created if missing.
+
+    A read-only open raises `ChangedWhileOpening` if the owner's writes got in its way, and can then be repeated.
+    """
 
     def __init__(
         self,
@@ -76,6 +79,7 @@ class Database(Backend):
         self._open = False
         self._lists_spaces = write_ahead_log and not read_only
         access = rd.AccessType.read_only() if read_only else rd.AccessType.read_write()
+        manifest = files.manifest_end(folder)
         try:
             if not read_only:
                 folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -95,13 +99,26 @@ class Database(Backend):
             self._handles = {name: self._db.get_column_family_handle(name) for name in known}
             if self._lists_spaces:
                 self._reconcile_spaces(found)
+            if read_only:
+                self._require_unchanged(manifest)
         except RollforwardError:
             self._abort_open()
             raise
         except Exception as error:
             self._abort_open()
+            if read_only:
+                self._require_unchanged(manifest)
             raise translated(error, folder) from error
         self._open = True
+
+    def _require_unchanged(self, manifest: tuple[str, int, int]) -> None:
+        """Raise `ChangedWhileOpening` unless the MANIFEST is as it was before the read-only open.
+
+        RocksDB reads the MANIFEST first and lists the write-ahead logs afterwards. If a flush deletes a log in between,
+        the open succeeds without that log's changes, in some column families or in all.
+        """
+        if files.manifest_end(self.folder) != manifest:
+            raise ChangedWhileOpening("store changed while it was being opened", folder=self.folder, hint="try again")
 
     def _abort_open(self) -> None:
         """Close a partly opened database. Otherwise it would stay locked as long as the exception is referenced."""

@@ -16,6 +16,10 @@ class LockHeld(RollforwardError):
     """Another process has this folder open."""
 
 
+class ChangedWhileOpening(Unavailable):
+    """The owner changed the database's files during a read-only open, which may therefore have missed some."""
+
+
 def translated(error: Exception, folder: Path) -> RollforwardError:
     text = str(error)
     lowered = text.lower()

@@ -58,6 +58,17 @@ def read_manifest(folder: Path) -> Manifest:
     return manifest
 
 
+def manifest_end(folder: Path) -> tuple[str, int, int]:
+    """The current MANIFEST's name, inode and size, as far as they exist. They change before any file is deleted."""
+    name = ""
+    try:
+        name = (folder / "CURRENT").read_text().strip()
+        status = (folder / name).stat()
+    except (OSError, ValueError):
+        return name, 0, 0
+    return name, status.st_ino, status.st_size
+
+
 def _behind(manifest: Manifest) -> str:
     if manifest.keep < manifest.number and any(log < manifest.keep for log in manifest.families.values()):
         return "the manifest has lost its end: a family has no files"
