@@ -10,16 +10,18 @@ import logging
 import os
 import shutil
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Mapping
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import structlog
-from pyspark import SparkConf, SparkContext
+from pyspark import SparkConf, SparkContext, java_gateway
 
 from pipelines.config.names import SPARK_SOCKETS, socket_folder, spark_socket_folder
 from pipelines.config.settings import Settings
@@ -91,6 +93,7 @@ def spark_conf(settings: Settings, work: Path, session: Mapping[str, str] = SQL_
     (work / "tmp").mkdir(parents=True, exist_ok=True, mode=0o700)
     if not (work / _POOLS).exists():
         write_pools(work / _POOLS)
+    _keep_launch_files_in(work / "tmp")
     remove_foreign_spark(os.environ)
     # Without this Spark starts the first `python3` on the path, which knows none of our packages.
     os.environ["PYSPARK_PYTHON"] = os.environ["PYSPARK_DRIVER_PYTHON"] = sys.executable
@@ -99,6 +102,18 @@ def spark_conf(settings: Settings, work: Path, session: Mapping[str, str] = SQL_
     os.environ["SPARK_LOCAL_IP"] = settings.spark_driver_host
     kubernetes.remove_exited_executors(settings)
     return SparkConf().setMaster(settings.spark_master).setAll(list(_options(settings, work, session).items()))
+
+
+def _keep_launch_files_in(folder: Path) -> None:
+    """Make PySpark receive the JVM's port and secret in `folder`. A driver killed meanwhile would leave them in TMPDIR.
+
+    PySpark has no option for this, and `tempfile.tempdir` would also move the files of a user's script.
+    """
+
+    def mkdtemp() -> str:
+        return tempfile.mkdtemp(dir=folder if folder.is_dir() else None)
+
+    vars(java_gateway)["tempfile"] = SimpleNamespace(mkdtemp=mkdtemp, mkstemp=tempfile.mkstemp)
 
 
 def launch(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTIONS) -> Future[None]:

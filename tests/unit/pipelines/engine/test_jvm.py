@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -33,6 +34,14 @@ from pipelines.spark.session import start_session
 session = start_session(settings, "launched", work)
 print(launched == session.sparkContext._gateway.proc.pid, session.conf.get("spark.driver.memory"))
 print(session._jvm.System.getProperty("java.io.tmpdir"), session._jvm.org.apache.spark.util.Utils.createTempDir().getPath())
+"""
+KILLED = """
+import os, sys
+from pathlib import Path
+from pipelines.spark import jvm
+from pipelines.config.settings import load_settings
+os.environ["DRIVER_PID"] = str(os.getpid())
+jvm.launch(load_settings(bootstrap_servers="unused:1"), Path(sys.argv[1])).result(60)
 """
 BROKEN = """
 import sys
@@ -73,6 +82,17 @@ def test_the_session_uses_the_jvm_that_was_launched(machine: Settings, tmp_path:
     # Temporary files that a killed JVM leaves are removed with the driver's directory.
     java, spark = map(Path, folders.split())
     assert java == tmp_path / "tmp" and spark.is_relative_to(java)
+
+
+def test_a_driver_killed_while_its_jvm_starts_leaves_nothing_in_tmpdir(tmp_path: Path) -> None:
+    java = tmp_path / "jdk" / "bin" / "java"
+    java.parent.mkdir(parents=True)
+    java.write_text('#!/bin/sh\nkill -9 "$DRIVER_PID"\n')
+    java.chmod(0o700)
+    with tempfile.TemporaryDirectory() as shared:
+        found = run("-c", KILLED, str(tmp_path / "work"), ROLLFORWARD_JAVA_HOME=str(tmp_path / "jdk"), TMPDIR=shared)
+        assert -signal.SIGKILL == found.returncode, found.stderr
+        assert [] == list(Path(shared).glob("tmp*"))
 
 
 def test_a_driver_returns_freed_memory_to_the_os_as_store_servers_do(monkeypatch: pytest.MonkeyPatch) -> None:
