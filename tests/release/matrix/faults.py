@@ -196,11 +196,17 @@ def _patient(bench: Bench) -> Iterator[None]:
 
 
 def _in_its_transaction(bench: Bench, choose: random.Random) -> psutil.Process:
-    """Pause a server after the broker has all records of its transaction but before the commit, and return it."""
-    arm(bench.points, "commit.delivered", with_signal="SIGSTOP")
-    server = _stopped_at(bench, "commit.delivered", bench.servers)
-    assert bench.open_transactions(), "the broker knows of no transaction of the server that has stopped in it"
-    return server
+    """Pause a server after the broker has all records of its transaction but before the commit, and return it.
+
+    A task with no result and no state change in the batch has sent nothing at that point, so it is passed over.
+    """
+    for _ in range(10):
+        arm(bench.points, "commit.delivered", with_signal="SIGSTOP")
+        server = _stopped_at(bench, "commit.delivered", bench.servers)
+        if bench.open_transactions():
+            return server
+        server.resume()
+    raise AssertionError("the broker knows of no transaction of a server that has stopped in it")
 
 
 def _stopped_at(bench: Bench, point: str, among: Callable[[], list[psutil.Process]]) -> psutil.Process:
