@@ -175,6 +175,9 @@ def await_ready(spec: ProcessSpec, record: ProcessRecord, probe: Callable[[], bo
         if alive and waited < timeout_s:
             time.sleep(POLL_S)
             continue
+        # A process that does one job may have finished it and exited since the probe.
+        if not alive and probe():
+            return
         raise StartFailed(
             f"{spec.name} {'did not answer in time' if alive else 'exited while starting'}:{log_tail(spec.log)}",
             pid=record.pid,

@@ -21,6 +21,7 @@ from infra.errors import CopiedHome, InfraError, StartFailed
 from infra.files import write_json
 from infra.process import MARK, ProcessRecord, ProcessSpec
 from tests.support.infra.processes import await_exec, start_sleep
+from tests.support.waiting import await_
 
 pytestmark = pytest.mark.usefixtures("leftovers")
 Leftovers = Callable[[], list[int]]
@@ -256,6 +257,20 @@ def test_process_that_ends_while_starting_shows_its_last_lines(tmp_path: Path) -
     spec = spec_of(tmp_path, "/bin/sh", "-c", "echo first; echo the reason >&2; exit 1")
     with pytest.raises(StartFailed, match=r"test exited while starting:\n  first\n  the reason\n"):
         process.await_ready(spec, process.start(spec), lambda: False, timeout_s=60)
+
+
+def test_process_that_finishes_its_work_and_exits_during_a_probe_is_ready(tmp_path: Path) -> None:
+    spec = spec_of(tmp_path, "/bin/sh", "-c", "until [ -e go ]; do sleep 0.01; done; touch done")
+    record, answers = process.start(spec), []
+
+    def probe() -> bool:
+        answers.append((tmp_path / "done").exists())
+        (tmp_path / "go").touch()
+        await_("the process exits", lambda: not process.is_alive(record))
+        return answers[-1]
+
+    process.await_ready(spec, record, probe, timeout_s=60)
+    assert [False, True] == answers
 
 
 def test_process_that_never_answers_times_out(tmp_path: Path) -> None:
