@@ -12,24 +12,30 @@ import pyarrow as pa
 from pipelines.formats.records import Records
 
 CHUNK_BYTES = 256 * 1024
+# Rows are copied many times on their way through a store server and a broker, so compressing them first saves CPU time.
+# Every column costs some microseconds, which small chunks do not repay.
+_COMPRESSED = pa.ipc.IpcWriteOptions(compression=pa.Codec("zstd", 1), use_threads=False)
+_COMPRESSED_FROM_BYTES = 64 * 1024
+_READING = pa.ipc.IpcReadOptions(use_threads=False)
 
 
-def to_ipc(rows: pa.RecordBatch) -> pa.Buffer:
+def to_ipc(rows: pa.RecordBatch, *, compressed: bool = False) -> pa.Buffer:
     """The rows as one Arrow IPC stream."""
     sink = pa.BufferOutputStream()
-    with pa.ipc.new_stream(sink, rows.schema) as stream:
+    with pa.ipc.new_stream(sink, rows.schema, options=_COMPRESSED if compressed else None) as stream:
         stream.write_batch(rows)
     return sink.getvalue()
 
 
 def encode_rows(rows: pa.RecordBatch) -> Iterator[bytes]:
     """Serialize rows to Arrow IPC record values of at most about `CHUNK_BYTES` each. A row is never split."""
-    if rows.num_rows > 1 and rows.nbytes > CHUNK_BYTES:
-        size = max(1, min(rows.num_rows // 2, rows.num_rows * CHUNK_BYTES * 9 // (rows.nbytes * 10)))
+    total = rows.nbytes
+    if rows.num_rows > 1 and total > CHUNK_BYTES:
+        size = max(1, min(rows.num_rows // 2, rows.num_rows * CHUNK_BYTES * 9 // (total * 10)))
         for start in range(0, rows.num_rows, size):
             yield from encode_rows(rows.slice(start, size))
     elif rows.num_rows:
-        yield to_ipc(rows).to_pybytes()
+        yield to_ipc(rows, compressed=total >= _COMPRESSED_FROM_BYTES).to_pybytes()
 
 
 def port_key(port: int) -> bytes:
@@ -44,4 +50,4 @@ def decode_rows(blocks: Iterable[Records], port: int = 0) -> Iterator[pa.RecordB
         for key, value in zip(records.keys.to_pylist(), records.values, strict=True):
             if key == wanted:
                 # A copy: values lie unaligned in the block.
-                yield from pa.ipc.open_stream(value.as_py())
+                yield from pa.ipc.open_stream(value.as_py(), options=_READING)
