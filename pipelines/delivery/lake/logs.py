@@ -51,6 +51,8 @@ class DeltaAppends:
         self._java = java
         self._delta = java.org.apache.spark.sql.delta
         self._folder = Folder(session, writer.options["path"])
+        # This object's last commit: the table's id, its version and the writer's identity, and then the batch.
+        self._last: tuple[tuple[str, int, str], int] | None = None
 
     def why_spark_writes(self) -> str:
         """Why the table needs Spark's writer now; empty if it does not."""
@@ -64,7 +66,7 @@ class DeltaAppends:
         The commit fails if the table's definition or the query's last batch changes meanwhile.
         """
         transaction = self._transaction()
-        committed = transaction.txnVersion(delivery.identity)
+        committed = self._committed_batch(transaction, delivery.identity)
         if committed > delivery.batch_id:
             raise later_batch_error(delivery.batch_id, committed)
         if committed == delivery.batch_id:
@@ -75,6 +77,14 @@ class DeltaAppends:
 
     def _transaction(self) -> Any:
         return self._delta.DeltaLog.forTable(self._session._jsparkSession, self._folder.url()).startTransaction()
+
+    def _committed_batch(self, transaction: Any, identity: str) -> int:
+        """The writer's last batch in the table, or -1. The transaction then conflicts with any other of that writer."""
+        if self._last is None or self._last[0] != (transaction.metadata().id(), transaction.readVersion(), identity):
+            return int(transaction.txnVersion(identity))
+        # Nobody has committed since. `txnVersion` would take three Spark jobs to rebuild the table's state.
+        getattr(transaction.readTxn(), "$plus$eq")(identity)
+        return self._last[1]
 
     def _commit(self, transaction: Any, delivery: Delivery, files: Mapping[str, DataFile]) -> None:
         java = self._java
@@ -92,7 +102,8 @@ class DeltaAppends:
         mode = java.org.apache.spark.sql.streaming.OutputMode.Append()
         update = getattr(self._delta, "DeltaOperations$StreamingUpdate")
         operation = update(mode, delivery.identity, delivery.batch_id, java.scala.Option.empty())
-        transaction.commit(java.PythonUtils.toSeq(actions), operation)
+        version = transaction.commit(java.PythonUtils.toSeq(actions), operation)
+        self._last = (transaction.metadata().id(), version, delivery.identity), delivery.batch_id
 
     def _new_table(self) -> Any:
         return self._action(

@@ -196,6 +196,25 @@ def test_a_replaced_driver_that_wakes_before_its_commit_adds_nothing(session, tm
     assert [0, 1, 2] == stored(session, writer)
 
 
+def test_a_delta_sink_that_knows_its_last_batch_runs_no_job_and_still_loses_a_race(session, tmp_path, monkeypatch):
+    writer = Writer("delta", {"path": str(tmp_path / "out")})
+    jobs = session.sparkContext._jsc.sc().dagScheduler().numTotalJobs
+    monkeypatch.setattr(failpoints, "FOLDER", str(tmp_path))
+    monkeypatch.setattr(failpoints, "die", lambda _by: deliver(session, writer, delivery(2, [2])))
+    with closing(arrow_sink(session, NUMBERS, writer)) as sink:
+        sink.write(delivery(0, [0]))
+        before = jobs()
+        assert [1, 0] == [sink.write(delivery(1, [1])) for _ in range(2)]
+        assert before == jobs()
+        failpoints.arm(tmp_path, "lake.before-commit", with_signal=signal.SIGSTOP.name)
+        with pytest.raises(SinkFailed, match="ConcurrentTransaction"):
+            sink.write(delivery(2, [2]))
+        assert sink.write(delivery(2, [2])) == 0
+        # After a clone or a new deployment the numbers begin again.
+        assert [1, 1] == [sink.write(delivery(3, [3])), sink.write(delivery(0, [4], identity="second"))]
+    assert [0, 1, 2, 3, 4] == stored(session, writer)
+
+
 @FULL
 @pytest.mark.parametrize("kind", KINDS)
 def test_empty_and_large_batches_pass_the_logs_compaction(session, tmp_path, monkeypatch, kind):
