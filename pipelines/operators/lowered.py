@@ -180,7 +180,8 @@ class RowSteps:
         for rows in batches:
             results, undecided = self.evaluate(rows, time)
             positions = pa.concat_arrays([undecided, pa.nulls(1, POSITION.type)])
-            block = pa.array([*[None] * len(undecided), memoryview(to_ipc(results))], DECIDED.type)
+            # Not a memoryview, which `pa.array` never releases.
+            block = pa.array([*[None] * len(undecided), to_ipc(results).to_pybytes()], DECIDED.type)
             yield pa.record_batch([*rows.take(positions).columns, positions, block], schema=self.split_schema)
 
     def rejoined(self, batches: Iterable[pa.RecordBatch], _time: BatchTime) -> Iterator[pa.RecordBatch]:
