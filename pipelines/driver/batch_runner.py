@@ -48,13 +48,17 @@ from pipelines.spark.task_log import hide_task_failures
 from statestore.errors import Fenced, Unavailable
 from statestore.failpoints import reach
 from statestore.log.batch_log import Planned, PoisonRecord, Range, Recompute, count_offsets
-from statestore.runtime.clock import now_ms
+from statestore.runtime.clock import Deadline, now_ms
 
 log = structlog.get_logger()
 # An unfinished batch that has been restarted more often than this runs in Spark, not in the driver.
 _RESTARTS_MAX = 1
 # A search for failing rows that takes long is logged at this interval.
 _PROGRESS_S = 60.0
+# A starting Spark halves the driver's rate for about 15 s on two cores, and cannot help before. So the driver first
+# works alone on a backlog of up to this many small batches, but for no longer than this.
+_SHORT_BACKLOG_BATCHES = 30
+_SHORT_BACKLOG_S = 10.0
 
 
 class BatchRunner:
@@ -102,6 +106,9 @@ class BatchRunner:
         self._session: SparkSession | None = None
         self._warming = threading.Lock()
         self._warm = threading.Event()
+        # Begins with the first backlog that exceeds a small batch.
+        self._alone: Deadline | None = None
+        self._has_backlog = False
         # The store server connections of running Spark jobs.
         self._active_accesses: list[StateAccess] = []
         self._claiming = threading.RLock()
@@ -182,12 +189,23 @@ class BatchRunner:
         return None if self._warm.is_set() or not self.may_be_small or self.is_sink else self._small_records
 
     def expect(self, offsets: int) -> None:
-        """Report the size of the backlog. If it exceeds a small batch, start and warm up Spark in the background."""
-        if self.cold_start_limit is None or self._warming.locked():
+        """Report the size of the backlog. If it needs Spark, start and warm up Spark in the background."""
+        limit = self.cold_start_limit
+        if limit is None or self._warming.locked():
             return
-        if offsets > self.cold_start_limit or self._has_many_tasks(offsets):
+        self._has_backlog = offsets > limit
+        if self._has_backlog and self._alone is None:
+            self._alone = Deadline(_SHORT_BACKLOG_S)
+        is_short = self.postpones_spark and offsets <= _SHORT_BACKLOG_BATCHES * limit
+        if (self._has_backlog and not is_short) or self._has_many_tasks(offsets):
             self._spark.ask()
             warm_up_in_background(f"warm-up of {self._stage.name}", self.warm_up)
+
+    @property
+    def postpones_spark(self) -> bool:
+        """Whether the driver is working off a short backlog, which Spark's start would slow down."""
+        may_wait = self._alone is not None and not self._alone.has_passed and not self._stage.has_triggers
+        return self._has_backlog and may_wait and not self._spark.is_asked
 
     # Execution paths.
 

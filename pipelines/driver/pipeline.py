@@ -257,6 +257,9 @@ class PipelineDriver:
         waiting = [each for driver, each in begun if driver.waiting_for and each not in over]
         if len(over) + len(waiting) < len(self._startups):
             return
+        catches_up = any(stage.batch_runner.postpones_spark for driver in self._drivers for stage in driver.stages)
+        if catches_up and self._settings.spark_start == AT_ONCE and not self._until_end:
+            return
         self._start_spark_ahead()
         if not self._spark.is_awaited:
             self._state = "running"

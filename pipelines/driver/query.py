@@ -237,6 +237,9 @@ class QueryDriver:
     def _goal(self, until_end: bool) -> dict[int, int] | None:
         self._first.track_partitions()
         ends = self._stable_ends()
+        if not (until_end or self._first.stage.has_triggers):
+            # Before the pipeline decides whether to start Spark.
+            self._first.batch_runner.expect(self._first.offset_tracker.left(ends))
         return ends if until_end and self._member is None else None
 
     def _spawn(self, work: Callable[[], None]) -> None:

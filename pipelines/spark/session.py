@@ -81,9 +81,14 @@ class SparkStart:
             self._session.set_exception(late)
 
     @property
+    def is_asked(self) -> bool:
+        """Whether Spark's startup was requested."""
+        return self._deadline is not None
+
+    @property
     def is_awaited(self) -> bool:
         """Whether Spark's startup was requested and `poll` has not reported its outcome yet."""
-        return self._deadline is not None and not self._reported
+        return self.is_asked and not self._reported
 
     def poll(self) -> SparkSession | None:
         """Check, without blocking, whether Spark has started.

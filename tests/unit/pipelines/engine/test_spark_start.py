@@ -22,6 +22,7 @@ from tests.support.waiting import await_
 
 __all__ = ["deploy", "feed"]
 SMALL = {"spark_start": "when-needed", "small_batch_records": 1_000}
+LONG_BACKLOG = 31_000
 
 
 @pytest.fixture
@@ -46,11 +47,23 @@ def test_small_batches_need_no_jvm_and_a_backlog_gets_one(
     assert pipeline.jvms() == []
     pipeline.kill_driver()
     # A backlog is processed from the start, while Spark starts in the background.
-    feed.send(3_000)
+    feed.send(LONG_BACKLOG)
     pipeline.start()
     pipeline.await_("spark is up", lambda: "spark is up" in pipeline.log.read_text())
     assert len(pipeline.jvms()) == 1
     pipeline.await_("the backlog is processed", pipeline.caught_up(feed.sent))
+    assert pipeline.stop() == 0
+    assert all_differences(pipeline, feed) == []
+
+
+@pytest.mark.full
+def test_spark_starts_at_once_only_after_a_short_backlog(deploy: Start, feed: Feed) -> None:
+    pipeline = deploy(spark_start="at-once", small_batch_records=1_000)
+    feed.send(8_000)
+    pipeline.start()
+    pipeline.await_running()
+    log = pipeline.log.read_text()
+    assert log.rindex("batch done") < log.index("Setting default log level") < log.index("spark is up")
     assert pipeline.stop() == 0
     assert all_differences(pipeline, feed) == []
 
@@ -64,7 +77,7 @@ def test_a_spark_that_does_not_start_ends_the_driver_and_is_named(pipeline: Pipe
     pipeline.await_("input is processed", pipeline.caught_up(feed.sent))
     assert pipeline.process is process
     pipeline.kill_driver()
-    feed.send(3_000)
+    feed.send(LONG_BACKLOG)
     assert pipeline.start().wait(60) == 4
     row = pipeline.registry.driver(pipeline.name)
     assert row is not None and row.state == "failed" and "JAVA_GATEWAY_EXITED" in row.error
@@ -80,7 +93,7 @@ def test_a_stop_does_not_wait_for_a_spark_that_hangs_as_it_starts(
     java.write_text("#!/bin/sh\nsleep 1000\n")
     java.chmod(0o755)
     pipeline.settings = pipeline.settings.model_copy(update={"java_home": java.parents[1]})
-    feed.send(3_000)
+    feed.send(LONG_BACKLOG)
     pipeline.start()
     # Small batches continue meanwhile.
     pipeline.await_("the backlog is processed", pipeline.caught_up(feed.sent))
