@@ -36,7 +36,9 @@ def project(tmp_path, kafka, unique, machine):
     return Project(tmp_path, kafka, unique, machine)
 
 
-@pytest.mark.parametrize("name", ["deduplicate", "join", "stateless", "jdbc", "processor", "to_parquet", "to_delta"])
+@pytest.mark.parametrize(
+    "name", ["deduplicate", "join", "enrich", "stateless", "jdbc", "processor", "to_parquet", "to_delta"]
+)
 def test_a_benchmark_script_is_the_same(project, name):
     # Twenty minutes, in bursts that have repeated orders.
     rows = np.concatenate([np.arange(start, start + 5_000) for start in range(0, 1_200_000, 300_000)])
