@@ -56,7 +56,7 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--resume", action="store_true", help="keep the saved rounds, and run only those that are missing"
     )
-    parser.add_argument("--run-seconds", type=float, default=60, help="after which a throughput run is stopped")
+    parser.add_argument("--run-seconds", type=float, help="after which a throughput run is stopped; default: 60")
     parser.add_argument("--rate", type=int, help="records/s for latency and soak; default: 200 and 20,000")
     parser.add_argument("--seconds", type=int, default=60, help="of input in latency, and of measuring in idle")
     parser.add_argument("--state-keys", type=int, default=10_000_000, help="keys of state in restart")
@@ -140,7 +140,8 @@ def run_one(
     if name in SCENARIOS:
         asked = Options(options.rate, options.seconds, options.state_keys, options.minutes)
         return SCENARIOS[name].run(broker, kind, folder, asked), SCENARIOS[name].units
-    found = throughput.run_workload(broker, ALL[name], kind, folder, records=options.records, run_s=options.run_seconds)
+    run_s = options.run_seconds or ALL[name].run_s
+    found = throughput.run_workload(broker, ALL[name], kind, folder, records=options.records, run_s=run_s)
     return found, throughput.UNITS
 
 
@@ -149,7 +150,7 @@ def default_systems(name: str) -> tuple[str, ...]:
     if name in SCENARIOS:
         return SCENARIOS[name].systems
     if name in SCRIPTS:
-        return ("rollforward-script", "spark") if name in GROUPS["scripts"] else ("rollforward-script",)
+        return ("rollforward-script",) if name == "script-malformed" else ("rollforward-script", "spark")
     return ("rollforward", "kafka-streams")
 
 

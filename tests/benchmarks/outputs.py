@@ -77,7 +77,11 @@ def delta_rows(folder: Path) -> Parts:
 
     def read(added: dict[str, Any]) -> Iterator[pa.Table]:
         day = pa.scalar(added["partitionValues"]["day"]).cast(pa.date32())
-        return (rows.append_column("day", pa.repeat(day, len(rows))) for rows in _file_rows(folder / added["path"]))
+        # Readers take the day from the log, although the files have it too.
+        for rows in _file_rows(folder / added["path"]):
+            yield pa.table(
+                {**dict(zip(rows.column_names, rows.columns, strict=True)), "day": pa.repeat(day, len(rows))}
+            )
 
     lines = (line for log in (folder / "_delta_log").glob("[0-9]*.json") for line in log.read_text().splitlines())
     return [read(action["add"]) for action in map(json.loads, lines) if "add" in action]

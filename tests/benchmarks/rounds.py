@@ -12,6 +12,7 @@ from pathlib import Path
 
 from infra.stack import Stack
 from ops.machine.environment import cache_folder, with_spark
+from ops.machine.warm_up import warm_up
 from pipelines.config.settings import Settings
 from tests.benchmarks import topics
 from tests.benchmarks.systems import Broker
@@ -51,6 +52,8 @@ def open_broker(data: Path | None, bootstrap: str | None = None) -> Iterator[tup
             bootstrap = stack.up(components=["kafka"]).bootstrap_servers or ""
             # A killed invocation leaves the topics of its last run.
             topics.delete_all_of(bootstrap, _RUN_PREFIX)
+        # Otherwise the first run after a change of the code would compile the Numba loops.
+        warm_up(Settings())
         yield Broker(with_spark(Settings(bootstrap_servers=bootstrap)), cache_folder()), folder
 
 

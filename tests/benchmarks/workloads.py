@@ -90,6 +90,7 @@ class Workload:
     peer: the name under which the programs for Kafka Streams and Quix know a SQL workload.
     script: a file that takes the broker, the source topics, the target of its `sink` and a checkpoint folder.
     can_stop: False if a peer repartitions, since a run that is stopped early then has results in flight.
+    run_s: the length of a run, unless the command gives one.
     """
 
     name: str
@@ -102,6 +103,7 @@ class Workload:
     script: Path | None = None
     sink: str = "kafka"
     can_stop: bool = True
+    run_s: float = 60
 
 
 def on_bids(
@@ -174,11 +176,13 @@ def _flights_sql() -> str:
 
 _WINDOWS = partial(RunningTotals, window_ms=600_000)
 _ENRICHED_WINDOWS = partial(EnrichedTotals, window_ms=600_000)
+_DEDUPLICATE = of_script("deduplicate", "deduplication, to Parquet", order_results.first_deliveries, sink="parquet")
 SCRIPTS: dict[str, Workload] = {
     workload.name: workload
     for workload in (
         of_script("window", "windowed count and sum, to Kafka", _WINDOWS),
-        of_script("deduplicate", "deduplication, to Parquet", order_results.first_deliveries, sink="parquet"),
+        _DEDUPLICATE,
+        replace(_DEDUPLICATE, name="script-deduplicate-long", what="the same for five minutes", run_s=300),
         of_script("parquet", "parsing, to Parquet", order_results.parsed, file="to_parquet", sink="parquet"),
         of_script(
             "delta",

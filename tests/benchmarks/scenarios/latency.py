@@ -9,11 +9,13 @@ Input starts after the system's first commit. The records of the first third are
 from __future__ import annotations
 
 import time
+from threading import Timer
 
 import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from tests.benchmarks.cpu import CpuMeter
 from tests.benchmarks.paced import Paced
 from tests.benchmarks.rounds import Figures
 from tests.benchmarks.scenarios.base import Options, Tail, await_committed, require_totals
@@ -23,7 +25,7 @@ KEYS = 10_000
 RATE = 200
 # The commit interval of Kafka Streams: its default for exactly-once, and about as often as Rollforward commits.
 INTERVAL_S = 0.1
-UNITS = {"p50_ms": "ms", "p99_ms": "ms", "max_ms": "ms", "rate_per_s": "records/s"}
+UNITS = {"p50_ms": "ms", "p99_ms": "ms", "max_ms": "ms", "rate_per_s": "records/s", "cpu_percent_of_a_core": "%"}
 LATE_S = 120.0
 Counts = npt.NDArray[np.int64]
 
@@ -36,10 +38,16 @@ def measure(system: System, options: Options) -> Figures:
     rate, file = options.rate or RATE, system.folder / "sent.npy"
     paced = Paced(system.broker.bootstrap, system.topic, rate=rate, seconds=options.seconds, keys=KEYS, file=file)
     known = np.ones(KEYS, np.int64)
+    metered: list[tuple[CpuMeter, float]] = []
+    after_warm_up = Timer(options.seconds / 3, lambda: metered.append((system.cpu_meter(), time.monotonic())))
+    after_warm_up.start()
     try:
         seen = _results(system, tail, paced, known)
+        ((meter, began),) = metered
+        cores = meter.seconds() / (time.monotonic() - began)
         sent = paced.sent()
     finally:
+        after_warm_up.cancel()
         paced.kill()
         tail.close()
     await_committed(system, KEYS + len(sent))
@@ -51,6 +59,7 @@ def measure(system: System, options: Options) -> Figures:
         "p99_ms": float(p99),
         "max_ms": float(measured.max()),
         "rate_per_s": len(sent) / options.seconds,
+        "cpu_percent_of_a_core": 100 * cores,
     }
 
 
