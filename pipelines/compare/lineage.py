@@ -50,10 +50,7 @@ class Lineage:
         """The query without its deduplication, if that chooses among rows and no other step combines them."""
         if not self._chooses_duplicates or self._combines_rows:
             return None
-        return DataFrame(
-            jvm.sql_class("classic.Dataset").ofRows(self._session._jsparkSession, _without_deduplication(self._plan)),
-            self._session,
-        )
+        return jvm.frame_of(self._session, _without_deduplication(self._plan))
 
     def _output(self, plan: Plan) -> list[Column]:
         kind = jvm.kind(plan)

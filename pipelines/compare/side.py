@@ -140,8 +140,7 @@ class Side(Inspector):
 
         # As in Spark, later changes to the session's settings do not reach the query.
         session = cloned(frame.sparkSession)
-        plan = frame._jdf.queryExecution().analyzed()
-        frame = DataFrame(jvm.sql_class("classic.Dataset").ofRows(session._jsparkSession, plan), session)
+        frame = jvm.frame_of(session, frame._jdf.queryExecution().analyzed())
         location = own_checkpoint(session, writer)
         session.conf.unset("spark.sql.streaming.checkpointLocation")
         frame = self._prepared(case, frame, location)

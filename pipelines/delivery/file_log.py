@@ -21,7 +21,6 @@ from pipelines.delivery.delta_log import committed_version, delta_table
 from pipelines.delivery.guarantees import is_file_format
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder, describe_table
 from pipelines.delivery.iceberg_log import IcebergTable, Mark, require_known_outcome
-from pipelines.delivery.sink_folder import SinkFolder
 from pipelines.delivery.writer import Writer
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
@@ -34,7 +33,7 @@ class FileLog:
     """The batch log of the file sink at `path`."""
 
     def __init__(self, session: SparkSession, path: str) -> None:
-        self._folder = SinkFolder(session, path)
+        self._folder = Folder(session, path)
         java: Any = session._jvm
         self._gateway: Any = session.sparkContext._gateway
         self._sinks = java.org.apache.spark.sql.execution.streaming.sinks

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 from pyspark.sql import SparkSession
@@ -50,11 +51,15 @@ class Folder:
                 else:
                     yield name
 
+    def status(self, name: str) -> Any:
+        """Hadoop's `FileStatus` of a file."""
+        return self._fs.getFileStatus(self._path(name))
+
     def size_and_time(self, name: str) -> tuple[int, int] | None:
         """A file's bytes and its modification time in milliseconds; None if it is missing."""
         if not self.exists(name):
             return None
-        status = self._fs.getFileStatus(self._path(name))
+        status = self.status(name)
         return status.getLen(), status.getModificationTime()
 
     def read(self, name: str) -> bytes | None:
@@ -74,6 +79,10 @@ class Folder:
             stream.write(content)
         finally:
             stream.close()
+
+    def upload(self, file: Path, name: str) -> None:
+        """Move a local file into the folder. A crash can leave part of the content."""
+        self._fs.moveFromLocalFile(self._path_class(f"file:{file}"), self._path(name))
 
     def move(self, source: str, target: str) -> None:
         """Rename a file. Raises `OSError` if the file system declines."""

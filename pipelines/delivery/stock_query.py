@@ -26,6 +26,7 @@ from pipelines.delivery.file_log import FileLog
 from pipelines.delivery.iceberg_log import IcebergTable, Mark
 from pipelines.delivery.ledger import later_batch_error
 from pipelines.delivery.rows import DeliveredRows, tickets_of
+from pipelines.delivery.spark_logs import COMMIT_ENTRY, offsets_entry
 from pipelines.delivery.writer import Writer
 from pipelines.spark.streams import stop_query
 
@@ -37,9 +38,8 @@ _QUERY_OPTIONS = {
     "spark.sql.streaming.pollingDelay": "50ms",
 }
 _FILE_SINK, _DELTA_SINK = "FileSink[", "DeltaSink["
-# Version 1 of Spark's offset and commit logs. -1 is the offset of an empty MemoryStream.
-_OFFSETS = 'v1\n{"batchWatermarkMs":0,"batchTimestampMs":0,"conf":{}}\n-1'
-_COMMIT = 'v1\n{"nextBatchWatermarkMs":0}'
+# -1 is the offset of an empty MemoryStream.
+_OFFSETS = offsets_entry(-1, processing_ms=0, conf={})
 
 
 def cloned(session: SparkSession) -> SparkSession:
@@ -209,7 +209,7 @@ def _write_checkpoint(folder: Path, identity: str, next_id: int) -> None:
     files = {"metadata": json.dumps({"id": identity})}
     if next_id > 0:
         files |= {f"offsets/{number}": _OFFSETS for number in range(max(0, next_id - 2), next_id)}
-        files[f"commits/{next_id - 1}"] = _COMMIT
+        files[f"commits/{next_id - 1}"] = COMMIT_ENTRY
     for name, text in files.items():
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(text)

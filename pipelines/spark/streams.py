@@ -1,10 +1,11 @@
-"""Stops a Structured Streaming query."""
+"""Finds and stops Structured Streaming queries in the JVM."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from pyspark import SparkContext
+from pyspark.sql import SparkSession
 
 
 def stop_query(query: Any, context: SparkContext) -> None:
@@ -30,3 +31,9 @@ def _cancel_jobs(group: str, context: SparkContext) -> None:
     for job in set(tracker.getActiveJobIds()):
         if job in tracker.getJobIdsForGroup(group):
             scala.cancelJob(job, "its streaming query was stopped")
+
+
+def active_query(session: SparkSession, query_id: str) -> Any:
+    """The JVM's running streaming query with this id, from any session; None if there is none."""
+    java: Any = session._jvm
+    return session._jsparkSession.sharedState().activeStreamingQueries().get(java.java.util.UUID.fromString(query_id))

@@ -131,8 +131,7 @@ class ScriptBackfills:
 
     def _query(self, frame: DataFrame, planned: PlannedQuery) -> ScriptQuery:
         # The script may change its session's settings after it has started the query.
-        session, plan = job_session(frame.sparkSession), frame._jdf.queryExecution().analyzed()
-        frozen = DataFrame(jvm.sql_class("classic.Dataset").ofRows(session._jsparkSession, plan), session)
+        frozen = jvm.frame_of(job_session(frame.sparkSession), frame._jdf.queryExecution().analyzed())
         return ScriptQuery(self._row.name, self._script, self._settings, frozen, planned)
 
     def _backfill(

@@ -8,7 +8,7 @@ resumes from its batch log in Kafka.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from pyspark.sql import SparkSession
@@ -17,6 +17,7 @@ from pipelines.delivery.base import Delivery, Sink, secret_values, sink_failed, 
 from pipelines.delivery.file_log import FileLog
 from pipelines.delivery.guarantees import is_file_format
 from pipelines.delivery.hadoop import Folder
+from pipelines.delivery.spark_logs import COMMIT_ENTRY, offsets_entry
 from pipelines.delivery.writer import Writer
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
@@ -25,7 +26,6 @@ from statestore.log.batch_log import Planned, Range
 # The key by which an offsets file names the query that wrote it. Spark's own files lack it.
 _WRITTEN_BY = "rollforward.identity"
 _PARTITIONS = "spark.sql.shuffle.partitions"
-_COMMIT = 'v1\n{"nextBatchWatermarkMs":0}'
 # Spark's default.
 _BATCHES_KEPT = 100
 
@@ -93,7 +93,7 @@ class CheckpointedSink:
         follows = number == 0 or folder.exists(f"offsets/{number - 1}")
         if not self._is_taken_over:
             self._take_over(delivery.identity, number, follows=follows)
-        offsets = _offsets(self._conf, planned.processing_ms, planned.ranges)
+        offsets = offsets_entry(_kafka_offset(planned.ranges), processing_ms=planned.processing_ms, conf=self._conf)
         if follows:
             self._put(f"offsets/{number}", offsets)
         reach("lake.checkpoint-planned")
@@ -101,7 +101,7 @@ class CheckpointedSink:
         reach("lake.checkpoint-delivered")
         if not follows:
             self._put(f"offsets/{number}", offsets)
-        self._put(f"commits/{number}", _COMMIT)
+        self._put(f"commits/{number}", COMMIT_ENTRY)
         if not follows:
             self._put(f"offsets/{number - 1}", offsets)
         if number >= _BATCHES_KEPT:
@@ -131,7 +131,7 @@ class CheckpointedSink:
             for each in self._numbers():
                 self._delete(each)
         elif follows and not self._folder.exists(f"commits/{number - 1}"):
-            self._put(f"commits/{number - 1}", _COMMIT)
+            self._put(f"commits/{number - 1}", COMMIT_ENTRY)
         ids = query_ids(self._folder)
         if ids[:1] != [identity]:
             self._put("metadata", json.dumps({"id": identity, "earlierIds": ids}))
@@ -149,10 +149,9 @@ class CheckpointedSink:
         self._folder.delete(f"offsets/{number}")
 
 
-def _offsets(conf: Mapping[str, Any], processing_ms: int, ranges: Sequence[Range]) -> str:
-    """An entry of Spark's offset log, version 1, for a batch of one Kafka source."""
+def _kafka_offset(ranges: Sequence[Range]) -> dict[str, dict[int, int]]:
+    """The ends of the ranges, as Spark's Kafka source logs them."""
     ends: dict[str, dict[int, int]] = {}
     for each in ranges:
         ends.setdefault(each.topic, {})[each.partition] = each.end
-    about = {"batchWatermarkMs": 0, "batchTimestampMs": processing_ms, "conf": conf}
-    return "\n".join(["v1", json.dumps(about), json.dumps(ends)])
+    return ends

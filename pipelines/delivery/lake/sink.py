@@ -25,11 +25,11 @@ from pyspark.sql import SparkSession
 from pyspark.sql.types import StructType
 
 from pipelines.delivery.base import Delivery, Sink, SinkFailed, secret_values, sink_failed
+from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.lake.logs import DeltaAppends, FileAppends
 from pipelines.delivery.lake.parquet import DataFile, NeedsSparkWriter, ParquetFiles
 from pipelines.delivery.lake.support import DELTA, codec_of, uses_int96
 from pipelines.delivery.rows import result_rows
-from pipelines.delivery.sink_folder import SinkFolder
 from pipelines.delivery.writer import Writer
 from pipelines.sources.parts import SourcePart
 from pipelines.spark.arrow_frames import arrow_schema
@@ -50,7 +50,7 @@ class LakeSink:
         self._owner = owner
         self._stock = stock
         self._arrow = arrow_schema(schema)
-        self._folder = SinkFolder(session, writer.options["path"])
+        self._folder = Folder(session, writer.options["path"])
         self._is_delta = writer.format.lower() == DELTA
         self._files = ParquetFiles(
             schema,

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from pipelines.delivery.guarantees import EXACTLY_ONCE, ICEBERG_BRANCH, Guarantee
 from pipelines.delivery.iceberg_log import FINGERPRINT, IcebergTable, Mark, spark_planned_ms
 from pipelines.delivery.ledger import later_batch_error
 from pipelines.delivery.writes import replay
 from pipelines.delivery.writes.base import Call, Committed, FrameTarget, InDoubt, Refused, Write
+from pipelines.spark.streams import active_query
 from statestore.failpoints import reach
 
 
@@ -62,7 +61,5 @@ class IcebergTarget(FrameTarget):
         if self.call.planned_ms is not None:
             return self.call.planned_ms
         session = self._table.session
-        java: Any = session._jvm
-        query_id = java.java.util.UUID.fromString(session.sparkContext.getLocalProperty("sql.streaming.queryId"))
-        query = session._jsparkSession.sharedState().activeStreamingQueries().get(query_id)
+        query = active_query(session, session.sparkContext.getLocalProperty("sql.streaming.queryId") or "")
         return spark_planned_ms(session, query.resolvedCheckpointRoot(), self.call.batch_id)

@@ -20,6 +20,7 @@ from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
 
 from pipelines.delivery.base import error_text
+from pipelines.spark.streams import active_query
 
 log = structlog.get_logger()
 _CLOCKS = {"CurrentTimestamp", "Now", "LocalTimestamp", "CurrentDate", "CurrentTime"}
@@ -56,9 +57,7 @@ def stamps_of_batch(frame: DataFrame, query_id: str) -> Stamps:
     Columns with the current time are left out: a replayed batch has the same timestamp, but new random values.
     """
     try:
-        java: Any = frame.sparkSession._jvm
-        queries = frame.sparkSession._jsparkSession.sharedState().activeStreamingQueries()
-        query = queries.get(java.java.util.UUID.fromString(query_id))
+        query = active_query(frame.sparkSession, query_id)
         if query is None or (plan := query.analyzedPlan()).deterministic():
             return {}
         found = _Lineage(frame, {}).visit(plan, may_widen=False)[1]

@@ -84,8 +84,7 @@ def _as_input(frame: DataFrame, side: str, child: Plan, feed: Feed) -> DataFrame
     named = {jvm.identity(own): jvm.alias(each, own.name(), own) for each, own in zip(given, output, strict=True)}
     computed = jvm.items(feed.fragments[0].plan.projectList())[: len(feed.columns)]
     plan = jvm.project([*computed, serial, flag], jvm.project([*named.values(), *constants, serial, flag], below))
-    session = frame.sparkSession
-    return DataFrame(jvm.sql_object("classic.Dataset").ofRows(session._jsparkSession, plan), session)
+    return jvm.frame_of(frame.sparkSession, plan)
 
 
 def _constants(child: Plan) -> list[Expression]:

@@ -9,7 +9,7 @@ from typing import Any
 
 from py4j.java_gateway import JavaClass
 from pyspark import SparkContext
-from pyspark.sql import SparkSession
+from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.spark_compat import added_arguments
 
@@ -59,6 +59,11 @@ def logical(name: str, *arguments: Any) -> Plan:
 def expression(name: str, *arguments: Any) -> Expression:
     """Construct a Catalyst expression of the named class in the JVM."""
     return sql_class(f"catalyst.expressions.{name}")(*arguments)
+
+
+def frame_of(session: SparkSession, plan: Plan) -> DataFrame:
+    """The DataFrame of a logical plan, in this session."""
+    return DataFrame(sql_object("classic.Dataset").ofRows(session._jsparkSession, plan), session)
 
 
 def seq(values: Iterable[Any] = ()) -> Any:

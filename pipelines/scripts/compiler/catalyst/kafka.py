@@ -48,8 +48,7 @@ def with_source_option(
             changed[leaf] = leaf.copy(*fields.values())
     if not changed:
         return frame
-    session, plan = frame.sparkSession, plan.transformUp(jvm.substitution(changed))
-    return DataFrame(jvm.sql_class("classic.Dataset").ofRows(session._jsparkSession, plan), session)
+    return jvm.frame_of(frame.sparkSession, plan.transformUp(jvm.substitution(changed)))
 
 
 def reads_socket(frame: DataFrame) -> bool:
