@@ -9,7 +9,7 @@ from tests.benchmarks import plots, report
 from tests.benchmarks.goals import GOALS, SPARK, STREAMS
 from tests.benchmarks.report import Row, ratio_of, rounds_of, value_of
 from tests.benchmarks.scenarios import SCENARIOS
-from tests.benchmarks.workloads import SCRIPTS, WORKLOADS, Workload
+from tests.benchmarks.workloads import ALL, SCRIPTS, WORKLOADS, Workload
 
 BEGIN = "<!-- results: written by make bench -->"
 END = "<!-- end of results -->"
@@ -54,11 +54,12 @@ def update(docs: Path) -> str:
     rows, page = report.read(docs / "benchmarks.json"), docs / "benchmarks.md"
     images = plots.draw(rows, docs / "images") if page.exists() else []
     parts = [
-        *throughput_section(rows, "The same script on Spark and here", SCRIPTS, SPARK, "Spark"),
-        *throughput_section(rows, "SQL beside Kafka Streams", WORKLOADS, STREAMS, "Kafka Streams"),
-        *(["## Charts", *(f"![{title}](images/{file})" for title, file in images)] if images else []),
-        *scenario_sections(rows),
+        *comparison_section(rows, "The same script on Spark and here", SCRIPTS, SPARK, "Spark"),
+        *comparison_section(rows, "SQL beside Kafka Streams", WORKLOADS, STREAMS, "Kafka Streams"),
         *goals_section(rows),
+        *scenario_sections(rows),
+        *runs_section(rows),
+        *(f"![{title}](images/{file})" for title, file in images),
     ]
     text = "\n\n".join(parts)
     if page.exists():
@@ -75,26 +76,32 @@ def replace_between(page: Path, first: str, last: str, text: str) -> None:
     page.write_text(before + "\n\n".join(filter(None, [begin, text, end])) + after)
 
 
-def throughput_section(
+def comparison_section(
     rows: Sequence[Row], title: str, workloads: Mapping[str, Workload], pair: tuple[str, str], peer: str
 ) -> list[str]:
-    """A table of Rollforward beside its peer, and one of all systems that ran these workloads. Empty if none did."""
-    rows = [row for row in rows if row["workload"] in workloads]
-    compared, details = [], []
+    """A table of Rollforward beside its peer. Empty if no workload ran on both."""
+    lines = []
     for name, workload in workloads.items():
-        measured = systems(rows, name)
-        if set(pair) <= set(measured):
+        if set(pair) <= set(systems(rows, name)):
             cells = [f"`{name}`: {workload.what}"]
             for metric in COMPARED:
                 cells += [shown(value_of(rows, name, system, metric)) for system in pair]
                 cells += ["–" if (ratio := ratio_of(rows, name, pair, metric)) is None else f"**{ratio:.2f}**"]
-            compared.append(cells)
-        for system in measured:
-            values = (shown(value_of(rows, name, system, metric)) for metric in DETAILS)
-            details.append([f"`{name}`", system, str(rounds_of(rows, name, system)), *values])
+            lines.append(cells)
     heads = [head for text in COMPARED.values() for head in (f"Rollforward, {text}", peer, "ratio")]
-    tables = [table(["", *heads], compared), table(["", "system", "rounds", *DETAILS.values()], details)]
-    return [f"## {title}", *filter(None, tables), *remarks(rows)] if rows else []
+    return [f"## {title}", table(["", *heads], lines)] if lines else []
+
+
+def runs_section(rows: Sequence[Row]) -> list[str]:
+    """A table of every system on every backlog. Empty if none has run."""
+    rows = [row for row in rows if row["workload"] in ALL]
+    lines = []
+    for name in ALL:
+        for system in systems(rows, name):
+            values = (shown(value_of(rows, name, system, metric)) for metric in DETAILS)
+            lines.append([f"`{name}`", system, str(rounds_of(rows, name, system)), *values])
+    runs = table(["", "system", "rounds", *DETAILS.values()], lines)
+    return ["## All runs on a backlog", *filter(None, [runs]), *remarks(rows)] if rows else []
 
 
 def scenario_sections(rows: Sequence[Row]) -> list[str]:

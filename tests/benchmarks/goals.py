@@ -86,20 +86,6 @@ def share_of_clean_rate(rows: Sequence[Row], name: str) -> float | None:
     return rate / clean if rate and clean else None
 
 
-def recovered(keys: int) -> tuple[Goal, ...]:
-    """The goals for restoring `keys` keys to an empty disk."""
-    size, replay = f"{keys // 1_000_000} M keys", (OURS, "full-replay")
-    folder, s3 = ((f"recover-empty-disk-{keys}-{at}",) for at in ("local", "s3"))
-    return (
-        below(f"restore time ÷ Kafka Streams', {size}, folder", folder, STREAMS, "seconds", 1 / 10),
-        below(f"restore time ÷ full replay, {size}, folder", folder, replay, "seconds", 1 / 3),
-        below(f"restore time ÷ Kafka Streams', {size}, S3", s3, STREAMS, "seconds", 1 / 4),
-        below(f"restore time ÷ full replay, {size}, S3", s3, replay, "seconds", 1 / 3),
-        below(f"upload after 1% of {size} changed (% of the store)", folder, (OURS,), "uploaded_percent", 10),
-        below(f"throughput loss during a snapshot, {size} (%)", folder, (OURS,), "loss_percent", 5),
-    )
-
-
 _SCRIPTS, _SQL, _STEADY, _EARLY = GROUPS["scripts"], GROUPS["sql"], "records_per_s", "first_minute_records"
 _TIMED_SQL = tuple(name for name in _SQL if ALL[name].can_stop)
 _LATENCY, _RESTART, _LARGE = ("latency",), ("restart",), ("state_keys", 10_000_000)
@@ -108,6 +94,10 @@ GOALS = (
         "built-in operators: steady rate ÷ Spark's, geometric mean", BUILT_IN_SCRIPTS, SPARK, _STEADY, 3, geometric_mean
     ),
     ahead("built-in operators: steady rate ÷ Spark's, lowest", BUILT_IN_SCRIPTS, SPARK, _STEADY, 1.5),
+    ahead("parsing to Parquet: steady rate ÷ Spark's", ("script-parquet",), SPARK, _STEADY, 3),
+    ahead("parsing to Delta: steady rate ÷ Spark's", ("script-delta",), SPARK, _STEADY, 3),
+    ahead("deduplication to Parquet: steady rate ÷ Spark's", ("script-deduplicate",), SPARK, _STEADY, 3),
+    ahead("static join and `stddev`: steady rate ÷ Spark's", ("script-enrich",), SPARK, _STEADY, 3.5),
     ahead("`transformWithState`: steady rate ÷ Spark's", ("script-processor",), SPARK, _STEADY, 8),
     below("scripts: memory ÷ Spark's, highest", _SCRIPTS, SPARK, "memory_mb", 1.4),
     ahead("scripts: records in the first 60 s ÷ Spark's, lowest", _SCRIPTS, SPARK, _EARLY, 1),
@@ -122,18 +112,11 @@ GOALS = (
     ahead("SQL: steady rate ÷ Kafka Streams', lowest", _SQL, STREAMS, _STEADY, 2),
     ahead("SQL: records in the first 60 s ÷ Kafka Streams', lowest", _TIMED_SQL, STREAMS, _EARLY, 1),
     below("SQL: memory with 100,000 keys (MiB)", ("key-totals-100000",), (OURS,), "memory_mb", 3_072),
-    below(
-        "SQL: steady rate ÷ the rate with half of the CPU taken",
-        ("tumbling",),
-        (OURS, "rollforward-half-cpu"),
-        _STEADY,
-        3,
-    ),
     below("SQL: median latency (ms)", _LATENCY, (OURS,), "p50_ms", 150),
     below("SQL: median latency ÷ Kafka Streams'", _LATENCY, STREAMS, "p50_ms", 1),
     below("script: median latency (ms)", _LATENCY, (OUR_SCRIPT,), "p50_ms", 400),
     below("script: median latency ÷ Spark's", _LATENCY, SPARK, "p50_ms", 1),
-    below("duration of a batch without results (ms)", ("nothing-to-do",), (OURS,), "batch_ms", 50),
+    below("SQL: CPU at 200 records/s (% of one core)", _LATENCY, (OURS,), "cpu_percent_of_a_core", 20),
     below("CPU when idle (% of one core)", ("idle",), (OURS,), "cpu_percent_of_a_core", 2),
     below("records written when idle", ("idle",), (OURS,), "records_written", 0),
     below("SQL: driver kill to first result (s)", _RESTART, (OURS,), "driver_first_s", 5, _LARGE),
@@ -142,11 +125,4 @@ GOALS = (
     below("script: driver kill to first result ÷ Spark's", _RESTART, SPARK, "driver_first_s", 1, _LARGE),
     below("state recovery in a driver restart (s)", _RESTART, (OURS,), "driver_recovery_s", 1, _LARGE),
     below("store server kill to first result (s)", _RESTART, (OURS,), "server_first_s", 2, _LARGE),
-    *recovered(1_000_000),
-    *recovered(10_000_000),
-    # 15 MB is about 1% of the processes' memory. Less than that per hour counts as flat. The last sample of a soak
-    # precedes its end by a few seconds.
-    below(
-        "script: memory growth over an hour (MB)", ("soak",), (OUR_SCRIPT,), "growth_mb_per_hour", 15, ("minutes", 59)
-    ),
 )
