@@ -35,6 +35,7 @@ from pipelines.scripts.deployment import shared_variables, variables
 from pipelines.scripts.deployment.definition import STATE, Inspection, Request, Script
 from pipelines.scripts.deployment.spark_change import require_readable_state, version_to_record
 from pipelines.scripts.deployment.time_zone import TZ
+from pipelines.spark.conf_folder import ignored_defaults
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 
@@ -119,6 +120,8 @@ def _environment_notices(found: Inspection, settings: Settings) -> Iterator[str]
     has_options = os.environ.get(_SUBMIT_ARGS, "").strip() not in ("", "pyspark-shell")
     if has_options and _SUBMIT_ARGS not in found.variables:
         yield f"this shell's {_SUBMIT_ARGS} is ignored; to use it, deploy with --env {_SUBMIT_ARGS}"
+    if defaults := ignored_defaults():
+        yield f"{defaults} is ignored; to use it, set SPARK_CONF_DIR={defaults.parent} here and where drivers start"
     # The definition has the time zone.
     private = sorted(found.variables.keys() - ({TZ} if found.script.time_zone else set()))
     if settings.agent and private and not shared_variables.is_enabled(settings):

@@ -39,6 +39,7 @@ from pipelines.scripts.compiler.planner import PlannedQuery, Planner
 from pipelines.scripts.deployment import variables
 from pipelines.scripts.deployment.bundle import Bundle, collect
 from pipelines.scripts.deployment.definition import Inspection, Packages, Request, Script
+from pipelines.scripts.deployment.lake_packages import require_built_for_spark
 from pipelines.scripts.deployment.libraries import is_installed
 from pipelines.scripts.deployment.missing_packages import require_delta
 from pipelines.scripts.deployment.other_brokers import unreachable_notices
@@ -89,6 +90,7 @@ class Inspector:
             archives=lambda: program.unpack(self._collect(), self.work / "code"),
             variables=lambda: self._variables(self._collect()),
             notice=self._notices.append,
+            check=require_built_for_spark,
             on_created=lambda _context: self._note_zone(),
         )
         self._paused, self._lock = threading.Event(), threading.RLock()

@@ -33,6 +33,7 @@ class ScriptContext:
     archives: gives the script's modules for the workers.
     variables: gives the names of the script's environment variables.
     notice: tells the user what was overridden.
+    check: called with the packages before they are downloaded, and then with all jars. It may reject them.
     on_jvm: called with the Py4J gateway before each context is created.
     on_created: called with each new context.
     """
@@ -48,6 +49,7 @@ class ScriptContext:
         archives: Callable[[], Sequence[Path]],
         variables: Callable[[], Collection[str]],
         notice: Callable[[str], None],
+        check: Callable[[Sequence[Path | str]], None] = lambda _packages: None,
         on_jvm: Callable[[Any], None] = lambda _gateway: None,
         on_created: Callable[[SparkContext], None] = lambda _context: None,
     ) -> None:
@@ -55,6 +57,7 @@ class ScriptContext:
         self._settings, self._pipeline, self._work, self._secrets = settings, pipeline, work, secrets
         self._jars, self._archives, self._notice, self._on_created = jars, archives, notice, on_created
         self._variables, self._on_jvm, self._inherited = variables, on_jvm, dict(os.environ)
+        self._check = check
         self._submitted: dict[str, str] = {}
 
     def launch_jvm(self, options: Mapping[str, str]) -> None:
@@ -78,7 +81,9 @@ class ScriptContext:
         for notice in wanted.notices:
             self._notice(notice)
         self.packages = wanted.packages
+        self._check(wanted.packages.coordinates)
         jars: list[Path | str] = [*self._jars(wanted.packages), *wanted.jars]
+        self._check(jars)
         # Ours is deleted with the driver's other files. Tables must outlive it, as they do with Spark's default.
         options = {"spark.sql.warehouse.dir": str(Path("spark-warehouse").absolute()), **wanted.options}
         if is_cluster(self._settings) and (zone := local_zone()):
