@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Mapping
 from dataclasses import asdict
 
 import dagster as dg
@@ -38,11 +39,23 @@ INCIDENT_TAG = "rollforward/incident"
 )
 def reconcile(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     """One sensor tick: request a run for each pipeline whose driver does not match its desired state."""
-    settings, now = settings_now(), time.time()
+    instance = instance_of(context)
+    result = tick(settings_now(), runs_in_progress(instance, now=time.time()), context.cursor)
+    # Dagster keeps a log file for each tick that logs, so idle ticks log nothing.
+    for request in result.run_requests or ():
+        context.log.info(f"Requesting {request.job_name} with run key {request.run_key}")
+    if result.run_requests:
+        # Fail the tick with the reason, instead of launching runs that would all fail.
+        require_lasting_machine(instance)
+    return result
+
+
+def tick(settings: Settings, runs: Mapping[str, dg.DagsterRun], cursor: str | None) -> dg.SensorResult:
+    """The runs that a Dagster should start, given its `runs` in progress by pipeline."""
+    now = time.time()
     pipelines, broken = read_deployed(settings)
-    memories = _load(context.cursor)
+    memories = _load(cursor)
     decisions: dict[str, Decision] = {}
-    runs = runs_in_progress(instance_of(context), now=now)
     with opened(settings) as registry:
         # Read the restarts before the launches, so that one that has just begun is not reported without its outcome.
         restarts = Restarts(registry.engine).unreported()
@@ -64,16 +77,8 @@ def reconcile(context: dg.SensorEvaluationContext) -> dg.SensorResult:
                 decision = Decision(None, "", f"{decision.incident.reason}, but {agent_down}", memory)
             decisions[pipeline.name] = decision
     requests = [_request(name, d.incident, d.run_key, now) for name, d in decisions.items() if d.incident]
-    for name, decision in decisions.items():
-        # Dagster keeps a log file for each tick that logs, so idle ticks log nothing.
-        if decision.incident:
-            context.log.info(
-                f"{name} {decision.text}; requesting {decision.incident.action.value} with run key {decision.run_key}"
-            )
     cursor = json.dumps({name: asdict(decision.memory) for name, decision in decisions.items()})
     if requests:
-        # Fail the tick with the reason, instead of launching runs that would all fail.
-        require_lasting_machine(instance_of(context))
         return dg.SensorResult(run_requests=requests, cursor=cursor)
     return dg.SensorResult(cursor=cursor, skip_reason=dg.SkipReason(_summary(decisions, broken)))
 
