@@ -76,6 +76,8 @@ appender.out.layout.type=PatternLayout
 appender.out.layout.pattern=%d{yyyy-MM-dd'T'HH:mm:ss.SSSXXX} %p %c{1} %m%n
 rootLogger.level=warn
 rootLogger.appenderRef.out.ref=out
+logger.denials.name=kafka.authorizer.logger
+logger.denials.level=info
 """
 
 

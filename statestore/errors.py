@@ -1,13 +1,29 @@
 """The error classes, each of which tells the caller what to do next.
 
 A message is lowercase, and ends with key=`value` pairs and an optional hint that names the next step. Code that catches
-an error decides by its class alone; the fields are for people and logs.
+an error decides by its class and its `Fault`; the other fields are for people and logs.
 """
 
 from __future__ import annotations
 
+import re
+from enum import StrEnum
+
 EXIT_FENCED = 3
 """The exit code of a process that stops because of `Fenced`: 3."""
+
+
+class Fault(StrEnum):
+    """Why a dependency, such as Kafka, cannot be used. An error has the value in its field `fault`."""
+
+    AUTHENTICATION = "authentication"
+    AUTHORIZATION = "authorization"
+    TLS = "tls"
+    THROTTLING = "throttling"
+    UNREACHABLE = "unreachable"
+
+
+FAULT_FIELD = re.compile(f" fault=`({'|'.join(Fault)})`")
 
 
 class RollforwardError(Exception):
@@ -81,3 +97,14 @@ def text_of(error: BaseException) -> str:
         return str(error)
     except Exception:
         return repr(error)
+
+
+def fault_of(error: BaseException) -> Fault | None:
+    """The fault of this error, or of one that it quotes or was raised from. None if no dependency is at fault."""
+    return fault_in(text_of(error)) or (None if error.__cause__ is None else fault_of(error.__cause__))
+
+
+def fault_in(text: str) -> Fault | None:
+    """The field `fault` of an error that has arrived as text, as from a Spark worker or the driver's row."""
+    found = FAULT_FIELD.search(text)
+    return None if found is None else Fault(found[1])

@@ -501,7 +501,9 @@ class PipelineDriver:
     def _trouble(self) -> str:
         upstreams = [] if self._layers is None else self._layers.trouble()
         sinks = [driver.waiting_for for driver in list(self._drivers)]
-        return "; ".join(filter(None, [self._application.trouble, *sinks, *upstreams]))
+        failures = [stage.failure for driver in list(self._drivers) for stage in driver.stages]
+        # The most serious comes first, and decides the pipeline's health.
+        return "; ".join(filter(None, [self._application.trouble, *failures, *sinks, *upstreams]))
 
     def _reported_state(self) -> str:
         return "stopping" if self._stop.is_set() else self._state

@@ -111,6 +111,8 @@ class StageDriver:
         self.began_at: dict[int, int] = {}
         # Why a sink or user code blocks the current batch; empty if it is not blocked.
         self.waiting_for = ""
+        # The last failed attempt at the current batch that no record has caused; empty if there was none.
+        self.failure = ""
         self.outlasts_outages = False
         self._searched_s = 0.0
         self.services = services
@@ -430,6 +432,8 @@ class StageDriver:
             # Spark's own report of the failed task is not logged.
             fields["details"] = self.services.masked(text_of(error))[:_DETAILS_MAX]
         self.log.warning("batch attempt failed", batch=planned.batch, attempt=attempt, **fields)
+        if reason is None and not isinstance(error, NotComputed):
+            self.failure = f"query {self.stage.query} is retrying batch {planned.batch}: {self.services.masked(cause)}"
         if is_last:
             raise Unavailable(
                 "batch failed",
@@ -495,6 +499,7 @@ class StageDriver:
             done = Done(planned.batch, progress, self._internal_ends())
             self.batch_log.finish(planned, done)
         self.done = done
+        self.failure = ""
         return task_metrics
 
     def _internal_ends(self) -> tuple[int, ...]:

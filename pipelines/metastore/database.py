@@ -23,7 +23,7 @@ from sqlalchemy.orm import DeclarativeBase
 
 from pipelines.config.postgres import DROP_SILENT_CLIENT
 from pipelines.config.urls import ENCODE_HINT, has_login
-from statestore.errors import FormatUnsupported, InvalidConfig, Unavailable
+from statestore.errors import Fault, FormatUnsupported, InvalidConfig, Unavailable
 
 # The newest migration. Compared first, because loading alembic would be most of a short command's time.
 NEWEST = "0011"
@@ -192,7 +192,9 @@ def unavailable(error: SQLAlchemyError) -> Unavailable:
     """Convert a database error to `Unavailable`, with the first line of its message."""
     said = str(getattr(error, "orig", None) or error).strip() or type(error).__name__
     hint = "check metastore_url, that the database is running, and that its disk is not full"
-    return Unavailable("the metastore database is unavailable", error=said.splitlines()[0], hint=hint)
+    return Unavailable(
+        "the metastore database is unavailable", fault=Fault.UNREACHABLE.value, error=said.splitlines()[0], hint=hint
+    )
 
 
 def _prepare_postgres(connection: Any, _record: Any) -> None:

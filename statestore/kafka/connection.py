@@ -13,7 +13,8 @@ from confluent_kafka.admin import AdminClient
 from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_exponential_jitter
 
 from statestore.config import KafkaConfig
-from statestore.errors import DataCorrupted, Unavailable
+from statestore.errors import DataCorrupted, Fault, Unavailable
+from statestore.kafka.faults import kafka_error
 from statestore.kafka.oauth import with_provider
 from statestore.kafka.refusals import rejected_setting
 
@@ -126,14 +127,16 @@ def connected(client: Connecting) -> Connecting:
     return client
 
 
-def unavailable(what: str, error: object, config: KafkaConfig, **fields: object) -> Unavailable:
+def unavailable(
+    what: str, error: object, config: KafkaConfig, fault: Fault | None = None, /, **fields: object
+) -> Unavailable:
     """Build the error for a request that Kafka did not answer. Credentials in addresses are masked."""
-    return Unavailable(
-        f"kafka does not answer: {what}",
+    return kafka_error(
+        fault or Fault.UNREACHABLE,
+        what,
         error=_CREDENTIALS.sub("***@", str(error)),
         bootstrap_servers=_CREDENTIALS.sub("***@", config.bootstrap_servers),
         **fields,
-        hint="check that the broker runs and that bootstrap_servers is right",
     )
 
 

@@ -30,7 +30,7 @@ from s3transfer.exceptions import CancelledError, RetriesExceededError, S3Upload
 from tenacity import Retrying, retry_if_exception_type, stop_after_attempt
 
 from statestore.config import ObjectsConfig
-from statestore.errors import InvalidConfig, RollforwardError, Unavailable
+from statestore.errors import Fault, InvalidConfig, RollforwardError, Unavailable
 from statestore.objects.base import ObjectInfo, ObjectMissing, ObjectStore, UnfinishedUpload, require_key
 from statestore.objects.s3_client import new_client
 from statestore.objects.throttle import Throttle
@@ -39,9 +39,13 @@ _MISSING = {"404", "NoSuchKey", "NotFound"}
 _ALREADY_EXISTS = {"PreconditionFailed", "412"}
 # Amazon returns these when two conditional writes of one key race. A retry resolves it.
 _CONFLICT = {"ConditionalRequestConflict", "409", "OperationAborted"}
+_FAULTS = {
+    **dict.fromkeys(("InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken"), Fault.AUTHENTICATION),
+    **dict.fromkeys(("403", "AccessDenied"), Fault.AUTHORIZATION),
+}
 _REFUSED = {
-    *("403", "AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "NoSuchBucket", "InvalidBucketName"),
-    *("AuthorizationHeaderMalformed", "ExpiredToken", "PermanentRedirect", "InvalidRequest", "InvalidArgument"),
+    *(*_FAULTS, "NoSuchBucket", "InvalidBucketName"),
+    *("AuthorizationHeaderMalformed", "PermanentRedirect", "InvalidRequest", "InvalidArgument"),
 }
 # Throttling errors. A response to HEAD has no body, so its only code is the HTTP status.
 _THROTTLED = {"SlowDown", "ServiceUnavailable", "503", "TooManyRequests", "RequestLimitExceeded", "Throttling"}
@@ -107,6 +111,7 @@ class S3Objects(ObjectStore):
         if code in _REFUSED:
             return InvalidConfig(
                 f"object storage rejected the request: {what}",
+                **({"fault": _FAULTS[code].value} if code in _FAULTS else {}),
                 url=self.url,
                 endpoint=self._where,
                 code=code,
@@ -116,6 +121,7 @@ class S3Objects(ObjectStore):
         if code in _THROTTLED:
             return Unavailable(
                 f"object storage is throttling requests: {what}",
+                fault=Fault.THROTTLING.value,
                 url=self.url,
                 key=key,
                 endpoint=self._where,
@@ -127,6 +133,7 @@ class S3Objects(ObjectStore):
     def _unavailable(self, what: str, key: str, error: Exception) -> Unavailable:
         return Unavailable(
             f"object storage is not responding: {what}",
+            fault=Fault.UNREACHABLE.value,
             url=self.url,
             key=key,
             endpoint=self._where,

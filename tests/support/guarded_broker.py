@@ -29,9 +29,10 @@ OURS = {**ADMIN, "sasl.username": "rollforward", "sasl.password": CANARY}
 JAAS = f'org.apache.kafka.common.security.plain.PlainLoginModule required username="admin" password="adm" user_admin="adm" user_rollforward="{CANARY}";'
 BROKER = {
     "listener.security.protocol.map": "CLIENTS:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT",
-    "sasl.enabled.mechanisms": "PLAIN",
+    "sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-256",
     "sasl.mechanism.inter.broker.protocol": "PLAIN",
     "listener.name.clients.plain.sasl.jaas.config": JAAS,
+    "listener.name.clients.scram-sha-256.sasl.jaas.config": "org.apache.kafka.common.security.scram.ScramLoginModule required;",
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
     # The controller's listener is local and has no authentication.
     "super.users": "User:admin;User:ANONYMOUS",

@@ -18,7 +18,7 @@ import structlog
 
 from pipelines.driver.servers.handle import RemoteServer, in_parallel
 from pipelines.driver.servers.placement import Stored
-from statestore.errors import InvalidConfig, RollforwardError, Unavailable
+from statestore.errors import Fault, InvalidConfig, RollforwardError, Unavailable
 from statestore.server import liveness
 from statestore.server.client import StoreClient
 
@@ -88,7 +88,12 @@ class ServerPool:
         if errors and all(isinstance(error, InvalidConfig) for error in errors):
             raise errors[0]
         cause = next(iter(errors), "")
-        raise Unavailable("no store server is responding", addresses=", ".join(self.addresses), error=cause)
+        raise Unavailable(
+            "no store server is responding",
+            fault=Fault.UNREACHABLE.value,
+            addresses=", ".join(self.addresses),
+            error=cause,
+        )
 
     def stored(self) -> Stored:
         """Ask every server that answers which of the pipeline's stores it has."""

@@ -33,7 +33,7 @@ from pipelines.driver.servers.rebalancer import Rebalancer
 from pipelines.driver.servers.warm_pool import servers_log
 from pipelines.spark.background import run_in_background
 from statestore.config import KafkaConfig, SnapshotConfig, TaskSpec, UncommittedConfig
-from statestore.errors import EXIT_FENCED, Fenced, RollforwardError, Unavailable
+from statestore.errors import EXIT_FENCED, Fault, Fenced, RollforwardError, Unavailable
 from statestore.objects.open import modules_of
 from statestore.runtime.clock import Deadline
 
@@ -221,7 +221,7 @@ class StoreServers:
     def _open(self, task: Assignment, cause: str) -> None:
         server = self._home(task)
         if server is None:
-            raise Unavailable("store server is not running", task=task.spec.name)
+            raise Unavailable("store server is not running", fault=Fault.UNREACHABLE.value, task=task.spec.name)
         opened = server.ask(partial(server.client.open_task, task.spec, task.epoch))
         if self._assignments.swap(task, replace(task, opened_on=server)):
             self.on_opened(cause, opened)
@@ -306,7 +306,7 @@ class StoreServers:
         for server in self._servers:
             if server is not None and server.address == address:
                 return server.ask(work)
-        raise Unavailable("store server is not running", server=address)
+        raise Unavailable("store server is not running", fault=Fault.UNREACHABLE.value, server=address)
 
     def commit(
         self,
