@@ -1,4 +1,4 @@
-"""An agent's optional HTTP server: health checks for anyone, and metrics and store reads for holders of the API token."""
+"""An agent's optional HTTP server: health checks for anyone, metrics for either token, and store reads for the API token."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SHUTDOWN_S = 2
 
 
 def create_app(agent: Agent, token: str, *routers: APIRouter) -> FastAPI:
-    """The agent's FastAPI app: `/live` and `/ready`, and the `routers`, which need the bearer token."""
+    """The agent's FastAPI app: `/live` and `/ready`, and the `routers`, which need a bearer token."""
     app = FastAPI(openapi_url=None)
 
     # These two run on the event loop, because reads can occupy every worker thread.

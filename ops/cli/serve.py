@@ -33,7 +33,7 @@ def serve(
     """Serve the metastore's HTTP API, until Ctrl-C or SIGTERM.
 
     No other command needs this server. Requests need a bearer token: the value of ROLLFORWARD_API_TOKEN, or else the
-    one generated in <home>/api-token.
+    one generated in <home>/api-token. The token in ROLLFORWARD_READ_TOKEN, if set, reads only metrics and status.
     """
     import uvicorn
 

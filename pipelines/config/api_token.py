@@ -1,4 +1,4 @@
-"""The bearer token of the HTTP API and of the agents' endpoints."""
+"""The bearer tokens of the HTTP API and of the agents' endpoints."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from pipelines.config.settings import Settings
 
 TOKEN_VARIABLE = "ROLLFORWARD_API_TOKEN"
+READ_TOKEN_VARIABLE = "ROLLFORWARD_READ_TOKEN"
 
 
 def api_token(settings: Settings) -> tuple[str, str]:
@@ -22,6 +23,11 @@ def api_token(settings: Settings) -> tuple[str, str]:
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     _create_token(path)
     return path.read_text(encoding="ascii").strip(), str(path)
+
+
+def read_token() -> str:
+    """The token that reads only metrics and status; empty if there is none."""
+    return os.environ.get(READ_TOKEN_VARIABLE, "").strip()
 
 
 def _create_token(path: Path) -> None:

@@ -1,9 +1,9 @@
 """The metastore's HTTP API, which accepts statements and serves definitions. Any number of servers may run.
 
 Every path except `/live`, `/ready`, `/docs` and `/openapi.json` requires `Authorization: Bearer <token>`. Errors are
-`{"error": {"kind", "message", "hint"}}` with status 400 (invalid statement or request), 401 (bad token), 404 (not
-found), 409 (idempotency key used for another statement), 411 (no body length), 413 (body too large), 500 (bug) or 503
-(unavailable or degraded).
+`{"error": {"kind", "message", "hint"}}` with status 400 (invalid statement or request), 401 (bad token), 403 (not
+allowed with the read-only token), 404 (not found), 409 (idempotency key used for another statement), 411 (no body
+length), 413 (body too large), 500 (bug) or 503 (unavailable or degraded).
 
 `/live` and `/ready` run on the event loop, which nothing here blocks, because statements that wait for Kafka can occupy
 every worker thread.
@@ -11,6 +11,7 @@ every worker thread.
 
 from __future__ import annotations
 
+import re
 import secrets
 import threading
 import time
@@ -34,6 +35,7 @@ from starlette.exceptions import HTTPException as StarletteHTTPException
 from starlette.types import ASGIApp, Receive, Scope, Send
 from swagger_ui_bundle import swagger_ui_path
 
+from pipelines.config.api_token import READ_TOKEN_VARIABLE, TOKEN_VARIABLE, read_token
 from pipelines.config.settings import Settings
 from pipelines.metastore.database import unavailable
 from pipelines.metastore.degraded import Fault
@@ -58,6 +60,8 @@ FOLLOW_S = 0.5
 FRESH_S = 10.0
 # The paths, and the path prefix, that need no token.
 OPEN, OPEN_FOLDER = ("/live", "/ready", "/docs", "/openapi.json"), "/static/"
+# The paths that the read-only token may GET. None may return records, code or error messages, which can quote both.
+_READ_ONLY = re.compile(r"/metrics(/[^/]+)?|/targets|/status|/incidents")
 # Only for the OpenAPI document. `_AuthMiddleware` checks the token.
 _bearer = HTTPBearer(
     auto_error=False, description="The bearer token. `rollforward serve` says at startup where to find it."
@@ -203,15 +207,19 @@ def create_app(settings: Settings, token: str, *more: APIRouter) -> FastAPI:
     return app
 
 
-def _require_long(token: str) -> None:
+def _require_long(token: str, variable: str = TOKEN_VARIABLE) -> None:
     if len(token) < 16:
-        raise InvalidConfig("token is too short", length=len(token), hint="use at least 16 characters")
+        raise InvalidConfig("token is too short", length=len(token), hint=f"use at least 16 characters in {variable}")
 
 
 def protect(app: FastAPI, token: str) -> None:
-    """Make an app require the bearer token on all paths but the open ones, and answer errors in the API's format."""
+    """Make an app require a bearer token on all paths but the open ones, and answer errors in the API's format."""
     _require_long(token)
-    app.add_middleware(_AuthMiddleware, token=token)
+    if read_only := read_token():
+        _require_long(read_only, READ_TOKEN_VARIABLE)
+    if read_only == token:
+        raise InvalidConfig("the read-only token equals the API token", hint=f"change {READ_TOKEN_VARIABLE}")
+    app.add_middleware(_AuthMiddleware, token=token, read_only=read_only)
     app.exception_handler(StarletteHTTPException)(_refused)
     app.exception_handler(RequestValidationError)(_malformed)
     app.exception_handler(RollforwardError)(_expected_error)
@@ -223,20 +231,24 @@ def protect(app: FastAPI, token: str) -> None:
 class _AuthMiddleware:
     """Checks the token and Content-Length before the body is read. FastAPI's own checks would read the body first."""
 
-    def __init__(self, app: ASGIApp, token: str) -> None:
+    def __init__(self, app: ASGIApp, *, token: str, read_only: str) -> None:
         self._app = app
         self._token = token
+        self._read_only = read_only
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        refused = self._refused(scope["path"], Headers(scope=scope)) if scope["type"] == "http" else None
+        refused = self._refused(scope) if scope["type"] == "http" else None
         await (refused or self._app)(scope, receive, send)
 
-    def _refused(self, path: str, headers: Headers) -> JSONResponse | None:
+    def _refused(self, scope: Scope) -> JSONResponse | None:
+        path, headers = scope["path"], Headers(scope=scope)
         if path in OPEN or path.startswith(OPEN_FOLDER):
             return None
-        scheme, given = get_authorization_scheme_param(headers.get("Authorization"))
-        # Compare bytes, because `compare_digest` raises on non-ASCII strings.
-        if scheme.lower() != "bearer" or not secrets.compare_digest(given.encode(), self._token.encode()):
+        if self._read_only and _has_token(headers, self._read_only):
+            if scope["method"] != "GET" or not _READ_ONLY.fullmatch(path):
+                answer = _error("Refused", "this token reads only metrics and status", f"use {TOKEN_VARIABLE}")
+                return JSONResponse(answer, status.HTTP_403_FORBIDDEN)
+        elif not _has_token(headers, self._token):
             answer = _error("Refused", "token is missing or wrong", "")
             return JSONResponse(answer, status.HTTP_401_UNAUTHORIZED, {"WWW-Authenticate": "Bearer"})
         if "Transfer-Encoding" in headers:
@@ -248,6 +260,12 @@ class _AuthMiddleware:
             answer = _error("Refused", "request body is too large", f"send at most {VALUE_BYTES_MAX} bytes")
             return JSONResponse(answer, status.HTTP_413_CONTENT_TOO_LARGE)
         return None
+
+
+def _has_token(headers: Headers, token: str) -> bool:
+    scheme, given = get_authorization_scheme_param(headers.get("Authorization"))
+    # Compare bytes, because `compare_digest` raises on non-ASCII strings.
+    return scheme.lower() == "bearer" and secrets.compare_digest(given.encode(), token.encode())
 
 
 def _open_routes(service: Service) -> APIRouter:

@@ -29,7 +29,7 @@ envSecrets: []
 
 # Names of your own Secrets. By default the chart generates both, and keeps them across upgrades.
 existingSecrets:
-  # Keys: store-token, api-token, variables-key and spark-key, each of at least 32 random characters.
+  # Keys: store-token, api-token, variables-key, spark-key and optionally read-token, each of at least 32 random characters.
   tokens: ""
   # Keys: tls.crt, tls.key and ca.crt, as cert-manager writes them.
   tls: ""

@@ -10,7 +10,7 @@ import yaml
 
 from ops import __version__
 from ops.cli.main import app
-from pipelines.config.api_token import TOKEN_VARIABLE
+from pipelines.config.api_token import READ_TOKEN_VARIABLE, TOKEN_VARIABLE
 from pipelines.config.settings import Settings
 from pipelines.config.settings_file import CONFIG_VARIABLE
 from pipelines.spark import kubernetes
@@ -47,7 +47,7 @@ def test_commands_and_their_flags_exist():
 
 def test_variables_and_settings_exist():
     known = {f"ROLLFORWARD_{name.upper()}" for name in Settings.model_fields} | {CONFIG_VARIABLE, TOKEN_VARIABLE}
-    known |= {transport.TOKEN, transport.CA, transport.CERTIFICATE, transport.KEY}
+    known |= {READ_TOKEN_VARIABLE, transport.TOKEN, transport.CA, transport.CERTIFICATE, transport.KEY}
     of_pod = {kubernetes.POD_NAME, kubernetes.SECRET_FILE, kubernetes.TOKEN_FILE, kubernetes.CA_FILE}
     assert set(re.findall(r"ROLLFORWARD_[A-Z_]+", EVERYTHING)) <= known | of_pod
     assert all(f"name: {name}" in TEMPLATES for name in of_pod)
@@ -70,4 +70,6 @@ def test_versions_and_the_user_agree():
 def test_dagster_gets_the_variables_of_the_charts_api_pod():
     (location,) = dagster_values()["dagster-user-deployments"]["deployments"]
     shared = re.findall(r'define "rollforward\.(?:env|controlEnv)".*?{{- end }}', TEMPLATES, re.DOTALL)
-    assert set(re.findall(r"ROLLFORWARD_\w+", "".join(shared))) == {each["name"] for each in location["env"]}
+    # Only servers need the read-only token.
+    needed = set(re.findall(r"ROLLFORWARD_\w+", "".join(shared))) - {READ_TOKEN_VARIABLE}
+    assert needed == {each["name"] for each in location["env"]}

@@ -96,6 +96,8 @@ envFrom:
   valueFrom: {secretKeyRef: {name: {{ quote .Values.metastore.secret }}, key: {{ quote .Values.metastore.key }}}}
 - name: ROLLFORWARD_API_TOKEN
   valueFrom: {secretKeyRef: {name: {{ include "rollforward.tokens" . }}, key: api-token}}
+- name: ROLLFORWARD_READ_TOKEN
+  valueFrom: {secretKeyRef: {name: {{ include "rollforward.tokens" . }}, key: read-token, optional: true}}
 - name: ROLLFORWARD_VARIABLES_KEY
   valueFrom: {secretKeyRef: {name: {{ include "rollforward.tokens" . }}, key: variables-key}}
 {{- end }}

@@ -11,7 +11,7 @@ metadata:
     # Scripts' variables are encrypted with variables-key, and outlive the release.
     helm.sh/resource-policy: keep
 data:
-  {{- range list "store-token" "api-token" "variables-key" "spark-key" }}
+  {{- range list "store-token" "api-token" "read-token" "variables-key" "spark-key" }}
   {{ . }}: {{ get $kept . | default (randAlphaNum 43 | b64enc) }}
   {{- end }}
 {{- end }}
