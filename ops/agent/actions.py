@@ -19,7 +19,7 @@ from ops.actions.snapshots import take_all
 from ops.actions.verification import verify_pipeline
 from ops.agent.watcher import kill_leftovers
 from ops.drivers import control, driver_logs
-from ops.drivers.restarts import launch_recorded
+from ops.drivers.claims import carrying_out
 from ops.machine.environment import Progress
 from ops.mailbox import tables
 from ops.mailbox.tables import RequestRow
@@ -74,7 +74,8 @@ def describe(error: Exception, agent: str) -> dict[str, Any]:
 
 
 def _launch(call: Call, *, timeout_s: float, accept_loss: bool, restart: int | None = None) -> int:
-    return launch_recorded(call.registry, restart, lambda: _launch_if_wanted(call, timeout_s, accept_loss))
+    with carrying_out(call.settings, call.registry, restart):
+        return _launch_if_wanted(call, timeout_s, accept_loss)
 
 
 def _launch_if_wanted(call: Call, timeout_s: float, accept_loss: bool) -> int:
@@ -94,11 +95,12 @@ def _launch_if_wanted(call: Call, timeout_s: float, accept_loss: bool) -> int:
     )
 
 
-def _end(call: Call, *, started_at: float, timeout_s: float) -> bool:
-    driver = call.registry.driver(call.pipeline)
-    if driver is None or driver.started_at != started_at:
-        return False
-    return control.end_driver(call.registry, call.pipeline, timeout_s=timeout_s)
+def _end(call: Call, *, started_at: float, timeout_s: float, claim: int | None = None) -> bool:
+    with carrying_out(call.settings, call.registry, claim):
+        driver = call.registry.driver(call.pipeline)
+        if driver is None or driver.started_at != started_at:
+            return False
+        return control.end_driver(call.registry, call.pipeline, timeout_s=timeout_s)
 
 
 def _log(call: Call, *, lines: int, offset: int | None) -> dict[str, Any] | None:

@@ -1,4 +1,4 @@
-"""The agent's main loop: send heartbeats, run requests, restart failed drivers, and take over from lost agents.
+"""The agent's main loop: send heartbeats, run requests, supervise drivers, and take over from lost agents.
 
 The agent keeps no state that a restart would lose. Drivers run in their own process sessions, so they outlive it.
 """
@@ -19,9 +19,11 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from ops.agent import actions
 from ops.agent.takeover import Takeover
-from ops.agent.watcher import POLL_S, Watcher
+from ops.agent.watcher import END_S, POLL_S, Watcher
 from ops.drivers import control
 from ops.drivers.driver_processes import detached_drivers, end_process
+from ops.drivers.restarts import Action
+from ops.drivers.supervision import Situation
 from ops.mailbox.tables import END, LAUNCH, LOG, METRICS, Mailbox, RequestRow
 from pipelines.config.settings import Settings
 from pipelines.driver.lease import RENEWAL_SHARE
@@ -56,8 +58,8 @@ class Agent:
         self._settings = settings.model_copy(update={"agent": ""})
         self._registry = registry
         self._mailbox = Mailbox(registry.engine, self.name)
-        self._watcher = Watcher(self._settings, registry, self._request_restart, self._busy)
         self._takeover = Takeover(settings, registry, self.name)
+        self._watcher = Watcher(settings, registry, self._request, defers=lambda: not self._takeover.is_connected)
         self._working: dict[int, threading.Thread] = {}
         self._is_leaving = False
         self._due: dict[Callable[[], None], float] = {}
@@ -143,12 +145,13 @@ class Agent:
         if (other := self._beat()) is not None:
             raise Fenced("another agent took over this name while this one sent no heartbeat", **_where(other))
 
-    def _request_restart(self, pipeline: str, restart: int) -> None:
-        """Launch a failed driver's successor through the mailbox, where Dagster and the next agent process see it."""
-        self._mailbox.submit(LAUNCH, pipeline, {"timeout_s": _LAUNCH_S, "accept_loss": False, "restart": restart})
-
-    def _busy(self) -> set[str]:
-        return {request.pipeline for request in self._mailbox.open_requests() if request.action in (LAUNCH, END)}
+    def _request(self, action: Action, situation: Situation, claim: int) -> None:
+        """Carry out a claimed action through the mailbox, where Dagster and the next agent process see it."""
+        pipeline, driver = situation.status.pipeline, situation.driver
+        if action is Action.STOP and driver is not None:
+            self._mailbox.submit(END, pipeline, {"started_at": driver.started_at, "timeout_s": END_S, "claim": claim})
+        else:
+            self._mailbox.submit(LAUNCH, pipeline, {"timeout_s": _LAUNCH_S, "accept_loss": False, "restart": claim})
 
     def _forget_moved(self) -> None:
         """Remove the metrics targets of pipelines that another agent now has, which would show as down for good."""

@@ -1,101 +1,116 @@
-"""Notices that a driver on this machine has died, and restarts it at once.
+"""Supervises the drivers of one machine, by the rules of `ops.drivers.supervision`.
 
-Every agent runs a `Watcher`. The local stack, which has no agent, runs this module as a process. A watcher restarts a
-driver that was killed, or that failed with a temporary error, within the limits of `ops.drivers.restarts`. Everything
-else is left to Dagster's sensor, which also reports each of these restarts in a recovery run. While the local stack
-runs no Dagster, this process does the sensor's part too (`ops.agent.reconciler`).
+Every agent runs a `Watcher`. The local stack, which has no agent, runs this module as a process. While that stack runs
+Dagster, its watcher only restarts drivers that have crashed, and leaves the rest to the `reconcile` sensor.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import closing, suppress
+from dataclasses import replace
 
 import psutil
 import structlog
-from sqlalchemy import update
 from sqlalchemy.exc import SQLAlchemyError
 
 from infra.stack import Stack
-from ops.agent.reconciler import Reconciler
-from ops.drivers import control, driver_logs
+from ops.drivers import claims, control, driver_logs
 from ops.drivers.driver_processes import kill_all, leftover_servers, reap
-from ops.drivers.restarts import STEADY_S, RestartRow, Restarts, launch_recorded
+from ops.drivers.restarts import Action, Restarts
+from ops.drivers.supervision import Observer, Situation, decide
 from ops.machine.environment import on_local_stack, settings_now
-from ops.mailbox import client
+from ops.mailbox.group import assign
 from pipelines.config.settings import Settings
 from pipelines.host.processes import own_agent
-from pipelines.metastore.agents import AssignmentRow, find_assignment
-from pipelines.metastore.database import execute_alone, unavailable
+from pipelines.metastore.agents import find_assignment
+from pipelines.metastore.database import unavailable
 from pipelines.metastore.registry import DEAD, RUNNING, DriverRow, Registry
 from statestore.errors import RollforwardError, text_of
-from statestore.failpoints import reach
 from statestore.runtime import logs
 from statestore.runtime.clock import Deadline
 
 log = structlog.get_logger()
 POLL_S = 0.2
-# How often the failures that were already seen are examined again, for example for the end of a backoff.
+# See `Observer.grace_s`.
+GRACE_S = 5.0
+# How long a driver that has ignored a stop gets before it is killed.
+END_S = 20.0
+# How often the pipelines are examined while no driver ends, for example for the end of a backoff.
 _REVIEW_S = 1.0
 # How long a killed driver's other threads may take to exit. Until then its exit status is not available.
 _REAP_S = 0.3
-_FAILED, _FENCED = "failed", "fenced"
 _LOG_LINES, _LOG_LENGTH_MAX = 20, 16 * 1024
 
 
 class Watcher:
-    """Records the deaths of drivers, and has them restarted. An agent's watcher handles only that agent's pipelines.
+    """Records the deaths of drivers, and claims the actions that are due. An agent's handles only its own pipelines.
 
-    `settings` must name no agent. `launch` starts a pipeline's driver in the background, given the id of the restart.
-    `busy` returns the pipelines whose drivers are being started or stopped.
+    `act` carries out an action in the background, given the situation and the claim's id. While `defers` returns true,
+    the watcher only restarts drivers that have crashed.
     """
 
     def __init__(
         self,
         settings: Settings,
         registry: Registry,
-        launch: Callable[[str, int], object],
-        busy: Callable[[], Collection[str]],
+        act: Callable[[Action, Situation, int], object],
+        defers: Callable[[], bool],
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._settings, self._registry, self._launch, self._busy = settings, registry, launch, busy
-        self._agent, self._restarts = own_agent(), Restarts(registry.engine)
+        self._settings = settings
+        self._registry = registry
+        self._act = act
+        self._defers = defers
+        self._clock = clock
+        self._agent = own_agent()
+        self._name = f"agent {self._agent}" if self._agent else "the watcher"
+        self._started_at = time.time()
         self._lock = threading.Lock()
-        # By pipeline, the start times of drivers whose exit is recorded, and of those that need no restart.
+        # By pipeline, the start times of drivers whose exit is recorded, and of those that were meant to end.
         self._exited: dict[str, float] = {}
-        self._settled: dict[str, float] = {}
-        self._reviewed: set[tuple[str, float]] = set()
-        self._review_at = 0.0
+        self._unwanted: dict[str, float] = {}
+        # When each mismatch was first seen, by pipeline and desired state.
+        self._since: dict[tuple[str, str], float] = {}
+        self._errors: dict[str, str] = {}
+        self._ended: set[tuple[str, float]] = set()
+        self._reviewed_at = -math.inf
 
     def check(self) -> None:
-        """Record the drivers that have died, and restart those that are due. Call this every `POLL_S`."""
+        """Record the drivers that have died, and act on the pipelines that need it. Call this every `POLL_S`."""
         drivers = self.record_deaths()
-        failed = {(name, driver.started_at) for name, driver in drivers.items() if _may_restart(driver)}
-        if failed <= self._reviewed and time.monotonic() < self._review_at:
+        ended = {(name, driver.started_at) for name, driver in drivers.items() if driver.state not in control.LIVING}
+        now = self._clock()
+        if ended <= self._ended and now < self._reviewed_at + _REVIEW_S:
             return
-        self._reviewed, self._review_at = failed, time.monotonic() + _REVIEW_S
-        attempts = self._restarts.counted()
-        unsettled = [name for name, started_at in sorted(failed) if self._settled.get(name) != started_at]
-        if not attempts and not unsettled:
-            return
-        desires = self._registry.desires()
-        for name, latest in attempts.items():
-            if desires.get(name) != RUNNING or _is_steady(drivers.get(name), latest):
-                self._restarts.reset(latest)
-        for name in unsettled:
-            if desires.get(name) != RUNNING:
-                # Whoever starts the pipeline again launches its driver, with their own options.
-                self._settled[name] = drivers[name].started_at
+        # After a gap, as in an outage of the database, drivers get time to send a heartbeat again.
+        since = self._since if now < self._reviewed_at + GRACE_S else {}
+        self._since = {}
+        counted = Restarts(self._registry.engine).counted()
+        for name, desired in self._registry.desires().items():
+            driver = drivers.get(name)
+            if driver is not None and desired != RUNNING:
+                self._unwanted[name] = driver.started_at
+            elif driver is not None and driver.state == RUNNING:
+                self._unwanted.pop(name, None)
+            if _differs(desired, driver):
+                self._since[name, desired] = since.get((name, desired), now)
+            elif name not in counted:
                 continue
             try:
-                self._restart_if_due(name, attempts.get(name))
-            except (RollforwardError, KeyError, TypeError, ValueError) as error:
-                # The pipeline was just dropped, or its definition is unreadable. The others must still be restarted.
-                log.warning("cannot restart the driver", pipeline=name, error=text_of(error))
-                self._settled[name] = drivers[name].started_at
+                self._supervise(name, now)
+            except (RollforwardError, OSError, KeyError, TypeError, ValueError) as error:
+                # The pipeline was just dropped, or its definition is unreadable. The others must still be supervised.
+                if self._errors.get(name) != text_of(error):
+                    self._errors[name] = text_of(error)
+                    log.warning("cannot supervise the pipeline", pipeline=name, error=text_of(error))
+        self._ended = ended
+        self._reviewed_at = self._clock()
 
     def record_deaths(self) -> dict[str, DriverRow]:
         """Mark this machine's drivers whose process has disappeared as dead, and return every pipeline's driver."""
@@ -105,7 +120,11 @@ class Watcher:
                 if driver.agent != self._agent or self._exited.get(name) == driver.started_at:
                     continue
                 # A launch in progress reaps its own driver.
-                if control.is_alive(driver) or control.is_elsewhere(driver) or self._is_launching(name):
+                if (
+                    control.is_alive(driver)
+                    or control.is_elsewhere(driver)
+                    or control.is_launching(self._settings, name)
+                ):
                     continue
                 cause = _exit_cause(driver.pid)
                 if driver.state not in control.LIVING:
@@ -115,60 +134,69 @@ class Watcher:
                     driver.state = DEAD
             return drivers
 
-    def _is_launching(self, name: str) -> bool:
-        return control.is_launching(self._settings, name)
-
-    def _restart_if_due(self, name: str, latest: RestartRow | None) -> None:
-        if name in self._busy() or self._is_launching(name):
-            return
-        # Read the row again, because a launch may have ended just before that check.
-        driver = self._registry.driver(name)
-        if driver is None or not _may_restart(driver) or control.is_alive(driver) or not self._is_mine(driver):
-            return
+    def _supervise(self, name: str, now: float) -> None:
         row = self._registry.pipeline(name)
-        if not control.is_of(driver, row.deployed_at):
+        situation = claims.observe(self._settings, self._registry, {name: row.deployed_at})[name]
+        driver = situation.driver
+        mismatch = name, situation.status.desired
+        if situation.in_progress:
+            self._since.pop(mismatch, None)
+        is_expected = driver is None or self._was_meant_to_end(driver, row.revision)
+        is_inherited = not is_expected and self._is_inherited(situation)
+        observer = Observer(
+            seen_s=now - self._since.get(mismatch, now),
+            grace_s=0.0 if is_inherited else math.inf if self._defers() else GRACE_S,
+            expected_stop=is_expected,
+            started_at=self._started_at,
+        )
+        decision = decide(situation, observer)
+        if decision.action is Action.WAIT or not self._is_mine(situation):
             return
-        cause = control.status(self._registry, name).needs_recovery or f"driver {driver.pid} was fenced"
-        if latest is not None and latest.deployed_at == row.deployed_at and not latest.allows_next(cause):
-            return
-        actor = f"{f'agent {self._agent}' if self._agent else 'the watcher'} on {socket.gethostname()}"
-        number = self._restarts.begin(row, actor, cause, self._log_of(driver))
-        reach("restart.recorded")
-        log.warning("restarting driver", pipeline=name, cause=cause)
-        self._launch(name, number)
-        if driver.state == _FENCED:
-            once = update(AssignmentRow).filter_by(pipeline=name).values(taken_over=False)
-            execute_alone(self._registry.engine, once)
+        if is_inherited:
+            decision = replace(decision, reason=f"{decision.reason}; {self._name} was restarted")
+        actor = f"{self._name} on {socket.gethostname()}"
+        if (number := claims.claim(self._registry, situation, decision, actor, self._log_of(driver))) is not None:
+            log.warning("acting on the driver", pipeline=name, action=decision.action.value, cause=decision.reason)
+            self._act(decision.action, situation, number)
 
-    def _is_mine(self, driver: DriverRow) -> bool:
-        """Whether this watcher is the one to restart the failed driver."""
-        if not self._agent:
-            return not driver.agent and not control.is_elsewhere(driver) and driver.state != _FENCED
-        assigned = find_assignment(self._registry.engine, driver.pipeline)
-        if assigned is None or assigned.agent != self._agent:
+    def _was_meant_to_end(self, driver: DriverRow, revision: int) -> bool:
+        return self._unwanted.get(driver.pipeline) == driver.started_at or driver.revision not in (None, revision)
+
+    def _is_inherited(self, situation: Situation) -> bool:
+        """Whether the driver has ended with this agent's previous process, or before this one started."""
+        driver = situation.driver
+        if not self._agent or driver is None or driver.agent != self._agent or situation.status.alive:
             return False
-        if driver.state == DEAD:
-            return True
-        # Two drivers that were both restarted after being fenced would fence each other forever.
-        return bool(driver.agent) and (driver.state == _FAILED or assigned.taken_over)
+        return driver.heartbeat_at < self._started_at
 
-    def _log_of(self, driver: DriverRow) -> str:
+    def _is_mine(self, situation: Situation) -> bool:
+        """Whether this watcher is the one to act. A pipeline without an agent gets the least loaded one."""
+        name, driver = situation.status.pipeline, situation.driver
+        is_foreign = driver is not None and (driver.agent != self._agent or control.is_elsewhere(driver))
+        if situation.status.desired != RUNNING:
+            return not is_foreign
+        if not self._agent:
+            return not (is_foreign and self._defers())
+        if driver is not None and driver.state in control.LIVING and driver.agent not in ("", self._agent):
+            # Only a takeover, which respects the driver's lease, declares it dead.
+            return False
+        assigned = find_assignment(self._registry.engine, name)
+        return self._agent == (assigned.agent if assigned else assign(self._registry, self._settings.agent, name))
+
+    def _log_of(self, driver: DriverRow | None) -> str:
         found = None
-        if driver.agent == self._agent:
+        if driver is not None and driver.agent == self._agent:
             with suppress(OSError):
-                found = driver_logs.read(self._settings, driver.pipeline, lines=_LOG_LINES)
+                here = self._settings.model_copy(update={"agent": ""})
+                found = driver_logs.read(here, driver.pipeline, lines=_LOG_LINES)
         return "" if found is None else found.text[-_LOG_LENGTH_MAX:].rstrip("\n")
 
 
-def _may_restart(driver: DriverRow) -> bool:
-    return driver.state in (DEAD, _FENCED) or (driver.state == _FAILED and driver.is_transient)
-
-
-def _is_steady(driver: DriverRow | None, latest: RestartRow) -> bool:
-    """Whether a driver has run for `STEADY_S`, and is not the hung one that this restart attempt is replacing."""
-    if driver is None or driver.state != "running" or driver.heartbeat_at <= latest.detected_at:
-        return False
-    return driver.heartbeat_at - driver.started_at >= STEADY_S
+def _differs(desired: str, driver: DriverRow | None) -> bool:
+    """Whether the driver differs from the desired state. Other pipelines are not examined, which keeps idling cheap."""
+    if driver is None or not control.is_alive(driver):
+        return desired == RUNNING
+    return desired != RUNNING or time.time() - driver.heartbeat_at > control.HEARTBEAT_STALE_S
 
 
 def _exit_cause(pid: int) -> str:
@@ -189,43 +217,29 @@ def kill_leftovers(registry: Registry, name: str) -> None:
 
 
 def watch(settings: Settings, registry: Registry, stop: threading.Event) -> None:
-    """Restart the failed drivers that were started on this machine without an agent, until `stop` is set.
+    """Supervise this machine's pipelines until `stop` is set. Does nothing if agents are configured, since they do."""
 
-    While the local stack runs no Dagster, also start and recover every other pipeline that is marked as running.
-    """
-    launching: set[str] = set()
-
-    def restart(name: str, number: int | None) -> None:
+    def carry_out(action: Action, name: str, number: int) -> None:
         try:
-            kill_leftovers(registry, name)
             # The stack may have gained a Schema Registry since this process started.
-            launch_recorded(registry, number, lambda: control.launch(on_local_stack(settings), registry, name))
+            current = on_local_stack(settings)
+            with claims.carrying_out(current, registry, number):
+                if action is Action.STOP:
+                    control.end_driver(registry, name, timeout_s=END_S)
+                else:
+                    kill_leftovers(registry, name)
+                    control.launch(current, registry, name)
         except Exception as error:
-            log.warning("could not restart the driver", pipeline=name, error=text_of(error))
-        finally:
-            launching.discard(name)
+            log.warning(f"could not {action} the driver", pipeline=name, error=text_of(error))
 
-    def launch(name: str, number: int | None) -> None:
-        launching.add(name)
-        threading.Thread(target=restart, args=(name, number), daemon=True).start()
+    def act(action: Action, situation: Situation, number: int) -> None:
+        threading.Thread(target=carry_out, args=(action, situation.status.pipeline, number), daemon=True).start()
 
-    def is_launching(name: str) -> bool:
-        is_here = name in launching or control.is_launching(settings, name)
-        return is_here or name in client.launching(registry, settings.agent)
-
-    watcher = Watcher(settings, registry, launch, lambda: launching)
-    reconciler = Reconciler(registry, launch, is_launching)
-    stack = Stack(settings.home)
-    reconcile_at = 0.0
+    watcher = Watcher(settings, registry, act, Stack(settings.home).runs_dagster)
     while not stop.wait(POLL_S):
         try:
-            # Agents restart their own drivers.
             if not settings.agent:
                 watcher.check()
-            if (now := time.monotonic()) >= reconcile_at:
-                reconcile_at = now + _REVIEW_S
-                if not stack.runs_dagster():
-                    reconciler.check(now)
         except SQLAlchemyError as error:
             log.warning("database is unreachable", error=unavailable(error).fields["error"])
             stop.wait(_REVIEW_S)

@@ -7,6 +7,7 @@ run never stops a driver. All three jobs are safe to repeat.
 # No `from __future__ import annotations`: Dagster needs evaluated annotations to find the config.
 import logging
 import time
+from collections.abc import Collection
 from typing import Any
 
 import dagster as dg
@@ -18,6 +19,9 @@ from ops.dagster.recovery import StartupLogger, recover, report_restarts, spark_
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import LAUNCH_JOB, PRIORITIES, RECOVER_JOB, STOP_JOB, tag_run
 from ops.drivers import control
+from ops.drivers.claims import LAUNCHES, carrying_out, claim_for_run
+from ops.drivers.restarts import Action
+from ops.drivers.supervision import STOP_GRACE_S, Observer
 from ops.machine.environment import settings_now
 from pipelines.metastore.embedded import refresh, set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED, Registry
@@ -83,12 +87,28 @@ def launch(context: dg.OpExecutionContext, config: LaunchConfig) -> dict[str, An
             return {"pipeline": config.pipeline, "skipped": True}
         require_lasting_machine(context.instance)
         context.log.info(f"Starting {config.pipeline}: {config.reason or 'requested manually'}")
+        claim = None
         if not config.only_if_desired:
             _await_rescale(context.log, registry, config.pipeline, config.rescale_wait_s)
             set_desired_state(config.pipeline, RUNNING, settings_now(), registry)
-        pid = start_driver(context.log, registry, config.pipeline, timeout_s=config.timeout_s)
+        elif (claim := _claim(context.log, registry, config, LAUNCHES)) is None:
+            return {"pipeline": config.pipeline, "skipped": True}
+        with carrying_out(settings_now(), registry, claim):
+            pid = start_driver(context.log, registry, config.pipeline, timeout_s=config.timeout_s)
         context.add_output_metadata({"driver pid": pid, **spark_page(registry, config.pipeline)})
         return {"pipeline": config.pipeline, "pid": pid}
+
+
+def _claim(
+    log: logging.Logger, registry: Registry, config: LaunchConfig | StopConfig, actions: Collection[Action]
+) -> int | None:
+    """Claim the action of a sensor's run. Returns None if it is no longer due, as when an agent was faster."""
+    # The sensor has waited before it requested the run.
+    observer = Observer(seen_s=STOP_GRACE_S)
+    claim, why = claim_for_run(settings_now(), registry, config.pipeline, actions, observer, timeout_s=config.timeout_s)
+    if claim is None:
+        log.info(f"Skipped: {config.pipeline} {why}")
+    return claim
 
 
 def _await_rescale(log: logging.Logger, registry: Registry, pipeline: str, timeout_s: float) -> None:
@@ -126,9 +146,13 @@ def stop(context: dg.OpExecutionContext, config: StopConfig) -> dict[str, Any]:
             context.log.info(f"Skipped: {config.pipeline} was started again after this run was requested")
             return {"pipeline": config.pipeline, "skipped": True}
         context.log.info(f"Stopping {config.pipeline}: {config.reason or 'requested manually'}")
+        claim = None
         if not config.only_if_desired:
             set_desired_state(config.pipeline, STOPPED, settings_now(), registry)
-        was_running = control.end_running(settings_now(), registry, config.pipeline, timeout_s=config.timeout_s)
+        elif (claim := _claim(context.log, registry, config, [Action.STOP])) is None:
+            return {"pipeline": config.pipeline, "was_running": False}
+        with carrying_out(settings_now(), registry, claim):
+            was_running = control.end_running(settings_now(), registry, config.pipeline, timeout_s=config.timeout_s)
         context.log.info("The driver has stopped" if was_running else "No driver was running")
         return {"pipeline": config.pipeline, "was_running": was_running}
 

@@ -9,25 +9,25 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 import dagster as dg
 
 from ops.dagster.deployed import Broken, opened, read_deployed
-from ops.dagster.incidents import Action, Decision, Incident, SensorState, decide
+from ops.dagster.incidents import Incident, SensorState, TickOutcome, next_run
 from ops.dagster.instance import instance_of
 from ops.dagster.jobs import JOBS, LAUNCH_OP, RECOVER_OP, STOP_OP, LaunchConfig, RecoverConfig, StopConfig
 from ops.dagster.reported import EVERY_TICK_S
 from ops.dagster.run_launcher import require_lasting_machine
-from ops.dagster.runs import PIPELINE_TAG, runs_in_progress
-from ops.drivers import control
-from ops.drivers.restarts import Restarts
+from ops.dagster.runs import LAUNCH_JOB, PIPELINE_TAG, RECOVER_JOB, STOP_JOB, runs_in_progress
+from ops.drivers.claims import observe
+from ops.drivers.restarts import Action, Restarts
 from ops.machine.environment import settings_now
-from ops.mailbox import client
 from ops.mailbox.group import read_group
 from pipelines.config.settings import Settings
 
 INCIDENT_TAG = "rollforward/incident"
+_JOBS = {Action.START: LAUNCH_JOB, Action.REPLACE: RECOVER_JOB, Action.STOP: STOP_JOB}
 
 
 @dg.sensor(
@@ -55,27 +55,19 @@ def tick(settings: Settings, runs: Mapping[str, dg.DagsterRun], cursor: str | No
     now = time.time()
     pipelines, broken = read_deployed(settings)
     memories = _load(cursor)
-    decisions: dict[str, Decision] = {}
+    decisions: dict[str, TickOutcome] = {}
     with opened(settings) as registry:
         # Read the restarts before the launches, so that one that has just begun is not reported without its outcome.
         restarts = Restarts(registry.engine).unreported()
-        agents, launching = read_group(registry, settings.agent), client.launching(registry, settings.agent)
-        busy = {each.name: _busy(settings, each.name, runs.get(each.name), launching) for each in pipelines}
-        # Read the statuses after the runs, so that they include the effects of any run that has just ended.
-        found = control.statuses(registry, {pipeline.name: pipeline.deployed_at for pipeline in pipelines})
-    for pipeline in pipelines:
-        # Skip a pipeline that was dropped in the meantime.
-        if pipeline.name in found:
-            memory, (status, driver) = memories.get(pipeline.name, SensorState()), found[pipeline.name]
-            handled = restarts.get((pipeline.name, pipeline.deployed_at), [])
-            decision = decide(
-                status, driver, pipeline.deployed_at, memory, now=now, busy=busy[pipeline.name], restarts=handled
-            )
-            agent_down = agents.problem(pipeline.name)
-            if decision.incident and not decision.incident.is_handled and agent_down:
-                # The run would fail, and count towards the limit on recoveries.
-                decision = Decision(None, "", f"{decision.incident.reason}, but {agent_down}", memory)
-            decisions[pipeline.name] = decision
+        agents = read_group(registry, settings.agent)
+        # This comes after reading the runs, so that it includes the effects of any run that has just ended.
+        situations = observe(settings, registry, {pipeline.name: pipeline.deployed_at for pipeline in pipelines})
+    for name, situation in situations.items():
+        run = runs.get(name)
+        busy = situation.busy if run is None else f"has a run in progress: {run.job_name} {run.run_id[:8]}"
+        handled = restarts.get((name, situation.deployed_at), [])
+        memory = memories.get(name, SensorState())
+        decisions[name] = next_run(replace(situation, busy=busy), memory, handled, agents.problem(name))
     requests = [_request(name, d.incident, d.run_key, now) for name, d in decisions.items() if d.incident]
     cursor = json.dumps({name: asdict(decision.memory) for name, decision in decisions.items()})
     if requests:
@@ -83,20 +75,13 @@ def tick(settings: Settings, runs: Mapping[str, dg.DagsterRun], cursor: str | No
     return dg.SensorResult(cursor=cursor, skip_reason=dg.SkipReason(_summary(decisions, broken)))
 
 
-def _busy(settings: Settings, name: str, run: dg.DagsterRun | None, launching: set[str]) -> str:
-    """A description of the run or launch in progress for the pipeline, or empty if there is none."""
-    if run is not None:
-        return f"has a run in progress: {run.job_name} {run.run_id[:8]}"
-    return "is being started" if name in launching or control.is_launching(settings, name) else ""
-
-
 def _request(pipeline: str, incident: Incident, run_key: str, now: float) -> dg.RunRequest:
     reason = incident.reason
     ops: dict[str, dg.Config]
     match incident.action:
-        case Action.LAUNCH:
+        case Action.START:
             ops = {LAUNCH_OP: LaunchConfig(pipeline=pipeline, reason=reason, only_if_desired=True)}
-        case Action.RECOVER:
+        case Action.REPLACE:
             config = RecoverConfig(
                 pipeline=pipeline, reason=reason, only_if_desired=True, detected_at=now, report_only=incident.is_handled
             )
@@ -105,13 +90,13 @@ def _request(pipeline: str, incident: Incident, run_key: str, now: float) -> dg.
             ops = {STOP_OP: StopConfig(pipeline=pipeline, reason=reason, only_if_desired=True)}
     return dg.RunRequest(
         run_key=run_key,
-        job_name=incident.action.value,
+        job_name=_JOBS[incident.action],
         run_config=dg.RunConfig(ops=dict(ops)),
         tags={PIPELINE_TAG: pipeline, INCIDENT_TAG: incident.key},
     )
 
 
-def _summary(decisions: dict[str, Decision], broken: list[Broken]) -> str:
+def _summary(decisions: dict[str, TickOutcome], broken: list[Broken]) -> str:
     lines = [f"{name} {decision.text}" for name, decision in decisions.items()]
     lines += [f"{pipeline.name} has a broken definition" for pipeline in broken]
     return "; ".join(lines) or "no pipeline is deployed"

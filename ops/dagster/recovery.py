@@ -9,14 +9,14 @@
 The detached driver performs the recovery. So a run that is killed at any step can be repeated, and one that is killed
 after step 4 has already done its work.
 
-An agent or the local stack's watcher usually restarts a dead driver before a run can. The run then only reports that.
+An agent or the local stack's watcher usually restarts a driver before a run can. A sensor's run therefore claims the
+restart before step 3 (`ops.drivers.claims`), and otherwise only reports what the other did.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import dagster as dg
@@ -35,7 +35,9 @@ from ops.dagster.findings import (
 from ops.dagster.restart_report import reports_of
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.drivers import control
-from ops.drivers.restarts import DAGSTER, Restarts, launch_recorded
+from ops.drivers.claims import LAUNCHES, carrying_out, claim_for_run
+from ops.drivers.restarts import Restarts
+from ops.drivers.supervision import Observer
 from ops.machine.environment import settings_now
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh, set_desired_state
@@ -116,24 +118,27 @@ def recover(
         if only_if_desired and not _is_desired(settings, registry, pipeline):
             context.log.info(f"Skipped: {pipeline} was stopped after this run was requested")
             return {"pipeline": pipeline, "skipped": True}
-        _require_recoverable(estimated, pipeline)
         require_lasting_machine(context.instance)
-        # Diagnose again: the estimate takes seconds, in which another driver may have started.
-        fresh = diagnose(settings, registry, pipeline)
-        if started_before(fresh, restart_if_older_than):
-            context.log.info(f"Stopping driver {fresh.status.pid}, which started before the alert fired")
-            control.end_driver(registry, pipeline, timeout_s=_END_S)
-        for pid in kill_leftover_servers(findings):
-            context.log.info(f"Killed store server {pid}, which the dead driver left behind")
-        watcher = StartupLogger(context.log.info, registry, pipeline)
-        if not only_if_desired:
-            set_desired_state(pipeline, RUNNING, settings, registry)
-        restarts, is_first = Restarts(registry.engine), not control.is_running(settings, registry, pipeline)
         attempt = None
-        if only_if_desired and fresh.status.needs_recovery and (is_first or fresh.status.alive):
-            attempt = restarts.begin(registry.pipeline(pipeline), DAGSTER, fresh.status.needs_recovery)
-        launch = partial(control.launch, settings, registry, pipeline, timeout_s=timeout_s, on_progress=watcher)
-        pid = launch_recorded(registry, attempt, launch)
+        if only_if_desired:
+            observer = Observer(alert=reason, alert_at=restart_if_older_than)
+            attempt, why = claim_for_run(settings, registry, pipeline, LAUNCHES, observer, timeout_s=timeout_s)
+            if attempt is None:
+                context.log.info(f"This run starts no driver: {pipeline} {why}")
+                return _report_restarts(context, registry, pipeline, reason) or {"pipeline": pipeline, "skipped": True}
+        watcher = StartupLogger(context.log.info, registry, pipeline)
+        with carrying_out(settings, registry, attempt):
+            _require_recoverable(estimated, pipeline)
+            # Diagnose again: the estimate takes seconds, in which another driver may have started.
+            fresh = diagnose(settings, registry, pipeline)
+            if started_before(fresh, restart_if_older_than):
+                context.log.info(f"Stopping driver {fresh.status.pid}, which started before the alert fired")
+                control.end_driver(registry, pipeline, timeout_s=_END_S)
+            for pid in kill_leftover_servers(findings):
+                context.log.info(f"Killed store server {pid}, which the dead driver left behind")
+            if not only_if_desired:
+                set_desired_state(pipeline, RUNNING, settings, registry)
+            pid = control.launch(settings, registry, pipeline, timeout_s=timeout_s, on_progress=watcher)
         watcher.poll()
         if attempt is None and (found := _report_restarts(context, registry, pipeline, reason)):
             return found

@@ -82,6 +82,8 @@ _POLL_S = 0.2
 _STOPPING_S = 60.0
 # How long a stop waits for a starting driver to write its row, and then for its launcher to see it exit.
 _LAUNCH_S = 60.0
+# A launch fails when its driver has been silent for this long, because nobody replaces a driver during its launch.
+_HANGS_S = 60.0
 _LOCKS = "locks"
 
 
@@ -257,6 +259,8 @@ def _await_running(
             on_progress("driver", driver_text(driver))
             if driver.state in ("running", FINISHED):
                 return process.pid
+            if code is None and time.time() - driver.heartbeat_at > _HANGS_S:
+                raise Unavailable("driver stopped sending heartbeats while it started", pipeline=name, log=log)
         if code is not None:
             reason = "" if driver is None else driver.error
             if not reason:

@@ -1,53 +1,42 @@
-"""The history of attempts to restart failed drivers, and the limits on such attempts.
+"""The history of what supervisors have done to drivers. Each row is also the claim on its action.
 
-Agents, the local stack's watcher and Dagster's recovery runs all record their attempts here, so they share one limit.
-Attempts back off exponentially from `BACKOFF_FIRST_S` to `BACKOFF_MAX_S`, and end after `RUNS_MAX`. The count starts
-again when a driver has run for `STEADY_S`, or the pipeline is stopped.
+Agents, the local stack's watcher and Dagster's runs all record their attempts here, so they share one limit.
 """
 
 from __future__ import annotations
 
-import re
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Iterable
+from enum import StrEnum
 
-from sqlalchemy import BigInteger, Boolean, Double, Engine, Integer, String, Text, delete, select, update
-from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.orm import Mapped, Session, mapped_column
+from sqlalchemy import BigInteger, Boolean, Double, Engine, Integer, String, Text, delete, false, func, select, update
+from sqlalchemy.orm import Mapped, Session, defer, mapped_column
+from sqlalchemy.sql import Select
 
-from pipelines.metastore.database import Base, execute_alone, writing
-from pipelines.metastore.registry import PipelineDefinition, Registry
-from statestore.errors import text_of
+from pipelines.metastore.database import Base, execute_alone
 
-BACKOFF_FIRST_S = 5.0
-BACKOFF_MAX_S = 300.0
+# A driver that has run for this long has recovered.
 STEADY_S = 60.0
-RUNS_MAX = 10
 DAGSTER = "Dagster"
 _ROWS_KEPT = 1_000
-# Outages that can end by themselves. They are retried forever, at the maximum backoff.
-_EXTERNAL_OUTAGE = re.compile(
-    "kafka does not answer|object storage|no store server (answers|is responding)|store server is not running"
-)
 
 
-def backoff_s(runs: int) -> float:
-    """How long to wait after `runs` attempts that did not lead to a steady driver."""
-    return 0.0 if runs == 0 else min(BACKOFF_FIRST_S * 2.0 ** min(runs - 1, 30), BACKOFF_MAX_S)
+class Action(StrEnum):
+    """What a supervisor does about a pipeline's driver."""
 
-
-def is_given_up(runs: int, cause: str) -> bool:
-    """Whether a pipeline that still fails with this cause after `runs` attempts is left to an operator."""
-    return runs >= RUNS_MAX and not _EXTERNAL_OUTAGE.search(cause)
+    START = "start"
+    REPLACE = "replace"
+    STOP = "stop"
+    WAIT = "wait"
 
 
 class RestartRow(Base):
-    """One attempt of `actor` to replace a failed driver. `log` is the end of that driver's log.
+    """One attempt of `actor` to replace, start or stop a driver. `log` is the end of a replaced driver's log.
 
-    `ended_at` is when the new driver was running, or had failed with `error`. `counts` is cleared when the attempt no
-    longer counts towards the limits. `reported` is set once a Dagster run shows it.
+    `ended_at` is when the attempt had succeeded, or had failed with `error`. `counts` is cleared when it no longer
+    counts towards the limits. With `in_outage`, it only delays the next one. `reported` is set once no Dagster run has
+    to show it. A start counts and is shown only if it fails, and a stop never.
     """
 
     __tablename__ = "restarts"
@@ -63,11 +52,18 @@ class RestartRow(Base):
     error: Mapped[str] = mapped_column(Text, default="")
     counts: Mapped[bool] = mapped_column(Boolean, default=True)
     reported: Mapped[bool] = mapped_column(Boolean, default=False)
+    action: Mapped[str] = mapped_column(String(20), server_default=Action.REPLACE.value)
+    in_outage: Mapped[bool] = mapped_column(Boolean, server_default=false())
 
-    def allows_next(self, cause: str) -> bool:
-        """Whether the limits allow another restart now, after this one, of a driver that failed with `cause`."""
-        due = (self.ended_at or self.detected_at) + backoff_s(self.attempt)
-        return time.time() >= due and not is_given_up(self.attempt, cause)
+
+def add_claim(session: Session, row: RestartRow) -> int:
+    """Insert the row, delete the oldest ones, and return its id."""
+    session.add(row)
+    session.flush()
+    # One pipeline's long outage must not erase the count of another.
+    is_spare = ~RestartRow.counts | RestartRow.in_outage
+    session.execute(delete(RestartRow).where(RestartRow.id <= row.id - _ROWS_KEPT, is_spare))
+    return row.id
 
 
 class Restarts:
@@ -76,29 +72,31 @@ class Restarts:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def begin(self, pipeline: PipelineDefinition, actor: str, cause: str, log: str = "") -> int:
-        """Record the pipeline's next restart attempt, and return its id. Dagster's own need no further report."""
-        # PostgreSQL cannot store a NUL character, which a crash can leave in a log.
-        texts = {"actor": actor, "cause": cause, "log": log.replace("\0", "")}
-        mine = {"pipeline": pipeline.name, "deployed_at": pipeline.deployed_at}
-        with writing(self._engine) as connection, Session(connection) as session:
-            counted = select(RestartRow.attempt).filter_by(**mine, counts=True).order_by(RestartRow.id.desc())
-            attempt = (session.scalar(counted.limit(1)) or 0) + 1
-            row = RestartRow(**mine, **texts, attempt=attempt, detected_at=time.time(), reported=actor == DAGSTER)
-            session.add(row)
-            session.flush()
-            session.execute(delete(RestartRow).where(RestartRow.id <= row.id - _ROWS_KEPT))
-            return row.id
-
-    def end(self, number: int, error: str = "") -> None:
-        """Record that the restart attempt with this id has a running driver, or has failed with `error`."""
+    def end(self, number: int, error: str = "") -> RestartRow | None:
+        """Record that the attempt with this id has succeeded, or has failed with `error`. Returns its earlier row."""
+        with Session(self._engine) as session:
+            row = session.get(RestartRow, number)
         values = {"ended_at": time.time(), "error": error.replace("\0", "")}
+        if error and row is not None and row.action == Action.START:
+            values |= {"counts": True, "reported": row.actor == DAGSTER}
         execute_alone(self._engine, update(RestartRow).filter_by(id=number).values(values))
+        return row
+
+    def mark_outage(self, number: int) -> None:
+        """Record that a dependency was down during the attempt with this id."""
+        execute_alone(self._engine, update(RestartRow).filter_by(id=number).values(in_outage=True))
+
+    def recent(self) -> dict[tuple[str, float], list[RestartRow]]:
+        """The attempts that count and the newest one, without logs, oldest first, by pipeline and deployment time."""
+        newest = select(func.max(RestartRow.id)).group_by(RestartRow.pipeline, RestartRow.deployed_at)
+        wanted = select(RestartRow).where(RestartRow.counts | RestartRow.id.in_(newest))
+        return self._by_deployment(wanted.options(defer(RestartRow.log)))
 
     def counted(self) -> dict[str, RestartRow]:
         """Each pipeline's latest restart attempt that still counts towards the limits."""
+        latest = select(func.max(RestartRow.id)).filter_by(counts=True).group_by(RestartRow.pipeline)
         with Session(self._engine) as session:
-            rows = session.scalars(select(RestartRow).filter_by(counts=True).order_by(RestartRow.id))
+            rows = session.scalars(select(RestartRow).where(RestartRow.id.in_(latest)))
             return {row.pipeline: row for row in rows}
 
     def reset(self, latest: RestartRow) -> None:
@@ -108,9 +106,12 @@ class Restarts:
 
     def unreported(self) -> dict[tuple[str, float], list[RestartRow]]:
         """The restarts that no Dagster run shows yet, oldest first, by pipeline name and deployment time."""
+        return self._by_deployment(select(RestartRow).filter_by(reported=False))
+
+    def _by_deployment(self, wanted: Select[RestartRow]) -> dict[tuple[str, float], list[RestartRow]]:
         found = defaultdict(list)
         with Session(self._engine) as session:
-            for row in session.scalars(select(RestartRow).filter_by(reported=False).order_by(RestartRow.id)):
+            for row in session.scalars(wanted.order_by(RestartRow.id)):
                 found[row.pipeline, row.deployed_at].append(row)
         return found
 
@@ -118,17 +119,3 @@ class Restarts:
         """Record that a Dagster run shows these restarts."""
         shown = update(RestartRow).where(RestartRow.id.in_([row.id for row in rows]))
         execute_alone(self._engine, shown.values(reported=True))
-
-
-def launch_recorded(registry: Registry, restart: int | None, launch: Callable[[], int]) -> int:
-    """Call `launch`, which starts a driver, and store its outcome in the restart attempt with this id, if any."""
-    error = ""
-    try:
-        return launch()
-    except Exception as raised:
-        error = text_of(raised) or type(raised).__name__
-        raise
-    finally:
-        if restart is not None:
-            with suppress(SQLAlchemyError):
-                Restarts(registry.engine).end(restart, error)

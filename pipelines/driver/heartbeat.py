@@ -104,7 +104,7 @@ class Heartbeat:
     def end(self, state: str, error: str, *, is_transient: bool = False) -> None:
         """Flush the pending reports and write the final heartbeat. Both time out if the registry does not respond.
 
-        `is_transient` says that the error can pass without an operator, so the driver may be restarted at once.
+        `is_transient` says that a dependency is at fault, so the driver is restarted without a limit.
         """
         if self._lease is not None:
             self._lease.end()

@@ -50,7 +50,7 @@ from pipelines.spark import jvm
 from pipelines.spark.background import run_in_background, warm_up_in_background
 from pipelines.spark.cluster import Application
 from pipelines.spark.session import SparkStart, start_session, start_workers
-from statestore.errors import Fenced, RollforwardError, Unavailable, text_of
+from statestore.errors import Fenced, RollforwardError, Unavailable, fault_of, text_of
 from statestore.kafka.admin import Admin
 from statestore.runtime.aliases import forward_names
 from statestore.runtime.clock import Deadline
@@ -386,7 +386,7 @@ class PipelineDriver:
             self._heartbeat.end(self._final_state(), "")
         else:
             state = "fenced" if isinstance(failed, Fenced) else "failed"
-            self._heartbeat.end(state, text_of(failed), is_transient=isinstance(failed, Unavailable))
+            self._heartbeat.end(state, text_of(failed), is_transient=fault_of(failed) is not None)
         return failed
 
     def _is_unfenced(self) -> bool:

@@ -100,7 +100,7 @@ class DriverRow(Base):
     `state` is starting, recovering, running, stopping, stopped, finished (a script that has ended), failed or fenced.
     `agent` is the one that started it, if any. The state dead is final: an agent or the local stack's watcher sets it
     when the process disappears, or when another agent takes over. `renewals` counts the renewals of the driver's lease.
-    `is_transient` says that a failed driver's error can pass without an operator.
+    `is_transient` says that the driver has failed because of a dependency, such as Kafka.
     """
 
     __tablename__ = "drivers"

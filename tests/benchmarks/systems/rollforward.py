@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from functools import cached_property
 from pathlib import Path
 
@@ -16,6 +17,7 @@ import pyarrow as pa
 from ops import __version__
 from ops.drivers import driver_logs
 from ops.drivers.restarts import Restarts
+from ops.drivers.supervision import backoff_s
 from ops.machine.environment import driver_environment
 from pipelines.config import names
 from pipelines.config.home import in_home
@@ -105,7 +107,9 @@ class Rollforward(System):
         """Whether the driver is running, and the watcher's pause between restarts in quick succession is over."""
         registry = self.pipeline.registry
         latest = Restarts(registry.engine).counted().get(self.run)
-        has_paused = latest is None or (latest.ended_at is not None and latest.allows_next(""))
+        has_paused = latest is None or (
+            latest.ended_at is not None and time.time() >= latest.ended_at + backoff_s(latest.attempt)
+        )
         return has_paused and present(registry.driver(self.run)).state == "running"
 
     def kill(self) -> None:

@@ -168,8 +168,12 @@ def test_a_sensor_run_never_changes_the_desired_state(
     job: dg.JobDefinition,
     op: str,
     desired: str,
+    living_driver: psutil.Process,
 ) -> None:
     world.deploy("sales", desired=desired)
+    if desired == STOPPED:
+        world.driver_row("sales", living_driver)
+        world.log.desire("sales", STOPPED)
     done: list[str] = []
     for module in (recovery, jobs, control):
         monkeypatch.setattr(module, "set_desired_state", lambda *_: done.append("set_desired_state"))
@@ -316,7 +320,7 @@ def test_a_driver_that_came_up_during_the_estimate_is_not_ended(
     monkeypatch.setattr(control, "launch", lambda *_, **__: done.append("launch") or 1)
     older_than = {"only_if_desired": True, "restart_if_older_than": alert}
     assert run(recover_pipeline, "recover", instance, pipeline="sales", **older_than).success
-    assert ["launch"] == done
+    assert [] == done
 
 
 def test_the_summary_says_what_was_found_done_and_how_long_it_took(world: World) -> None:

@@ -68,7 +68,7 @@ def test_a_driver_that_keeps_failing_is_failing_between_its_failures_too(world, 
     restarts = Restarts(world.registry.engine)
 
     def restart(cause):
-        number = restarts.begin(world.registry.pipeline("sales"), "the watcher", cause)
+        number = world.claim_restart("sales", cause)
         world.driver_row("sales", living_driver, state="starting")
         return number
 
@@ -85,9 +85,9 @@ def test_a_driver_that_keeps_failing_is_failing_between_its_failures_too(world, 
 
 
 def test_a_restart_whose_end_was_never_recorded_does_not_count_against_a_steady_driver(world, living_driver):
-    world.deploy("sales")
+    world.deploy("sales", desired="running")
     for _ in range(2):
-        Restarts(world.registry.engine).begin(world.registry.pipeline("sales"), "the watcher", "driver 7 died")
+        world.claim_restart("sales", "driver 7 died")
     world.driver_row("sales", living_driver, state="recovering")
     with world.registry.engine.begin() as connection:
         connection.execute(update(DriverRow).values(heartbeat_at=DriverRow.started_at + STEADY_S + 1))

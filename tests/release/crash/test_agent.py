@@ -79,10 +79,12 @@ def test_a_killed_agent_loses_no_request_and_starts_no_second_driver(make_world,
     pid = killed_at(AGENT_POINTS, control.start)
     assert {pid} == seen and [pid] == world.drivers()
     process(world, feed)
-    # The pipeline stays marked as running, so only the agent can end the driver.
+    # The pipeline stays marked as running, so only the agent can end the driver. It then starts another.
     assert killed_at(("agent.taken", "agent.performed"), lambda _, registry, name: control.end_driver(registry, name))
-    assert ([], "stopped") == (world.drivers(), control.status(world.registry, name).state)
-    assert [] == world.mailbox.open_requests()
+    assert pid not in world.drivers()
+    process(world, feed)
+    world.await_("the end of the restart", lambda: not world.mailbox.open_requests())
+    assert 1 == len(world.drivers())
     assert [] == differences(feed.bootstrap, name, feed)
 
 

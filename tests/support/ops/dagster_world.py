@@ -17,6 +17,9 @@ import pytest
 from dagster._core.loader import LoadingContextForTest
 
 from ops.dagster.reconcile import reconcile
+from ops.drivers import claims
+from ops.drivers.restarts import Action
+from ops.drivers.supervision import Decision
 from ops.machine.environment import settings_now
 from pipelines.metastore.embedded import metastore
 from pipelines.metastore.registry import RUNNING, STOPPED, Registry
@@ -115,6 +118,14 @@ class World:
         child.kill()
         child.communicate()
         return child.pid
+
+    def situation(self, pipeline):
+        deployed_at = self.registry.pipeline(pipeline).deployed_at
+        return claims.observe(settings_now(), self.registry, {pipeline: deployed_at})[pipeline]
+
+    def claim_restart(self, pipeline, cause, actor="the watcher"):
+        """Record a restart attempt, whether or not one is due. Returns its id."""
+        return claims.claim(self.registry, self.situation(pipeline), Decision(Action.REPLACE, cause), actor)
 
 
 @pytest.fixture

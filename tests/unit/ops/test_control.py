@@ -565,3 +565,10 @@ def test_the_row_of_an_earlier_driver_with_the_same_pid_is_not_mistaken_for_the_
         Unavailable,
         "driver is not running yet",
     )
+
+
+def test_a_launch_fails_when_its_driver_hangs_while_it_starts(world, living_driver, monkeypatch):
+    world.deploy("sales")
+    world.driver_row("sales", living_driver, state="recovering")
+    monkeypatch.setattr(control, "_HANGS_S", 0.2)
+    raises(lambda: control.launch(settings_now(), world.registry, "sales"), Unavailable, "stopped sending heartbeats")

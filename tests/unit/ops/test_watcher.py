@@ -1,4 +1,4 @@
-"""Which failed drivers a watcher restarts, within which limits, and how Dagster then reports it. No driver runs."""
+"""Which drivers a watcher starts, replaces and stops, within which limits, and how Dagster then reports it. No driver runs."""
 
 import time
 
@@ -9,7 +9,8 @@ from ops.agent import watcher as watching
 from ops.dagster import recovery
 from ops.dagster.jobs import recover_pipeline
 from ops.drivers import control
-from ops.drivers.restarts import RUNS_MAX, RestartRow, Restarts
+from ops.drivers.restarts import RestartRow, Restarts
+from ops.drivers.supervision import CLAIM_S, OUTAGE_BACKOFF_MAX_S, RUNS_MAX, STOP_GRACE_S
 from ops.machine.environment import settings_now
 from pipelines.host.processes import UNDER_AGENT
 from pipelines.metastore.agents import AssignmentRow
@@ -23,18 +24,32 @@ __all__ = ["instance", "living_driver", "world"]
 
 
 class Watched:
+    """A watcher whose actions end at once, with `error`. By default it defers to Dagster."""
+
     def __init__(self, world):
-        self.world, self.launched, self.busy = world, [], set()
+        self.world, self.launched, self.actions = world, [], []
+        self.now, self.defers, self.error = 0, True, ""
         self.restarts = Restarts(world.registry.engine)
         self._watcher = watching.Watcher(
-            settings_now(), world.registry, lambda _, number: self.launched.append(number), lambda: self.busy
+            settings_now(), world.registry, self._act, lambda: self.defers, lambda: self.now
         )
 
-    def launches(self):
-        """The number of drivers that one more look starts."""
+    def _act(self, action, _situation, number):
+        self.launched.append(number)
+        self.actions.append(action)
+        self.restarts.end(number, self.error)
+
+    def launches(self, seconds=0):
+        """The number of actions in one look now, and one in each of these seconds."""
         before = len(self.launched)
         self._watcher.check()
+        for _ in range(int(seconds)):
+            self.now += 1
+            self._watcher.check()
         return len(self.launched) - before
+
+    def causes(self):
+        return [row.cause for rows in self.restarts.unreported().values() for row in rows]
 
     def change(self, table, **fields):
         with self.world.registry.engine.begin() as connection:
@@ -42,6 +57,7 @@ class Watched:
 
     def later(self, seconds):
         self.change(RestartRow, detected_at=RestartRow.detected_at - seconds, ended_at=RestartRow.ended_at - seconds)
+        self._watcher._started_at -= seconds
 
 
 @pytest.fixture
@@ -53,9 +69,6 @@ def watched(world, monkeypatch):
 
 def test_a_dead_driver_is_restarted_at_once_and_then_within_the_sensors_limits(world, watched, living_driver):
     world.dead_driver("sales")
-    watched.busy.add("sales")
-    assert 0 == watched.launches()
-    watched.busy.clear()
     assert (1, 0) == (watched.launches(), watched.launches())
     watched.later(5)
     assert 1 == watched.launches()
@@ -80,7 +93,6 @@ def test_a_dead_driver_is_restarted_at_once_and_then_within_the_sensors_limits(w
 @pytest.mark.parametrize(
     "fields",
     [
-        {"state": "failed"},
         {"state": "fenced"},
         {"state": "stopped"},
         {"state": "dead", "host": "elsewhere"},
@@ -102,9 +114,94 @@ def test_the_start_of_a_stopped_pipeline_is_not_a_restart(world, watched):
     assert 0 == watched.launches()
 
 
+def test_a_pipeline_that_is_marked_as_running_is_started_after_a_grace(world, watched):
+    watched.defers = False
+    assert 0 == watched.launches(10)
+    world.log.desire("sales", RUNNING)
+    assert (0, 1) == (watched.launches(watching.GRACE_S - 1), watched.launches(1))
+    assert (["start"], [], {}) == (watched.actions, watched.causes(), watched.restarts.counted())
+
+
+def test_starts_that_fail_back_off_and_are_reported(world, watched):
+    watched.defers, watched.error = False, "no Java"
+    world.log.desire("sales", RUNNING)
+    assert 1 == watched.launches(watching.GRACE_S)
+    for _ in range(5):
+        watched.later(300)
+        assert (1, 0) == (watched.launches(), watched.launches())
+    assert ["was never started"] * 6 == watched.causes()
+
+
+def test_a_hung_driver_is_replaced_but_not_right_after_a_gap_in_watching(world, watched, living_driver):
+    watched.defers = False
+    world.driver_row("sales", living_driver)
+    watched.change(DriverRow, heartbeat_at=time.time() - 60)
+    assert 0 == watched.launches(watching.GRACE_S - 1)
+    watched.now += 60
+    assert (0, 1) == (watched.launches(watching.GRACE_S - 1), watched.launches(1))
+    assert "has sent no heartbeat" in watched.causes()[0]
+
+
+def test_a_driver_that_ignores_a_stop_is_stopped(world, watched, living_driver):
+    watched.defers = False
+    world.driver_row("sales", living_driver)
+    world.log.desire("sales", STOPPED)
+    assert (0, 1) == (watched.launches(STOP_GRACE_S - 1), watched.launches(1))
+    assert (["stop"], []) == (watched.actions, watched.causes())
+
+
+def test_an_outage_leaves_all_attempts_for_later_failures(world, watched):
+    world.dead_driver("sales", state="failed")
+    watched.change(DriverRow, is_transient=True)
+    for _ in range(2 * RUNS_MAX):
+        watched.later(OUTAGE_BACKOFF_MAX_S)
+        assert 1 == watched.launches()
+    world.dead_driver("sales", state="failed", error="the user's text says: kafka does not answer")
+    for _ in range(2 * RUNS_MAX):
+        watched.later(300)
+        watched.launches()
+    assert 3 * RUNS_MAX == len(watched.launched)
+    restarted = Watched(world)
+    assert (1, 0) == (restarted.launches(), restarted.launches())
+
+
+def test_the_claim_of_another_supervisor_holds_until_it_expires(world, watched, instance):
+    world.dead_driver("sales")
+    world.claim_restart("sales", "died", "Dagster")
+    watched.later(10)
+    assert 0 == watched.launches()
+    assert "sales is being handled by Dagster" == tick(instance).skip_reason.skip_message
+    watched.later(CLAIM_S)
+    assert 1 == watched.launches()
+
+
+def test_an_alerts_run_holds_the_claim_while_it_replaces_a_driver(world, watched, instance, living_driver, monkeypatch):
+    world.driver_row("sales", living_driver)
+    meanwhile = []
+    monkeypatch.setattr(recovery, "_FIRST_BATCH_S", 0.0)
+    monkeypatch.setattr(control, "end_driver", lambda *_, **__: world.dead_driver("sales"))
+    monkeypatch.setattr(control, "launch", lambda *_, **__: meanwhile.append(watched.launches()) or 1)
+    alert = {"only_if_desired": True, "reason": "alert Stalled", "restart_if_older_than": time.time()}
+    assert run(recover_pipeline, "recover", instance, pipeline="sales", **alert).success
+    latest = watched.restarts.counted()["sales"]
+    assert ([0], "Dagster", "alert Stalled") == (meanwhile, latest.actor, latest.cause)
+
+
+def test_a_run_that_comes_too_late_reports_the_restart(world, watched, instance, living_driver, monkeypatch):
+    world.dead_driver("sales")
+    [request] = tick(instance).run_requests
+    assert 1 == watched.launches()
+    world.driver_row("sales", living_driver)
+    monkeypatch.setattr(recovery, "_FIRST_BATCH_S", 0.0)
+    monkeypatch.setattr(control, "launch", lambda *_, **__: pytest.fail("a second launch"))
+    result = recover_pipeline.execute_in_process(request.run_config, instance=instance)
+    assert result.output_for_node("recover")["restarted_by"].startswith("the watcher")
+
+
 @pytest.mark.full
 def test_only_the_new_agent_restarts_a_lost_driver_and_once_the_one_that_this_fences(world, monkeypatch):
     monkeypatch.setattr(watching, "_REVIEW_S", 0.0)
+    monkeypatch.setenv("ROLLFORWARD_AGENT", "main")
     rows, watchers = Rows(world.registry, world.log), {}
     for name in "ab":
         monkeypatch.setenv(UNDER_AGENT, name)

@@ -161,3 +161,15 @@ def test_an_upgrade_that_fails_changes_nothing(url: str) -> None:
     engine.dispose()
     with open_database(url).connect() as connection:
         assert [] == compare_metadata(MigrationContext.configure(connection), Base.metadata)
+
+
+def test_the_restarts_of_revision_0011_still_count(url):
+    engine = open_database(url)
+    with engine.begin() as connection:
+        for column in ("action", "in_outage"):
+            connection.execute(text(f"ALTER TABLE restarts DROP COLUMN {column}"))
+        connection.execute(text("INSERT INTO restarts VALUES (1, 'p', 1, 3, 'a', 'died', '', 2, 3, '', true, false)"))
+        connection.execute(text("UPDATE alembic_version SET version_num = '0011'"))
+    engine.dispose()
+    row = ops.drivers.restarts.Restarts(open_database(url)).counted()["p"]
+    assert (3, "died", "replace", False) == (row.attempt, row.cause, row.action, row.in_outage)

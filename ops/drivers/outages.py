@@ -1,0 +1,54 @@
+"""Probes the dependencies of this machine's drivers.
+
+A driver's error does not always name an outage: it may come from Spark's own clients, and on a full disk a driver may
+leave no error at all.
+"""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import wait
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+
+from pipelines.config.settings import Settings
+from pipelines.spark.background import run_in_background
+from statestore.errors import fault_of
+
+_TIMEOUT_S = 5.0
+# A driver that fails on a full disk frees its temporary files, so a little space is no proof of room.
+_FREE_BYTES_MIN = 64 << 20
+
+
+def has_outage(settings: Settings) -> bool:
+    """Whether a disk is full, or Kafka or the snapshot storage cannot be used. Takes at most `_TIMEOUT_S`."""
+    if any(map(_is_full, (settings.home, settings.states, Path(os.environ.get("TMPDIR", "/tmp"))))):
+        return True
+    probes = [run_in_background("probe", partial(probe, settings)) for probe in (_ask_kafka, _ask_storage)]
+    done, pending = wait(probes, _TIMEOUT_S)
+    return bool(pending) or any(fault_of(error) for probe in done if (error := probe.exception()))
+
+
+def _is_full(folder: Path) -> bool:
+    with suppress(OSError):
+        disk = os.statvfs(folder)
+        return disk.f_bavail * disk.f_frsize < _FREE_BYTES_MIN or (disk.f_files > 0 and disk.f_favail == 0)
+    return False
+
+
+# Loading Dagster's definitions must not import the Kafka and S3 clients.
+
+
+def _ask_kafka(settings: Settings) -> None:
+    from statestore.kafka.admin import Admin
+
+    Admin(settings.kafka_config()).check()
+
+
+def _ask_storage(settings: Settings) -> None:
+    from statestore.objects.open import open_objects
+
+    if (config := settings.snapshot_config()) is not None:
+        with closing(open_objects(config.objects)) as objects:
+            next(objects.list("doctor/"), None)

@@ -1,0 +1,168 @@
+"""Decides whether to start, replace or stop a pipeline's driver, or to wait. Pure functions, with no I/O.
+
+Agents, the local stack's watcher, and Dagster's sensors and runs all call `decide`, and act through `ops.drivers.claims`.
+
+    desired   driver                                         action
+    running   none, or it ended for a stop or a new version  start
+    running   dead, failed, hung, or ended without a reason  replace
+    running   fenced                                         wait: two drivers would keep fencing each other
+    stopped   alive for longer than STOP_GRACE_S             stop
+
+Attempts back off exponentially, and end after `RUNS_MAX`. Those during an outage of a dependency are not counted, and
+are at most `OUTAGE_BACKOFF_MAX_S` apart. The count starts again when a driver is steady, or the pipeline is stopped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from ops.drivers.driver_status import PipelineStatus
+from ops.drivers.restarts import STEADY_S, Action, RestartRow
+from pipelines.metastore.registry import DEAD, RUNNING, STOPPED, DriverRow
+
+BACKOFF_FIRST_S = 5.0
+BACKOFF_MAX_S = 300.0
+OUTAGE_BACKOFF_MAX_S = 60.0
+RUNS_MAX = 10
+STOP_GRACE_S = 60.0
+# A claim holds for this long, and then for as long as its launch is in progress. So that of a killed process expires.
+CLAIM_S = 30.0
+FAILED, FENCED = "failed", "fenced"
+
+
+@dataclass(frozen=True)
+class Situation:
+    """What every supervisor can read about a pipeline at the Unix time `now`.
+
+    latest: the newest claim on it.
+    attempts: the claims that count towards the limits, oldest first.
+    busy: describes a start, stop or run in progress, if there is one.
+    is_taken_over: it has moved from a lost agent, whose driver may return and fence the new one.
+    """
+
+    status: PipelineStatus
+    driver: DriverRow | None
+    deployed_at: float
+    now: float
+    latest: RestartRow | None = None
+    attempts: Sequence[RestartRow] = ()
+    busy: str = ""
+    is_taken_over: bool = False
+
+    @property
+    def in_progress(self) -> str:
+        """What someone is doing to the pipeline, or has claimed to do. Empty if nobody is."""
+        claim = self.latest
+        if self.busy or claim is None or claim.ended_at is not None or self.now >= claim.detected_at + CLAIM_S:
+            return self.busy
+        return f"is being handled by {claim.actor}"
+
+    @property
+    def in_outage(self) -> bool:
+        """Whether the driver has failed because of a dependency."""
+        return self.driver is not None and self.driver.is_transient
+
+    @property
+    def ends_count(self) -> bool:
+        """Whether the attempts no longer count, because the pipeline is stopped or a later driver is steady."""
+        driver = self.driver
+        if not self.attempts or self.status.desired != RUNNING:
+            return bool(self.attempts)
+        if driver is None or driver.state != RUNNING or driver.heartbeat_at <= self.attempts[-1].detected_at:
+            return False
+        return driver.heartbeat_at - driver.started_at >= STEADY_S
+
+
+@dataclass(frozen=True)
+class Observer:
+    """What only the supervisor that asks can know.
+
+    seen_s: for how long it has seen the driver differ from the desired state.
+    grace_s: how long that must last, unless the driver has crashed. A command may be about to launch a driver with its
+        own options, and a heartbeat may only be late.
+    expected_stop: this driver was meant to end, because the pipeline was stopped or got a new version.
+    started_at: when it started. It may have new settings, so earlier attempts do not delay its first one.
+    alert: an alert that demands the replacement of a driver that started before `alert_at`.
+    """
+
+    seen_s: float = 0.0
+    grace_s: float = 0.0
+    expected_stop: bool = True
+    started_at: float = 0.0
+    alert: str = ""
+    alert_at: float = 0.0
+
+
+@dataclass(frozen=True)
+class Decision:
+    """What to do now, and why."""
+
+    action: Action
+    reason: str
+
+
+def decide(situation: Situation, observer: Observer) -> Decision:
+    """Decide what to do about a pipeline now. The module docstring has the rules."""
+    status, driver = situation.status, situation.driver
+    if situation.in_progress:
+        return Decision(Action.WAIT, situation.in_progress)
+    if status.desired != RUNNING:
+        if not status.alive:
+            return Decision(Action.WAIT, "is stopped, as desired")
+        if observer.seen_s < max(STOP_GRACE_S, observer.grace_s):
+            return Decision(Action.WAIT, f"has been stopping for {observer.seen_s:.0f} s")
+        return Decision(Action.STOP, f"should have stopped {observer.seen_s:.0f} s ago")
+    if status.alive and driver is not None and driver.started_at < observer.alert_at:
+        return Decision(Action.REPLACE, observer.alert)
+    needed = _needed(situation, observer)
+    if needed.action is Action.WAIT:
+        return needed
+    has_crashed = not status.alive and status.state in (DEAD, FAILED, FENCED) and not observer.expected_stop
+    if not has_crashed and observer.seen_s < observer.grace_s:
+        return Decision(Action.WAIT, needed.reason)
+    if not situation.attempts or situation.attempts[-1].detected_at < observer.started_at:
+        return needed
+    return _within_limits(needed, situation)
+
+
+def backoff_s(runs: int) -> float:
+    """How long to wait after `runs` attempts that did not lead to a steady driver."""
+    return 0.0 if runs == 0 else min(BACKOFF_FIRST_S * 2.0 ** min(runs - 1, 30), BACKOFF_MAX_S)
+
+
+def _needed(situation: Situation, observer: Observer) -> Decision:
+    """What a pipeline that is marked as running needs, whatever the limits."""
+    status, driver = situation.status, situation.driver
+    if driver is None:
+        return Decision(Action.START, "was never started")
+    if status.needs_recovery:
+        return Decision(Action.REPLACE, status.needs_recovery)
+    if status.state == FENCED:
+        if situation.is_taken_over and driver.agent:
+            return Decision(Action.REPLACE, f"driver {driver.pid} was fenced")
+        return Decision(Action.WAIT, "was fenced: another driver owns it. Stop that driver, then run launch_pipeline")
+    if status.alive:
+        lag = f", {status.lag} offsets behind" if status.state == RUNNING else ""
+        return Decision(Action.WAIT, f"is {status.state}{lag}")
+    action = Action.REPLACE if status.state == STOPPED and not observer.expected_stop else Action.START
+    return Decision(action, f"driver {driver.pid} has stopped but should be running")
+
+
+def _within_limits(needed: Decision, situation: Situation) -> Decision:
+    last = situation.attempts[-1]
+    failures = sum(not attempt.in_outage for attempt in situation.attempts)
+    if situation.in_outage or last.in_outage:
+        pause_s = min(backoff_s(last.attempt), OUTAGE_BACKOFF_MAX_S)
+    elif failures >= RUNS_MAX and needed.action is Action.REPLACE:
+        return Decision(
+            Action.WAIT,
+            f"is given up after {failures} recoveries that did not last a minute: {needed.reason}. "
+            "Fix the cause (see `rollforward runbook GivenUp`), then run recover_pipeline",
+        )
+    else:
+        pause_s = backoff_s(failures)
+    wait_s = (last.ended_at or last.detected_at) + pause_s - situation.now
+    if wait_s > 0:
+        return Decision(Action.WAIT, f"{needed.reason}; attempts so far: {last.attempt}, the next in {wait_s:.0f} s")
+    return needed

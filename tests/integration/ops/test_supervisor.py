@@ -1,0 +1,205 @@
+"""A real agent keeps a pipeline running without Dagster, and of several supervisors only one acts. No JVM is needed."""
+
+import os
+import signal
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import psutil
+import pytest
+from confluent_kafka.admin import AdminClient, NewTopic
+from sqlalchemy import select, update
+from sqlalchemy.orm import Session
+
+from ops.drivers import claims
+from ops.drivers.outages import has_outage
+from ops.drivers.restarts import RestartRow
+from ops.drivers.supervision import RUNS_MAX, Observer, decide
+from pipelines.config.settings import Settings
+from pipelines.metastore.embedded import deploy, set_desired_state
+from pipelines.metastore.registry import RUNNING, STOPPED, Registry
+from statestore.failpoints import arm
+from tests.support.agent import AgentWorld
+from tests.support.command_log.fixtures import database, postgres
+from tests.support.feed import SQL, Feed, create_topic, differences
+from tests.support.guarded_broker import ADMIN, guarded_broker
+from tests.support.metastore import LocalLog
+from tests.support.small_disk import SmallDisk
+
+__all__ = ["database", "postgres"]
+pytestmark = pytest.mark.timeout(600)
+
+
+class Supervised(AgentWorld):
+    """An agent with one pipeline, which no command ever launches."""
+
+    def __init__(self, settings, folder, feed):
+        super().__init__(settings.model_copy(update={"tasks": 2, "spark_start": "when-needed"}), folder)
+        self.feed, self.pipeline = feed, feed.topic
+        deploy(SQL.format(topic=feed.topic), self.pipeline, self.settings, self.registry)
+
+    def desire(self, state):
+        set_desired_state(self.pipeline, state, self.settings, self.registry)
+
+    def processes_input(self):
+        """Wait until new input is processed and no launch is in progress. Returns the pid of the only driver."""
+        self.feed.send(100)
+
+        def caught_up():
+            newest = self.registry.newest_batches(self.pipeline)
+            return newest and sum(end for _, end in newest[0].offsets.values()) == self.feed.sent
+
+        self.await_("the batch", lambda: caught_up() and not self.mailbox.open_requests())
+        [pid] = self.drivers()
+        return pid
+
+    def restarts(self):
+        """The attempts that a sensor would show."""
+        with Session(self.registry.engine) as session:
+            return session.scalars(select(RestartRow).filter_by(reported=False).order_by(RestartRow.id)).all()
+
+    def hurry(self):
+        """End the backoff, and return the number of attempts."""
+        with self.registry.engine.begin() as connection:
+            connection.execute(update(RestartRow).where(RestartRow.ended_at > 1).values(ended_at=1))
+        return len(self.restarts())
+
+    def is_exact(self):
+        return [] == differences(self.feed.bootstrap, self.pipeline, self.feed, self.feed.client)
+
+
+@pytest.fixture
+def agent(settings, kafka, unique, tmp_path):
+    create_topic(kafka, unique)
+    with closing(Supervised(settings, tmp_path, Feed(kafka, unique, seed=3))) as made:
+        made.desire(RUNNING)
+        yield made
+
+
+def test_a_restarted_agent_starts_what_should_run_and_records_why(agent):
+    agent.start("--stop-drivers")
+    first = agent.processes_input()
+    agent.process.terminate()
+    assert (0, []) == (agent.process.wait(120), agent.drivers())
+    agent.start()
+    second = agent.processes_input()
+
+    # Without its container, an agent leaves its driver running.
+    agent.process.kill()
+    agent.process.wait()
+    agent.start()
+    assert second == agent.processes_input()
+
+    for process in (agent.process, *psutil.Process(second).children(recursive=True), psutil.Process(second)):
+        process.kill()
+    agent.process.wait()
+    agent.start()
+    agent.processes_input()
+    stopped, killed = (restart.cause for restart in agent.restarts())
+    assert f"driver {first} has stopped but should be running; agent main was restarted" == stopped
+    assert killed.startswith(f"driver {second} ") and killed.endswith("died; agent main was restarted")
+    assert agent.is_exact()
+
+
+@pytest.mark.full
+def test_an_agent_resumes_a_pipeline_and_replaces_or_stops_a_hung_driver(agent):
+    agent.start()
+    agent.processes_input()
+    agent.desire(STOPPED)
+    agent.await_("the stop", lambda: not agent.drivers())
+    agent.desire(RUNNING)
+    hung = agent.processes_input()
+    os.kill(hung, signal.SIGSTOP)
+    os.kill(agent.processes_input(), signal.SIGSTOP)
+    agent.desire(STOPPED)
+    agent.await_("the stop", lambda: not agent.drivers())
+    [restart] = agent.restarts()
+    assert restart.cause.startswith(f"driver {hung} has sent no heartbeat")
+    assert agent.is_exact()
+
+
+@pytest.mark.full
+def test_the_claim_of_a_killed_agent_expires(agent):
+    agent.start()
+    pid = agent.processes_input()
+    arm(agent.points, "restart.recorded")
+    os.kill(pid, signal.SIGKILL)
+    assert -signal.SIGKILL == agent.process.wait(120)
+    agent.start()
+    agent.processes_input()
+    assert [False, True] == [restart.ended_at is not None for restart in agent.restarts()]
+    assert agent.is_exact()
+
+
+@pytest.mark.full
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a tmpfs")
+def test_a_full_disk_does_not_use_up_the_attempts(agent):
+    with closing(SmallDisk.mounted(agent.home, "200m")) as disk:
+        agent.log = agent.home / "agent.log"
+        agent.start()
+        pid = agent.processes_input()
+        assert not has_outage(agent.settings.model_copy(update={"home": agent.home}))
+        with disk.full() as fill:
+            os.kill(pid, signal.SIGKILL)
+            agent.feed.send(100)
+            for count in range(RUNS_MAX + 2):
+                agent.await_("another attempt", lambda count=count: fill() or agent.hurry() > count)
+            print([(r.in_outage, r.cause, r.error) for r in agent.restarts()])
+        agent.processes_input()
+        assert agent.is_exact()
+
+
+@pytest.mark.full
+def test_an_agent_that_is_restarted_with_the_right_password_starts_its_pipeline(settings, unique, tmp_path):
+    with guarded_broker(tmp_path / "broker") as address:
+        admin = AdminClient({"bootstrap.servers": address, **ADMIN})
+        admin.create_topics([NewTopic(unique, 4, 1, config={"retention.ms": "-1"})])[unique].result()
+        settings = settings.model_copy(update={"bootstrap_servers": address, "kafka": ADMIN})
+        with closing(Supervised(settings, tmp_path, Feed(address, unique, seed=3, client=ADMIN))) as agent:
+            agent.desire(RUNNING)
+            right = agent.settings
+            agent.settings = right.model_copy(update={"kafka": {**ADMIN, "sasl.password": "outdated"}})
+            agent.start("--stop-drivers")
+            agent.await_("a second attempt", lambda: agent.hurry() > 1)
+            assert all(restart.in_outage for restart in agent.restarts())
+            agent.process.terminate()
+            assert 0 == agent.process.wait(120)
+            agent.settings = right
+            agent.start()
+            agent.processes_input()
+            assert agent.is_exact()
+
+
+@pytest.mark.full
+def test_the_probe_finds_a_broker_or_a_storage_that_does_not_answer(settings, monkeypatch):
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "test")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        storage = {
+            "snapshot_url": "s3://bucket/snapshots",
+            "s3_endpoint_url": f"http://{address}",
+            "s3_region": "us-east-1",
+        }
+        changes = [{}, {"bootstrap_servers": address}, storage]
+        assert [False, True, True] == [has_outage(settings.model_copy(update=each)) for each in changes]
+
+
+def test_of_supervisors_that_decide_at_once_only_one_gets_the_claim(database, tmp_path):
+    rivals = 6
+    barrier = threading.Barrier(rivals)
+
+    def compete(name):
+        deployed_at = {name: registry.pipeline(name).deployed_at}
+        seen = claims.observe(Settings(home=tmp_path), registry, deployed_at)[name]
+        decision = decide(seen, Observer())
+        barrier.wait(60)
+        assert "start" == decision.action
+        return claims.claim(registry, seen, decision, "a rival")
+
+    with closing(Registry(database)) as registry, ThreadPoolExecutor(rivals) as threads:
+        for name in (f"pipeline{number}" for number in range(10)):
+            LocalLog(registry.engine).define(name, desired=RUNNING)
+            assert rivals - 1 == list(threads.map(compete, [name] * rivals)).count(None)
