@@ -7,6 +7,9 @@ from pathlib import Path
 
 from statestore.store import TransactionalMechanism
 
+# librdkafka's consumer needs a group, and looks up its coordinator. Readers never join this one or commit to it.
+READER_GROUP = "rollforward-reader"
+
 
 @dataclass(frozen=True)
 class KafkaConfig:

@@ -10,9 +10,11 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Literal
 
 from pipelines.config import names
+from statestore.config import READER_GROUP
 
 Resource = Literal["topic", "group", "transactional-id", "cluster"]
 
@@ -27,9 +29,12 @@ class Access:
     operations: tuple[str, ...]
     why: str
 
-    def command(self, user: str) -> str:
+    def command(self, user: str, *, servers: str, command_config: Path | None = None) -> str:
         """The `kafka-acls.sh` command that grants this access."""
-        words = ["kafka-acls.sh --bootstrap-server HOST:9092 --add", f"--allow-principal {shlex.quote(f'User:{user}')}"]
+        words = ["kafka-acls.sh --bootstrap-server", shlex.quote(servers)]
+        if command_config is not None:
+            words += ["--command-config", shlex.quote(str(command_config))]
+        words += ["--add --allow-principal", shlex.quote(f"User:{user}")]
         words += [f"--operation {operation}" for operation in self.operations]
         words.append("--cluster" if self.resource == "cluster" else f"--{self.resource} {_quoted(self.name)}")
         return " ".join([*words, "--resource-pattern-type prefixed"] if self.prefixed else words)
@@ -57,6 +62,10 @@ def accesses(
         Access("topic", commands, False, _LOG, "the metastore's command topic; a restore deletes and recreates it"),
         Access(
             "transactional-id", service, False, ("Describe", "Write"), "fences concurrent writers of the command topic"
+        ),
+        Access("group", READER_GROUP, False, ("Describe",), "readers look this group up, but never join it"),
+        Access(
+            "cluster", "kafka-cluster", False, ("DescribeConfigs",), "only for doctor, which checks broker settings"
         ),
     ]
     for topic in sorted(set(sources)):

@@ -1,19 +1,22 @@
-"""Finds the backfills that bring a pipeline's late rows into its results."""
+"""Finds the backfills that bring a pipeline's late rows into its results, and the rows that one has brought in."""
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
+from functools import cache
 from typing import Any
 
 from ops.actions.backfill import plans_of, utc_text
 from pipelines.metastore.deploy import deployed_chains
-from pipelines.metastore.registry import PipelineDefinition
-from pipelines.operators.dead_letters import late_times
-from pipelines.plan.backfills import NONE, BackfillPlan
+from pipelines.metastore.recomputes import RecomputeRow, Recomputes
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.operators.dead_letters import LATE, late_times
+from pipelines.plan.backfills import NONE, BackfillOptions, BackfillPlan
 from pipelines.plan.flow import SESSION
 from pipelines.plan.periods import DAY_MS
+from pipelines.plan.query import Window
 from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage
 from pipelines.reads.dead_letters import Letter
@@ -55,6 +58,38 @@ def late_backfills(row: PipelineDefinition, letters: Iterable[Letter]) -> list[L
     ]
 
 
+def handled_letters(row: PipelineDefinition, registry: Registry) -> Callable[[Letter], bool]:
+    """A test of whether a dead letter needs no more action: it was replayed, or is a late row that was backfilled.
+
+    A backfill counts if it began after the row had arrived. Several may cover a row's range together.
+    """
+    applied = Recomputes(registry.engine).applied(row.name, since=row.deployed_at)
+    plans, chains = (plans_of(row), deployed_chains(row)) if applied else ({}, {})
+    windows = {name: _sql_windows(stages[-1].stage) for name, stages in chains.items()}
+    by_query = {name: [each for each in applied if _corrects(each, plan)] for name, plan in plans.items()}
+
+    @cache
+    def letters_end(query: str, at_ms: int) -> int:
+        return max((each.letters_end for each in by_query[query] if each.from_ms <= at_ms < each.to_ms), default=0)
+
+    def is_handled(letter: Letter) -> bool:
+        query = letter["query"]
+        if letter["replayed"] or not (letter["reason"].startswith(LATE) and query in windows and by_query.get(query)):
+            return bool(letter["replayed"])
+        unit_ms = plans[query].unit_ms
+        ranges = _ranges(_with_windows(windows[query], [event_times_of(letter)]), unit_ms)
+        return bool(ranges) and all(letter["offset"] < letters_end(query, at) for at in range(*ranges[0], unit_ms))
+
+    return is_handled
+
+
+def _corrects(backfill: RecomputeRow, plan: BackfillPlan) -> bool:
+    """Whether a backfill is of the kind that `late_backfills` offers for this query."""
+    options = BackfillOptions(**backfill.options)
+    is_copy = plan.is_in_place and options.destination
+    return backfill.query == plan.name and not is_copy and options.time_column in ("", plan.time_column)
+
+
 def _backfill(
     pipeline: str, plan: BackfillPlan, stages: Sequence[Stage], times: Sequence[tuple[int, int]]
 ) -> LateBackfill:
@@ -70,16 +105,19 @@ def _backfill(
     options += [] if plan.is_in_place else ["--into", "DESTINATION"]
     commands = tuple(
         shlex.join([*command, "--from", utc_text(start), "--to", utc_text(end), *options])
-        for start, end in _ranges(_with_sql_windows(stages[-1], times), plan.unit_ms)
+        for start, end in _ranges(_with_windows(_sql_windows(stages[-1]), times), plan.unit_ms)
     )
     return LateBackfill(plan.name, len(times), commands, " ".join(notes))
 
 
-def _with_sql_windows(last: Stage, times: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-    """Move each time back to the start of its first SQL window, because a range takes the windows that start in it."""
+def _sql_windows(last: Stage) -> list[Window]:
     plan = sql_plan_of(last)
     groups = () if plan is None else plan.aggregations
-    windows = [each.window for each in groups if each.window is not None and each.window.kind != SESSION]
+    return [each.window for each in groups if each.window is not None and each.window.kind != SESSION]
+
+
+def _with_windows(windows: Sequence[Window], times: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    """Move each time back to the start of its first window, because a range takes the windows that start in it."""
     for first, end in times:
         starts = (((first - each.size_ms) // each.advance_ms + 1) * each.advance_ms for each in windows)
         yield min(starts, default=first), end

@@ -18,6 +18,7 @@ from ops.actions.recovery_plans import plans_of
 from ops.actions.snapshots import take_all
 from ops.actions.verification import verify_pipeline
 from ops.agent.watcher import kill_leftovers
+from ops.doctor.dependencies import dependencies
 from ops.drivers import control, driver_logs
 from ops.drivers.claims import carrying_out
 from ops.machine.environment import Progress
@@ -135,6 +136,10 @@ def _delete_old(call: Call) -> None:
     old_stores.delete_here(call.settings, call.registry, call.pipeline)
 
 
+def _doctor(call: Call) -> list[dict[str, str | None]]:
+    return [finding.to_json() for finding in dependencies(call.settings)]
+
+
 _ACTIONS: dict[str, Callable[..., Any]] = {
     tables.LAUNCH: _launch,
     tables.END: _end,
@@ -145,4 +150,5 @@ _ACTIONS: dict[str, Callable[..., Any]] = {
     tables.SNAPSHOT: _snapshot,
     tables.DELETE: _delete,
     tables.DELETE_OLD: _delete_old,
+    tables.DOCTOR: _doctor,
 }

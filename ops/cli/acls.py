@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -16,7 +17,7 @@ from ops.terminal.output import answer, say
 def register(app: typer.Typer) -> None:
     """Add the `acls` command to the CLI."""
     app.command(
-        epilog="[bold]rollforward acls orders --source clicks --user shop[/]\n\nRun this before the first deploy, and grant what it prints."
+        epilog="[bold]rollforward acls orders --source clicks --user shop --command-config admin.properties | sh[/]\n\nRun this before the first deploy."
     )(acls)
 
 
@@ -40,6 +41,10 @@ def acls(
         ),
     ] = False,
     user: Annotated[str, typer.Option(help="The Kafka user that gets the permissions.")] = "rollforward",
+    command_config: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="A properties file with an administrator's login, for kafka-acls.sh."),
+    ] = None,
     json: Json = False,
 ) -> None:
     """Print the kafka-acls.sh commands that grant the minimum permissions that pipelines need."""
@@ -50,7 +55,9 @@ def acls(
 
     settings = settings_of_here()
     sources, results = set(source or ()), set(result or ())
-    with registry_of(settings) as registry:
+    # Before a first deploy, this user may not read the command log yet, and the brokers would log the attempt.
+    is_described = bool(pipelines and source)
+    with registry_of(settings, refreshes=not is_described) as registry:
         names = pipelines or registry.pipeline_names()
         for name in names:
             row = registry.find(name)
@@ -63,5 +70,9 @@ def acls(
     if json:
         answer([asdict(access) for access in found])
         return
-    for access in found:
-        say(f"# {access.why}\n{access.command(user)}")
+    servers = settings.bootstrap_servers or "HOST:9092"
+    commands = [
+        f"# {access.why}\n{access.command(user, servers=servers, command_config=command_config)}" for access in found
+    ]
+    # A shell stops at the first command that fails, and exits with its code.
+    say(" &&\n".join(commands))

@@ -53,10 +53,13 @@ def dead_letters(
             "Use - for stdin.",
         ),
     ] = None,
-    every: Annotated[bool, typer.Option("--all", help="Also list or export the letters that were replayed.")] = False,
+    every: Annotated[
+        bool, typer.Option("--all", help="Also list or export the letters that were replayed or backfilled.")
+    ] = False,
     json: Json = False,
 ) -> None:
     """Count a pipeline's dead letters by query and reason, export them, or replay corrected ones."""
+    from ops.actions.late_rows import handled_letters
     from pipelines.metastore.deploy import deployed_stages
     from pipelines.operators.dead_letters import LATE
     from pipelines.reads.dead_letters import read_letters
@@ -66,6 +69,7 @@ def dead_letters(
     settings = settings_of_here()
     with registry_of(settings) as registry:
         row = registry.pipeline(pipeline)
+        is_handled = handled_letters(row, registry)
     known = sorted({each.stage.query for each in deployed_stages(row)})
     if query is not None and query.lower() not in known:
         raise InvalidInput("pipeline has no such query", query=query, queries=", ".join(known))
@@ -83,7 +87,7 @@ def dead_letters(
         _report(replaying.replay(row, replaying.parse_corrections(text), settings, is_wanted), as_json=json)
         return
     found = read_letters(row, settings.kafka_config())
-    letters = (each for each in found if is_wanted(each) and (every or not each["replayed"]))
+    letters = (each for each in found if is_wanted(each) and (every or not is_handled(each)))
     if export is None and late:
         from ops.cli.late_rows import show_late_rows
 

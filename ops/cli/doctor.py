@@ -25,7 +25,8 @@ def doctor(
     """Check this machine, Kafka and snapshot storage for problems, and suggest fixes.
 
     Covers Java, memory, disks, clocks, broker settings, permissions, and whether topic retention is long enough for a
-    recovery. Exits with 1 if a check finds an error.
+    recovery. Each agent repeats the checks of Kafka and storage with its own credentials.
+    Exits with 1 if a check finds an error.
     """
     from ops.doctor.examine import examine
 
@@ -33,7 +34,7 @@ def doctor(
     levels, findings = [], []
     for finding in examine(settings):
         levels.append(finding.level.value)
-        findings.append({**vars(finding), "level": finding.level.value})
+        findings.append(finding.to_json())
         if not json:
             level = finding.level.value
             show(styled(f"{level:9}", _COLOURS[level]), styled(finding.what, "bold"), f": {finding.text}")

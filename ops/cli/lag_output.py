@@ -16,8 +16,11 @@ def lag_cell(lag: PipelineLag | None) -> str:
     return "unknown" if lag is None else lag.text
 
 
-def show_event_time(lags: Mapping[str, PipelineLag]) -> None:
-    """Print a table of the queries that have a watermark or late rows, if there are any."""
+def show_event_time(lags: Mapping[str, PipelineLag], letters: Mapping[str, Mapping[str, int]]) -> None:
+    """Print a table of the queries that have a watermark or late rows, if there are any.
+
+    `letters` counts each pipeline's dead letters that still need action, by reason.
+    """
     rows = [
         (pipeline, query.query, query.text, timestamp(query.watermark_ms), query.late_records)
         for pipeline, lag in lags.items()
@@ -28,5 +31,5 @@ def show_event_time(lags: Mapping[str, PipelineLag]) -> None:
         say()
         table(("pipeline", "query", "lag", "watermark (UTC)", "late rows"), rows)
     for pipeline, lag in lags.items():
-        if lag.late_records:
+        if lag.late_records and letters.get(pipeline):
             say(f"List the late rows and their backfill with: rollforward dead-letters {pipeline} --late")

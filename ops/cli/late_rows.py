@@ -33,7 +33,7 @@ def show_late_rows(row: PipelineDefinition, letters: Iterable[Letter], query: st
     if newest:
         table(("query", "event time (UTC)", "row"), [_cells(letter) for letter in newest])
     else:
-        say("No late rows were kept.")
+        say("No late rows are waiting for a backfill.")
     if len(newest) == _ROWS_SHOWN:
         say(f"These are the newest {_ROWS_SHOWN}. Add --export FILE to get all.")
     for each in backfills:

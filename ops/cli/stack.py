@@ -18,6 +18,7 @@ from ops.machine.registry import has_registry, registry_of
 from ops.terminal.output import answer, duration, progress, say, table
 
 if TYPE_CHECKING:
+    from infra.stack import StackStatus
     from ops.drivers.control import PipelineStatus
     from ops.observability.verdict import Verdict
     from pipelines.config.settings import Settings
@@ -95,7 +96,7 @@ def up(
 
 
 def status(json: Json = False) -> None:
-    """Show the state of the local stack's processes and of every pipeline.
+    """Show the state of every pipeline, and of the local stack's processes if there is one.
 
     The records column is the number of input records read, summed over the pipeline's queries. The lag is the age of
     the oldest unread record. If a pipeline needs attention, its note gives the cause.
@@ -126,19 +127,14 @@ def status(json: Json = False) -> None:
         _show_agents(agent)
     if settings.bootstrap_servers and not stack.bootstrap_servers:
         say(f"External Kafka: {settings.bootstrap_servers}\n")
-    table(
-        ("process", "state", "address", "pid", "up for"),
-        [(c.name, c.state, c.address, c.pid and str(c.pid), duration(c.uptime_s)) for c in stack.components],
-    )
-    if not any(component.state == "running" for component in stack.components):
-        say("\nThe local stack is not running. Start it with: rollforward up")
+    if not settings.bootstrap_servers or any(component.state != "stopped" for component in stack.components):
+        _show_stack(stack)
     if pipelines:
-        say()
         table(
             ("pipeline", "desired", "state", "pid", "heartbeat", "records", "lag", "newest batches", "note"),
             [_pipeline_row(pipeline, verdicts[pipeline.pipeline]) for pipeline in pipelines],
         )
-        show_event_time({name: verdict.lag for name, verdict in verdicts.items()})
+        show_event_time({name: verdict.lag for name, verdict in verdicts.items()}, letters)
         if queries := [(pipeline.pipeline, *query.values()) for pipeline in pipelines for query in pipeline.queries]:
             say()
             table(("pipeline", "query", "runs on", "state", "sink", "guarantee", "repeated writes"), queries)
@@ -149,7 +145,17 @@ def status(json: Json = False) -> None:
             for each in filter(None, fields.values()):
                 say(f"\n{name}: {each['text']}")
     elif stack.bootstrap_servers or settings.bootstrap_servers:
-        say("\nNo pipeline is deployed: rollforward deploy FILE --pipeline NAME")
+        say("No pipeline is deployed: rollforward deploy FILE --pipeline NAME")
+
+
+def _show_stack(stack: StackStatus) -> None:
+    table(
+        ("process", "state", "address", "pid", "up for"),
+        [(c.name, c.state, c.address, c.pid and str(c.pid), duration(c.uptime_s)) for c in stack.components],
+    )
+    if not any(component.state == "running" for component in stack.components):
+        say("\nThe local stack is not running. Start it with: rollforward up")
+    say()
 
 
 def _verdicts(settings: Settings) -> dict[str, Verdict]:

@@ -65,7 +65,7 @@ def check_fields(settings: Settings, verdict: Verdict) -> dict[str, Any]:
 def dead_letter_checks(pipelines: Sequence[Deployed]) -> list[dg.AssetChecksDefinition]:
     """The check of each dead-letter asset. The sensor `observe_pipelines` reports its result at each change."""
     keys = {pipeline.name: pipeline.outline.keys.dead_letters for pipeline in pipelines if pipeline.outline.has_stages}
-    about = "The last 24 hours had at most `check_dead_letters_max` dead letters that were not replayed."
+    about = "The last 24 hours had at most `check_dead_letters_max` dead letters that were not replayed or backfilled."
     specs = [dg.AssetCheckSpec(CHECK, asset=key, description=about) for key in keys.values()]
     if not specs:
         return []

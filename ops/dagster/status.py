@@ -59,6 +59,7 @@ def job_metadata(pipeline: Deployed, verdict: Verdict) -> dict[str, Any]:
         **{f"query {query.query}": _event_time(query) for query in lag.queries},
         STATE: verdict.state,
         DETAIL: verdict.cause,
+        "fault": verdict.fault and verdict.fault.value,
         LAG: lag.offsets,
         LAG_SECONDS: lag.seconds,
         "lag is unknown": lag.error if lag.offsets is None else None,
@@ -82,13 +83,14 @@ def _event_time(query: QueryLag) -> str | None:
 def running_check(verdict: Verdict) -> dict[str, Any]:
     """The result fields of the asset check `running`, which passes while the pipeline is running or finished.
 
-    Dagster draws a materialized asset green unless a check has an error, so a stopped pipeline is one too.
+    Dagster draws a materialized asset green unless a check has an error, so a stopped pipeline is one too. Throttling is
+    a warning.
     """
     is_failing = verdict.health is Health.FAILING
     is_error = is_failing or verdict.state in (STOPPING, STOPPED)
     return {
         "check_name": CHECK,
-        "passed": verdict.state in (RUNNING, FINISHED) and not is_failing,
+        "passed": verdict.state in (RUNNING, FINISHED) and not is_failing and verdict.fault is None,
         "severity": dg.AssetCheckSeverity.ERROR if is_error else dg.AssetCheckSeverity.WARN,
         "description": markdown.text(f"{verdict.headline}. {verdict.cause}"),
         "metadata": {STATE: dg.MetadataValue.text(verdict.state)},

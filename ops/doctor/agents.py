@@ -1,13 +1,16 @@
-"""Checks of the agents: that they run, and that the others could take over each pipeline."""
+"""Checks of the agents: that they run, that their credentials work, and that the others could take over each pipeline."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ops.doctor.finding import Finding, error, ok, warning
+from ops.doctor.finding import Finding, Level, error, ok, warning
+from ops.mailbox.client import ask
 from ops.mailbox.group import START_HINT, local_checkpoints, problem_of, read_group
+from ops.mailbox.tables import DOCTOR
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry
+from statestore.errors import RollforwardError
 
 
 def agents(settings: Settings, registry: Registry) -> Iterator[Finding]:
@@ -27,3 +30,25 @@ def agents(settings: Settings, registry: Registry) -> Iterator[Finding]:
         if reason := local_checkpoints(registry, group, name):
             fix = "keep Spark's checkpoints under `checkpoint_url`, on storage that all agents share"
             yield warning(f"pipeline {name}", f"no other agent can take it over: {reason}", fix)
+
+
+def agent_credentials(settings: Settings, registry: Registry) -> Iterator[Finding]:
+    """The errors that each running agent finds with its own settings, which it has read at its start."""
+    for name, row in read_group(registry, settings.agent).members.items():
+        if row.is_running:
+            yield from _credentials(registry, name)
+
+
+def _credentials(registry: Registry, agent: str) -> Iterator[Finding]:
+    what = f"credentials of agent {agent}"
+    try:
+        errors = [each for each in ask(registry, agent, DOCTOR, "") if each["level"] == Level.ERROR.value]
+    except RollforwardError as raised:
+        yield Finding(what, Level.WARNING, f"not checked: {raised.message}", raised.hint, agent=agent)
+        return
+    for each in errors:
+        yield Finding(
+            f"{each['what']}, from agent {agent}", Level.ERROR, each["text"], each["fix"], each["fault"], agent
+        )
+    if not errors:
+        yield Finding(what, Level.OK, "they pass the checks of Kafka and snapshot storage", agent=agent)

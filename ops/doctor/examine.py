@@ -4,56 +4,46 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 
-from ops.doctor.agents import agents
-from ops.doctor.finding import Finding, error, from_error, ok
-from ops.doctor.kafka import cluster, pipelines
+from ops.doctor.agents import agent_credentials, agents
+from ops.doctor.dependencies import dependencies
+from ops.doctor.finding import Finding, error, ok, warning
 from ops.doctor.machine import clock, machine
-from ops.doctor.storage import storage
 from ops.drivers import control
+from ops.observability.verdict import Health, Verdict, verdicts
 from pipelines.config.home import in_home
 from pipelines.config.settings import Settings
-from pipelines.metastore.embedded import refresh
 from pipelines.metastore.registry import Registry
-from statestore.errors import RollforwardError
-from statestore.kafka.admin import Admin
-
-# Short, because a user is waiting for the result.
-TIMEOUT_S = 10.0
 
 
 def examine(settings: Settings) -> Iterator[Finding]:
-    """Run the checks and yield their findings. The only write is a temporary probe object in the snapshot storage."""
-    asking = settings.model_copy(update={"request_timeout_s": min(TIMEOUT_S, settings.request_timeout_s)})
+    """Run the checks and yield their findings.
+
+    They write only a temporary object in the snapshot storage, and register the transactional id `<pipeline>-doctor`.
+    """
     # Create the home directory first, so that it does not matter which check writes to it first.
     in_home(settings.home)
     yield from machine(settings)
-    yield from storage(settings)
-    admin = None
-    try:
-        admin = Admin(asking.kafka_config())
-        yield from cluster(settings, admin)
-        fault = refresh(asking)
-        if fault is not None:
-            yield error("metastore", fault.text, fault.hint)
-    except RollforwardError as raised:
-        yield from_error("kafka", raised)
-        admin = None
+    yield from dependencies(settings)
     with closing(Registry(settings.metastore)) as registry:
         deployed = registry.pipeline_names()
-        yield ok("metastore", f"deployed pipelines: {len(deployed)}")
+        yield ok("metastore", f"its database answers; deployed pipelines: {len(deployed)}")
         yield from agents(settings, registry)
+        yield from agent_credentials(settings, registry)
         yield from clock(registry, deployed)
-        for name in deployed:
-            yield _pipeline(registry, name)
-        if admin is not None:
-            yield from pipelines(settings, registry, admin, deployed)
+        for verdict in verdicts(settings, registry).values():
+            yield replace(_pipeline(registry, verdict), fault=verdict.fault)
 
 
-def _pipeline(registry: Registry, name: str) -> Finding:
+def _pipeline(registry: Registry, verdict: Verdict) -> Finding:
+    name = verdict.pipeline
+    if verdict.health is Health.FAILING or verdict.fault is not None:
+        text, _, hint = verdict.cause.partition("; hint: ")
+        report = error if verdict.health is Health.FAILING else warning
+        return report(f"pipeline {name}", text, hint or f"see `rollforward logs {name}`")
     status = control.status(registry, name)
     if status.needs_recovery:
-        fix = f"wait for Dagster to restart it, or run: rollforward start {name}"
-        return error(f"pipeline {name}", status.needs_recovery, fix)
+        return error(f"pipeline {name}", status.needs_recovery, "wait for the restart that is in progress")
     where = f", under {status.where}" if status.alive and status.where else ""
     return ok(f"pipeline {name}", f"{status.state}, desired {status.desired}{where}")

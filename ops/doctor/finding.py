@@ -8,7 +8,7 @@ from enum import Enum
 
 from infra.errors import InfraError
 from pipelines.config.settings import Settings
-from statestore.errors import RollforwardError
+from statestore.errors import FAULT_FIELD, RollforwardError, fault_of
 
 
 class Level(Enum):
@@ -21,12 +21,20 @@ class Level(Enum):
 
 @dataclass(frozen=True)
 class Finding:
-    """The result of a `rollforward doctor` health check: what was checked, the outcome, and a fix if one is needed."""
+    """The result of a `rollforward doctor` health check: what was checked, the outcome, and a fix if one is needed.
+
+    `agent` is the one that ran the check, if any did.
+    """
 
     what: str
     level: Level
     text: str
     fix: str = ""
+    fault: str | None = None
+    agent: str = ""
+
+    def to_json(self) -> dict[str, str | None]:
+        return {**vars(self), "level": self.level.value}
 
 
 Check = Callable[[Settings], Iterator[Finding]]
@@ -50,8 +58,10 @@ def error(what: str, text: str, fix: str) -> Finding:
 def from_error(what: str, raised: RollforwardError | InfraError | OSError) -> Finding:
     """Convert an exception raised by a check into an error finding."""
     fix = "" if isinstance(raised, OSError) else raised.hint
-    return error(
+    return Finding(
         what,
-        str(raised).partition("; hint: ")[0].partition(" hint: ")[0],
+        Level.ERROR,
+        FAULT_FIELD.sub("", str(raised)).partition("; hint: ")[0].partition(" hint: ")[0],
         fix or "correct the problem above and run this command again",
+        fault_of(raised),
     )

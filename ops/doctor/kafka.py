@@ -3,30 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 
-from ops.doctor.finding import Finding, error, from_error, ok, warning
+from ops.doctor.finding import Finding, Level, error, from_error, ok, warning
 from ops.observability.runbooks import pointer
+from ops.terminal.output import counted
 from pipelines.config import names
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedStage, deployed_stages, source_positions
 from pipelines.metastore.registry import Registry
 from pipelines.sources.archive import archived_spans, holds
-from statestore.errors import RollforwardError
+from statestore.config import READER_GROUP
+from statestore.errors import Fault, RollforwardError
 from statestore.kafka.admin import Admin
+from statestore.kafka.faults import HINTS
+from statestore.kafka.producer import TransactionalProducer
 from statestore.kafka.topic_settings import FOREVER_MS
 
 HOUR_MS = 3_600_000
-_READ, _WRITE = ("READ", "DESCRIBE"), ("READ", "WRITE", "DESCRIBE")
+_READ = ("READ", "DESCRIBE", "DESCRIBE_CONFIGS")
+_WRITE = (*_READ, "WRITE")
+_GRANT = HINTS[Fault.AUTHORIZATION]
 
 
 def cluster(settings: Settings, admin: Admin) -> Iterator[Finding]:
-    """Check the brokers' settings. Raises `Unavailable` if they are unreachable."""
-    admin.check()
+    """Check the brokers' settings. Raises `Unavailable` if they are unreachable, or refuse this user."""
+    commands = names.command_topic(settings.service)
+    exists = admin.describe([commands])
     yield ok("kafka", f"reachable at {settings.bootstrap_servers}")
+    if exists:
+        yield _permissions("the metastore", {commands: _WRITE}, admin.authorized([commands]))
+    if admin.authorized_on_group(READER_GROUP) == set():
+        yield warning("kafka's log", f"it gets a denial for each lookup of the group {READER_GROUP}", _GRANT)
     broker = admin.broker_configs()
     if not broker:
-        fix = "grant DescribeConfigs on the cluster while you run this command"
-        yield warning("kafka's settings", "this user is not allowed to read the broker settings", fix)
+        yield warning("kafka's settings", "this user is not allowed to read the broker settings", _GRANT)
         return
     longest, wanted = int(broker.get("transaction.max.timeout.ms", "900000")), settings.transaction_timeout_ms
     if longest < wanted:
@@ -46,19 +57,25 @@ def cluster(settings: Settings, admin: Admin) -> Iterator[Finding]:
         )
 
 
-def pipelines(settings: Settings, registry: Registry, admin: Admin, deployed: list[str]) -> Iterator[Finding]:
+def pipelines(settings: Settings, admin: Admin) -> Iterator[Finding]:
     """Check the topics, permissions and retention of every deployed pipeline."""
-    for name in deployed:
-        try:
-            for query in deployed_stages(registry.pipeline(name)):
-                yield from _query(settings, registry, admin, query)
-        except RollforwardError as raised:
-            yield from_error(f"pipeline {name}", raised)
+    with closing(Registry(settings.metastore)) as registry:
+        for name in registry.pipeline_names():
+            try:
+                stages = deployed_stages(registry.pipeline(name))
+                for stage in stages:
+                    yield from _query(settings, registry, admin, stage)
+                if stages:
+                    # Kafka does not list the rights on a transactional id. This one has the prefix, and fences no driver.
+                    with closing(TransactionalProducer(admin.config, f"{name}-doctor")) as producer:
+                        producer.init()
+            except RollforwardError as raised:
+                yield from_error(f"pipeline {name}", raised)
 
 
 def _query(settings: Settings, registry: Registry, admin: Admin, deployed: DeployedStage) -> Iterator[Finding]:
     stage, what, changelog = deployed.stage, f"{deployed.pipeline}.{deployed.stage.name}", deployed.changelog_topic
-    needs = {
+    needs: dict[str, tuple[str, ...]] = {
         **{source.topic: _READ for source in stage.inputs},
         **({stage.output.topic: _WRITE} if stage.output.topic else {}),
         deployed.batches_topic: _WRITE,
@@ -68,8 +85,14 @@ def _query(settings: Settings, registry: Registry, admin: Admin, deployed: Deplo
     found = admin.authorized(list(needs))
     missing = sorted(set(needs) - set(found))
     if missing:
-        fix = f"restore them or grant Describe; a recreated topic does not count as the same one ({pointer('Unrecoverable')})"
-        yield error(f"topics of {what}", f"missing, or hidden from this user: {', '.join(missing)}", fix)
+        # This raises if one is only hidden from this user.
+        admin.describe(missing)
+        fix = f"restore them; a recreated topic does not count as the same one ({pointer('Unrecoverable')})"
+        yield error(f"topics of {what}", f"missing: {', '.join(missing)}", fix)
+    group = names.group(deployed.pipeline, stage.name)
+    if (allowed := admin.authorized_on_group(group)) is not None:
+        needs[f"group {group}"] = ("READ",)
+        found[f"group {group}"] = allowed
     yield _permissions(what, needs, found)
     newest = next((b for b in registry.newest_batches(deployed.pipeline) if b.query == stage.query), None)
     if not stage.upstream:
@@ -88,12 +111,9 @@ def _permissions(what: str, needs: Mapping[str, tuple[str, ...]], found: Mapping
         if right not in found.get(topic, rights)
     ]
     if lacking:
-        return error(
-            f"rights of {what}",
-            f"this user lacks {', '.join(lacking)}",
-            "`rollforward acls` prints the commands that grant them",
-        )
-    return ok(f"rights of {what}", f"sufficient on {len(found)} topics")
+        text = f"this user lacks {', '.join(lacking)}"
+        return Finding(f"rights of {what}", Level.ERROR, text, _GRANT, Fault.AUTHORIZATION)
+    return ok(f"rights of {what}", f"sufficient on {counted(len(found), 'resource')}")
 
 
 def _source(settings: Settings, admin: Admin, topic: str, positions: dict[int, int], what: str) -> Iterator[Finding]:

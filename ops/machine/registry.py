@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def registry_of(settings: Settings) -> Iterator[Registry]:
-    """Open the registry, caught up with the command log.
+def registry_of(settings: Settings, *, refreshes: bool = True) -> Iterator[Registry]:
+    """Open the registry, caught up with the command log if `refreshes`.
 
     Creates the home directory even if the database is elsewhere.
     """
@@ -23,7 +23,8 @@ def registry_of(settings: Settings) -> Iterator[Registry]:
     from pipelines.metastore.registry import Registry
 
     in_home(settings.home)
-    refresh(settings)
+    if refreshes:
+        refresh(settings)
     registry = Registry(settings.metastore)
     try:
         yield registry

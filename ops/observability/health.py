@@ -7,18 +7,23 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
+from ops.actions.late_rows import handled_letters
 from ops.actions.snapshots import repositories
 from ops.drivers import control
 from ops.observability.backlog import BacklogReader
+from ops.observability.verdict import is_retrying
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedStage, deployed_chains
+from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.registry import RUNNING, BatchRow, PipelineDefinition, Registry
 from pipelines.plan import Query
 from pipelines.plan.stage import Stage, stage_of
+from pipelines.reads.dead_letters import COUNTED_OFFSETS, read_letters
 from statestore.config import TaskSpec
-from statestore.errors import Unavailable
+from statestore.errors import RollforwardError, Unavailable
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import StableReader
 from statestore.log.batch_log import BatchesLog
@@ -94,9 +99,9 @@ def _lag_finding(settings: Settings, lag: int, *, desired: bool) -> Finding:
 def _driver(registry: Registry, pipeline: str, *, desired: bool) -> Finding:
     status = control.status(registry, pipeline)
     age = status.heartbeat_age_s or 0.0
-    well = status.alive and status.state == "running" and not status.needs_recovery
+    well = status.alive and status.state == "running" and not status.needs_recovery and not is_retrying(status)
     heartbeat = "" if status.heartbeat_age_s is None else f", last heartbeat {age:.0f} s ago"
-    text = status.needs_recovery or f"{status.state}, desired {status.desired}{heartbeat}"
+    text = status.needs_recovery or status.error or f"{status.state}, desired {status.desired}{heartbeat}"
     return Finding("driver", well or not desired, text, age)
 
 
@@ -153,6 +158,13 @@ def _lacking_since(
 
 def _dead_letters(settings: Settings, registry: Registry, pipeline: str, query: str) -> Finding:
     count = registry.dead_letters(pipeline, query, since=time.time() - DAY_S)
+    if count:
+        row = registry.pipeline(pipeline)
+        is_handled = handled_letters(row, registry)
+        # Letters that cannot be read count as not handled.
+        with suppress(RollforwardError):
+            letters = read_letters(row, with_short_timeout(settings).kafka_config(), offsets_max=COUNTED_OFFSETS)
+            count -= sum([is_handled(each) for each in letters if each["query"] == query][-count:])
     bound = settings.check_dead_letters_max
     return Finding(
         "dead_letters", count <= bound, f"{count} dead letters in the last 24 hours (limit: {bound})", float(count)

@@ -89,7 +89,8 @@ def measure_lags(
 ) -> dict[str, PipelineLag]:
     """Measure the lag of these pipelines, or of all, by name. It waits for Kafka for at most `MEASURE_S_MAX`.
 
-    An outage of Kafka or a corrupt definition raises nothing: it makes the lag unknown.
+    An outage of Kafka or a corrupt definition raises nothing: it makes the lag unknown. Finding an outage's fault can
+    take a few seconds more.
     """
     lags: dict[str, PipelineLag] = {}
     if pipelines is None:
@@ -125,15 +126,16 @@ def _backlogs(
         return {row.name: LookupError("no Kafka is configured") for row in pipelines}
     # Loading Dagster's definitions must not load Kafka's library.
     from ops.observability.backlog import BacklogReader
+    from statestore.kafka.connection import unavailable
 
     reader = BacklogReader(with_short_timeout(settings).kafka_config())
     deadline = Deadline(MEASURE_S_MAX)
 
-    def read(row: PipelineDefinition) -> Mapping[str, Backlog]:
+    def read(row: PipelineDefinition) -> Mapping[str, Backlog] | None:
         reader.connect()
         if deadline.has_passed:
             # Nobody waits for the answer any more, and the process cannot exit before this thread.
-            raise Unavailable(_TOO_SLOW)
+            return None
         return reader.backlogs(row, reports[row.name])
 
     workers = ThreadPoolExecutor(_PIPELINES_AT_ONCE, thread_name_prefix="lag")
@@ -141,12 +143,13 @@ def _backlogs(
         futures = {row.name: workers.submit(read, row) for row in pipelines}
         done, _ = wait(futures.values(), timeout=MEASURE_S_MAX)
         workers.shutdown(wait=False, cancel_futures=True)
-    # A slow topic, or a busy machine, is no outage.
-    too_slow = TimeoutError(_TOO_SLOW) if reader.has_answered else Unavailable(_TOO_SLOW)
-    return {
-        name: (future.exception() or future.result()) if future in done else too_slow
-        for name, future in futures.items()
+    answers = {
+        name: future.exception() or future.result() if future in done else None for name, future in futures.items()
     }
+    # A slow topic, or a busy machine, is no outage.
+    is_silent = None in answers.values() and not reader.has_answered
+    too_slow = unavailable("offsets", _TOO_SLOW, reader.config) if is_silent else TimeoutError(_TOO_SLOW)
+    return {name: too_slow if answer is None else answer for name, answer in answers.items()}
 
 
 def _pipeline_lag(backlogs: Mapping[str, Backlog] | BaseException, reports: Mapping[str, BatchRow]) -> PipelineLag:

@@ -1,4 +1,4 @@
-"""Counts the dead letters of the last 24 hours that have not been replayed.
+"""Counts the dead letters of the last 24 hours that have been neither replayed nor backfilled.
 
 The batch reports say how many there were, so Kafka is only read for a pipeline that has some.
 """
@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import with_short_timeout
+from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from statestore.errors import RollforwardError, Unavailable
 
@@ -33,23 +34,30 @@ def recent_letters(
         if not count:
             found[row.name] = {}
         elif can_read:
+            backfills = Recomputes(registry.engine).applied(row.name, since=row.deployed_at)
+            changed_at = max([each.finished_at for each in batches] + [each.finished_at or 0.0 for each in backfills])
             try:
-                found[row.name] = _reasons(settings, row, count, changed_at=max(each.finished_at for each in batches))
+                found[row.name] = _reasons(settings, registry, row, count, changed_at=changed_at)
             except RollforwardError as error:
                 # The other pipelines would wait for the same timeout.
                 can_read = not isinstance(error, Unavailable)
     return found
 
 
-def _reasons(settings: Settings, row: PipelineDefinition, count: int, *, changed_at: float) -> dict[str, int]:
-    """The counts of the newest `count` dead letters. Only a batch changes them, since a replay is a batch too."""
+def _reasons(
+    settings: Settings, registry: Registry, row: PipelineDefinition, count: int, *, changed_at: float
+) -> dict[str, int]:
+    """The counts of the newest `count` dead letters. Only a backfill or a batch, such as a replay, changes them."""
     # Loading Dagster's definitions must not load Kafka's library.
+    from ops.actions.late_rows import handled_letters
     from pipelines.reads.dead_letters import count_reasons
 
     now = time.time()
     read_at, wanted, reasons = _counted.get((row.name, row.deployed_at), (0.0, 0, {}))
     # A batch's report arrives a little after it has finished.
     if (wanted != count or read_at < changed_at + RECOUNT_S) and read_at <= now - RECOUNT_S:
-        reasons = count_reasons(row, with_short_timeout(settings).kafka_config(), newest=count)
+        reasons = count_reasons(
+            row, with_short_timeout(settings).kafka_config(), newest=count, is_handled=handled_letters(row, registry)
+        )
         _counted[row.name, row.deployed_at] = now, count, reasons
     return reasons

@@ -7,21 +7,25 @@ of Kafka, repeated restarts, dead letters and lag. A verdict is only displayed; 
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
 
 from infra.stack import Stack
-from ops.drivers.driver_status import STOPPING, PipelineStatus, statuses
+from ops.drivers.driver_status import STOPPING, PipelineStatus, is_up, statuses
 from ops.drivers.restarts import STEADY_S, RestartRow, Restarts
 from ops.mailbox.group import read_group
 from ops.observability.lag import PipelineLag, measure_lags, readable_definitions
 from ops.observability.recent_letters import recent_letters
 from ops.rescaling.pending import pending_change
-from ops.terminal.output import counted
+from ops.terminal.output import counted, duration
 from pipelines.config.settings import Settings
+from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, PipelineDefinition, Registry
+from pipelines.metastore.validate import DESIRED
+from statestore.errors import FAULT_FIELD, Fault, fault_in
 
 STARTING = "starting"
 RECOVERING = "recovering"
@@ -30,7 +34,13 @@ NEVER_STARTED = "never started"
 # A running driver's error if it only waits for the input of another query or partition.
 _WAITS_FOR_INPUT = re.compile(r"quer(y|ies) [^:;]+ (is|are) waiting for (query|partition) ")
 _ERROR_FIELD = re.compile(r" error=`(.*?)`(?= \w+=`|; |$)", re.DOTALL)
+# A running driver's error if a quota slows it down, but no attempt has failed.
+_THROTTLED = "kafka is throttling"
 _KAFKA_DOWN = "Kafka does not answer."
+_REFUSALS = (Fault.AUTHENTICATION, Fault.AUTHORIZATION, Fault.TLS)
+# How long a pipeline may wait for a driver, and how long a driver may take to start, before it counts as failing.
+WAITING_S_MAX = 120.0
+STARTING_S_MAX = 600.0
 _FAILED_DRIVER = re.compile(r"^driver \d+ failed: ")
 
 
@@ -47,8 +57,8 @@ class Health(StrEnum):
 class Verdict:
     """A pipeline's state and health. `headline` sums them up in a few words, and `cause` is one line of plain text.
 
-    `dead_letters` counts those of the last 24 hours that were not replayed, by reason; None if they cannot be read.
-    `driver` is the live driver's row.
+    `dead_letters` counts those of the last 24 hours that still need action, by reason; None if they cannot be read.
+    `driver` is the live driver's row. `fault` is set if the cause lies with a dependency.
     """
 
     pipeline: str
@@ -59,6 +69,7 @@ class Verdict:
     lag: PipelineLag
     dead_letters: Mapping[str, int] | None
     driver: DriverRow | None = None
+    fault: Fault | None = None
 
     @property
     def behind(self) -> str:
@@ -74,6 +85,7 @@ class Verdict:
             "health": self.health.value,
             "headline": self.headline,
             "cause": self.cause,
+            "fault": self.fault,
             "behind": self.behind,
             "lag": self.lag.offsets,
             "lag_s": self.lag.seconds,
@@ -111,14 +123,17 @@ def verdicts(
         )
         lag = lags[row.name]
         reasons = letters.get(row.name)
+        kafka = _kafka_problem(seen, lag, is_kafka_down=is_kafka_down)
         health, headline, cause = (
-            _not_wanted(seen, state, cause, is_kafka_down=is_kafka_down)
-            or _failure(seen, state, cause, restart, is_kafka_down=is_kafka_down)
+            _not_wanted(seen, state, cause, kafka)
+            or _failure(seen, state, cause, restart, kafka)
+            or _stuck_start(registry, row, state, seen, driver, restarts.get(row.name))
             or _warning(settings, seen, state, cause, lag, reasons)
             or (Health.OK, state.capitalize(), cause)
         )
         live = driver if seen.alive else None
-        found[row.name] = Verdict(row.name, state, health, headline, " ".join(cause.split()), lag, reasons, live)
+        line = " ".join(FAULT_FIELD.sub("", cause).split())
+        found[row.name] = Verdict(row.name, state, health, headline, line, lag, reasons, live, fault_in(cause))
     return dict(sorted(found.items()))
 
 
@@ -128,6 +143,18 @@ def _is_kafka_down(settings: Settings, lags: Mapping[str, PipelineLag]) -> bool:
         return Stack(settings.home).broker.address is not None
     # One topic that is slow to answer is no outage.
     return all(lag.is_kafka_down for lag in lags.values())
+
+
+def _kafka_problem(seen: PipelineStatus, lag: PipelineLag, *, is_kafka_down: bool) -> str:
+    """Why this process cannot read the pipeline's topics, with the field `fault`; empty if it can."""
+    if fault_in(lag.error) not in _REFUSALS:
+        outlook = " The pipeline continues when Kafka is back." if seen.desired == RUNNING else ""
+        return f"{_KAFKA_DOWN} fault=`{Fault.UNREACHABLE}`{outlook}" if is_kafka_down else ""
+    # The driver may have other credentials, or connections from before a change.
+    driver = f"The driver reports: {seen.error}" if seen.error else "The driver reports no error."
+    return (
+        f"{_sentence(lag.error)}. This happened while reading the status. {driver if seen.alive or seen.error else ''}"
+    )
 
 
 def _recent_restart(row: PipelineDefinition, driver: DriverRow | None, latest: RestartRow | None) -> RestartRow | None:
@@ -177,26 +204,58 @@ def driver_state(seen: PipelineStatus, *, recovering: bool, agent_down: str = ""
 _Outcome = tuple[Health, str, str] | None
 
 
-def _not_wanted(seen: PipelineStatus, state: str, cause: str, *, is_kafka_down: bool) -> _Outcome:
+def _not_wanted(seen: PipelineStatus, state: str, cause: str, kafka: str) -> _Outcome:
     if seen.desired == RUNNING or state == FINISHED:
         return None
-    return Health.STOPPED, state.capitalize(), f"{cause} {_KAFKA_DOWN}" if is_kafka_down else cause
+    return Health.STOPPED, state.capitalize(), f"{cause} {kafka}"
 
 
-def _failure(
-    seen: PipelineStatus, state: str, cause: str, restart: RestartRow | None, *, is_kafka_down: bool
-) -> _Outcome:
+def _failure(seen: PipelineStatus, state: str, cause: str, restart: RestartRow | None, kafka: str) -> _Outcome:
     if state == FINISHED:
         return None
-    if is_kafka_down:
-        cause = f"{_KAFKA_DOWN} The pipeline continues when Kafka is back."
+    if kafka:
+        cause = kafka
     elif state in (STARTING, RECOVERING) and restart is not None and (restart.attempt > 1 or seen.state == FAILED):
         # Between two failures, the new driver has no error yet.
         failure = _sentence(seen.error or _FAILED_DRIVER.sub("", restart.cause))
         cause = f"{failure} (restart {restart.attempt} is in progress)"
-    elif state != FAILED and not (state == RUNNING and seen.error and not _WAITS_FOR_INPUT.match(seen.error)):
-        return None
+    elif state != FAILED:
+        if not is_retrying(seen):
+            return None
+        cause = _sentence(seen.error)
     return Health.FAILING, "Failing", cause
+
+
+def is_retrying(seen: PipelineStatus) -> bool:
+    """Whether a live driver reports that its attempts fail, and not only that it waits or is slowed down."""
+    is_slow = _WAITS_FOR_INPUT.match(seen.error) or seen.error.startswith(_THROTTLED)
+    return is_up(seen) and bool(seen.error) and not is_slow
+
+
+def _stuck_start(
+    registry: Registry,
+    row: PipelineDefinition,
+    state: str,
+    seen: PipelineStatus,
+    driver: DriverRow | None,
+    attempt: RestartRow | None,
+) -> _Outcome:
+    """A start that has failed before it had a driver, or that takes too long. Restoring stores has no time limit."""
+    if state not in (STARTING, RECOVERING):
+        return None
+    if driver is not None and is_up(seen):
+        took_s = driver.heartbeat_at - driver.started_at
+        cause = f"The driver has been starting for over {duration(STARTING_S_MAX)}. See `rollforward logs {row.name}`."
+        return (Health.FAILING, "Failing", cause) if seen.state == STARTING and took_s > STARTING_S_MAX else None
+    with registry.engine.connect() as connection:
+        wanted_at = Snapshot(connection).written_at(DESIRED, row.name)
+    since = max(row.deployed_at, wanted_at, 0.0 if driver is None else driver.heartbeat_at)
+    if attempt is not None and attempt.error and attempt.detected_at >= since:
+        return Health.FAILING, "Failing", _sentence(attempt.error)
+    if time.time() - since <= WAITING_S_MAX:
+        return None
+    advice = f"Check the agent or Dagster's sensors, or run `rollforward start {row.name}`."
+    return Health.FAILING, "Failing", f"No driver has started for over {duration(WAITING_S_MAX)}. {advice}"
 
 
 def _warning(
@@ -208,6 +267,8 @@ def _warning(
     letters: Mapping[str, int] | None,
 ) -> _Outcome:
     headline = state.capitalize()
+    if is_up(seen) and seen.error.startswith(_THROTTLED):
+        return Health.WARNING, f"{headline}, throttled", _sentence(seen.error)
     if state not in (RUNNING, FINISHED):
         return Health.WARNING, headline, cause
     if state == RUNNING and seen.error:

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import structlog
@@ -29,13 +30,16 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from pipelines.backfill.aggregation import BackfillRange, ComparisonCounts
 from pipelines.backfill.topics import first_offsets
+from pipelines.config import names
 from pipelines.engine.data_errors import cause_of
-from pipelines.metastore.recomputes import RecomputeRow, Recomputes
+from pipelines.metastore.recomputes import ASKED, RecomputeRow, Recomputes
 from pipelines.plan import Query
 from pipelines.plan.periods import require_time_group
 from pipelines.sources.topic import SourceTopic
+from statestore.config import KafkaConfig
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
 from statestore.log.batch_log import Recompute
 
 log = structlog.get_logger()
@@ -48,6 +52,7 @@ class BackfillRequests:
 
     `is_waiting` reports whether the heartbeat has seen a request, which saves a database query per batch. `since` is
     the pipeline's deployment time in epoch seconds; older requests were meant for an earlier pipeline of the same name.
+    With `kafka`, a request records which dead letters precede it, so that its late rows count as backfilled.
     """
 
     rows: Recomputes
@@ -55,6 +60,7 @@ class BackfillRequests:
     query: str
     is_waiting: Callable[[], bool]
     since: float = 0.0
+    kafka: KafkaConfig | None = None
     _failures: Counter[str] = field(default_factory=Counter, init=False, compare=False)
 
     def next(self) -> RecomputeRow | None:
@@ -71,6 +77,11 @@ class BackfillRequests:
             log.error("backfill aborted", pipeline=self.pipeline, query=self.query, request=row.id, taken=row.taken)
             self.rows.failed(row.id, aborted_message(row.taken))
             return None
+        if row is not None and row.state == ASKED and self.kafka is not None:
+            admin, topic = Admin(self.kafka), names.dead_letter_topic(self.pipeline)
+            # Without the offset, the late rows only stay listed.
+            with suppress(Unavailable):
+                row.letters_end = admin.ends(topic, partitions=1)[0] if admin.describe([topic]) else 0
         return row if row is not None and self.rows.take(row) else None
 
     def release(self, taken: RecomputeRow, *, has_progressed: bool = False) -> None:

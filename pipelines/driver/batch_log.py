@@ -189,6 +189,7 @@ class BatchLogWriter:
         Raises `Fenced` if a newer driver has started.
         """
         assert self._producer is not None
+        cause = ""
         for attempt in range(1, self._attempts + 1):
             self._producer.renew(self._require_owner)
             try:
@@ -198,13 +199,15 @@ class BatchLogWriter:
                 self._producer.commit()
                 return
             except TransactionAborted as error:
-                self._log.warning("driver transaction aborted", attempt=attempt, error=str(error))
+                cause = str(error)
+                self._log.warning("driver transaction aborted", attempt=attempt, error=cause)
             except (ProducerFatal, Unavailable) as error:
-                self._log.warning("driver's Kafka producer failed", attempt=attempt, error=str(error))
+                cause = str(error)
+                self._log.warning("driver's Kafka producer failed", attempt=attempt, error=cause)
                 self._producer.close()
         # This ends a transaction that is still open, which would block the readers of the batches topic.
         self._producer.renew(self._require_owner)
-        raise Unavailable("driver could not commit to the batches topic", query=self._stage.name)
+        raise Unavailable("driver could not commit to the batches topic", query=self._stage.name, error=cause)
 
     def _require_owner(self) -> None:
         require_newest_nonblocking(self._reader, self.epoch, self._stage.name)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
 from pipelines.config.settings import Settings
+from pipelines.metastore.registry import BatchRow, Registry
 
 _WINDOW_S = 0.5
 _SUMMED = ("records", "dead_letters", "late_records", "changed_keys", "seconds", "commit_seconds", "batches")
@@ -40,6 +42,22 @@ def summed(earlier: BatchDone, later: BatchDone) -> BatchDone:
     """Combine the reports of consecutive batches of one query. The number, lag and state size are the later one's."""
     offsets = {slot: [earlier.offsets.get(slot, both)[0], both[1]] for slot, both in later.offsets.items()}
     return replace(later, offsets=offsets, **{name: getattr(earlier, name) + getattr(later, name) for name in _SUMMED})
+
+
+def batch_writer(pipeline: str, deployed_at: float, done: BatchDone) -> Callable[[Registry], None]:
+    """A function that records the batch once, even if it is called again after a commit whose reply was lost."""
+    finished_at = time.time()
+    was_tried = False
+
+    def write(registry: Registry) -> None:
+        nonlocal was_tried
+        newest = registry.last_batches(pipeline, done.query, limit=1) if was_tried else []
+        was_tried = True
+        if all((row.batch, row.finished_at) != (done.batch, finished_at) for row in newest):
+            row = BatchRow(pipeline=pipeline, finished_at=finished_at, **vars(done))
+            registry.add_batch(row, deployed_at=deployed_at)
+
+    return write
 
 
 def report_window_s(settings: Settings) -> float:

@@ -27,7 +27,7 @@ from pyspark.sql import SparkSession
 from pipelines.backfill.requests import BackfillRequests
 from pipelines.config import names
 from pipelines.config.settings import AT_ONCE, Settings
-from pipelines.driver.batch_reports import BatchDone, MergedReports, report_window_s
+from pipelines.driver.batch_reports import BatchDone, MergedReports, batch_writer, report_window_s
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.layers import GroupCoordinator
 from pipelines.driver.metrics import DriverMetrics
@@ -42,7 +42,7 @@ from pipelines.host.processes import remove_left
 from pipelines.metastore.deploy import deployed_chains, deployed_stages, require_unchanged
 from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.recomputes import Recomputes
-from pipelines.metastore.registry import STOPPED, BatchRow, PipelineDefinition, Registry
+from pipelines.metastore.registry import STOPPED, PipelineDefinition, Registry
 from pipelines.metastore.service import Metastore
 from pipelines.metrics.traces import traces_of
 from pipelines.plan.sink import SQL_SINK
@@ -217,7 +217,12 @@ class PipelineDriver:
         for name, stages in chains.items():
             is_waiting = partial(self._heartbeat.is_requested, name)
             requests = BackfillRequests(
-                Recomputes(self._registry.engine), self.name, name, is_waiting, self._row.deployed_at
+                Recomputes(self._registry.engine),
+                self.name,
+                name,
+                is_waiting,
+                self._row.deployed_at,
+                settings.kafka_config(),
             )
             runners = [(deployed, layers.runner(deployed, services)) for deployed in stages]
             driver = QueryDriver(runners, services, self._done, requests, layers.member(name))
@@ -524,8 +529,7 @@ class PipelineDriver:
         self._batch_rows.add(done)
 
     def _write_batch_row(self, done: BatchDone) -> None:
-        row = BatchRow(pipeline=self.name, finished_at=time.time(), **vars(done))
-        self._heartbeat.report(lambda registry: registry.add_batch(row, deployed_at=self._row.deployed_at))
+        self._heartbeat.report(batch_writer(self.name, self._row.deployed_at, done))
 
 
 def cpu_seconds() -> float:

@@ -5,20 +5,28 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 
 import structlog
+from sqlalchemy import exc
 
 log = structlog.get_logger()
 _QUEUE_MAX = 1_000
+_RETRY_S = 1.0
+_OUTAGES = (exc.OperationalError, exc.InterfaceError, exc.TimeoutError)
 
 
 class ReportQueue:
-    """A queue of database writes that run in order. While `max_pending` writes are pending, new ones are dropped."""
+    """A queue of database writes that run in order. While `max_pending` writes are pending, new ones are dropped.
+
+    During an outage of the database, a write is repeated until it succeeds.
+    """
 
     def __init__(self, pipeline: str, max_pending: int = _QUEUE_MAX) -> None:
         self._pipeline = pipeline
         self._waiting: queue.Queue[Callable[[], object] | None] = queue.Queue(max_pending)
         self._dropped = 0
+        self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True, name="reports")
         self._thread.start()
 
@@ -36,16 +44,23 @@ class ReportQueue:
 
     def close(self, timeout_s: float) -> None:
         """Wait until all queued writes have run, or until the timeout `timeout_s` expires."""
-        try:
+        with suppress(queue.Full):
             self._waiting.put(None, timeout=timeout_s)
-        except queue.Full:
-            return
-        self._thread.join(timeout_s)
+            self._thread.join(timeout_s)
+        self._closed.set()
+
+    def _write(self, report: Callable[[], object]) -> None:
+        while not self._closed.is_set():
+            # The heartbeat logs the outage.
+            with suppress(*_OUTAGES):
+                report()
+                return
+            self._closed.wait(_RETRY_S)
 
     def _run(self) -> None:
         while (report := self._waiting.get()) is not None:
             try:
-                report()
+                self._write(report)
             except Exception as error:
                 # Later reports may still succeed.
                 log.warning(

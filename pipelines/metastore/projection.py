@@ -56,6 +56,13 @@ class Snapshot:
         wanted = select(DefinitionRow.sequence).where(DefinitionRow.kind == kind, DefinitionRow.name == name)
         return self.connection.scalar(wanted) is not None
 
+    def written_at(self, kind: str, name: str) -> float:
+        """When a definition was last written, in Unix seconds; 0 if that command is too old to be kept."""
+        wanted = select(CommandRow.at_ms).join(DefinitionRow, DefinitionRow.sequence == CommandRow.sequence)
+        return (
+            self.connection.scalar(wanted.where(DefinitionRow.kind == kind, DefinitionRow.name == name)) or 0
+        ) / 1000
+
     def all(self, kind: str) -> dict[str, Any]:
         """The parsed JSON of every metastore definition of one kind, such as all pipelines, by name."""
         wanted = select(DefinitionRow.name, DefinitionRow.body).where(DefinitionRow.kind == kind)

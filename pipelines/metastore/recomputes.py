@@ -21,7 +21,7 @@ from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
 from pipelines.metastore.database import Base
 
 ASKED, RUNNING, DONE, FAILED, WITHDRAWN = "asked", "running", "done", "failed", "withdrawn"
-_TAKEN, _OPTIONS = "taken", "options"
+_TAKEN, _OPTIONS, _LETTERS_END = "taken", "options", "letters_end"
 
 
 class RecomputeRow(Base):
@@ -60,12 +60,21 @@ class RecomputeRow(Base):
     @property
     def counts(self) -> dict[str, int]:
         """What the backfill's finished time slices found when they compared recomputed and current results, as counts."""
-        return {name: count for name, count in self.report.items() if name not in (_TAKEN, _OPTIONS)}
+        return {name: count for name, count in self.report.items() if name not in (_TAKEN, _OPTIONS, _LETTERS_END)}
 
     @property
     def options(self) -> dict[str, Any]:
         """The fields of `BackfillOptions` that the request sets."""
         return dict(self.report.get(_OPTIONS, {}))
+
+    @property
+    def letters_end(self) -> int:
+        """The dead-letter topic's end offset when the backfill began; 0 if it is unknown."""
+        return int(self.report.get(_LETTERS_END, 0))
+
+    @letters_end.setter
+    def letters_end(self, offset: int) -> None:
+        self.report = {**self.report, _LETTERS_END: offset}
 
     @property
     def taken(self) -> int:
@@ -156,12 +165,18 @@ class Recomputes:
         before = row.counts
         report = {name: before.get(name, 0) + count for name, count in {"slices": 1, **counts}.items()}
         report["tasks"] = max(before.get("tasks", 0), counts.get("tasks", 0))
-        report |= {name: value for name, value in row.report.items() if name == _OPTIONS}
+        report |= {name: value for name, value in row.report.items() if name in (_OPTIONS, _LETTERS_END)}
         changed: dict[str, Any] = {"done_until_ms": to_ms, "batch": batch, "report": report}
         if to_ms >= row.to_ms:
             changed |= {"state": DONE, "finished_at": time.time()}
         # A fenced driver may still report a slice that its successor has recorded already.
         self._move(request, (ASKED, RUNNING), _DONE_UNTIL == from_ms, **changed)
+
+    def applied(self, pipeline: str, *, since: float) -> list[RecomputeRow]:
+        """The finished backfills that were requested at or after `since`, without dry runs."""
+        done = select(RecomputeRow).filter_by(pipeline=pipeline, state=DONE, dry_run=False)
+        with self._begin() as session:
+            return list(session.scalars(done.where(RecomputeRow.asked_at >= since)))
 
     def unpublished(self) -> list[RecomputeRow]:
         """Backfills with finished time ranges whose Dagster asset partitions are not yet materialized, oldest first."""

@@ -56,7 +56,7 @@ from pipelines.metastore.source_schemas import completed
 from pipelines.metastore.statement import DEPLOY, DROP, SQL, Statement, require_key
 from pipelines.metastore.validate import DROPPED, Accepted, ExternalResources, check, find_body
 from pipelines.sql.planner.inference import names_schema_format
-from statestore.errors import InvalidInput, InvariantBroken, Unavailable
+from statestore.errors import InvalidInput, InvariantBroken, RollforwardError, Unavailable, fault_of
 from statestore.failpoints import reach
 from statestore.kafka.producer import ProducerFatal, TransactionAborted, TransactionalProducer
 from statestore.kafka.reader import Record
@@ -544,6 +544,8 @@ def _with_outcome(error: Unavailable, key: str, unknown: bool) -> Unavailable:
 
 def _raise_exhausted(state: RetryCallState, key: str, unknown: bool) -> None:
     error = state.outcome.exception() if state.outcome is not None else None
+    if isinstance(error, RollforwardError) and fault_of(error) is not None and not unknown:
+        raise Unavailable(error.message, **error.fields, key=key, hint=error.hint) from error
     raise Unavailable(
         "outcome of the statement is unknown"
         if unknown

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from operator import itemgetter
 from typing import Any
 
 from pipelines.config import names
@@ -55,10 +56,16 @@ def read_letters(
             }
 
 
-def count_reasons(row: PipelineDefinition, kafka: KafkaConfig, *, newest: int = COUNTED_OFFSETS) -> dict[str, int]:
-    """Count the `newest` dead letters by the category of their reason, most frequent first, without replayed ones."""
+def count_reasons(
+    row: PipelineDefinition,
+    kafka: KafkaConfig,
+    *,
+    newest: int = COUNTED_OFFSETS,
+    is_handled: Callable[[Letter], bool] = itemgetter("replayed"),
+) -> dict[str, int]:
+    """Count the `newest` dead letters by the category of their reason, most frequent first, without handled ones."""
     letters = read_letters(row, kafka, offsets_max=COUNTED_OFFSETS) if deployed_stages(row) else ()
-    kinds = [None if each["replayed"] else kind_of(each["reason"]) for each in letters]
+    kinds = [None if is_handled(each) else kind_of(each["reason"]) for each in letters]
     return dict(Counter(filter(None, kinds[-newest:])).most_common())
 
 

@@ -123,6 +123,22 @@ class Admin(AdminRequester):
 
         return request_with_retries(self._admin, self._config, "describe_topics", question, topics=", ".join(names))
 
+    def authorized_on_group(self, group: str) -> set[str] | None:
+        """The operations that this user is allowed on a consumer group; None if the brokers do not say."""
+
+        def question() -> set[str] | None:
+            future = self._admin.describe_consumer_groups(
+                [group], include_authorized_operations=True, request_timeout=attempt_timeout_s(self._config)
+            )[group]
+            try:
+                return {operation.name for operation in future.result().authorized_operations or []} or None
+            except ck.KafkaException as raised:
+                if raised.args[0].code() != ck.KafkaError.GROUP_AUTHORIZATION_FAILED:
+                    raise
+                return set()
+
+        return request_with_retries(self._admin, self._config, "describe_consumer_groups", question, group=group)
+
     def create(self, name: str, *, partitions: int, settings: Mapping[str, str], replication: int = -1) -> Topic:
         """Create the topic unless it exists. Raises `InvalidConfig` if it exists with another partition count."""
         return self.create_all({name: (partitions, settings)}, replication=replication)[name]
@@ -202,7 +218,7 @@ class Admin(AdminRequester):
 
     def _failure(self, request: str, error: ck.KafkaError, topic: str) -> RollforwardError:
         if error.code() not in _REQUEST_REFUSED:
-            return unavailable(request, error.str(), self._config, topic=topic)
+            return unavailable(request, error, self._config, topic=topic)
         hint = "check the cluster's limits on topic settings and partitions; fewer tasks need fewer partitions"
         return InvalidConfig("kafka rejected a request", request=request, topic=topic, error=error.str(), hint=hint)
 
@@ -241,7 +257,7 @@ class Admin(AdminRequester):
                 future.result()
             except ck.KafkaException as raised:
                 if raised.args[0].code() != ck.KafkaError.UNKNOWN_TOPIC_OR_PART:
-                    raise unavailable("delete_topics", raised.args[0].str(), self._config, topic=name) from raised
+                    raise unavailable("delete_topics", raised.args[0], self._config, topic=name) from raised
 
     def configure(self, topic: str, settings: Mapping[str, str]) -> None:
         """Change these settings of the topic, and keep the others. Raises `InvalidConfig` if the cluster refuses."""
@@ -293,9 +309,7 @@ class Admin(AdminRequester):
                 future.result()
             except ck.KafkaException as raised:
                 if raised.args[0].code() != ck.KafkaError.GROUP_ID_NOT_FOUND:
-                    raise unavailable(
-                        "delete_consumer_groups", raised.args[0].str(), self._config, group=name
-                    ) from raised
+                    raise unavailable("delete_consumer_groups", raised.args[0], self._config, group=name) from raised
 
     def ends(self, topic: str, *, partitions: int) -> dict[int, int]:
         """The end offset of each partition, including open transactions."""
@@ -336,7 +350,7 @@ class Admin(AdminRequester):
         try:
             self._admin.list_topics(timeout=min(10.0, self._config.request_timeout_s))
         except ck.KafkaException as raised:
-            raise unavailable("metadata", raised.args[0].str(), self._config) from raised
+            raise unavailable("metadata", raised.args[0], self._config) from raised
 
 
 def _with_settings(topic: NewTopic, settings: dict[str, str]) -> NewTopic:

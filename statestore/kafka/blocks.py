@@ -26,7 +26,7 @@ import pyarrow.compute as pc
 
 from statestore.columnar.columns import Headers
 from statestore.columnar.headers import HEADERS, to_pairs
-from statestore.config import KafkaConfig
+from statestore.config import READER_GROUP, KafkaConfig
 from statestore.errors import InvariantBroken, Unavailable
 from statestore.kafka.connection import (
     DAMAGED,
@@ -37,6 +37,7 @@ from statestore.kafka.connection import (
     reader_settings,
     unavailable,
 )
+from statestore.kafka.faults import REFUSED
 from statestore.kafka.librdkafka import Consumer, Event, Records
 from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone
 from statestore.layouts.timestamped import header_time
@@ -161,7 +162,7 @@ class BlockReader:
 
     def _consumer(self, fetching: dict[str, object], *, headers: bool = False) -> Consumer:
         settings = {
-            "group.id": "rollforward-reader",
+            "group.id": READER_GROUP,
             "enable.auto.commit": False,
             "enable.auto.offset.store": False,
             "enable.partition.eof": True,
@@ -264,7 +265,7 @@ class _Range:
                 raise corrupt_batch_error(event.text, self._topic, self._partition, event.offset)
             self._ended = True
         elif event.code in DEFINITE:
-            raise unavailable("read of a range", event.text, self._config, **self._where())
+            raise unavailable("read of a range", event.text, self._config, REFUSED.get(event.code), **self._where())
 
     def _require_in_log(self) -> None:
         """Raise unless the Kafka partition still holds all offsets that are left to read."""

@@ -13,14 +13,20 @@ from confluent_kafka.admin import AdminClient
 from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_exponential_jitter
 
 from statestore.config import KafkaConfig
-from statestore.errors import DataCorrupted, Fault, Unavailable
-from statestore.kafka.faults import kafka_error
+from statestore.errors import DataCorrupted, Fault, InvalidConfig, Unavailable
+from statestore.kafka.faults import REFUSED, ConnectionFailures, kafka_error
 from statestore.kafka.oauth import with_provider
 from statestore.kafka.refusals import rejected_setting
+from statestore.runtime.clock import Deadline
 
 Answer = TypeVar("Answer")
 Client = TypeVar("Client")
-Connecting = TypeVar("Connecting", AdminClient, ck.Producer)
+# The first metadata response closes the bootstrap connection. Other requests on it are lost, and are retried only after
+# three seconds (offsets) or half a second (transaction coordinator). A second request waits for the lasting connection.
+_CONNECT_REQUESTS = 2
+_CONNECT_S = 2.0
+# By cluster and user: a topic that the user may describe.
+_visible_topic: dict[tuple[str, str | None], str | None] = {}
 _CREDENTIALS = re.compile(r"\S*@")
 PARTITION_END = ck.KafkaError._PARTITION_EOF
 OFFSET_OUT_OF_RANGE = ck.KafkaError._AUTO_OFFSET_RESET
@@ -114,25 +120,62 @@ def new_client(make: Callable[[dict[str, Any]], Client], config: KafkaConfig, se
     raise rejected_setting(reason, config.client)
 
 
-def connected(client: Connecting) -> Connecting:
-    """Wait until the client has a lasting connection to a broker, and return the client.
+def connect_producer(producer: ck.Producer, config: KafkaConfig) -> None:
+    """Wait until the producer has a lasting connection to a broker. If none answers, its next request reports it.
 
-    The first metadata response closes the bootstrap connection. Other requests on it are lost, and are retried only
-    after three seconds (offsets) or half a second (transaction coordinator). So this requests metadata twice; the
-    second request waits for the permanent connection. If no broker answers, the caller's next request reports it.
+    A producer can ask only for the metadata of all topics or of one, and the brokers log a denial if it may not
+    describe that one. So a process lists the topics once, and from then on names one of them.
     """
-    for _ in range(2):
+    user = (config.bootstrap_servers, config.client.get("sasl.username"))
+    for _ in range(_CONNECT_REQUESTS):
         with suppress(ck.KafkaException):
-            client.list_topics("__transaction_state", timeout=2)
-    return client
+            topics = producer.list_topics(_visible_topic.get(user), timeout=_CONNECT_S).topics
+            _visible_topic[user] = min((name for name, topic in topics.items() if not topic.error), default=None)
+
+
+def _reaches_broker(admin: AdminClient) -> bool:
+    """Whether a broker answers, at its advertised address, a request that needs no permission."""
+    return admin.describe_cluster(request_timeout=_CONNECT_S).exception() is None
+
+
+def diagnose(config: KafkaConfig) -> tuple[Fault, str] | None:
+    """Why a new client cannot connect; None if it can, or if the brokers are silent for two seconds.
+
+    librdkafka retries a rejected password or certificate in the background, so a request only sees a timeout.
+    """
+    failures = ConnectionFailures(config.client)
+    settings = client_settings(config, logger=failures, debug="broker") | {"error_cb": failures.on_error}
+    try:
+        admin = new_client(AdminClient, config, settings)
+    except InvalidConfig:
+        # The settings made a client before. Since then, a certificate file or the OAuth token function has failed.
+        return None
+    deadline = Deadline(_CONNECT_S)
+    cluster = None
+    while not (cluster or failures.are_all_down or deadline.has_passed):
+        with suppress(ck.KafkaException):
+            cluster = admin.cluster_id(timeout=0.05)
+        admin.poll(0)
+    if cluster and _reaches_broker(admin):
+        return None
+    admin.poll(0)
+    return failures.first()
 
 
 def unavailable(
     what: str, error: object, config: KafkaConfig, fault: Fault | None = None, /, **fields: object
 ) -> Unavailable:
-    """Build the error for a request that Kafka did not answer. Credentials in addresses are masked."""
+    """Build the error for a failed Kafka request. Credentials in addresses are masked.
+
+    `error` is a `KafkaError` or text. If neither it nor the caller names the fault, a new connection is tried to find it.
+    """
+    if isinstance(error, ck.KafkaError):
+        fault = fault or REFUSED.get(error.code())
+        error = error.str()
+    if fault is None:
+        fault, error = diagnose(config) or (Fault.UNREACHABLE, error)
     return kafka_error(
-        fault or Fault.UNREACHABLE,
+        fault,
         what,
         error=_CREDENTIALS.sub("***@", str(error)),
         bootstrap_servers=_CREDENTIALS.sub("***@", config.bootstrap_servers),
@@ -156,7 +199,7 @@ def request_with_retries(
         answer: Answer = _retry_policy(config.request_timeout_s)(_answer, admin, question)
         return answer
     except ck.KafkaException as raised:
-        raise unavailable(what, raised.args[0].str(), config, **fields) from raised.with_traceback(None)
+        raise unavailable(what, raised.args[0], config, **fields) from raised.with_traceback(None)
 
 
 @cache
@@ -202,7 +245,10 @@ class AdminRequester:
         if self._share_with is not None:
             return self._share_with._admin
         settings = client_settings(self._config, allow_auto_create_topics=False)
-        return connected(new_client(AdminClient, self._config, settings))
+        admin = new_client(AdminClient, self._config, settings)
+        for _ in range(_CONNECT_REQUESTS):
+            _reaches_broker(admin)
+        return admin
 
     @property
     def config(self) -> KafkaConfig:

@@ -13,7 +13,8 @@ import confluent_kafka as ck
 from statestore.config import KafkaConfig
 from statestore.errors import Fenced, RollforwardError
 from statestore.failpoints import reach
-from statestore.kafka.connection import client_settings, connected, new_client, unavailable
+from statestore.kafka.connection import client_settings, connect_producer, new_client, unavailable
+from statestore.kafka.faults import classified
 from statestore.kafka.groups import GroupOffsets, TopicPartition
 from statestore.kafka.lost_requests import LostRequests
 from statestore.kafka.refusals import rejected_setting
@@ -178,15 +179,13 @@ class TransactionalProducer:
                     # Remember it, because the client reports a fatal error only once.
                     self._fatal = error
                     kind = ProducerFenced if error.code() in _FENCED else ProducerFatal
-                    raise kind(
-                        f"the kafka producer failed: {what}", error=error.str(), transactional_id=self.transactional_id
+                    raise classified(
+                        kind, "the kafka producer failed", what, error, transactional_id=self.transactional_id
                     ) from raised
                 if error.txn_requires_abort():
                     raise self._abort_after(what, error) from raised
                 if not error.retriable() or deadline.has_passed:
-                    raise unavailable(
-                        what, error.str(), self._config, transactional_id=self.transactional_id
-                    ) from raised
+                    raise unavailable(what, error, self._config, transactional_id=self.transactional_id) from raised
                 time.sleep(0.05)
 
     def _abort_after(self, what: str, error: ck.KafkaError) -> RollforwardError:
@@ -201,9 +200,7 @@ class TransactionalProducer:
         if error.code() in _NOT_A_MEMBER:
             kind = Fenced
         hint = _HINTS.get(error.code(), "")
-        return kind(
-            f"transaction was aborted: {what}", error=error.str(), transactional_id=self.transactional_id, hint=hint
-        )
+        return classified(kind, "transaction was aborted", what, error, hint, transactional_id=self.transactional_id)
 
     def _note_lost_requests(self) -> None:
         self._poll_all()
@@ -213,7 +210,7 @@ class TransactionalProducer:
         """Take over the transactional id. Returns once its earlier transactions are completed or aborted."""
         if not self._transactions:
             return
-        connected(self._producer)
+        connect_producer(self._producer, self._config)
         try:
             self._call("init_transactions", self._producer.init_transactions)
         except ProducerFatal:
@@ -356,7 +353,7 @@ class TransactionalProducer:
             try:
                 found = self._producer.list_topics(topic, timeout=self._config.request_timeout_s).topics[topic]
             except ck.KafkaException as raised:
-                raise unavailable("topics", raised.args[0].str(), self._config) from raised
+                raise unavailable("topics", raised.args[0], self._config) from raised
             wanted = {partition for each, partition in self._sent_to if each == topic} - {-1}
             if found.error is not None or wanted - found.partitions.keys():
                 error = "partition does not exist" if found.error is None else found.error.str()

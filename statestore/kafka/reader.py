@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import confluent_kafka as ck
 from confluent_kafka.admin import OffsetSpec
 
-from statestore.config import KafkaConfig
+from statestore.config import READER_GROUP, KafkaConfig
 from statestore.errors import Unavailable
 from statestore.kafka.connection import (
     DAMAGED,
@@ -144,7 +144,7 @@ class Reader(LogBounds):
             self._config,
             {
                 **reader_settings(self._config),
-                "group.id": "rollforward-reader",
+                "group.id": READER_GROUP,
                 "enable.auto.commit": False,
                 "enable.auto.offset.store": False,
                 "enable.partition.eof": True,
@@ -353,9 +353,9 @@ class Reader(LogBounds):
                 raise corrupt_batch_error(error.str(), message.topic(), message.partition(), offset)
             elif error.code() in DEFINITE or error.fatal():
                 topic, partition = message.topic(), message.partition()
-                raise unavailable(
-                    "read", error.str(), self._config, topic=topic, partition=partition
-                ) from ck.KafkaException(error)
+                raise unavailable("read", error, self._config, topic=topic, partition=partition) from ck.KafkaException(
+                    error
+                )
             # Other errors, such as a lost connection, may be transient, and are left to the deadline.
         return taken, ended_by
 

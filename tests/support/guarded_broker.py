@@ -6,11 +6,15 @@ from pathlib import Path
 
 from confluent_kafka.admin import (
     AclBinding,
+    AclBindingFilter,
     AclOperation,
     AclPermissionType,
     AdminClient,
     ResourcePatternType,
     ResourceType,
+    ScramCredentialInfo,
+    ScramMechanism,
+    UserScramCredentialUpsertion,
 )
 
 from infra import jars
@@ -37,7 +41,12 @@ BROKER = {
     # The controller's listener is local and has no authentication.
     "super.users": "User:admin;User:ANONYMOUS",
 }
-TYPES = {"topic": ResourceType.TOPIC, "group": ResourceType.GROUP, "transactional-id": ResourceType.TRANSACTIONAL_ID}
+TYPES = {
+    "topic": ResourceType.TOPIC,
+    "group": ResourceType.GROUP,
+    "transactional-id": ResourceType.TRANSACTIONAL_ID,
+    "cluster": ResourceType.BROKER,
+}
 OPERATIONS = {"DescribeConfigs": AclOperation.DESCRIBE_CONFIGS, "AlterConfigs": AclOperation.ALTER_CONFIGS}
 
 
@@ -53,14 +62,35 @@ def guarded_broker(folder: Path) -> Iterator[str]:
         broker.stop()
 
 
-def binding(access: Access, operation: str) -> AclBinding:
+def binding(access: Access, operation: str, user: str = "rollforward") -> AclBinding:
     pattern = ResourcePatternType.PREFIXED if access.prefixed else ResourcePatternType.LITERAL
     code = OPERATIONS.get(operation) or AclOperation[operation.upper()]
-    return AclBinding(
-        TYPES[access.resource], access.name, pattern, "User:rollforward", "*", code, AclPermissionType.ALLOW
-    )
+    return AclBinding(TYPES[access.resource], access.name, pattern, f"User:{user}", "*", code, AclPermissionType.ALLOW)
 
 
-def grant(admin: AdminClient, granted: list[Access]) -> None:
-    for future in admin.create_acls([binding(a, operation) for a in granted for operation in a.operations]).values():
+def grant(admin: AdminClient, granted: list[Access], user: str = "rollforward") -> None:
+    for future in admin.create_acls(
+        [binding(a, operation, user) for a in granted for operation in a.operations]
+    ).values():
         future.result()
+
+
+def revoke(admin: AdminClient, access: Access, user: str = "rollforward") -> None:
+    for acl in (binding(access, operation, user) for operation in access.operations):
+        resource = (acl.restype, acl.name, acl.resource_pattern_type)
+        matching = AclBindingFilter(*resource, acl.principal, acl.host, acl.operation, acl.permission_type)
+        assert admin.delete_acls([matching])[matching].result()
+
+
+def set_password(admin: AdminClient, user: str, password: str) -> dict[str, str]:
+    """Create or change a SCRAM user, and return its client settings."""
+    login = UserScramCredentialUpsertion(
+        user, ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 4096), password.encode()
+    )
+    admin.alter_user_scram_credentials([login])[user].result()
+    return {**ADMIN, "sasl.mechanism": "SCRAM-SHA-256", "sasl.username": user, "sasl.password": password}
+
+
+def denials(folder: Path, user: str = "rollforward") -> list[str]:
+    """The lines in which the authorizer of the broker in `folder` has logged a denial for this user."""
+    return [line for line in (folder / "kafka.log").read_text().splitlines() if f"User:{user} is Denied" in line]

@@ -77,7 +77,9 @@ class ScriptBackfills:
     def requests(self, query: str) -> BackfillRequests:
         """The requests of a query."""
         rows, row = Recomputes(self._registry.engine), self._row
-        return BackfillRequests(rows, row.name, query, lambda: self.is_requested(query), row.deployed_at)
+        return BackfillRequests(
+            rows, row.name, query, lambda: self.is_requested(query), row.deployed_at, self._settings.kafka_config()
+        )
 
     def on_engine(
         self, frame: DataFrame, planned: PlannedQuery, last: DeployedStage, fence: Callable[[], None]

@@ -4,12 +4,16 @@ import json
 import time
 
 import confluent_kafka as ck
+import pytest
 from fastapi.testclient import TestClient
 from prometheus_client.parser import text_string_to_metric_families
 
+from ops.observability import health
 from ops.routes.lag_routes import lag_routes
+from pipelines.backfill.requests import BackfillRequests
 from pipelines.driver.query import QueryDriver
 from pipelines.metastore.api import create_app
+from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import BatchRow
 from tests.support.console.fixtures import desk
 from tests.support.feed import create_topic
@@ -37,7 +41,8 @@ def send(desk, topic, *hours):
     assert producer.flush(30) == 0
 
 
-def test_status_has_the_watermarks_and_dead_letters_offers_backfills_for_the_late_rows(desk, monkeypatch):
+@pytest.fixture(autouse=True)
+def deployed(desk, monkeypatch):
     def reporting(stages, services):
         def report(done):
             desk.registry.add_batch(BatchRow(pipeline=desk.name, finished_at=time.time(), **vars(done)))
@@ -48,8 +53,12 @@ def test_status_has_the_watermarks_and_dead_letters_offers_backfills_for_the_lat
     monkeypatch.setattr("ops.observability.lag.MEASURE_S_MAX", 60.0)
     for topic in ("in", "paid"):
         create_topic(desk.settings.bootstrap_servers, desk.name + topic, 1)
-        send(desk, topic, 100)
     desk.deploy(SQL)
+
+
+def test_status_has_the_watermarks_and_dead_letters_offers_backfills_for_the_late_rows(desk):
+    for topic in ("in", "paid"):
+        send(desk, topic, 100)
     desk.run(keep_servers=True)
     assert "No late rows" in desk.cli("dead-letters", "@", "--late")
     send(desk, "in", 10.5, 12.5, 60.5)
@@ -84,3 +93,38 @@ def test_status_has_the_watermarks_and_dead_letters_offers_backfills_for_the_lat
     }
     assert {"hops": 0, "visits": 0, "pairs": 1, "totals": 0} == series["rollforward_lag_offsets"]
     assert ["pairs"] == [query for query, seconds in series["rollforward_lag_seconds"].items() if seconds]
+
+
+def test_a_backfill_clears_only_the_late_rows_that_it_covers(desk, monkeypatch):
+    rows = Recomputes(desk.registry.engine)
+    requests = BackfillRequests(rows, desk.name, "hops", lambda: True, kafka=desk.settings.kafka_config())
+
+    def backfill(first_hour, end_hour, dry_run=False, **options):
+        span = {"from_ms": T0 + first_hour * HOUR_MS, "to_ms": T0 + end_hour * HOUR_MS}
+        request = rows.ask(desk.name, "hops", **span, dry_run=dry_run, options=options)
+        requests.release(requests.next())
+        rows.slice_done(request, **span, batch=1, counts={})
+
+    def waiting():
+        [status] = json.loads(desk.cli("status", "--json"))["pipelines"]
+        listed = json.loads(desk.cli("dead-letters", "@", "--late", "--json"))["newest"]
+        check = health._dead_letters(desk.settings, desk.registry, desk.name, "hops")
+        assert len(listed) == status["dead_letters"] == sum(status["verdict"]["dead_letters"].values()) == check.value
+        assert bool(listed) == ("--late" in desk.cli("status"))
+        return len(listed)
+
+    monkeypatch.setattr("ops.observability.recent_letters.RECOUNT_S", 0)
+    for hour in (100, 10.5):
+        send(desk, "in", hour)
+        desk.run(keep_servers=True, only="hops")
+    late = waiting()
+    backfill(9, 13, dry_run=True)
+    backfill(9, 13, destination="copy")
+    backfill(10, 13)
+    assert late == waiting() > 0
+    backfill(9, 10)
+    assert 0 == waiting()
+    assert late == json.loads(desk.cli("dead-letters", "@", "--all", "--json"))["letters"]
+    send(desk, "in", 10.5)
+    desk.run(only="hops")
+    assert late == waiting()

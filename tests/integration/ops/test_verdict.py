@@ -18,12 +18,14 @@ from ops.dagster import live, overview
 from ops.dagster.definitions import build_definitions
 from ops.dagster.deployed import deployed
 from ops.dagster.reported import latest
-from ops.dagster.status import job_metadata
+from ops.dagster.status import job_metadata, running_check
 from ops.drivers.restarts import STEADY_S, Restarts
 from ops.machine.environment import settings_now
 from ops.observability import lag, recent_letters
 from ops.observability.verdict import verdicts
 from pipelines.metastore.registry import STOPPED, DriverRow
+from statestore.errors import Fault
+from statestore.kafka.faults import MESSAGES, kafka_error
 from tests.support.batches import batch_row
 from tests.support.feed import Feed, create_topic
 from tests.support.ops.dagster_world import instance, living_driver, report, shown_check, world
@@ -198,3 +200,37 @@ def test_dead_letters_and_lag_are_warnings(world, instance, living_driver, kafka
     assert ("warning", "Running, far behind") == judged(world, name)[:2]
     shown = page(instance, dg.AssetKey([name, "job"]))
     assert 5 == shown["lag"] and shown["lag seconds"] > 86_400 and shown["behind"].endswith("(5 offsets)")
+
+
+@pytest.mark.parametrize("fault", Fault)
+@pytest.mark.parametrize("state", ["recovering", "running"])
+def test_failing_attempts_are_red_and_name_their_fault(world, living_driver, state, fault):
+    world.deploy("sales")
+    world.driver_row(
+        "sales", living_driver, state=state, error=f"query q is retrying batch 3: {kafka_error(fault, 'x')}"
+    )
+    verdict = verdicts(settings_now(), world.registry)["sales"]
+    assert ("failing", fault) == (verdict.health, verdict.to_json()["fault"])
+    check = running_check(verdict)
+    assert not check["passed"] and MESSAGES[fault] in check["description"] and "fault=" not in verdict.cause
+
+
+def test_throttling_alone_is_a_warning(world, living_driver):
+    world.deploy("sales")
+    world.driver_row("sales", living_driver, error=str(kafka_error(Fault.THROTTLING, "x")))
+    assert ("warning", "Running, throttled") == judged(world)[:2]
+    check = running_check(verdicts(settings_now(), world.registry)["sales"])
+    assert (False, "WARN") == (check["passed"], check["severity"].value)
+
+
+def test_starting_does_not_last_for_ever(world, living_driver, monkeypatch):
+    world.deploy("sales")
+    world.dead_driver("sales", state="stopped")
+    assert ("warning", "Starting") == judged(world)[:2]
+    monkeypatch.setattr("ops.observability.verdict.WAITING_S_MAX", 0)
+    health, _, cause = judged(world)
+    assert "failing" == health and cause.startswith("No driver has started")
+    monkeypatch.setattr("ops.observability.verdict.STARTING_S_MAX", -1)
+    for state, health in (("starting", "failing"), ("recovering", "warning")):
+        world.driver_row("sales", living_driver, state=state)
+        assert health == judged(world)[0]

@@ -6,13 +6,12 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import structlog
 from confluent_kafka.admin import (
-    AclBindingFilter,
     AdminClient,
     NewTopic,
 )
@@ -22,13 +21,7 @@ from ops.actions.access import accesses
 from ops.cli.main import app
 from pipelines.config.settings import Settings
 from tests.support.feed import SQL, Feed, differences
-from tests.support.guarded_broker import ADMIN, CANARY, OURS, binding, grant, guarded_broker
-
-
-@pytest.fixture
-def guarded(tmp_path: Path) -> Iterator[str]:
-    with guarded_broker(tmp_path / "broker") as address:
-        yield address
+from tests.support.guarded_broker import ADMIN, CANARY, OURS, denials, grant, revoke
 
 
 class Commands:
@@ -87,9 +80,23 @@ def test_kafka_writes_in_a_callback_need_their_own_prefix() -> None:
     assert [("transactional-id", "rollforward-"), ("group", "rollforward-")] == [(a.resource, a.name) for a in more]
 
 
+@pytest.mark.parametrize("code", [0, 3])
+def test_a_shell_runs_the_printed_commands_until_one_fails(guarded, tmp_path, code):
+    tool = tmp_path / "kafka-acls.sh"
+    tool.write_text(f'#!/bin/sh\nprintf "%s|" "$@"; echo; exit {code}\n')
+    tool.chmod(0o700)
+    run = Commands(tmp_path / "home", guarded, Settings())
+    script = run("acls", "orders", "--source", "clicks", "--user", "CN=o'b $x", "--command-config", "my file").stdout
+    done = subprocess.run("/bin/sh", input=script, env={"PATH": tmp_path}, capture_output=True, text=True, check=False)
+    calls = done.stdout.splitlines()
+    assert (code, 1 if code else len(accesses("shop", ["orders"], ["clicks"]))) == (done.returncode, len(calls))
+    start = f"--bootstrap-server|{guarded}|--command-config|my file|--add|--allow-principal|User:CN=o'b $x|"
+    assert all(call.startswith(start) for call in calls)
+
+
 @pytest.mark.timeout(600)
 def test_the_documented_acls_are_enough_and_no_secret_is_written(
-    guarded: str, machine: Settings, tmp_path: Path
+    guarded: str, broker_folder: Path, machine: Settings, tmp_path: Path
 ) -> None:
     home = tmp_path / "home"
     home.mkdir()
@@ -106,6 +113,8 @@ def test_the_documented_acls_are_enough_and_no_secret_is_written(
     granted = accesses("shop", ["orders"], ["clicks"])
     printed = json.loads(run("acls", "orders", "--source", "clicks", "--json").stdout)
     assert [access.name for access in granted] == [entry["name"] for entry in printed]
+    before = denials(broker_folder)
+    assert before and "rollforward acls" in refused.stdout
     grant(admin, granted)
     for words in (["deploy", str(sql), "--pipeline", "orders"], ["run", "orders", "--until-end"]):
         done = run(*words)
@@ -128,23 +137,14 @@ def test_the_documented_acls_are_enough_and_no_secret_is_written(
     ):
         run(*words)
     source = next(access for access in granted if access.name == "clicks")
-    gone = binding(source, "Read")
-    taken = AclBindingFilter(
-        gone.restype,
-        gone.name,
-        gone.resource_pattern_type,
-        gone.principal,
-        gone.host,
-        gone.operation,
-        gone.permission_type,
-    )
-    admin.delete_acls([taken])[taken].result()
+    assert before == denials(broker_folder)
+    revoke(admin, replace(source, operations=("Read",)))
     told = json.loads(run("doctor", "--json").stdout)
     [lacking] = [finding for finding in told["findings"] if finding["what"] == "rights of orders.totals"]
     assert ("error", "this user lacks READ on clicks") == (lacking["level"], lacking["text"])
     feed.send(10)
     failed = run("run", "orders", "--until-end")
-    assert 0 != failed.returncode
+    assert 0 != failed.returncode and "kafka authorization failed" in failed.stderr
 
     assert [] == with_canary(home)
     assert not [text for text in run.printed if CANARY in text]

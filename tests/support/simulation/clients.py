@@ -116,6 +116,7 @@ class Producer:
 
     def list_topics(self, *_, **__):
         self._network.travel()
+        return SimpleNamespace(topics={})
 
     def init_transactions(self, timeout):
         request = partial(self._cluster.init_producer, self._id, self._timeout_s)
@@ -323,6 +324,9 @@ class AdminClient:
         names = [name for name in self._cluster.topics if topic in (None, name)]
         return SimpleNamespace(topics={name: self._topic(name) for name in names})
 
+    def describe_cluster(self, **_):
+        return SimpleNamespace(exception=lambda: None)
+
     def describe_topics(self, topics, **_):
         return self._each("Metadata", topics.topic_names, self._topic)
 
@@ -366,6 +370,7 @@ def connect(network, replace=setattr):
     replace(ck, "Consumer", partial(Consumer, network))
     replace(connection, "AdminClient", partial(AdminClient, network))
     replace(blocks, "Consumer", partial(ColumnConsumer, network))
+    replace(connection, "diagnose", lambda _: None)
     replace(blocks, "_idle", {})
     # Nothing is queued through the C API, so every record takes the binding's `produce`.
     replace(librdkafka, "queue", lambda *_, **__: 0)

@@ -154,7 +154,7 @@ def test_read_only_commands_cover_every_stage_and_drop_deletes_the_internal_topi
     assert world.sources == source_topics(registry, name)
     assert ["q_1-0", "q_1-1", "q-0", "q-1"] == [plan["task"] for plan in plans_of(world.row, settings, quiet)]
     assert verify_pipeline(world.row, settings, quiet, percent=100).passed
-    told = str(list(doctor_findings(settings, registry, world.admin, [name])))
+    told = str(list(doctor_findings(settings, world.admin)))
     assert all(f"{topic} keeps records" in told for topic in world.sources) and "missing" not in told
     with metastore(settings) as opened:
         assert [] == [finding.text for finding in find_drift(opened, settings) if finding.pipeline == name]

@@ -65,6 +65,7 @@ def test_the_offered_backfill_adds_the_late_rows_and_spark_only_counts_its_own(w
     [command] = [line for line in listed.splitlines() if "rollforward backfill" in line]
     world.command(*shlex.split(command)[1:])
     assert {"09": 2, "12": 1} == counts()
+    assert {} == world.status()["verdict"]["dead_letters"]
 
     world.command("stop", world.name)
     world.send("2026-01-01T12:01:00Z")
