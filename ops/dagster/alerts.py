@@ -5,7 +5,8 @@
     3 request   request a run for each incident that needs one, unless its pipeline has a run in progress
     4 link      record each incident's run and then its outcome, or that the incident closed before a run started
 
-An interrupted tick is safe to repeat: the incident is the run key, so Dagster deduplicates the request.
+An interrupted tick is safe to repeat: the incident is the run key, so Dagster deduplicates the request. Several
+Dagsters may each request a run, but only one of those can claim the restart of a driver.
 """
 
 from __future__ import annotations
@@ -23,9 +24,10 @@ from ops.alerts.alertmanager import firing
 from ops.alerts.incidents import Incidents
 from ops.alerts.routes import COLLECT, RECOVER, SNAPSHOT, is_own, route_of, routes_of
 from ops.dagster.deployed import opened
+from ops.dagster.instance import instance_of
 from ops.dagster.jobs import JOBS, LAUNCH_OP, RECOVER_OP, LaunchConfig, RecoverConfig
 from ops.dagster.maintenance import COLLECT_OP, SNAPSHOT_OP, WORK_JOBS, WorkConfig
-from ops.dagster.runs import PIPELINE_TAG, run_in_progress
+from ops.dagster.runs import PIPELINE_TAG, InstanceRuns, Runs
 from ops.machine.environment import settings_now
 from ops.observability.runbooks import FOLDER, pointer
 from pipelines.config.settings import Settings
@@ -33,6 +35,8 @@ from statestore.errors import Unavailable
 
 ALERT_TAG = "rollforward/alert"
 _FAILED = (Status.FAILURE, Status.CANCELED)
+# A run that this Dagster does not know may be another's, which gets this long to record the outcome.
+_OUTCOME_WAIT_S = 86_400.0
 
 
 @dg.sensor(
@@ -44,7 +48,11 @@ _FAILED = (Status.FAILURE, Status.CANCELED)
 )
 def alerts(context: dg.SensorEvaluationContext) -> dg.SensorResult:
     """One sensor tick: poll Alertmanager, update the incidents, and request a run for each one that needs it."""
-    settings = settings_now()
+    return tick(settings_now(), InstanceRuns(instance_of(context)))
+
+
+def tick(settings: Settings, runs: Runs) -> dg.SensorResult:
+    """The runs that a Dagster should start, given those that it has."""
     with opened(settings) as registry:
         incidents = Incidents(registry.engine, routes_of(settings))
         said = _poll_alerts(settings, incidents)
@@ -53,15 +61,14 @@ def alerts(context: dg.SensorEvaluationContext) -> dg.SensorResult:
         requests: dict[str, dg.RunRequest] = {}
         known = registry.pipeline_names()
         for incident in incidents.waiting():
-            request = _request_for(context.instance, settings, incidents, incident, known, requests)
+            request = _request_for(runs, settings, incidents, incident, known, requests)
             if request is not None:
-                context.log.info(f"incident {incident['id']}: {incident['name']} starts {request.job_name}")
                 requests[incident["pipeline"]] = request
         for incident in incidents.over():
-            if not _linked(context.instance, settings, incidents, incident):
+            if not _linked(runs, settings, incidents, incident):
                 incidents.mark_skipped(incident["id"])
         for incident in incidents.unfinished():
-            _ended(context.instance, incidents, incident)
+            _ended(runs, incidents, incident)
     return dg.SensorResult(run_requests=[*requests.values()], skip_reason=None if requests else dg.SkipReason(said))
 
 
@@ -83,7 +90,7 @@ def _poll_alerts(settings: Settings, incidents: Incidents) -> str:
 
 
 def _request_for(
-    instance: dg.DagsterInstance,
+    runs: Runs,
     settings: Settings,
     incidents: Incidents,
     incident: Mapping[str, Any],
@@ -96,7 +103,7 @@ def _request_for(
     already have a request in this tick.
     """
     key, pipeline = run_key(incident), incident["pipeline"]
-    if _linked(instance, settings, incidents, incident):
+    if _linked(runs, settings, incidents, incident):
         return None
     if not is_own(incident["labels"], settings):
         # It was stored by an earlier version, or under other settings.
@@ -107,7 +114,7 @@ def _request_for(
             incident["id"], f"no pipeline of this name is deployed: {pipeline or '(the alert names none)'}"
         )
         return None
-    if pipeline in asked or run_in_progress(instance, pipeline) is not None:
+    if pipeline in asked or pipeline in runs.in_progress():
         return None
     route = route_of(routes_of(settings), incident["labels"])
     restart = route is not None and route.restart
@@ -120,14 +127,13 @@ def _request_for(
     )
 
 
-def _linked(
-    instance: dg.DagsterInstance, settings: Settings, incidents: Incidents, incident: Mapping[str, Any]
-) -> bool:
+def _linked(runs: Runs, settings: Settings, incidents: Incidents, incident: Mapping[str, Any]) -> bool:
     """If a run was started for the incident, record it and return True."""
-    started = instance.get_runs(dg.RunsFilter(tags={ALERT_TAG: run_key(incident)}), limit=1)
-    for run in started:
-        incidents.link(incident["id"], run_id=run.run_id, url=_url(settings, run.run_id))
-    return bool(started)
+    record = runs.tagged(ALERT_TAG, run_key(incident))
+    if record is not None:
+        run_id = record.dagster_run.run_id
+        incidents.link(incident["id"], run_id=run_id, url=_url(settings, run_id))
+    return record is not None
 
 
 def run_key(incident: Mapping[str, Any]) -> str:
@@ -158,10 +164,11 @@ def _config(incident: Mapping[str, Any], *, restart: bool) -> dict[str, Any]:
             return {LAUNCH_OP: LaunchConfig(pipeline=pipeline, reason=reason, only_if_desired=True)}
 
 
-def _ended(instance: dg.DagsterInstance, incidents: Incidents, incident: Mapping[str, Any]) -> None:
-    record = instance.get_run_record_by_id(incident["run_id"])
+def _ended(runs: Runs, incidents: Incidents, incident: Mapping[str, Any]) -> None:
+    record = runs.find(incident["run_id"])
     if record is None:
-        incidents.finish(incident["id"], "its run was deleted")
+        if time.time() - incident["opened_at"] > _OUTCOME_WAIT_S:
+            incidents.finish(incident["id"], "its run was deleted")
     elif record.dagster_run.is_finished:
         # A run that failed before its process started has no start time.
         began, ended = record.start_time or record.create_timestamp.timestamp(), record.end_time or time.time()

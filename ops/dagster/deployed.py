@@ -87,6 +87,12 @@ def current(settings: Settings) -> Iterator[Registry]:
         yield registry
 
 
+def require_database(settings: Settings) -> None:
+    """Raise SQLAlchemyError if the database is down. The definitions then lack all pipelines, as if they were dropped."""
+    with opened(settings) as registry:
+        registry.pipeline_names()
+
+
 def read_deployed(settings: Settings) -> tuple[list[Deployed], list[Broken]]:
     """The readable and the broken pipelines, sorted by name. Raises SQLAlchemyError if the database cannot be opened.
 

@@ -7,9 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import dagster as dg
+from sqlalchemy.exc import SQLAlchemyError
 
 from infra.errors import InfraError
 from ops.observability.runbooks import page_of, pointer
+from pipelines.metastore.database import unavailable
 from statestore.errors import RollforwardError
 
 
@@ -22,6 +24,8 @@ def as_dagster_failure() -> Iterator[None]:
         fields = {**error.fields, **({"hint": error.hint} if error.hint else {})}
         runbook = {"runbook": pointer(page)} if (page := page_of(error)) else {}
         raise _failure(error, {**fields, **runbook}) from error
+    except SQLAlchemyError as error:
+        raise _failure(unavailable(error), {}) from error
     except InfraError as error:
         raise _failure(error, {**error.facts, "hint": error.hint}) from error
 

@@ -32,27 +32,25 @@ from ops.dagster.findings import (
     seconds_since,
     summary,
 )
-from ops.dagster.restart_report import reports_of
+from ops.dagster.restart_report import await_first_batch, reports_of, restart_tags
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.drivers import control
 from ops.drivers.claims import LAUNCHES, carrying_out, claim_for_run
-from ops.drivers.restarts import Restarts
+from ops.drivers.restarts import DAGSTER, Restarts
 from ops.drivers.supervision import Observer
 from ops.machine.environment import settings_now
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh, set_desired_state
 from pipelines.metastore.registry import RUNNING, Registry
 from statestore.errors import RollforwardError, Unavailable, Unrecoverable
-from statestore.runtime.clock import Deadline
 
 _POLL_S = 0.5
+_GAP = "seconds without output"
 
 # A short timeout, so that the estimate does not delay the recovery.
 _ESTIMATE_TIMEOUT_S = 10.0
 # How long a driver that an alert reports as stuck gets to shut down cleanly.
 _END_S = 10.0
-# How long to wait for the first new batch, to include it in the report.
-_FIRST_BATCH_S = 5.0
 
 
 class StartupLogger:
@@ -108,10 +106,12 @@ def recover(
     detected = detected_at or time.time()
     with current(settings) as registry:
         findings = diagnose(settings, registry, pipeline)
-        context.log.info(f"Recovering {pipeline}: {reason or findings.status.needs_recovery or 'requested manually'}")
+        cause = reason or findings.status.needs_recovery or "requested manually"
+        context.instance.add_run_tags(context.run_id, restart_tags(cause))
+        context.log.info(f"Recovering {pipeline}: {cause}")
         context.log.info(findings.text())
         estimated = _estimate(context, settings, registry, pipeline)
-        metadata = {"found": dg.MetadataValue.md(findings.markdown())}
+        metadata: dict[str, Any] = {"found": dg.MetadataValue.md(findings.markdown())}
         if dry_run:
             context.add_output_metadata({**metadata, "plan": dg.MetadataValue.md(plans_markdown(estimated))})
             return {"pipeline": pipeline, "dry_run": True, "plans": estimated}
@@ -148,15 +148,14 @@ def recover(
             context.add_output_metadata(metadata)
             return {"pipeline": pipeline, "pid": pid, "seconds": seconds, "plans": []}
         context.log.info(f"Driver {pid} is running, {seconds} s after the failure was detected")
+        output_s, gap_s = _first_output(settings, registry, pipeline, detected)
+        tags = restart_tags(cause, actor=DAGSTER, plans=watcher.plans, gap_s=gap_s)
+        context.instance.add_run_tags(context.run_id, tags)
         metadata["summary"] = dg.MetadataValue.md(
-            summary(
-                findings,
-                reason,
-                watcher.plans,
-                seconds=seconds,
-                output=_seconds_to_first_batch(registry, pipeline, detected),
-            )
+            summary(findings, reason, watcher.plans, seconds=seconds, output=output_s)
         )
+        if gap_s is not None:
+            metadata[_GAP] = gap_s
         _report(context, registry, pipeline, watcher.plans, reason=reason, seconds=seconds, metadata=metadata)
         return {"pipeline": pipeline, "pid": pid, "seconds": seconds, "plans": watcher.plans}
 
@@ -180,17 +179,21 @@ def _report_restarts(
     restarts = None if row is None else history.unreported().get((pipeline, row.deployed_at))
     if not restarts:
         return None
-    reports = reports_of(registry, restarts, wait_s=_FIRST_BATCH_S)
+    if not restarts[-1].error:
+        await_first_batch(settings_now(), registry, pipeline)
+    reports = reports_of(registry, restarts)
     for report in reports:
         context.log.info(report.text())
     history.mark_reported(restarts)
     last = reports[-1]
     actor, seconds = last.restart.actor, last.seconds or 0.0
+    tags = restart_tags(last.restart.cause, actor=actor, plans=last.plans, gap_s=last.gap_s)
+    context.instance.add_run_tags(context.run_id, tags)
     if last.restart.error:
         raise Unavailable("the driver could not be restarted", pipeline=pipeline, by=actor, error=last.restart.error)
     metadata: dict[str, Any] = {"summary": dg.MetadataValue.md(last.markdown()), "restarted by": actor}
     if last.gap_s is not None:
-        metadata["seconds without output"] = last.gap_s
+        metadata[_GAP] = last.gap_s
     _report(
         context, registry, pipeline, last.plans, reason=reason or last.restart.cause, seconds=seconds, metadata=metadata
     )
@@ -226,19 +229,16 @@ def started_before(findings: Diagnosis, since: float) -> bool:
     return findings.status.alive and driver is not None and driver.started_at < since
 
 
-def _seconds_to_first_batch(registry: Registry, pipeline: str, detected: float) -> float | None:
-    """Seconds from detection to the new driver's first finished batch, or None if none finishes within
-    `_FIRST_BATCH_S`.
-    """
+def _first_output(
+    settings: Settings, registry: Registry, pipeline: str, detected: float
+) -> tuple[float | None, float | None]:
+    """Seconds until the new driver's first batch: from the detection, and from the batch before. None without a batch."""
+    await_first_batch(settings, registry, pipeline)
     driver = registry.driver(pipeline)
-    began = detected if driver is None else driver.started_at
-    deadline = Deadline(_FIRST_BATCH_S)
-    while not deadline.has_passed:
-        finished = [row.finished_at for row in registry.newest_batches(pipeline) if row.finished_at >= began]
-        if finished:
-            return round(max(0.0, min(finished) - detected), 2)
-        time.sleep(_POLL_S)
-    return None
+    before, after = registry.batches_around(pipeline, detected if driver is None else driver.started_at)
+    if after is None:
+        return None, None
+    return round(max(0.0, after - detected), 2), None if before is None else round(after - before, 2)
 
 
 def _estimate(

@@ -68,11 +68,13 @@ class InstanceHistory:
         return latest(self.instance, keys)
 
     def checks(self, keys: Sequence[dg.AssetCheckKey]) -> Mapping[dg.AssetCheckKey, CheckResult]:
-        records = self.instance.event_log_storage.get_latest_asset_check_execution_by_key(keys)
+        # Dagster has no public call for this. Unlike the others, this one is allowed in every release of Dagster+.
+        summaries = self.instance.event_log_storage.get_asset_check_summary_records(keys)
         # A check that a run has only planned has no description.
         return {
             key: CheckResult(getattr(record.evaluation, "description", None), bool(record.run_id))
-            for key, record in records.items()
+            for key, summary in summaries.items()
+            if (record := summary.last_check_execution_record) is not None
         }
 
 

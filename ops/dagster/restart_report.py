@@ -1,4 +1,4 @@
-"""Shows, in a recovery run, the restarts that an agent or the local stack's watcher made before Dagster could."""
+"""Describes restarts for a recovery run: its own, and those that an agent or the local stack's watcher made."""
 
 from __future__ import annotations
 
@@ -9,11 +9,19 @@ from typing import Any
 
 from ops.dagster import markdown
 from ops.dagster.findings import plan_text, strategies_text
+from ops.drivers import control
 from ops.drivers.restarts import RestartRow
+from ops.observability.lag import measure_lags
+from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry
 from statestore.runtime.clock import Deadline
 
 _POLL_S = 0.5
+# How long a report waits for a new driver's first batch: without unread input, and with it.
+_IDLE_WAIT_S, _BACKLOG_WAIT_S = 5.0, 120.0
+_TAG_LENGTH_MAX = 200
+# The other recovery strategies begin with the local store.
+_STATE_SOURCES = {"snapshot": "snapshot", "full replay": "changelog replay"}
 
 
 @dataclass(frozen=True)
@@ -62,12 +70,45 @@ class RestartReport:
         ]
 
 
-def reports_of(registry: Registry, restarts: Sequence[RestartRow], *, wait_s: float) -> list[RestartReport]:
-    """Describe consecutive restarts of one pipeline. Waits up to `wait_s` for the first batch after the last of them."""
-    latest = restarts[-1]
-    deadline = Deadline(0 if restarts[-1].error else wait_s)
-    while registry.batches_around(latest.pipeline, latest.detected_at)[1] is None and not deadline.has_passed:
-        time.sleep(_POLL_S)
+def restart_tags(
+    cause: str, *, actor: str = "", plans: Sequence[dict[str, Any]] = (), gap_s: float | None = None
+) -> dict[str, str]:
+    """The tags that sum up a restart in Dagster's list of runs. What is unknown has no tag."""
+    # A task that has never committed has no state to restore.
+    sources = {_STATE_SOURCES.get(plan["way"], "local state") for plan in plans if plan.get("batch") != -1}
+    values = {
+        "rollforward/cause": " ".join(cause.split()),
+        "rollforward/restarted_by": actor,
+        "rollforward/plan": ", ".join(sorted(sources)),
+        "rollforward/gap_s": "" if gap_s is None else str(gap_s),
+    }
+    return {tag: value[:_TAG_LENGTH_MAX] for tag, value in values.items() if value}
+
+
+def await_first_batch(settings: Settings, registry: Registry, pipeline: str) -> None:
+    """Wait for the first batch of the pipeline's driver, unless it has no input or fails."""
+    first = registry.driver(pipeline)
+
+    def is_pending() -> bool:
+        status = control.status(registry, pipeline)
+        if first is None or status.pid != first.pid or not control.is_up(status):
+            return False
+        return registry.batches_around(pipeline, first.started_at)[1] is None
+
+    def wait(seconds: float) -> None:
+        deadline = Deadline(seconds)
+        while is_pending() and not deadline.has_passed:
+            time.sleep(_POLL_S)
+
+    wait(_IDLE_WAIT_S)
+    if is_pending():
+        lag = measure_lags(settings, registry, [registry.pipeline(pipeline)])[pipeline]
+        # A driver reports a batch shortly after its commit, which may just have ended the lag.
+        wait(_BACKLOG_WAIT_S if lag.offsets else 2 * _POLL_S)
+
+
+def reports_of(registry: Registry, restarts: Sequence[RestartRow]) -> list[RestartReport]:
+    """Describe consecutive restarts of one pipeline."""
     ends = [*(restart.detected_at for restart in restarts[1:]), float("inf")]
     return [_report(registry, restart, until) for restart, until in zip(restarts, ends, strict=True)]
 

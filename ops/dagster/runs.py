@@ -10,6 +10,8 @@ import os
 import socket
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
 
 import dagster as dg
 import psutil
@@ -25,6 +27,35 @@ PRIORITIES = {RECOVER_JOB: 10, LAUNCH_JOB: 5, STOP_JOB: 5}
 # How long a run without a worker counts as in progress. The process that launched it may have died.
 UNSTARTED_MAX_S = 300.0
 UNFINISHED = [Status.NOT_STARTED, Status.QUEUED, Status.STARTING, Status.STARTED, Status.CANCELING]
+
+
+class Runs(Protocol):
+    """The runs of a Dagster: this one, or that of a user's component."""
+
+    def in_progress(self) -> dict[str, dg.DagsterRun]:
+        """A run in progress of each pipeline that has one."""
+
+    def tagged(self, tag: str, value: str) -> dg.RunRecord | None:
+        """A run with this tag, if there is one."""
+
+    def find(self, run_id: str) -> dg.RunRecord | None:
+        """The run with this id; None if it was deleted, or belongs to another Dagster."""
+
+
+@dataclass(frozen=True)
+class InstanceRuns:
+    """The `Runs` of the Dagster that runs this code."""
+
+    instance: dg.DagsterInstance
+
+    def in_progress(self) -> dict[str, dg.DagsterRun]:
+        return runs_in_progress(self.instance, now=time.time())
+
+    def tagged(self, tag: str, value: str) -> dg.RunRecord | None:
+        return next(iter(self.instance.get_run_records(dg.RunsFilter(tags={tag: value}), limit=1)), None)
+
+    def find(self, run_id: str) -> dg.RunRecord | None:
+        return self.instance.get_run_record_by_id(run_id)
 
 
 def tag_run(context: dg.OpExecutionContext, pipeline: str) -> None:
@@ -51,16 +82,16 @@ def run_in_progress(instance: dg.DagsterInstance, pipeline: str, *, now: float |
     wanted = dg.RunsFilter(tags={PIPELINE_TAG: pipeline}, statuses=UNFINISHED)
     for record in instance.get_run_records(wanted, limit=20):
         run, worker = record.dagster_run, record.dagster_run.tags.get(WORKER_TAG)
-        if worker is not None and not _may_be_alive(worker):
+        if worker is not None and not may_be_alive(worker):
             instance.report_run_failed(
                 run, message=f"The run's process ({worker}) died. A driver that it started keeps running."
             )
-        elif worker is not None or _is_waiting(record, moment):
+        elif worker is not None or is_waiting(record, moment):
             return run
     return None
 
 
-def _is_waiting(record: dg.RunRecord, now: float) -> bool:
+def is_waiting(record: dg.RunRecord, now: float) -> bool:
     """Whether a Dagster run that has no worker process yet is still expected to start.
 
     A queued run that starts, stops or recovers a pipeline always is, because a new run would only queue after it.
@@ -89,7 +120,7 @@ def _this_process() -> str:
     return f"{socket.gethostname()}/{os.getpid()}/{started_of(os.getpid()):.2f}"
 
 
-def _may_be_alive(worker: str) -> bool:
+def may_be_alive(worker: str) -> bool:
     """Whether a Dagster run's worker process may be alive. False only if it ran on this host and is gone."""
     try:
         host, pid, created = worker.rsplit("/", 2)

@@ -13,6 +13,7 @@ from dagster.components.utils.translation import TranslationFn, TranslationFnRes
 from pydantic import BaseModel
 
 from rollforward.client import DEFAULT_URL, TOKEN_VARIABLE, Client, RollforwardError
+from rollforward.dagster.run_sensors import run_sensors
 from rollforward.dagster.runs import asset_ops, jobs
 from rollforward.dagster.service import Service
 from rollforward.dagster.specs import RollforwardAsset, translated_specs
@@ -113,7 +114,11 @@ class RollforwardComponent(dg.StateBackedComponent, dg.Resolvable):
             assets=[*executable, *(spec for spec in external if spec.key not in defined)],
             jobs=list(by_name.values()),
             schedules=schedules(service, catalog["schedules"], by_name),
-            sensors=sensors(service, catalog["sensors"]),
+            sensors=[
+                *sensors(service, catalog["sensors"]),
+                # The catalog of 0.4.0 has none.
+                *run_sensors(service, catalog.get("run_sensors", ()), by_name),
+            ],
             resources={io_manager_key: ResultIOManager(self._client, results)},
         )
 
@@ -130,7 +135,7 @@ class RollforwardComponent(dg.StateBackedComponent, dg.Resolvable):
     def _catalog(self) -> dict[str, Any]:
         response = self._client(_CATALOG_TIMEOUT_S).request("GET", "/dagster/definitions")
         if response.headers.get("Content-Type") != "application/json":
-            raise RollforwardError("`url` is not the address of Rollforward's API, which `rollforward up` prints")
+            raise RollforwardError("`url` is not the address of Rollforward's API, which `rollforward serve` prints")
         return _supported(response.json())
 
     def _unavailable(self, error: RollforwardError) -> dg.AssetSpec:

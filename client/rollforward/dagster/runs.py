@@ -9,7 +9,8 @@ import dagster as dg
 import requests
 
 from rollforward.client import RollforwardError
-from rollforward.dagster.service import AssetEvent, Service
+from rollforward.dagster.instance import tag_run
+from rollforward.dagster.service import AssetEvent, Service, own_tags
 
 _Entry = Mapping[str, Any]
 _TYPES = {"string": str, "integer": int, "number": float, "boolean": bool, "array": list, "object": dict}
@@ -123,7 +124,7 @@ def _execute(
     service: Service, context: dg.OpExecutionContext, op: _Entry, request: Mapping[str, Any]
 ) -> Iterator[AssetEvent]:
     """Have the service execute an op, and yield the asset events of this run. Raises `Failure` unless it succeeds."""
-    tags = {name: value for name, value in context.run.tags.items() if name.startswith("rollforward/")}
+    tags = own_tags(context.run)
     body = {**request, "run_id": context.run.run_id, "op": op["name"], "config": context.op_config or {}, "tags": tags}
     for line in _lines(service, body):
         if "log" in line:
@@ -133,6 +134,8 @@ def _execute(
                 yield event
             else:
                 context.instance.report_runless_asset_event(event)
+        elif "tags" in line:
+            tag_run(context, line["tags"])
         elif "output" in line and "job" in request:
             context.add_output_metadata(dg.deserialize_value(line["output"]))
         elif "failure" in line:

@@ -13,6 +13,11 @@ from rollforward.dagster.specs import Links, RollforwardAsset
 AssetEvent: TypeAlias = dg.AssetMaterialization | dg.AssetObservation | dg.AssetCheckEvaluation
 
 
+def own_tags(run: dg.DagsterRun) -> dict[str, str]:
+    """Rollforward's tags of a run. No others are sent to the service."""
+    return {name: value for name, value in run.tags.items() if name.startswith("rollforward/")}
+
+
 class Service:
     """`prefix` is the component's name, and `assets` are the translated assets by the service's key."""
 

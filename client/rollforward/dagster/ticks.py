@@ -1,12 +1,14 @@
 """Sensors and schedules that have the service evaluate its own of the same name."""
 
 # No `from __future__ import annotations`: Dagster needs evaluated annotations to find the context.
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import dagster as dg
 
 from rollforward.client import RollforwardError
+from rollforward.dagster.instance import latest_check_results
 from rollforward.dagster.service import AssetEvent, Service
 from rollforward.dagster.specs import RollforwardAsset
 
@@ -14,7 +16,8 @@ _Entry = Mapping[str, Any]
 # Dagster abandons a tick after 60 s.
 _TICK_S_MAX = 45.0
 _STATE_CHECK = "running"
-_UNFINISHED = [dg.DagsterRunStatus[name] for name in ("QUEUED", "NOT_STARTED", "STARTING", "STARTED", "CANCELING")]
+_MARKDOWN_SYNTAX = re.compile(r"[\\`*_\[\]<>&|~#!$]")
+UNFINISHED = [dg.DagsterRunStatus[name] for name in ("QUEUED", "NOT_STARTED", "STARTING", "STARTED", "CANCELING")]
 
 
 def sensors(service: Service, entries: Sequence[_Entry]) -> list[dg.SensorDefinition]:
@@ -33,9 +36,8 @@ def _sensor(service: Service, entry: _Entry) -> dg.SensorDefinition:
     stateful = [asset for asset in assets if asset.kind in ("job", "overview")]
 
     def tick(context: dg.SensorEvaluationContext) -> dg.SensorResult:
-        latest = context.instance.get_latest_materialization_events([asset.spec.key for asset in assets])
-        stored = {key: each for key, each in latest.items() if each is not None}
-        results = context.instance.event_log_storage.get_latest_asset_check_execution_by_key(checks)
+        stored = _latest_materializations(context.instance, [asset.spec.key for asset in assets])
+        results = latest_check_results(context.instance, checks)
         history = {
             "cursor": context.cursor,
             "materializations": [
@@ -47,7 +49,7 @@ def _sensor(service: Service, entry: _Entry) -> dg.SensorDefinition:
             ],
         }
         try:
-            answer = _ask(service, "sensors", entry, history)
+            answer = ask(service, "sensors", entry, history)
         except RollforwardError as error:
             # Otherwise the pipelines would stay green for as long as the service is down.
             events = list(_without_state(stateful, "State unknown.", f"Cause: {error}", stored, results))
@@ -68,6 +70,12 @@ def _sensor(service: Service, entry: _Entry) -> dg.SensorDefinition:
     )
 
 
+def _latest_materializations(instance: dg.DagsterInstance, keys: Sequence[dg.AssetKey]) -> dict[dg.AssetKey, Any]:
+    # Without keys, Dagster returns all assets.
+    entries = [record.asset_entry for record in instance.get_asset_records(keys)] if keys else []
+    return {each.asset_key: each.last_materialization for each in entries if each.last_materialization}
+
+
 def _description(result: Any) -> str | None:
     """The description of a check's latest result; None if it is only planned."""
     return getattr(result and result.evaluation, "description", None)
@@ -82,22 +90,23 @@ def _without_state(
 ) -> Iterator[AssetEvent]:
     """Replace the status of these assets, and fail the check `running` of the job assets among them."""
     status = {"status": dg.MetadataValue.text(f"🔴 {headline} {cause}")}
+    description = _MARKDOWN_SYNTAX.sub(r"\\\g<0>", " ".join([headline, *cause.split()]))
     for asset in assets:
         key = asset.spec.key
         if key in stored and stored[key].asset_materialization.metadata != status:
             yield dg.AssetMaterialization(key, metadata=status)
-        if asset.kind == "job" and _description(results.get(dg.AssetCheckKey(key, _STATE_CHECK))) != headline:
-            yield dg.AssetCheckEvaluation(key, _STATE_CHECK, passed=False, metadata=status, description=headline)
+        if asset.kind == "job" and _description(results.get(dg.AssetCheckKey(key, _STATE_CHECK))) != description:
+            yield dg.AssetCheckEvaluation(key, _STATE_CHECK, passed=False, metadata=status, description=description)
 
 
 def _schedule(service: Service, entry: _Entry, job: Any) -> dg.ScheduleDefinition:
     name = service.name(entry)
 
     def tick(context: dg.ScheduleEvaluationContext) -> dg.RunRequest | dg.SkipReason:
-        own = dg.RunsFilter(tags={"dagster/schedule_name": name}, statuses=_UNFINISHED)
-        for run in context.instance.get_runs(own, limit=1):
-            return dg.SkipReason(f"Run {run.run_id[:8]} is still in progress")
-        answer = _ask(service, "schedules", entry, {"at": context.scheduled_execution_time.timestamp()})
+        own = dg.RunsFilter(tags={"dagster/schedule_name": name}, statuses=UNFINISHED)
+        for record in context.instance.get_run_records(own, limit=1):
+            return dg.SkipReason(f"Run {record.dagster_run.run_id[:8]} is still in progress")
+        answer = ask(service, "schedules", entry, {"at": context.scheduled_execution_time.timestamp()})
         return dg.RunRequest(**answer["run"]) if answer["run"] else dg.SkipReason(answer["summary"])
 
     return dg.ScheduleDefinition(
@@ -111,5 +120,6 @@ def _schedule(service: Service, entry: _Entry, job: Any) -> dg.ScheduleDefinitio
     )
 
 
-def _ask(service: Service, kind: str, entry: _Entry, body: Mapping[str, Any]) -> Any:
+def ask(service: Service, kind: str, entry: _Entry, body: Mapping[str, Any]) -> Any:
+    """The service's answer to a tick. `kind` is `sensors` or `schedules`."""
     return service.client(_TICK_S_MAX).request("POST", f"/dagster/{kind}/{entry['name']}/ticks", json=body).json()

@@ -11,7 +11,7 @@ from ops.dagster import old_runs, overview
 from ops.dagster.backfill_partitions import check_starts
 from ops.dagster.definitions import build_definitions
 from ops.dagster.deployed import Deployed, current, displayable_pipelines
-from ops.dagster.remote.ticks import SENSORS, RemoteSensor
+from ops.dagster.remote.ticks import RUN_SENSORS, SENSORS, RemoteSensor
 from pipelines.config.settings import Settings
 
 # Raise it for a change that an older component cannot follow. The component also saves the catalog in users' projects.
@@ -35,6 +35,8 @@ def catalog(settings: Settings) -> dict[str, Any]:
         "jobs": [_job(job) for job in repository.get_all_jobs() if job.name != _LOCAL_JOB and job.name[0] != "_"],
         "schedules": [_schedule(each) for each in repository.schedule_defs if each.job_name != _LOCAL_JOB],
         "sensors": [_sensor(each, graph.asset_check_keys) for each in SENSORS.values()],
+        # Under their own key, which the client of 0.4.0 ignores. It would evaluate them and drop their requests.
+        "run_sensors": [_run_sensor(each.sensor) for each in RUN_SENSORS.values()],
     }
 
 
@@ -133,3 +135,7 @@ def _sensor(remote: RemoteSensor, checks: Collection[dg.AssetCheckKey]) -> dict[
     own = [_check(key) for key in checks if key.name in remote.checks]
     interval_s = remote.sensor.minimum_interval_seconds
     return {**_named(remote.sensor), "interval_s": interval_s, "reads": remote.reads, "checks": own}
+
+
+def _run_sensor(sensor: dg.SensorDefinition) -> dict[str, Any]:
+    return {**_named(sensor), "interval_s": sensor.minimum_interval_seconds, "jobs": [job.name for job in sensor.jobs]}

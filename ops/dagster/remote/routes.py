@@ -6,6 +6,7 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from datetime import datetime
 from typing import Annotated, Any
 from uuid import UUID
 
@@ -65,12 +66,26 @@ class CheckResultIn(CheckIn):
     in_run: bool
 
 
+class RunStateIn(BaseModel):
+    """A run of the caller's Dagster, with the service's name of its job."""
+
+    run_id: str = Field(pattern=r"^[\w-]{1,100}$")
+    job: str
+    status: str
+    tags: dict[str, str]
+    created_at: datetime
+    updated_at: datetime
+    started_at: float | None
+    ended_at: float | None
+
+
 class SensorTickIn(BaseModel):
     """What the caller's Dagster has stored."""
 
     cursor: str | None = None
     materializations: list[MaterializationIn] = []
     checks: list[CheckResultIn] = []
+    runs: list[RunStateIn] = []
 
 
 class ScheduleTickIn(BaseModel):
@@ -94,7 +109,7 @@ def component_routes(settings: Settings) -> APIRouter:
         """Answers in JSON Lines. The last has `success` or `failure`. Closing the connection interrupts the op."""
         return StreamingResponse(_worker_lines(body), media_type="application/x-ndjson")
 
-    @routes.post("/sensors/{name}/ticks", summary="Get the asset events that the caller's Dagster lacks")
+    @routes.post("/sensors/{name}/ticks", summary="Get the asset events or runs that the caller's Dagster lacks")
     def sensor_tick(name: str, body: SensorTickIn) -> dict[str, Any]:
         from ops.dagster.remote import ticks
 

@@ -15,12 +15,14 @@ from typing import Any
 import dagster as dg
 
 from infra.stack import Stack
-from ops.dagster import dead_letters, live, snapshots, status
+from ops.dagster import alerts, dead_letters, live, reconcile, snapshots, status
 from ops.dagster.backfill_partitions import backfill_partitions, fill_partitions
 from ops.dagster.definitions import build_definitions
-from ops.dagster.deployed import displayable_pipelines, opened
+from ops.dagster.deployed import displayable_pipelines, opened, require_database
 from ops.dagster.remote.routes import SensorTickIn
+from ops.dagster.remote.sent_runs import SentRuns
 from ops.dagster.reported import CheckResult, History, Reported, table
+from ops.dagster.runs import Runs
 from pipelines.config.settings import Settings
 from statestore.errors import InvalidInput
 
@@ -36,6 +38,14 @@ class RemoteSensor:
     tick: Callable[[Settings, History, str | None], dg.SensorResult]
     reads: tuple[str, ...] = ()
     checks: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class RunSensor:
+    """A sensor that starts runs, and the function of its tick."""
+
+    sensor: dg.SensorDefinition
+    tick: Callable[[Settings, Runs, str | None], dg.SensorResult]
 
 
 class _SentHistory:
@@ -84,17 +94,35 @@ SENSORS = {
         RemoteSensor(backfill_partitions, _partition_events),
     )
 }
+RUN_SENSORS = {
+    each.sensor.name: each
+    for each in (
+        RunSensor(
+            reconcile.reconcile, lambda settings, runs, cursor: reconcile.tick(settings, runs.in_progress(), cursor)
+        ),
+        RunSensor(alerts.alerts, lambda settings, runs, _cursor: alerts.tick(settings, runs)),
+    )
+}
 
 
 def sensor_tick(settings: Settings, name: str, request: SensorTickIn) -> dict[str, Any]:
-    """The events of one tick, and the names of the deployed pipelines. Raises `InvalidInput` for an unknown sensor."""
-    if name not in SENSORS:
+    """The events and run requests of one tick, and the deployed pipelines. Raises `InvalidInput` for an unknown sensor."""
+    if name in SENSORS:
+        result = SENSORS[name].tick(settings, _SentHistory(request), request.cursor)
+    elif name not in RUN_SENSORS:
         raise InvalidInput("the service has no such sensor", sensor=name, hint=_RELOAD)
-    result = SENSORS[name].tick(settings, _SentHistory(request), request.cursor)
+    elif Stack(settings.home).runs_dagster():
+        result = dg.SensorResult(cursor=request.cursor, skip_reason=_LEFT_TO_STACK)
+    else:
+        result = RUN_SENSORS[name].tick(settings, SentRuns(request.runs), request.cursor)
     with opened(settings) as registry:
         pipelines = registry.pipeline_names()
     return {
         "events": [dg.serialize_value(event) for event in result.asset_events],
+        "runs": [
+            {"job": run.job_name, "request": {"run_key": run.run_key, "run_config": run.run_config, "tags": run.tags}}
+            for run in result.run_requests or ()
+        ],
         "cursor": result.cursor,
         "summary": result.skip_reason and result.skip_reason.skip_message,
         "pipelines": pipelines,
@@ -105,6 +133,7 @@ def schedule_tick(settings: Settings, name: str, at: float) -> dict[str, Any]:
     """The run that a schedule requests, given that none is in progress. Raises `InvalidInput` for an unknown one."""
     repository = build_definitions(settings).get_repository_def()
     if not repository.has_schedule_def(name):
+        require_database(settings)
         raise InvalidInput("the service has no such schedule", schedule=name, hint=_RELOAD)
     schedule = repository.get_schedule_def(name)
     # Checks only report, and each Dagster needs its own results.

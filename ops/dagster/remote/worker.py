@@ -4,6 +4,7 @@ It reads a `RunIn` from standard input, and writes JSON Lines to standard output
 
     {"log": TEXT, "level": N}              a message of the op
     {"event": EVENT, "in_run": BOOL}       a materialization, observation or check evaluation
+    {"tags": TAGS}                         tags that the op has added to its run
     {"output": METADATA}                   the metadata of a job's output
     {"failure": TEXT, "metadata": ...}     the last line of a failed op
     {"success": true}                      the last line of any other
@@ -23,7 +24,10 @@ from typing import Any
 import dagster as dg
 
 from ops.dagster.definitions import defs
+from ops.dagster.deployed import require_database
+from ops.dagster.failure import as_dagster_failure
 from ops.dagster.remote.routes import RunIn
+from ops.machine.environment import settings_now
 
 _RANGE_TAGS = ("dagster/asset_partition_range_start", "dagster/asset_partition_range_end")
 _RELOAD = "reload the component's definitions"
@@ -36,11 +40,17 @@ def main() -> None:
     # Whatever else is printed goes to the server's log.
     output = os.fdopen(os.dup(sys.stdout.fileno()), "w")
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+    sent_tags = dict(request.tags)
 
     def write(line: dict[str, Any]) -> None:
         print(json.dumps(line), file=output, flush=True)
 
     def forward(entry: dg.EventLogEntry) -> None:
+        run = instance.get_run_by_id(str(request.run_id))
+        changed = run.tags.items() - sent_tags.items() if run else ()
+        if tags := {name: value for name, value in changed if name.startswith("rollforward/")}:
+            sent_tags.update(tags)
+            write({"tags": tags})
         for line in _lines(entry):
             write(line)
 
@@ -68,6 +78,8 @@ def _execute(request: RunIn, instance: dg.DagsterInstance) -> dg.ExecuteInProces
         checks = {dg.AssetCheckKey(dg.AssetKey(each.asset), each.name) for each in request.checks}
         graph = repository.asset_graph
         if gone := (assets - graph.executable_asset_keys) | (checks - graph.asset_check_keys):
+            with as_dagster_failure():
+                require_database(settings_now())
             raise dg.Failure(f"the service no longer has {min(key.to_user_string() for key in gone)}; {_RELOAD}")
         job = repository.get_implicit_global_asset_job_def().get_subset(
             asset_selection=assets, asset_check_selection=checks

@@ -148,14 +148,40 @@ def test_it_loads_while_the_service_is_down_and_shows_nothing_as_healthy(service
     assert "no answer from" in own.tick().skip_message
     assert "State unknown" in own.shown("all-pipelines")["status"]
     check = own.check(job, "running")
-    assert (False, dg.AssetCheckSeverity.ERROR, "State unknown.") == (check.passed, check.severity, check.description)
+    assert (False, dg.AssetCheckSeverity.ERROR) == (check.passed, check.severity)
+    assert check.description.startswith("State unknown. Cause: no answer from")
+    assert "no answer from" in own.tick("reconcile").skip_message
     assert [] == own.tick().asset_events
     assert "is `rollforward serve` running?" in failure(own.materialize(job))
 
     own.load(service.url)
     own.tick()
-    assert "State unknown." != own.check(job, "running").description
+    assert "State unknown." not in own.check(job, "running").description
     assert service.name in own.shown("all-pipelines")
+
+
+def test_the_sensors_are_on_and_make_no_call_that_dagster_plus_rejects(service, project, monkeypatch):
+    own = project()
+    monkeypatch.setattr(type(own.instance.event_log_storage), "get_latest_asset_check_execution_by_key", None)
+    sensors = {each.name.removeprefix("rollforward_"): each.default_status for each in own.definitions.sensors}
+    assert {"reconcile", "alerts", "observe_pipelines"} <= set(sensors)
+    assert {dg.DefaultSensorStatus.RUNNING} == set(sensors.values())
+    assert all(own.tick(name).skip_message for name in sensors)
+    assert not own.check(f"{service.name}/job", "running").passed
+
+
+def test_a_run_in_progress_holds_back_the_sensor_unless_its_worker_is_gone(service, project):
+    own = project()
+    job = own.repository.get_job("rollforward_stop_pipeline")
+    run = own.instance.create_run_for_job(
+        job,
+        run_config={"ops": {"stop": {"config": {"pipeline": service.name}}}},
+        status=dg.DagsterRunStatus.STARTED,
+        tags={**job.tags, "rollforward/pipeline": service.name},
+    )
+    assert "has a run in progress" in own.tick("reconcile").skip_message
+    own.instance.add_run_tags(run.run_id, {"rollforward/worker": f"{socket.gethostname()}/{os.getpid()}/1.00"})
+    assert "has a run in progress" not in own.tick("reconcile").skip_message
 
 
 @contextmanager
@@ -230,7 +256,7 @@ def test_a_dropped_pipeline_is_not_shown_as_healthy_and_a_new_one_is_named(servi
     own.load(service.url)
     assert service.server.post(f"DROP PIPELINE {name};").ok
     own.tick()
-    assert "No longer deployed." == own.check(f"{name}/job", "running").description
+    assert "No longer deployed." in own.check(f"{name}/job", "running").description
     assert f"no longer has {name}/job" in failure(own.materialize(f"{name}/job"))
 
 
@@ -277,8 +303,12 @@ def test_start_recover_and_stop_with_an_asset_downstream(service, project, machi
     killed = psutil.Process(control.status(service.registry, name).pid)
     killed.send_signal(signal.SIGKILL)
     assert dg.AssetCheckSeverity.ERROR == await_check(False).severity
-    result = own.run("recover_pipeline", recover={"pipeline": name})
+    (request,) = await_("the sensor's request", lambda: own.requests("reconcile"))
+    result = own.run("recover_pipeline", recover=request.run_config["ops"]["recover"]["config"])
     assert failure(result) is None
+    tags = own.instance.get_run_by_id(result.run_id).tags
+    assert (name, "local state") == (tags["rollforward/pipeline"], tags["rollforward/plan"])
+    assert str(killed.pid) in tags["rollforward/cause"]
     (output,) = (event.step_output_data.metadata for event in result.all_events if event.is_successful_output)
     assert "Started a new driver" in output["summary"].value
     assert own.instance.fetch_observations(dg.AssetKey(["live", "daily_store"]), limit=1).records

@@ -180,7 +180,7 @@ def test_a_sensor_run_never_changes_the_desired_state(
     monkeypatch.setattr(control, "launch", lambda *_, **__: done.append("launch") or 1)
     monkeypatch.setattr(control, "end_driver", lambda *_, **__: done.append("stop") or True)
     monkeypatch.setattr(recovery, "_estimate", lambda *_: [])
-    monkeypatch.setattr(recovery, "_seconds_to_first_batch", lambda *_: None)
+    monkeypatch.setattr(recovery, "await_first_batch", lambda *_: None)
     assert run(job, op, instance, pipeline="sales", only_if_desired=True).success
     assert ["stop" if desired == STOPPED else "launch"] == done
 
@@ -315,7 +315,7 @@ def test_a_driver_that_came_up_during_the_estimate_is_not_ended(
         return []
 
     monkeypatch.setattr(recovery, "_estimate", estimate)
-    monkeypatch.setattr(recovery, "_seconds_to_first_batch", lambda *_: None)
+    monkeypatch.setattr(recovery, "await_first_batch", lambda *_: None)
     monkeypatch.setattr(control, "end_driver", lambda *_, **__: done.append("end") or True)
     monkeypatch.setattr(control, "launch", lambda *_, **__: done.append("launch") or 1)
     older_than = {"only_if_desired": True, "restart_if_older_than": alert}

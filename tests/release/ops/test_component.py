@@ -77,9 +77,12 @@ def user(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}{os.pathsep}{tools}")
     require_program("uv")
     shutil.copytree(ROOT / "client", tmp_path / "checkout" / "client")
+    commit = "git init && git add . && git -c user.name=test -c user.email=test@example.com commit -m client"
+    shell(commit, tmp_path / "checkout", os.environ)
     ours = ("ROLLFORWARD_", "DAGSTER_", "PYTHONPATH", "VIRTUAL_ENV")
     return {name: value for name, value in os.environ.items() if not name.startswith(ours)} | {
         "CHECKOUT": str(tmp_path / "checkout"),
+        "REPOSITORY": (tmp_path / "checkout").as_uri(),
         "UV_PYTHON": str(Path(sys.executable).resolve()),
         "DAGSTER_DISABLE_TELEMETRY": "1",
         "DAGSTER_DG_UPDATE_CHECK_ENABLED": "0",

@@ -27,6 +27,7 @@ class Project:
             f"type: {component.format(module=self._module)}\nattributes:\n  url: <url>\n"
             f'  token: "{{{{ env.ROLLFORWARD_API_TOKEN }}}}"\n{attributes}'
         )
+        self._cursors, self._run_keys = {}, set()
         self.load(url)
 
     def load(self, url):
@@ -44,11 +45,28 @@ class Project:
 
     def tick(self, sensor="observe_pipelines"):
         """Evaluate a sensor, and store its events as the daemon does. Returns the result."""
-        context = dg.build_sensor_context(instance=self.instance, repository_def=self.repository)
+        context = dg.build_sensor_context(
+            instance=self.instance, cursor=self._cursors.get(sensor), repository_def=self.repository
+        )
         result = self.repository.get_sensor_def(f"rollforward_{sensor}").evaluate_tick(context)
         for event in result.asset_events:
             self.instance.report_runless_asset_event(event)
+        self._cursors[sensor] = result.cursor
         return result
+
+    def requests(self, sensor):
+        """Evaluate a sensor, and return its requests without the run keys that it has requested before."""
+        new = [request for request in self.tick(sensor).run_requests if request.run_key not in self._run_keys]
+        self._run_keys.update(request.run_key for request in new)
+        return new
+
+    def launch(self, request):
+        """Execute a sensor's request, which must succeed. Returns Rollforward's tags of the run, without their prefix."""
+        job = self.repository.get_job(request.job_name)
+        result = job.execute_in_process(request.run_config, self.instance, tags=request.tags, raise_on_error=False)
+        assert result.success, self.log(result) + failure(result)
+        tags = self.instance.get_run_by_id(result.run_id).tags
+        return {name.removeprefix("rollforward/"): value for name, value in tags.items()}
 
     def materialize(self, asset, partitions=(), **ops):
         """Materialize an asset with its checks. `ops` are run configurations by op."""
@@ -75,7 +93,9 @@ class Project:
     def check(self, asset, name):
         """The check's latest result."""
         key = dg.AssetCheckKey(dg.AssetKey.from_user_string(asset), name)
-        return self.instance.event_log_storage.get_latest_asset_check_execution_by_key([key])[key].evaluation
+        return self.instance.event_log_storage.get_asset_check_summary_records([key])[
+            key
+        ].last_check_execution_record.evaluation
 
     def log(self, result):
         """The messages of a run."""

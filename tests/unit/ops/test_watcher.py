@@ -178,7 +178,7 @@ def test_the_claim_of_another_supervisor_holds_until_it_expires(world, watched, 
 def test_an_alerts_run_holds_the_claim_while_it_replaces_a_driver(world, watched, instance, living_driver, monkeypatch):
     world.driver_row("sales", living_driver)
     meanwhile = []
-    monkeypatch.setattr(recovery, "_FIRST_BATCH_S", 0.0)
+    monkeypatch.setattr(recovery, "await_first_batch", lambda *_: None)
     monkeypatch.setattr(control, "end_driver", lambda *_, **__: world.dead_driver("sales"))
     monkeypatch.setattr(control, "launch", lambda *_, **__: meanwhile.append(watched.launches()) or 1)
     alert = {"only_if_desired": True, "reason": "alert Stalled", "restart_if_older_than": time.time()}
@@ -192,7 +192,7 @@ def test_a_run_that_comes_too_late_reports_the_restart(world, watched, instance,
     [request] = tick(instance).run_requests
     assert 1 == watched.launches()
     world.driver_row("sales", living_driver)
-    monkeypatch.setattr(recovery, "_FIRST_BATCH_S", 0.0)
+    monkeypatch.setattr(recovery, "await_first_batch", lambda *_: None)
     monkeypatch.setattr(control, "launch", lambda *_, **__: pytest.fail("a second launch"))
     result = recover_pipeline.execute_in_process(request.run_config, instance=instance)
     assert result.output_for_node("recover")["restarted_by"].startswith("the watcher")
@@ -248,7 +248,7 @@ def test_one_run_reports_a_restart_with_its_cause_actor_and_gap(world, watched, 
 @pytest.mark.full
 def test_the_sensor_and_the_watcher_share_one_count_of_attempts(world, watched, instance, monkeypatch):
     world.dead_driver("sales")
-    monkeypatch.setattr(recovery, "_FIRST_BATCH_S", 0.0)
+    monkeypatch.setattr(recovery, "await_first_batch", lambda *_: None)
     monkeypatch.setattr(control, "launch", lambda *_, **__: 1)
     run(recover_pipeline, "recover", instance, pipeline="sales", only_if_desired=True)
     assert 0 == watched.launches()
