@@ -20,6 +20,7 @@ groups:
             and on (service, pipeline) time() - rollforward_driver_started_timestamp_seconds > 120
             and on (service, pipeline) rollforward_driver_state{state="running"} == 1
             unless on (service, pipeline, query) max_over_time(rollforward_recompute_running[2m]) == 1
+            unless on (service, pipeline, query) time() - rollforward_commit_progress_timestamp_seconds < 120
         for: 1m
         labels: {severity: page}
         annotations:

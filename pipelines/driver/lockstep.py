@@ -115,6 +115,11 @@ class Lockstep:
             self._prefetch(ends, set())
         runs += [self._follow(before, driver) for before, driver in pairwise(self._stages)]
         staged = runs[0].staged
+        later_load = max((run.staged.commit_load for run in runs[1:]), default=0.0)
+        # Without a backlog, a large commit more likely comes from closing windows than from the batch's size.
+        if later_load > 1 and staged.records and first.offset_tracker.left(available):
+            first.prefetcher.drop()
+            first.limit_batches(runs[0].planned, later_load)
         first.sizer.record_batch(
             offsets=count_offsets(runs[0].planned.ranges),
             values=staged.values,

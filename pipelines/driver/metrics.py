@@ -161,6 +161,10 @@ class DriverMetrics:
         self._replace(names.RECOVERY_DONE, restored)
         for task in tasks:
             self._task(task)
+        for driver in list(self._drivers):
+            stages = {each.stage.name for each in driver.stages}
+            times = [task.get("progress_at", 0) for task in tasks if _of_task(task["task"])[0] in stages]
+            self._set(names.COMMIT_PROGRESS, max(times, default=0), driver.name)
         for query, loss in list(self._losses.items()):
             ratio = loss.ratio()
             if ratio is not None:

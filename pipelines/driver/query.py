@@ -500,6 +500,11 @@ class QueryDriver:
         return next(filter(None, (driver.waiting_for for driver in self.stages)), "")
 
     @property
+    def throttled_s(self) -> float:
+        """The longest delay that a Kafka quota has recently imposed on the query's commits; 0 if there was none."""
+        return max(driver.tasks.throttled_s for driver in self.stages)
+
+    @property
     def needs_spark(self) -> bool:
         """Whether the query always needs Spark, because some stage cannot compute even small batches in the driver."""
         return not all(driver.batch_runner.may_be_small for driver in self.stages)

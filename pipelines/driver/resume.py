@@ -1,7 +1,7 @@
 """Finishes the batch that an earlier driver planned and left unfinished.
 
-It runs over the same offsets and with the same time, unless records were lost since, or it keeps crashing drivers and no
-task has committed it (`driver/shrink_batch.py`). If the plan has changed since, a batch that no task committed runs under
+It runs over the same offsets and with the same time, unless records were lost since, or it is too large and no task has
+committed it (`driver/shrink_batch.py`). If the plan has changed since, a batch that no task committed runs under
 the new plan, and any other under its own.
 """
 
@@ -20,7 +20,10 @@ from pipelines.sources.topic import without_lost
 from pipelines.spark.session import SparkNotStarted
 from statestore.errors import Unavailable
 from statestore.log.batch_log import Planned, count_offsets
-from statestore.runtime.clock import now_ms
+from statestore.runtime.clock import Deadline, now_ms
+
+# A batch that is aborted after this long may have been taken for a stall, and would be again at the same size.
+_STALL_S = 120.0
 
 
 def unfinished(driver: StageDriver) -> Planned | None:
@@ -49,7 +52,8 @@ def unfinished(driver: StageDriver) -> Planned | None:
 def run_again(driver: StageDriver, planned: Planned) -> StageRun:
     """Rerun a batch, other than a backfill, that an earlier driver left unfinished.
 
-    It is shrunk first if it has repeatedly crashed the driver and no task has committed it.
+    It is shrunk first if no task has committed it, and it has repeatedly crashed the driver or exceeds a lowered
+    `max_records_per_batch`.
     """
     current = driver.batch_runner.runner
     if planned.plan != driver.batch_log.hash:
@@ -57,6 +61,11 @@ def run_again(driver: StageDriver, planned: Planned) -> StageRun:
             driver.batch_runner.runner = earlier_runner(driver, planned.plan, planned.batch)
         else:
             planned = replace(planned, plan=driver.batch_log.hash, refused=(), restarts=0)
+    limit = driver.services.settings.max_records_per_batch
+    is_over_limit = driver.may_shorten and count_offsets(planned.ranges) > limit
+    if is_over_limit and not driver.tasks.may_have_committed(planned, "exceeds max_records_per_batch"):
+        planned = shortened(planned, driver.cut, limit)
+        driver.log.info("shrinking a batch to max_records_per_batch", batch=planned.batch, offsets=limit)
     may_be_too_large = driver.may_shorten and is_suspect(planned, driver.sizer.rows)
     if may_be_too_large and not driver.tasks.may_have_committed(planned, "needs to be shrunk"):
         planned = shortened(planned, driver.cut)
@@ -74,15 +83,18 @@ def run_again(driver: StageDriver, planned: Planned) -> StageRun:
 def counted(driver: StageDriver, planned: Planned) -> Iterator[Planned]:
     """Increment the batch's restart count in the batch log before it runs, since it may crash this process too.
 
-    The increment is undone after a clean shutdown, if Spark did not start, or if a record or user code fails the batch.
+    The increment is undone after an early, clean shutdown, if Spark did not start, or if a record or user code fails
+    the batch.
     """
     again = replace(planned, restarts=planned.restarts + 1)
     driver.plan(again)
+    stall = Deadline(_STALL_S)
     try:
         yield again
     except (BatchAborted, Unavailable) as error:
         cause = error.__cause__ or error
-        if isinstance(error, BatchAborted | SparkNotStarted) or data_error(cause) or blameless(cause):
+        is_early_stop = isinstance(error, BatchAborted) and not stall.has_passed
+        if is_early_stop or isinstance(error, SparkNotStarted) or data_error(cause) or blameless(cause):
             _uncount(driver)
         raise
 

@@ -63,6 +63,8 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 30.0
 _UNTIL_END_TRIES = 3
 # Above this commit load, a batch of twice the size would be close to the transaction timeout.
 _NEAR_LIMIT = 0.35
+# Above this commit load, tasks commit in turn. By default that is five minutes, and brokers allow a transaction fifteen.
+_IN_TURN_LOAD = 10.0
 _DETAILS_MAX = 4_000
 # While Spark starts, a batch is planned to fill this share of `small_batch_bytes`, since record sizes are estimates.
 # It is not cut below this many records for that reason: such large records are left to Spark.
@@ -327,7 +329,8 @@ class StageDriver:
         # 4 Commit.
         before_commit(staged)
         started = time.monotonic()
-        self.tasks.commit(planned, staged)
+        is_last = 1 < attempt.number == self._settings.batch_attempts
+        self.tasks.commit(planned, staged, in_turn=is_last or staged.commit_load > _IN_TURN_LOAD)
         return Committed(staged, time.monotonic() - started)
 
     def _may_search(self, planned: Planned, reason: str) -> bool:
@@ -368,20 +371,22 @@ class StageDriver:
         """
         is_live = planned.recompute is None and not planned.is_replay
         load = staged.commit_load if self.may_shorten and is_live else 0.0
-        if load <= _NEAR_LIMIT:
-            return None
-        fit = offsets_that_fit(planned, load)
-        # The batch sizer may double its limit after this batch.
-        self.sizer.lower_limit(max(1, fit // 2))
+        self.limit_batches(planned, load)
         if load <= 1:
             return None
-        shorter = shortened(planned, self.cut, fit)
+        shorter = shortened(planned, self.cut, offsets_that_fit(planned, load))
         offsets = count_offsets(shorter.ranges)
         if offsets >= count_offsets(planned.ranges) or self.tasks.may_have_committed(planned, "is too large"):
-            self.log.warning("batch may exceed the transaction timeout", batch=planned.batch, load=round(load, 1))
+            self.log.warning("batch needs a longer transaction timeout", batch=planned.batch, load=round(load, 1))
             return None
         self.log.warning("shortening a batch to fit the transaction timeout", batch=planned.batch, offsets=offsets)
         return shorter
+
+    def limit_batches(self, planned: Planned, load: float) -> None:
+        """Keep later batches within the transaction timeout, given the commit load that this one has in any stage."""
+        if load > _NEAR_LIMIT:
+            # The batch sizer may double its limit after this batch.
+            self.sizer.lower_limit(max(1, offsets_that_fit(planned, load) // 2))
 
     def _writes_dead_letters(self, planned: Planned) -> bool:
         """Whether failing records become dead letters.

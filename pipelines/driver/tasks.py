@@ -23,11 +23,13 @@ _METRICS_ATTEMPTS = 3
 class StageTasks:
     """Opens, commits and inspects the `count` tasks of the stage `name`.
 
-    `epoch` is the driver's, once it owns the stage.
+    `epoch` is the driver's, once it owns the stage. `throttled_s` is the longest recent delay that a Kafka quota imposed
+    on a task, as of their latest metrics.
     """
 
     def __init__(self, name: str, count: int, servers: StoreServers, traces: Traces) -> None:
         self.epoch = -1
+        self.throttled_s = 0.0
         self._name = name
         self._count = count
         self._servers = servers
@@ -37,10 +39,11 @@ class StageTasks:
         """Keep the tasks on their servers during the block. A planned move waits for its end."""
         return self._servers.pinned(self._name)
 
-    def commit(self, planned: Planned, staged: StagedBatch) -> None:
+    def commit(self, planned: Planned, staged: StagedBatch, *, in_turn: bool = False) -> None:
         """Commit the batch, in parallel, on every task that has uncommitted writes for it.
 
-        A task that has already committed the batch skips it.
+        A task that has already committed the batch skips it. With `in_turn` they commit one after another, so that each
+        transaction has all of a quota or a link.
         """
         answered = itertools.count()
 
@@ -53,9 +56,10 @@ class StageTasks:
 
         attempts = {f"{self._name}-{each.task}": each.attempt for each in staged.results}
         ends = {str(r.slot): r.end for r in planned.ranges}
-        self._servers.commit(
-            self._name, attempts, batch=planned.batch, plan=planned.plan, ends=ends, on_committed=on_committed
-        )
+        for group in [{task: attempt} for task, attempt in attempts.items()] if in_turn else [attempts]:
+            self._servers.commit(
+                self._name, group, batch=planned.batch, plan=planned.plan, ends=ends, on_committed=on_committed
+            )
         reach("driver.all-committed")
 
     def open(self, cause: str) -> None:
@@ -79,10 +83,12 @@ class StageTasks:
     def _known(self) -> TaskMetrics:
         """Fetch the available task metrics, without tasks that a remote server holds for an earlier driver."""
         try:
-            return [task for task in self._servers.task_metrics(self._name) if task["epoch"] == self.epoch]
+            tasks = [task for task in self._servers.task_metrics(self._name) if task["epoch"] == self.epoch]
         except Unavailable as error:
             log.warning("could not collect metrics from every task", query=self._name, error=str(error))
             return []
+        self.throttled_s = max((task.get("throttled_s", 0.0) for task in tasks), default=0.0)
+        return tasks
 
     def _all_run(self, task_metrics: TaskMetrics) -> bool:
         return len(task_metrics) >= self._count and all(task["state"] == "running" for task in task_metrics)

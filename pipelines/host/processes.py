@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -38,6 +39,25 @@ def runs(pid: int, started: float | None = None) -> bool:
         return same and bool(process.status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
         return False
+
+
+def disk_bytes(pid: int) -> int:
+    """How many bytes the process has read from and written to disks; 0 if that is unknown."""
+    try:
+        counters = psutil.Process(pid).io_counters()
+    except (psutil.Error, AttributeError):
+        # Some kernels have no such counters.
+        return 0
+    return int(counters.read_bytes + counters.write_bytes)
+
+
+def waits_for_disk(pid: int) -> bool:
+    """Whether a thread of the process is blocked in disk I/O."""
+    for status in Path(f"/proc/{pid}/task").glob("*/status"):
+        with suppress(OSError):
+            if b"\nState:\tD" in status.read_bytes():
+                return True
+    return False
 
 
 def started_of(pid: int) -> float:

@@ -64,6 +64,11 @@ COMMIT_SECONDS = _histogram(
 LAST_COMMIT = _gauge(
     "last_commit_timestamp_seconds", "Unix time of the last commit; 0 before this driver's first.", "query"
 )
+COMMIT_PROGRESS = _gauge(
+    "commit_progress_timestamp_seconds",
+    "Unix time at which a slow commit last delivered records; 0 if none has.",
+    "query",
+)
 BATCH = _gauge("newest_batch", "Number of the last batch that this driver committed; absent before its first.", "query")
 EPOCH = _gauge(
     "driver_epoch", "The query's epoch, which increases with each new driver and starts again at a rescale.", "query"
@@ -133,7 +138,7 @@ PARTS = {
     "Driver": (DRIVER_STATE, DRIVER_STARTED, DRIVER_MEMORY, GATHERED),
     "Batches": (
         *(RECORDS, DEAD_LETTERS, LATE_RECORDS, CHANGED, BATCHES),
-        *(BATCH_SECONDS, COMMIT_SECONDS, LAST_COMMIT, BATCH, EPOCH, LAG, WATERMARK, RECOMPUTE_RUNNING),
+        *(BATCH_SECONDS, COMMIT_SECONDS, LAST_COMMIT, COMMIT_PROGRESS, BATCH, EPOCH, LAG, WATERMARK, RECOMPUTE_RUNNING),
     ),
     "Lag, from the API": (LAG_SECONDS, LAG_OFFSETS),
     "Store servers, tasks and stores": (

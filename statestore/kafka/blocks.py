@@ -9,14 +9,14 @@ way.
 - If the log starts after the next offset to read, the records were deleted, and that is an error too.
 
 Consumers are pooled, so a batch opens no connection. An idle consumer has no assignment and fetches nothing. After any
-error the consumer is closed.
+error the consumer is closed. A read that stalls continues with a consumer for a slow broker (`congestion.py`).
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import Any
@@ -28,11 +28,13 @@ from statestore.columnar.columns import Headers
 from statestore.columnar.headers import HEADERS, to_pairs
 from statestore.config import READER_GROUP, KafkaConfig
 from statestore.errors import InvariantBroken, Unavailable
+from statestore.kafka.congestion import CONGESTED_BYTES, Congestion, congested_timeout_ms
 from statestore.kafka.connection import (
     DAMAGED,
     DEFINITE,
     OFFSET_OUT_OF_RANGE,
     PARTITION_END,
+    attempt_timeout_s,
     corrupt_batch_error,
     reader_settings,
     unavailable,
@@ -50,6 +52,7 @@ _BLOCK_BYTES = 16 * 1024 * 1024
 _WAIT_S = 0.01
 # This process's idle consumers, by configuration.
 _idle: dict[str, list[Consumer]] = {}
+_congestion: dict[str, Congestion] = {}
 
 
 @dataclass(frozen=True)
@@ -122,6 +125,8 @@ class BlockReader:
 
     def __init__(self, config: KafkaConfig) -> None:
         self._config = config
+        self._key = json.dumps(asdict(config), sort_keys=True)
+        self._congestion = _congestion.setdefault(self._key, Congestion())
 
     def read(self, topic: str, partition: int, *, start: int, end: int, headers: bool = False) -> Iterator[Block]:
         """Yield blocks of the committed records from offset `start` to `end` (exclusive). `headers` adds their headers.
@@ -129,9 +134,31 @@ class BlockReader:
         Raises `OffsetsGone` if some of them were deleted, and `Unavailable` if the log ends before `end` or Kafka sends
         nothing within the request timeout.
         """
-        if start >= end:
+        return self._read(_Range(self._config, topic, partition, start, end), self._pooled, headers)
+
+    def read_once(self, topic: str, partition: int, *, start: int, end: int, headers: bool = False) -> Iterator[Block]:
+        """Yield blocks of the committed records of a long offset range, using a dedicated consumer with larger fetches.
+
+        With `headers`, record headers are read too, and a timestamp header overrides the record's timestamp.
+        """
+        for block in self._read(_Range(self._config, topic, partition, start, end), self._dedicated, headers):
+            yield Block(block.runs, exact_times=headers)
+
+    def _read(self, wanted: _Range, usual: Callable[[_Range, bool], Iterator[Block]], headers: bool) -> Iterator[Block]:
+        if not wanted.has_ended and not self._congestion.is_congested:
+            yield from usual(wanted, headers)
+        if wanted.has_ended:
             return
-        pool = _idle.setdefault(json.dumps(asdict(self._config), sort_keys=True), [])
+        fetching = {"fetch.message.max.bytes": CONGESTED_BYTES, "socket.timeout.ms": congested_timeout_ms(self._config)}
+        with closing(self._consumer(fetching, headers=headers)) as consumer:
+            yield from wanted.blocks(consumer, self._config.request_timeout_s)
+        if not wanted.has_ended:
+            raise unavailable("read of a range", "time-out", self._config, **wanted.where())
+        if wanted.longest_wait_s > attempt_timeout_s(self._config):
+            self._congestion.note_wait(is_long=True)
+
+    def _pooled(self, wanted: _Range, headers: bool) -> Iterator[Block]:
+        pool = _idle.setdefault(self._key, [])
         try:
             consumer = pool.pop()
         except IndexError:
@@ -141,26 +168,17 @@ class BlockReader:
         consumer.headers = headers
         with ExitStack() as on_error:
             on_error.callback(consumer.close)
-            yield from _Range(consumer, self._config, topic, partition, start, end).blocks()
-            consumer.unassign()
-            on_error.pop_all()
-        pool.append(consumer)
+            yield from wanted.blocks(consumer, self._config.request_timeout_s / 2)
+            if wanted.has_ended:
+                consumer.unassign()
+                on_error.pop_all()
+                pool.append(consumer)
 
-    def read_once(self, topic: str, partition: int, *, start: int, end: int, headers: bool = False) -> Iterator[Block]:
-        """Yield blocks of the committed records of a long offset range, using a dedicated consumer with larger fetches.
+    def _dedicated(self, wanted: _Range, headers: bool) -> Iterator[Block]:
+        with closing(self._consumer({"fetch.message.max.bytes": 4 * 1024 * 1024}, headers=headers)) as consumer:
+            yield from wanted.blocks(consumer, self._config.request_timeout_s / 2)
 
-        With `headers`, record headers are read too, and a timestamp header overrides the record's timestamp.
-        """
-        if start >= end:
-            return
-        consumer = self._consumer({"fetch.message.max.bytes": 4 * 1024 * 1024}, headers=headers)
-        try:
-            for block in _Range(consumer, self._config, topic, partition, start, end).blocks():
-                yield Block(block.runs, exact_times=headers)
-        finally:
-            consumer.close()
-
-    def _consumer(self, fetching: dict[str, object], *, headers: bool = False) -> Consumer:
+    def _consumer(self, fetching: Mapping[str, object], *, headers: bool = False) -> Consumer:
         settings = {
             "group.id": READER_GROUP,
             "enable.auto.commit": False,
@@ -182,26 +200,28 @@ class BlockReader:
 class _Range:
     """The state of reading one offset range."""
 
-    def __init__(
-        self, consumer: Consumer, config: KafkaConfig, topic: str, partition: int, start: int, end: int
-    ) -> None:
-        self._consumer, self._config = consumer, config
+    def __init__(self, config: KafkaConfig, topic: str, partition: int, start: int, end: int) -> None:
+        self._config = config
         self._topic, self._partition = topic, partition
         self._next, self._end = start, end
-        self._ended = False
+        self.has_ended = start >= end
+        self.longest_wait_s = 0.0
 
-    def blocks(self) -> Iterator[Block]:
+    def blocks(self, consumer: Consumer, stall_s: float) -> Iterator[Block]:
+        """Yield the blocks that are left, until the range has ended or nothing has arrived for `stall_s`."""
+        self._consumer = consumer
         self._assign()
-        deadline = Deadline(self._config.request_timeout_s)
+        deadline = Deadline(stall_s)
         held: list[Records] = []
         count = size = 0
-        while not self._ended:
+        while not self.has_ended:
             before = self._next
+            self.longest_wait_s = max(self.longest_wait_s, stall_s - deadline.left_s)
             for records in self._consumed(min(BLOCK_RECORDS - count, self._end - before)):
                 held.append(records)
                 count += len(records)
                 size += records.bytes
-            if held and (self._ended or count == BLOCK_RECORDS or size >= _BLOCK_BYTES):
+            if held and (self.has_ended or count == BLOCK_RECORDS or size >= _BLOCK_BYTES):
                 yield Block(held)
                 held = []
                 count = size = 0
@@ -209,7 +229,9 @@ class _Range:
             elif self._next > before:
                 deadline.restart()
             elif deadline.has_passed:
-                raise unavailable("read of a range", "time-out", self._config, **self._where())
+                break
+        if held:
+            yield Block(held)
 
     def _assign(self) -> None:
         self._consumer.assign(self._topic, self._partition, self._next)
@@ -220,7 +242,7 @@ class _Range:
         Advances the read position, and notes when the range's end is reached.
         """
         for found in self._consumer.consume(limit, _WAIT_S):
-            if self._ended:
+            if self.has_ended:
                 return
             if isinstance(found, Event):
                 self._handle_event(found)
@@ -240,21 +262,21 @@ class _Range:
         if where != (self._topic, self._partition) or offset < self._next:
             raise InvariantBroken(
                 "the kafka client returned a record outside the requested range",
-                **self._where(),
+                **self.where(),
                 wanted=self._next,
                 found=f"{where[0]}-{where[1]}@{offset}",
             )
 
     def _advance(self, to: int) -> None:
         self._next = to
-        self._ended = to >= self._end
+        self.has_ended = to >= self._end
 
     def _handle_event(self, event: Event) -> None:
         """Handle a partition EOF or an error. Transient errors, such as a lost connection, are left to the deadline."""
         if event.code == PARTITION_END:
             self._require_expected(event, event.offset)
-            self._ended = event.offset >= self._end
-            if not self._ended:
+            self.has_ended = event.offset >= self._end
+            if not self.has_ended:
                 self._require_in_log()
         elif event.code == OFFSET_OUT_OF_RANGE:
             # The client also reports an offset reset after a broker restart, so check the log's real bounds.
@@ -263,25 +285,25 @@ class _Range:
         elif event.code in DAMAGED:
             if event.offset < self._end:
                 raise corrupt_batch_error(event.text, self._topic, self._partition, event.offset)
-            self._ended = True
+            self.has_ended = True
         elif event.code in DEFINITE:
-            raise unavailable("read of a range", event.text, self._config, REFUSED.get(event.code), **self._where())
+            raise unavailable("read of a range", event.text, self._config, REFUSED.get(event.code), **self.where())
 
     def _require_in_log(self) -> None:
         """Raise unless the Kafka partition still holds all offsets that are left to read."""
         first, last = LogBounds(self._config).begin_and_end(self._topic, self._partition)
         if self._next < first:
             raise OffsetsGone(
-                "the requested records were deleted from the topic", **self._where(), wanted=self._next, first=first
+                "the requested records were deleted from the topic", **self.where(), wanted=self._next, first=first
             )
         if last < self._end:
             raise Unavailable(
                 "the partition ends before the requested offset",
-                **self._where(),
+                **self.where(),
                 last=last,
                 wanted=self._end,
                 hint="retry; if it persists, check whether the topic was truncated",
             )
 
-    def _where(self) -> dict[str, Any]:
+    def where(self) -> dict[str, Any]:
         return {"topic": self._topic, "partition": self._partition}

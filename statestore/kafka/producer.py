@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 import confluent_kafka as ck
 
 from statestore.config import KafkaConfig
-from statestore.errors import Fenced, RollforwardError
+from statestore.errors import Fault, Fenced, RollforwardError, Unavailable
 from statestore.failpoints import reach
+from statestore.kafka.congestion import CONGESTED_BYTES, Congestion, congested_timeout_ms
 from statestore.kafka.connection import client_settings, connect_producer, new_client, unavailable
 from statestore.kafka.faults import classified
 from statestore.kafka.groups import GroupOffsets, TopicPartition
@@ -31,6 +32,10 @@ _SEND_OFFSETS_S = 10.0
 ABORT_S = 5.0
 # The default of the broker's `transaction.max.timeout.ms`.
 LONG_TRANSACTION_MS = 15 * 60 * 1000
+# After this share of its timeout, a transaction's rate so far shows whether it can finish.
+TRIAL_SHARE = 0.25
+# A batch larger than the topic's `max.message.bytes` would be rejected, even if its records are small.
+_BATCH_BYTES = 512 * 1024
 
 _FENCED = {ck.KafkaError._FENCED, ck.KafkaError.INVALID_PRODUCER_EPOCH}
 # The consumer group has reassigned the partitions, or is about to.
@@ -96,15 +101,28 @@ class TransactionalProducer:
     `ProducerFatal`.
 
     long_timeout_ms: a transaction timeout to use in place of a shorter configured one, as far as the brokers allow.
+    congestion: what earlier producers with this id have seen. This one adds to it, and `adapt` acts on it.
     """
 
     def __init__(
-        self, config: KafkaConfig, transactional_id: str, *, transactions: bool = True, long_timeout_ms: int = 0
+        self,
+        config: KafkaConfig,
+        transactional_id: str,
+        *,
+        transactions: bool = True,
+        long_timeout_ms: int = 0,
+        congestion: Congestion | None = None,
     ) -> None:
         self.transactional_id = transactional_id
         self._transactions = transactions
         self._config = config
         self._timeout_ms = max(config.transaction_timeout_ms, long_timeout_ms)
+        self._congestion = congestion or Congestion()
+        self._is_congested = False
+        self._is_long = self._gives_up_early = False
+        # The records of the latest transaction: those queued, and those that a flush has seen delivered.
+        self._queued = self.delivered = 0
+        self._begun_at = 0.0
         self._members: dict[str, object] = {}
         self._client: ck.Producer | None = None
         self._connect()
@@ -113,6 +131,8 @@ class TransactionalProducer:
         config = self._config
         settings = client_settings(config)
         if "socket.timeout.ms" not in config.client:
+            if self._is_congested:
+                settings["socket.timeout.ms"] = congested_timeout_ms(config)
             # librdkafka rejects a request timeout that is longer than the transaction's.
             settings["socket.timeout.ms"] = min(settings["socket.timeout.ms"], self._timeout_ms)
         # This is an alias of `compression.codec`.
@@ -131,8 +151,8 @@ class TransactionalProducer:
             config,
             {
                 "message.max.bytes": _MESSAGE_BYTES,
-                # A batch larger than the topic's `max.message.bytes` would be rejected, even if its records are small.
-                "batch.size": 512 * 1024,
+                "batch.size": CONGESTED_BYTES if self._is_congested else _BATCH_BYTES,
+                "throttle_cb": self._congestion.on_throttle,
                 **settings,
                 **(
                     {
@@ -231,6 +251,19 @@ class TransactionalProducer:
         """Whether the producer is closed, or its last transaction failed or lost a request."""
         return self._is_stale or self._client is None
 
+    def adapt(self, *, is_long: bool) -> None:
+        """Choose the next transaction's settings. If they change, the producer `needs_new_epoch`.
+
+        They suit the congestion seen. `is_long` asks for the longest transaction timeout that the brokers allow. Without
+        it, `flush` gives up as soon as it is clear that the transaction would time out.
+        """
+        self._gives_up_early = self._transactions and not is_long
+        wanted = (is_long, self._congestion.is_congested)
+        if wanted != (self._is_long, self._is_congested):
+            self._is_long, self._is_congested = wanted
+            self._timeout_ms = max(self._config.transaction_timeout_ms, LONG_TRANSACTION_MS if is_long else 0)
+            self._is_stale = True
+
     def renew(self, require_owner: Callable[[], None] = lambda: None) -> None:
         """If the producer `needs_new_epoch`, take one. Kafka then rejects every request of the earlier ones.
 
@@ -258,6 +291,8 @@ class TransactionalProducer:
         """Begin a transaction. Raises `ProducerFatal` if the producer `needs_new_epoch`."""
         if self._is_stale:
             raise ProducerFatal("the kafka producer needs a new epoch", transactional_id=self.transactional_id)
+        self._queued = self.delivered = 0
+        self._begun_at = time.monotonic()
         if self._transactions:
             self._call("begin_transaction", lambda _: self._producer.begin_transaction())
             self._begun = True
@@ -295,6 +330,7 @@ class TransactionalProducer:
         while True:
             try:
                 self._producer.produce(topic, value=value, key=key, **extra)
+                self._queued += 1
                 return
             except BufferError:
                 self._await_room()
@@ -319,25 +355,55 @@ class TransactionalProducer:
         from statestore.kafka import librdkafka
 
         self._sent_to.add((topic, partition))
+        queued = self._queued + len(records)
         for key, value, time_ms, headers in librdkafka.queue_yielding_rejected(
             self._producer, topic, records, partition, skip=skip
         ):
             # The binding's `produce` waits for room in the queue, or raises the reason for the rejection.
             self.produce(topic, key=key, value=value, partition=partition, timestamp_ms=time_ms, headers=headers)
+        self._queued = queued
 
     def flush(self) -> None:
         """Wait until every queued record has been delivered or has failed.
 
-        A failure surfaces at `commit`; without transactions it is raised here.
+        A failure surfaces at `commit`; without transactions it is raised here. Raises `Unavailable` if nothing is
+        delivered within the request timeout; see also `adapt`.
         """
         deadline = Deadline(self._config.request_timeout_s)
+        # Longer than a cluster takes to replace a broker.
+        long_wait = Deadline(min(self._config.request_timeout_s, self._timeout_ms / 1000) / 2)
         while remaining := self._flush_some():
-            if deadline.has_passed:
+            self._congestion.note_wait(is_long=long_wait.has_passed)
+            if self._queued - remaining > self.delivered:
+                self.delivered = self._queued - remaining
+                self._congestion.progress_at = time.time()
+                self._require_in_time()
+                deadline.restart()
+            elif deadline.has_passed:
+                self._raise_if_throttled("time-out")
                 last = str(self._errors[-1]) if self._errors else "time-out"
                 raise unavailable("delivery of records", last, self._config, undelivered=remaining)
         if not self._transactions:
             self._require_all_sent()
         self._sent_to.clear()
+
+    def _require_in_time(self) -> None:
+        """Give up a transaction that would time out at its rate so far."""
+        seconds = time.monotonic() - self._begun_at + self._congestion.delay_left_s
+        used = seconds * 1000 / self._timeout_ms
+        if self._gives_up_early and used > max(TRIAL_SHARE, self.delivered / self._queued):
+            self._congestion.note_wait(is_long=True)
+            rate = f"{self.delivered} of {self._queued} records took {seconds:.0f} s"
+            self._raise_if_throttled(rate)
+            raise Unavailable(
+                "kafka is too slow for the transaction timeout",
+                error=rate,
+                hint="check the network and the brokers' load",
+            )
+
+    def _raise_if_throttled(self, error: str) -> None:
+        if throttled_s := self._congestion.throttled_s:
+            raise unavailable("delivery of records", error, self._config, Fault.THROTTLING, throttled_s=throttled_s)
 
     def _require_all_sent(self) -> None:
         """Without transactions, raise `ProducerFatal` if a record was not delivered.
@@ -390,7 +456,7 @@ class TransactionalProducer:
             lambda timeout: self._call_with_timeout(
                 "send_offsets_to_transaction",
                 lambda: producer.send_offsets_to_transaction(positions, metadata, timeout),
-                min(timeout, _SEND_OFFSETS_S),
+                timeout if self._is_congested else min(timeout, _SEND_OFFSETS_S),
             ),
         )
 

@@ -60,9 +60,9 @@ class StoreClient:
         """Run one Flight action and return its reply."""
         return self._act(action, command, self._options)
 
-    def query_status(self, action: str, *, timeout_s: float) -> dict[str, Any]:
+    def query_status(self, action: str, *, timeout_s: float, **command: Any) -> dict[str, Any]:
         """Run one read-only Flight action, with a timeout that overrides the client's."""
-        return self._act(action, {}, transport.options(self.address, timeout_s))
+        return self._act(action, command, transport.options(self.address, timeout_s))
 
     def _act(self, action: str, command: dict[str, Any], options: flight.FlightCallOptions) -> dict[str, Any]:
         with _translated_errors():

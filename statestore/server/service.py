@@ -51,6 +51,7 @@ from statestore.errors import EXIT_FENCED, Fenced, InvalidConfig, InvalidInput, 
 from statestore.kafka import messages
 from statestore.kafka.reader import Reader
 from statestore.runtime import allocator, logs
+from statestore.runtime.clock import Deadline
 from statestore.runtime.no_pandas import keep_pandas_out
 from statestore.runtime.open_files import raise_open_files_limit
 from statestore.server import folders, key_filter, protocol, transport
@@ -240,7 +241,8 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             case "figures":
                 # A task's metrics wait for its commit, so tasks that were not asked for are left alone.
                 tasks = [task for task in self._tasks.all(pipeline) if command.get("query") in (None, task.spec.query)]
-                return {"pid": os.getpid(), "tasks": [self._task_metrics(task) for task in tasks]}
+                until = Deadline(command["wait_s"]) if "wait_s" in command else None
+                return {"pid": os.getpid(), "tasks": [self._task_metrics(task, until) for task in tasks]}
             case "requests":
                 return dict(self._requests)
             case "ping":
@@ -309,8 +311,8 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             )
         return self._snapshotter.take(task)
 
-    def _task_metrics(self, task: Task) -> dict[str, Any]:
-        metrics = task.metrics()
+    def _task_metrics(self, task: Task, until: Deadline | None) -> dict[str, Any]:
+        metrics = task.metrics(until=until)
         if self._snapshotter is not None:
             metrics["snapshot"] = self._snapshotter.metrics(task)
         return metrics

@@ -28,6 +28,7 @@ from statestore.config import KafkaConfig, RocksConfig, TaskSpec, UncommittedCon
 from statestore.errors import Fenced, InvariantBroken, RollforwardError, TaskCorrupted, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
+from statestore.kafka.congestion import Congestion
 from statestore.kafka.producer import ProducerFatal, TransactionAborted, TransactionalProducer
 from statestore.kafka.reader import Reader
 from statestore.listener import RestoreListener
@@ -119,6 +120,7 @@ class Task:
         self._store: TaskStore | None = None
         self._checks = RowChecks(spec, self._admin)
         self._commit_time = CommitTimeEstimator(kafka.transaction_timeout_ms)
+        self._congestion = Congestion(clock)
         # Looked up when a windowed store first has results.
         self._result_partitions = 0
         self._unfinished = OpenAttempts()
@@ -142,7 +144,10 @@ class Task:
                 read_at = Moment()
                 # Created first, so that it connects while the epoch is checked.
                 self._producer = self._make_producer(
-                    self._kafka, self.spec.transactional_id, transactions=self._transactions
+                    self._kafka,
+                    self.spec.transactional_id,
+                    transactions=self._transactions,
+                    congestion=self._congestion,
                 )
                 progress = take_ownership(self._producer, self.spec, self._batches, self.epoch)
                 self._position = progress.position
@@ -416,6 +421,10 @@ class Task:
             return False
         staged = self._attempt(batch, attempt)
         self.apply_s = 0.0
+        assert self._producer is not None
+        self._producer.adapt(is_long=self._commit_time.needs_long_timeout(staged))
+        if self._producer.needs_new_epoch:
+            self._renew_epoch()
         # The checkpoint's time is taken before the commit. It then precedes every later batch, even if this process
         # pauses and another owner commits meanwhile.
         at_ms = now_ms()
@@ -423,14 +432,15 @@ class Task:
         try:
             position = self._transaction(staged, plan, ends)
         except (TransactionAborted, ProducerFatal, Unavailable) as error:
-            self._commit_time.observe(staged, self._clock() - started, is_committed=False)
+            seconds = self._clock() - started + self._congestion.delay_left_s
+            self._commit_time.observe_failure(staged, seconds, delivered=self._producer.delivered)
             if not isinstance(error, TransactionAborted):
                 return self._resolve_commit(batch, error)
             self._staged = None
             self._running.rollback()
             self._renew_epoch()
             raise Unavailable("transaction was aborted", task=self.spec.name, batch=batch, error=error) from error
-        self._commit_time.observe(staged, self._clock() - started, is_committed=True)
+        self._commit_time.observe_commit(staged, self._clock() - started)
         reach("commit.committed")
         started = self._clock()
         self._apply(position, at_ms)
@@ -603,18 +613,15 @@ class Task:
 
     # Metrics.
 
-    def metrics(self) -> dict[str, Any]:
-        """The task's status and metrics, such as its committed batch and the size of its store."""
-        with self._lock:
-            metrics: dict[str, Any] = {
-                "task": self.spec.name,
-                "pipeline": self.spec.pipeline,
-                "state": self.state.value,
-                "epoch": self.epoch,
-                "batch": self.committed_batch,
-                "token": self.token,
-                "digest": self.digest,
-            }
+    def metrics(self, *, until: Deadline | None = None) -> dict[str, Any]:
+        """The task's status and metrics, such as its committed batch and the size of its store.
+
+        A commit can take minutes. A task that stays busy `until` the deadline reports only its status.
+        """
+        if not self._lock.acquire(timeout=-1 if until is None else until.left_s):
+            return self._status()
+        try:
+            metrics = self._status()
             if self.state is TaskState.RUNNING:
                 stream_progress = self.stream_progress
                 metrics |= self._running.metrics()
@@ -624,3 +631,18 @@ class Task:
                     "notes": self.notes,
                 }
             return metrics
+        finally:
+            self._lock.release()
+
+    def _status(self) -> dict[str, Any]:
+        return {
+            "task": self.spec.name,
+            "pipeline": self.spec.pipeline,
+            "state": self.state.value,
+            "epoch": self.epoch,
+            "batch": self.committed_batch,
+            "token": self.token,
+            "digest": self.digest,
+            "throttled_s": self._congestion.throttled_s,
+            "progress_at": self._congestion.progress_at,
+        }

@@ -74,7 +74,7 @@ class LateRequests:
                 api = apis[frame[8:12]] = int.from_bytes(frame[4:6])
                 if self._keeps(api, frame):
                     break
-                broker.sendall(frame)
+                self._send(broker, frame, source=client)
         close_all(client, broker)
 
     def _keeps(self, api: int, frame: bytes) -> bool:
@@ -90,8 +90,11 @@ class LateRequests:
         with suppress(OSError):
             while frame := read_frame(broker):
                 has_addresses = apis.pop(frame[4:8]) in (METADATA, FIND_COORDINATOR)
-                client.sendall(frame.replace(*self._advertised) if has_addresses else frame)
+                self._send(client, frame.replace(*self._advertised) if has_addresses else frame, source=broker)
         close_all(client, broker)
+
+    def _send(self, target: socket.socket, frame: bytes, *, source: socket.socket) -> None:
+        target.sendall(frame)
 
 
 def read_frame(connection: socket.socket) -> bytes:

@@ -29,6 +29,7 @@ from statestore.config import KafkaConfig
 from statestore.errors import RollforwardError, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
+from statestore.kafka.congestion import Congestion
 from statestore.kafka.groups import GroupOffsets
 from statestore.kafka.producer import ABORT_S, ProducerFatal, TransactionalProducer
 
@@ -139,6 +140,7 @@ class KafkaTarget(FrameTarget):
                     pairs = [(header["key"], header["value"]) for header in headers or ()]
                     number = -1 if partition is None else partition
                     producer.produce(topic, key=key, value=value, partition=number, headers=pairs)
+            producer.flush()
             producer.send_offsets(self._name(write_id), {(self._topics[0], 0): self.call.batch_id + 1}, note=note)
             reach("write.before-commit")
             producer.commit()
@@ -147,6 +149,7 @@ class KafkaTarget(FrameTarget):
             producer.close(abort_within_s=ABORT_S)
             raise
         finally:
+            producer.adapt(is_long=self._congestion.is_congested)
             if producer.needs_new_epoch:
                 # `committed` makes the next producer, and then reads what any other process has written meanwhile.
                 del self.call.kept[_PRODUCERS][self._cluster.bootstrap_servers, self._name(write_id)]
@@ -166,11 +169,16 @@ class KafkaTarget(FrameTarget):
     def _name(self, write_id: str) -> str:
         return f"rollforward-{self.call.identity}-{write_id}"
 
+    @property
+    def _congestion(self) -> Congestion:
+        congestion: Congestion = self.call.kept.setdefault((Congestion, self._cluster.bootstrap_servers), Congestion())
+        return congestion
+
     def _producer(self, write_id: str) -> TransactionalProducer:
         producers = self.call.kept.setdefault(_PRODUCERS, {})
         key = (self._cluster.bootstrap_servers, self._name(write_id))
         if key not in producers:
-            producers[key] = _producer(self._cluster, key[1])
+            producers[key] = _producer(self._cluster, key[1], self._congestion)
         producer: TransactionalProducer | str = producers[key]
         if isinstance(producer, str):
             raise Refused(producer)
@@ -184,11 +192,16 @@ def close_producers(kept: dict[object, Any]) -> None:
             producer.close()
 
 
-def _producer(config: KafkaConfig, name: str) -> TransactionalProducer | str:
+def _producer(config: KafkaConfig, name: str, congestion: Congestion) -> TransactionalProducer | str:
     """Create and initialize a transactional producer. If the cluster does not allow one, return the reason instead."""
-    producer = TransactionalProducer(config, name)
+    producer = TransactionalProducer(config, name, congestion=congestion)
+    # The write cannot be made smaller.
+    producer.adapt(is_long=congestion.is_congested)
     try:
-        producer.init()
+        if producer.needs_new_epoch:
+            producer.renew()
+        else:
+            producer.init()
     except ProducerFatal as error:
         producer.close()
         if "authoriz" not in str(error).lower():

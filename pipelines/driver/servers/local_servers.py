@@ -21,7 +21,7 @@ import structlog
 from pipelines.config import names
 from pipelines.driver.servers.handle import LocalServer, in_parallel
 from pipelines.driver.servers.warm_pool import WarmPool
-from pipelines.host.processes import runs
+from pipelines.host.processes import disk_bytes, runs, waits_for_disk
 from statestore.config import RocksConfig
 from statestore.errors import EXIT_FENCED, Fenced, Unavailable
 from statestore.runtime.clock import Deadline
@@ -115,10 +115,17 @@ class LocalServers:
         in_parallel([partial(self._kill_if_unresponsive, server) for server in living])
 
     def _kill_if_unresponsive(self, server: LocalServer) -> None:
+        pid = server.process.pid
+        before = disk_bytes(pid)
         try:
             server.client.query_status("ping", timeout_s=self._answer_timeout_s)
         except Unavailable as error:
-            if server.exit_code() is None:
+            if server.exit_code() is not None:
+                return
+            # RocksDB calls hold the interpreter lock, which a ping needs. A replacement would have the same disk.
+            if disk_bytes(pid) > before or waits_for_disk(pid):
+                log.warning("store server is waiting for a slow disk", pipeline=self._pipeline, server=server.name)
+            else:
                 log.error(
                     "store server stopped responding and will be replaced",
                     pipeline=self._pipeline,

@@ -385,7 +385,7 @@ class StoreServers:
         if server is None or server.exit_code() is not None:
             return ServerStatus(number, False, [], {})
         try:
-            found = server.client.query_status("figures", timeout_s=_OBSERVE_S)["tasks"]
+            found = server.client.query_status("figures", timeout_s=_OBSERVE_S, wait_s=_OBSERVE_S / 2)["tasks"]
             restored = {one["task"]: one["percent"] / 100 for one in server.client.restoring()}
         except RollforwardError:
             return ServerStatus(number, False, [], {})

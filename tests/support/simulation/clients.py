@@ -372,5 +372,6 @@ def connect(network, replace=setattr):
     replace(blocks, "Consumer", partial(ColumnConsumer, network))
     replace(connection, "diagnose", lambda _: None)
     replace(blocks, "_idle", {})
+    replace(blocks, "_congestion", {})
     # Nothing is queued through the C API, so every record takes the binding's `produce`.
     replace(librdkafka, "queue", lambda *_, **__: 0)

@@ -88,6 +88,14 @@ def firing_after(
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(("progress", "expected"), [("0+60x60", set()), ("60x60", {"RollforwardCommitStalled"})])
+def test_a_slow_commit_is_a_stall_only_if_it_delivers_nothing(fetched: None, progress: str, expected: set[str]) -> None:
+    slow = {f"rollforward_commit_progress_timestamp_seconds{{{LABELS}}}": progress}
+    done = firing_after(30, CALM | TROUBLE["RollforwardCommitStalled"] | slow, expected)
+    assert 0 == done.returncode, done.stdout + done.stderr
+
+
+@pytest.mark.full
 def test_healthy_metrics_fire_no_alert(fetched: None) -> None:
     done = firing_after(30, CALM, set())
     assert 0 == done.returncode, done.stdout + done.stderr
