@@ -342,7 +342,7 @@ class Settings(BaseSettings):
     transaction_timeout_s: Annotated[float, Field(gt=0, le=86_400)] | None = Field(
         None,
         description="The broker aborts a task's transaction after this time. A batch that would need more than half of "
-        "it is shortened. Default: the value of `request_timeout_s`.",
+        "it is shortened, or else gets a longer timeout. Default: the value of `request_timeout_s`.",
     )
     store_mechanism: Literal["auto", "indexed_batch", "secondary_store"] = Field(
         "auto",

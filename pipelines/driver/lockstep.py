@@ -124,7 +124,7 @@ class Lockstep:
             offsets=count_offsets(runs[0].planned.ranges),
             values=staged.values,
             read_bytes=staged.read_bytes,
-            # The time of a search for poison records says nothing about other batches.
+            # The time of a search for poison records, or of a discarded attempt, says nothing about other batches.
             seconds=time.monotonic() - started - runs[0].searched_s,
             # The backlog beyond the trigger counts too, or `maxOffsetsPerTrigger` would keep the batches short.
             left=first.offset_tracker.left(available),

@@ -78,7 +78,7 @@ class BatchAborted(Exception):
 
 @dataclass(frozen=True)
 class StageRun:
-    """One finished batch of one stage. `searched_s` is the time spent searching for poison records."""
+    """One finished batch of one stage. `searched_s` is the time spent on poison records and on discarded attempts."""
 
     planned: Planned
     staged: StagedBatch
@@ -275,7 +275,9 @@ class StageDriver:
         fits = self.sizer.bytes_of(count_offsets(planned.ranges)) <= self._settings.small_batch_bytes
         first = first_attempt(planned, is_small=fits and self.batch_runner.is_small(planned))
         attempt = replace(first, logs_plan=failed is not None, finds_witnesses=isinstance(failed, NoWitness))
+        started = time.monotonic() - self._searched_s
         while not isinstance(outcome := self._attempt(attempt, before_commit), Committed):
+            self._searched_s = time.monotonic() - started
             is_cold = self.batch_runner.cold_start_limit is not None
             attempt = next_attempt(attempt, outcome, attempts=self._settings.batch_attempts, is_spark_cold=is_cold)
         task_metrics = self.finish(attempt.planned)
@@ -315,10 +317,7 @@ class StageDriver:
         if attempt.finds_witnesses:
             self.batch_runner.samples.find_witnesses()
         if attempt.searches:
-            started = time.monotonic()
-            left = self._exclude_poison_records(planned)
-            self._searched_s += time.monotonic() - started
-            return Replanned(left, is_logged=True)
+            return Replanned(self._exclude_poison_records(planned), is_logged=True)
         # 3 Stage.
         with self._traces.span("stage", batch=planned.batch, attempt=attempt.number):
             staged = self._stage_or_exclude(planned, attempt.number, small=attempt.in_driver)

@@ -147,8 +147,10 @@ class BlockReader:
     def _read(self, wanted: _Range, usual: Callable[[_Range, bool], Iterator[Block]], headers: bool) -> Iterator[Block]:
         if not wanted.has_ended and not self._congestion.is_congested:
             yield from usual(wanted, headers)
-        if wanted.has_ended:
-            return
+        if not wanted.has_ended:
+            yield from self._congested(wanted, headers)
+
+    def _congested(self, wanted: _Range, headers: bool) -> Iterator[Block]:
         fetching = {"fetch.message.max.bytes": CONGESTED_BYTES, "socket.timeout.ms": congested_timeout_ms(self._config)}
         with closing(self._consumer(fetching, headers=headers)) as consumer:
             yield from wanted.blocks(consumer, self._config.request_timeout_s)

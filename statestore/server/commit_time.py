@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from statestore.kafka.producer import TRIAL_SHARE
 from statestore.server.attempts import StagedAttempt
 
@@ -16,6 +18,8 @@ _TIMEOUT_FRACTION = 0.5
 _SAMPLE_LOAD_MIN = 0.05
 _SAMPLE_MIN_S = 0.01
 _SLOWDOWN_MIN = 0.25
+# A short transaction shows at most this slowdown, because one pause may account for all of its time.
+_SHORT_SLOWDOWN_MAX = 20.0
 # A transaction that timed out without any delivery counts as having delivered this share.
 _UNKNOWN_SHARE = 0.25
 
@@ -55,7 +59,8 @@ class CommitTimeEstimator:
     def _expect_at_least(self, staged: StagedAttempt, seconds: float) -> None:
         nominal_s = _nominal_s(staged)
         if nominal_s >= _SAMPLE_MIN_S and seconds / self._limit_s >= _SAMPLE_LOAD_MIN:
-            self._slowdown = max(self._slowdown, seconds / nominal_s)
+            limit = _SHORT_SLOWDOWN_MAX if seconds < self._trial_s else math.inf
+            self._slowdown = max(self._slowdown, min(seconds / nominal_s, limit))
 
 
 def _records(staged: StagedAttempt) -> int:

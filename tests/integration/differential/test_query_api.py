@@ -57,11 +57,11 @@ def fail_each_first_commit(monkeypatch):
     """Every batch is computed twice. The tasks of every second one have committed it by then."""
     commit, failed = StageTasks.commit, set()
 
-    def failing(tasks, planned, staged):
+    def failing(tasks, planned, staged, **options):
         is_first = (tasks, planned.batch) not in failed
         failed.add((tasks, planned.batch))
         if not is_first or planned.batch % 2:
-            commit(tasks, planned, staged)
+            commit(tasks, planned, staged, **options)
         if is_first:
             raise Unavailable("the reply to a commit was lost")
 
