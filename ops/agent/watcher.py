@@ -106,9 +106,7 @@ class Watcher:
                 self._supervise(name, now)
             except (RollforwardError, OSError, KeyError, TypeError, ValueError) as error:
                 # The pipeline was just dropped, or its definition is unreadable. The others must still be supervised.
-                if self._errors.get(name) != text_of(error):
-                    self._errors[name] = text_of(error)
-                    log.warning("cannot supervise the pipeline", pipeline=name, error=text_of(error))
+                self._log_once("cannot supervise the pipeline", name, text_of(error))
         self._ended = ended
         self._reviewed_at = self._clock()
 
@@ -150,6 +148,10 @@ class Watcher:
             started_at=self._started_at,
         )
         decision = decide(situation, observer)
+        if decision.is_given_up and self._is_mine(situation):
+            self._log_once(
+                "no restart attempt is left; see `rollforward runbook GivenUp`", name, situation.status.error
+            )
         if decision.action is Action.WAIT or not self._is_mine(situation):
             return
         if is_inherited:
@@ -157,7 +159,13 @@ class Watcher:
         actor = f"{self._name} on {socket.gethostname()}"
         if (number := claims.claim(self._registry, situation, decision, actor, self._log_of(driver))) is not None:
             log.warning("acting on the driver", pipeline=name, action=decision.action.value, cause=decision.reason)
+            self._errors.pop(name, None)
             self._act(decision.action, situation, number)
+
+    def _log_once(self, event: str, name: str, error: str) -> None:
+        if self._errors.get(name) != error:
+            self._errors[name] = error
+            log.warning(event, pipeline=name, error=error)
 
     def _was_meant_to_end(self, driver: DriverRow, revision: int) -> bool:
         return self._unwanted.get(driver.pipeline) == driver.started_at or driver.revision not in (None, revision)

@@ -21,7 +21,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from ops.drivers import control
-from ops.drivers.outages import has_outage
+from ops.drivers.outages import find_outage
 from ops.drivers.restarts import DAGSTER, Action, RestartRow, Restarts, add_claim
 from ops.drivers.supervision import FENCED, Decision, Observer, Situation, decide
 from ops.mailbox.group import read_group
@@ -147,11 +147,13 @@ def carrying_out(settings: Settings, registry: Registry, number: int | None) -> 
 
 
 def _end(settings: Settings, restarts: Restarts, number: int, error: BaseException | None) -> None:
-    row = restarts.end(number, "" if error is None else text_of(error) or type(error).__name__)
+    text = "" if error is None else text_of(error).replace("\0", "") or type(error).__name__
+    row = restarts.end(number, text)
     # On a full disk, drivers may start well and fail at their first batch. So a repeated success is examined too.
-    if row is None or row.in_outage or (error is None and row.attempt == 1):
+    if row is None or (error is None and (row.attempt == 1 or row.in_outage)):
         return
-    is_named = error is not None and (isinstance(error, SQLAlchemyError) or fault_of(error) is not None)
+    if error is not None and (isinstance(error, SQLAlchemyError) or fault_of(error) is not None):
+        restarts.mark_outage(number, text)
     # With an agent, the driver's machine is not this one.
-    if is_named or (not settings.agent and has_outage(settings)):
-        restarts.mark_outage(number)
+    elif not settings.agent and (outage := find_outage(settings)):
+        restarts.mark_outage(number, f"{outage}; {text}" if text else "")

@@ -14,20 +14,29 @@ from pathlib import Path
 
 from pipelines.config.settings import Settings
 from pipelines.spark.background import run_in_background
-from statestore.errors import fault_of
+from statestore.errors import fault_of, text_of
 
 _TIMEOUT_S = 5.0
 # A driver that fails on a full disk frees its temporary files, so a little space is no proof of room.
 _FREE_BYTES_MIN = 64 << 20
 
 
-def has_outage(settings: Settings) -> bool:
-    """Whether a disk is full, or Kafka or the snapshot storage cannot be used. Takes at most `_TIMEOUT_S`."""
-    if any(map(_is_full, (settings.home, settings.states, Path(os.environ.get("TMPDIR", "/tmp"))))):
-        return True
-    probes = [run_in_background("probe", partial(probe, settings)) for probe in (_ask_kafka, _ask_storage)]
-    done, pending = wait(probes, _TIMEOUT_S)
-    return bool(pending) or any(fault_of(error) for probe in done if (error := probe.exception()))
+def find_outage(settings: Settings) -> str:
+    """Describe a full disk, or why Kafka or the snapshot storage cannot be used. Empty if all of them work."""
+    for folder in (settings.home, settings.states, Path(os.environ.get("TMPDIR", "/tmp"))):
+        if _is_full(folder):
+            return f"disk is full folder=`{folder}`"
+    probes = {
+        "kafka": run_in_background("probe", partial(_ask_kafka, settings)),
+        "object storage": run_in_background("probe", partial(_ask_storage, settings)),
+    }
+    wait(probes.values(), _TIMEOUT_S)
+    for name, probe in probes.items():
+        if not probe.done():
+            return f"a probe of {name} timed out"
+        if (error := probe.exception()) is not None and fault_of(error) is not None:
+            return text_of(error)
+    return ""
 
 
 def _is_full(folder: Path) -> bool:

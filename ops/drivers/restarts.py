@@ -76,15 +76,15 @@ class Restarts:
         """Record that the attempt with this id has succeeded, or has failed with `error`. Returns its earlier row."""
         with Session(self._engine) as session:
             row = session.get(RestartRow, number)
-        values = {"ended_at": time.time(), "error": error.replace("\0", "")}
+        values = {"ended_at": time.time(), "error": error}
         if error and row is not None and row.action == Action.START:
             values |= {"counts": True, "reported": row.actor == DAGSTER}
         execute_alone(self._engine, update(RestartRow).filter_by(id=number).values(values))
         return row
 
-    def mark_outage(self, number: int) -> None:
-        """Record that a dependency was down during the attempt with this id."""
-        execute_alone(self._engine, update(RestartRow).filter_by(id=number).values(in_outage=True))
+    def mark_outage(self, number: int, error: str) -> None:
+        """Record that a dependency was down during the attempt with this id, and replace its error."""
+        execute_alone(self._engine, update(RestartRow).filter_by(id=number).values(in_outage=True, error=error))
 
     def recent(self) -> dict[tuple[str, float], list[RestartRow]]:
         """The attempts that count and the newest one, without logs, oldest first, by pipeline and deployment time."""

@@ -96,10 +96,11 @@ class Observer:
 
 @dataclass(frozen=True)
 class Decision:
-    """What to do now, and why."""
+    """What to do now, and why. With `is_given_up`, the wait lasts until an operator acts."""
 
     action: Action
     reason: str
+    is_given_up: bool = False
 
 
 def decide(situation: Situation, observer: Observer) -> Decision:
@@ -159,6 +160,7 @@ def _within_limits(needed: Decision, situation: Situation) -> Decision:
             Action.WAIT,
             f"is given up after {failures} recoveries that did not last a minute: {needed.reason}. "
             "Fix the cause (see `rollforward runbook GivenUp`), then run recover_pipeline",
+            is_given_up=True,
         )
     else:
         pause_s = backoff_s(failures)

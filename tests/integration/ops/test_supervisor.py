@@ -13,8 +13,9 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from sqlalchemy import select, update
 from sqlalchemy.orm import Session
 
-from ops.drivers import claims
-from ops.drivers.outages import has_outage
+from ops.agent.watcher import GRACE_S
+from ops.drivers import claims, control
+from ops.drivers.outages import find_outage
 from ops.drivers.restarts import RestartRow
 from ops.drivers.supervision import RUNS_MAX, Observer, decide
 from pipelines.config.settings import Settings
@@ -22,13 +23,13 @@ from pipelines.metastore.embedded import deploy, set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 from statestore.failpoints import arm
 from tests.support.agent import AgentWorld
-from tests.support.command_log.fixtures import database, postgres
+from tests.support.command_log.fixtures import database, postgres, url
 from tests.support.feed import SQL, Feed, create_topic, differences
 from tests.support.guarded_broker import ADMIN, guarded_broker
 from tests.support.metastore import LocalLog
 from tests.support.small_disk import SmallDisk
 
-__all__ = ["database", "postgres"]
+__all__ = ["database", "postgres", "url"]
 pytestmark = pytest.mark.timeout(600)
 
 
@@ -140,14 +141,34 @@ def test_a_full_disk_does_not_use_up_the_attempts(agent):
         agent.log = agent.home / "agent.log"
         agent.start()
         pid = agent.processes_input()
-        assert not has_outage(agent.settings.model_copy(update={"home": agent.home}))
+        assert not find_outage(agent.settings.model_copy(update={"home": agent.home}))
         with disk.full() as fill:
             os.kill(pid, signal.SIGKILL)
             agent.feed.send(100)
             for count in range(RUNS_MAX + 2):
                 agent.await_("another attempt", lambda count=count: fill() or agent.hurry() > count)
-            print([(r.in_outage, r.cause, r.error) for r in agent.restarts()])
+            assert all(restart.error.startswith("disk is full") for restart in agent.restarts()[: RUNS_MAX + 1])
         agent.processes_input()
+        assert agent.is_exact()
+
+
+@pytest.mark.full
+def test_an_agent_outlasts_a_database_that_cannot_be_written(settings, kafka, unique, tmp_path, small_disk):
+    create_topic(kafka, unique)
+    settings = settings.model_copy(update={"metastore_url": f"sqlite:///{small_disk.path / 'shared.db'}"})
+    with closing(Supervised(settings, tmp_path, Feed(kafka, unique, seed=3))) as agent:
+        agent.desire(RUNNING)
+        agent.start()
+        pid = agent.processes_input()
+        with small_disk.full():
+            hung_s = control.HEARTBEAT_STALE_S + 2 * GRACE_S
+            agent.await_("a stale heartbeat", lambda: control.status(agent.registry, unique).heartbeat_age_s > hung_s)
+        assert (pid, []) == (agent.processes_input(), agent.restarts())
+        with small_disk.full():
+            agent.await_("a late heartbeat", lambda: control.status(agent.registry, unique).heartbeat_age_s > GRACE_S)
+            os.kill(pid, signal.SIGKILL)
+        agent.processes_input()
+        assert [1] == [restart.attempt for restart in agent.restarts()]
         assert agent.is_exact()
 
 
@@ -184,10 +205,10 @@ def test_the_probe_finds_a_broker_or_a_storage_that_does_not_answer(settings, mo
             "s3_region": "us-east-1",
         }
         changes = [{}, {"bootstrap_servers": address}, storage]
-        assert [False, True, True] == [has_outage(settings.model_copy(update=each)) for each in changes]
+        assert [False, True, True] == [bool(find_outage(settings.model_copy(update=each))) for each in changes]
 
 
-def test_of_supervisors_that_decide_at_once_only_one_gets_the_claim(database, tmp_path):
+def test_of_supervisors_that_decide_at_once_only_one_gets_the_claim(url, tmp_path):
     rivals = 6
     barrier = threading.Barrier(rivals)
 
@@ -199,7 +220,7 @@ def test_of_supervisors_that_decide_at_once_only_one_gets_the_claim(database, tm
         assert "start" == decision.action
         return claims.claim(registry, seen, decision, "a rival")
 
-    with closing(Registry(database)) as registry, ThreadPoolExecutor(rivals) as threads:
+    with closing(Registry(url)) as registry, ThreadPoolExecutor(rivals) as threads:
         for name in (f"pipeline{number}" for number in range(10)):
             LocalLog(registry.engine).define(name, desired=RUNNING)
             assert rivals - 1 == list(threads.map(compete, [name] * rivals)).count(None)

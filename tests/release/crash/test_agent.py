@@ -52,7 +52,7 @@ def process(world, feed):
 
 
 def test_a_killed_agent_loses_no_request_and_starts_no_second_driver(make_world, feed):
-    world, name = make_world(), feed.topic
+    world, name = make_world(spark_start="when-needed"), feed.topic
 
     def killed_at(points, work):
         """Make one request, and kill the agent at each failpoint in turn while it handles it."""

@@ -4,6 +4,7 @@ import time
 
 import pytest
 from sqlalchemy import update
+from structlog.testing import capture_logs
 
 from ops.agent import watcher as watching
 from ops.dagster import recovery
@@ -157,9 +158,11 @@ def test_an_outage_leaves_all_attempts_for_later_failures(world, watched):
         watched.later(OUTAGE_BACKOFF_MAX_S)
         assert 1 == watched.launches()
     world.dead_driver("sales", state="failed", error="the user's text says: kafka does not answer")
-    for _ in range(2 * RUNS_MAX):
-        watched.later(300)
-        watched.launches()
+    with capture_logs() as lines:
+        for _ in range(2 * RUNS_MAX):
+            watched.later(300)
+            watched.launches()
+    assert 1 == sum("GivenUp" in line["event"] for line in lines)
     assert 3 * RUNS_MAX == len(watched.launched)
     restarted = Watched(world)
     assert (1, 0) == (restarted.launches(), restarted.launches())
