@@ -14,6 +14,8 @@ from ops.drivers.supervision import Observer, Situation, backoff_s, decide
 from pipelines.metastore.registry import RUNNING
 
 _KEYS = {Action.START: "launch", Action.REPLACE: "recover", Action.STOP: "stop"}
+# A run that fails before it has reported a restart, as while the service is down, is requested again after this long.
+REPORT_AGAIN_S = 300.0
 
 
 @dataclass(frozen=True)
@@ -36,7 +38,7 @@ class SensorState:
 
     `tries` counts the runs for `incident`, the key of the latest one. `requested_at` is when the last was requested.
     `stopping_since` is when a driver was first seen that should be stopped. `restarted_at` is the
-    time of the latest restart by an agent or the watcher for which a run was requested.
+    time of the latest restart by an agent or the watcher for which a run was requested, at `report_requested_at`.
     """
 
     incident: str = ""
@@ -44,6 +46,7 @@ class SensorState:
     requested_at: float = 0.0
     stopping_since: float | None = None
     restarted_at: float = 0.0
+    report_requested_at: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -73,7 +76,10 @@ def next_run(
     if situation.in_progress:
         return TickOutcome(decision.reason, memory)
     if new := [restart for restart in restarts if restart.detected_at > memory.restarted_at]:
-        return _report(new, memory)
+        return _report(new, memory, now)
+    if restarts and now >= memory.report_requested_at + REPORT_AGAIN_S:
+        again = _report(restarts, memory, now)
+        return replace(again, run_key=f"{again.run_key}-again-{now:.0f}")
     if decision.action is Action.WAIT:
         return TickOutcome(decision.reason, memory)
     if agent_down:
@@ -90,8 +96,8 @@ def next_run(
     return TickOutcome(decision.reason, memory, Incident(decision.action, key, decision.reason), run_key)
 
 
-def _report(restarts: Sequence[RestartRow], memory: SensorState) -> TickOutcome:
+def _report(restarts: Sequence[RestartRow], memory: SensorState, now: float) -> TickOutcome:
     last = restarts[-1]
     incident = Incident(Action.REPLACE, f"restart-{last.pipeline}-{last.detected_at}", last.cause, is_handled=True)
-    memory = replace(memory, restarted_at=max(restart.detected_at for restart in restarts))
+    memory = replace(memory, restarted_at=max(restart.detected_at for restart in restarts), report_requested_at=now)
     return TickOutcome(f"was restarted by {last.actor}: {last.cause}", memory, incident, incident.key)

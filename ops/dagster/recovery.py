@@ -179,12 +179,16 @@ def _report_restarts(
     restarts = None if row is None else history.unreported().get((pipeline, row.deployed_at))
     if not restarts:
         return None
-    if not restarts[-1].error:
-        await_first_batch(settings_now(), registry, pipeline)
-    reports = reports_of(registry, restarts)
+    if len(restarts) > 1 and restarts[-1].ended_at is None:
+        # That one began after this run was requested. It gets its own run, when its outcome is known.
+        reports = reports_of(registry, restarts)[:-1]
+    else:
+        if not restarts[-1].error:
+            await_first_batch(settings_now(), registry, pipeline)
+        reports = reports_of(registry, restarts)
     for report in reports:
         context.log.info(report.text())
-    history.mark_reported(restarts)
+    history.mark_reported(report.restart for report in reports)
     last = reports[-1]
     actor, seconds = last.restart.actor, last.seconds or 0.0
     tags = restart_tags(last.restart.cause, actor=actor, plans=last.plans, gap_s=last.gap_s)
