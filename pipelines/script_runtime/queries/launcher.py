@@ -34,6 +34,7 @@ from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages
 from pipelines.metastore.statement import Job, add_query
 from pipelines.metastore.validate import deployed_body, find_body
+from pipelines.script_runtime.queries.deleted_checkpoint import require_checkpoint
 from pipelines.script_runtime.queries.delivery import query_sink
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import default_checkpoints, require_shared_query
@@ -217,6 +218,7 @@ class Launcher:
 
     def _on_engine(self, frame: DataFrame, planned: PlannedQuery) -> LiveQuery:
         name, writer = planned.record.name, planned.writer
+        require_checkpoint(frame.sparkSession, planned, self._deployed[name][0], self._settings)
         identity = f"{self._row.name}/{self._deployment}/{name}"
         query = EngineQuery(self._queries, planned, frame.sparkSession, identity, self._on_batch)
         backfill = self.backfills.on_engine(

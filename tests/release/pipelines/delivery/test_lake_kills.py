@@ -12,6 +12,7 @@ from ops.actions.backfill import backfill, periods_of
 from ops.demo.job import committed_rows
 from pipelines.plan.backfills import BackfillOptions
 from pipelines.plan.periods import DAY_MS
+from pipelines.scripts.deployment.variables import script_folder
 from statestore.failpoints import arm, is_armed
 from tests.support.delivery.jobs import Job
 from tests.support.pipeline import PipelineUnderTest
@@ -59,7 +60,10 @@ def test_no_row_is_lost_or_repeated(settings, unique, tmp_path, points):
             driver.await_("the replay", is_delivered)
             send_and_die("lake.checkpoint-delivered")
             shutil.rmtree(job.settings.states)
+            # As on another machine, which has never seen the checkpoints.
             shutil.rmtree(job.lake / "checkpoints")
+            for record in script_folder(job.settings.home, unique).glob("checkpoint-*"):
+                record.unlink()
             (job.folder / "fixed").touch()
             job.send_more()
             driver.await_("the replay and the next batch", is_delivered)
