@@ -161,6 +161,8 @@ REWRITE_POINTS = (
 REWRITE_CHAIN_POINTS = ("rewrite.between-stages",)
 # Of a driver that has a script's earlier version finish a batch: in the driver, then in that version's process.
 EARLIER_VERSION_POINTS = ("earlier.spawned", "earlier.finished")
+# Of a driver that discards an earlier version's undelivered rows. The points of a rewrite come between them.
+UNDELIVERED_POINTS = ("undelivered.built", "undelivered.rolled-back")
 REPLACE_POINTS = ("replace.stored", "replace.stopped")
 # In the order of an agent's request to start a driver. Every launch reaches the second.
 AGENT_POINTS = ("agent.taken", "launch.spawned", "agent.performed")
@@ -225,12 +227,15 @@ DELIVERY_POINTS = ("delivery.before-write", "delivery.claimed", "delivery.writte
 # In a Parquet or Delta sink that is written from Arrow, and around it for a query that keeps Spark's checkpoint.
 LAKE_POINTS = ("lake.written", "lake.in-upload", "lake.before-commit")
 LAKE_CHECKPOINT_POINTS = ("lake.checkpoint-planned", "lake.checkpoint-delivered")
+# While such a query replaces the id in a checkpoint that it takes over.
+LAKE_METADATA_POINTS = ("lake.metadata-written", "lake.metadata-deleted")
 # In a write inside `foreachBatch`, or to a SQL pipeline's sink. "committed" is for JDBC, and "in-publish" for files.
 WRITE_POINTS = ("write.before-commit", "write.committed", "write.in-publish", "write.done")
 ALL_POINTS = (
     *DELIVERY_POINTS,
     *LAKE_POINTS,
     *LAKE_CHECKPOINT_POINTS,
+    *LAKE_METADATA_POINTS,
     *WRITE_POINTS,
     *SCRIPT_POINTS,
     *PART_POINTS,
@@ -263,6 +268,7 @@ ALL_POINTS = (
     *REWRITE_POINTS,
     *REWRITE_CHAIN_POINTS,
     *REPLACE_POINTS,
+    *UNDELIVERED_POINTS,
     *EARLIER_VERSION_POINTS,
     *AGENT_POINTS,
     *TAKEOVER_POINTS,

@@ -64,6 +64,7 @@ def deploy(
     deterministic: deploy_script.Deterministic = False,
     time_columns: deploy_script.TimeColumns = None,
     replace: deploy_changes.Replace = False,
+    keep_undelivered: deploy_changes.KeepUndelivered = False,
     dry_run: deploy_changes.DryRun = False,
 ) -> None:
     """Check a PySpark script or a SQL file, create its topics, and register it as a pipeline."""
@@ -85,7 +86,9 @@ def deploy(
     )
     for_script = (arguments, py_files, files, env, require, start_from, deterministic, time_columns)
     if file.suffix.lower() == ".py":
-        request = dataclasses.replace(deploy_script.request_of(pipeline, file, *for_script), replaces=replace)
+        request = dataclasses.replace(
+            deploy_script.request_of(pipeline, file, *for_script), replaces=replace, keeps_undelivered=keep_undelivered
+        )
         deploy_script.deploy(request, json=json, dry_run=dry_run, backfill=backfill)
         return
     # `--require` is allowed, because every SQL pipeline is exactly-once.

@@ -18,6 +18,13 @@ Replace = Annotated[
     bool,
     typer.Option("--replace", help="Give a deployed pipeline this code. It keeps its offsets, topics and state."),
 ]
+KeepUndelivered = Annotated[
+    bool,
+    typer.Option(
+        "--keep-undelivered",
+        help="Replace a script even if it cannot compute its undelivered rows again. The sink gets them as they are.",
+    ),
+]
 DryRun = Annotated[
     bool,
     typer.Option("--dry-run", help="Show what --replace would do to each query and store, and change nothing."),

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import IO
 
 from ops.actions.replace import current_body
+from ops.drivers.driver_status import is_alive
 from ops.machine.environment import Progress, driver_environment, with_spark
 from ops.scripts.jvm_output import filtered_stderr
 from ops.scripts.spark_state import Imported, import_state
@@ -30,6 +31,7 @@ from pipelines.metastore.replacement import retired_stages, stage_changes
 from pipelines.metastore.schedules import BackfillSchedule
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.replacement import QueryChange
+from pipelines.script_runtime.queries.old_rows import require_recomputable
 from pipelines.script_runtime.queries.unfinished import codes_in_use
 from pipelines.scripts.deployment import shared_variables, variables
 from pipelines.scripts.deployment.definition import STATE, Inspection, Request, Script
@@ -100,6 +102,7 @@ def _register(
     keep: frozenset[str] = frozenset()
     if before is not None and request.replaces:
         body = current_body(settings, registry, pipeline)
+        _require_recomputable(request, found, settings, registry)
         changes, keep = tuple(stage_changes(body, found.stages)), frozenset(codes_in_use(before, body, settings))
     # Save these first, because a driver may start as soon as the pipeline is registered.
     variables.save(settings.home, pipeline, found.script.code, found.variables)
@@ -112,6 +115,16 @@ def _register(
     assert row.script is not None
     notices = dict.fromkeys((*found.notices, *_environment_notices(found, settings)))
     return Deployment(row, Script.from_json(row.script), outcome.changed, tuple(notices), changes, found.evaluation)
+
+
+def _require_recomputable(request: Request, found: Inspection, settings: Settings, registry: Registry) -> None:
+    """Reject new code that could not compute the deployed code's undelivered rows again, unless those are to be kept."""
+    row = registry.find(request.pipeline)
+    if row is None or row.script is None or row.script["code"] == found.script.code or request.keeps_undelivered:
+        return
+    driver = registry.driver(row.name)
+    body = current_body(settings, registry, row.name)
+    require_recomputable(row, body, found.script.code, settings, is_running=driver is not None and is_alive(driver))
 
 
 def _environment_notices(found: Inspection, settings: Settings) -> Iterator[str]:
@@ -137,6 +150,7 @@ def script_changes(request: Request, settings: Settings, registry: Registry) -> 
     if body["sql"]:
         require_same_code(request.pipeline, None, {})
     found = _inspect(replace(request, replaces=True), with_spark(settings), registry)
+    _require_recomputable(request, found, settings, registry)
     return stage_changes(body, found.stages)
 
 

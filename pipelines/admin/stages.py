@@ -74,8 +74,8 @@ class StageState:
     progress: dict[str, int] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, version: PastVersion, settings: Settings) -> StageState:
-        """Read a stage's stream times and watermarks as of a past batch.
+    def of(cls, version: PastVersion, settings: Settings, progress: dict[str, int] | None = None) -> StageState:
+        """Read a stage's stream times and watermarks as of a past batch. `progress` gives the latter, if known.
 
         Raises `OutOfReach` if they are no longer known.
         """
@@ -91,7 +91,7 @@ class StageState:
                 for task in range(deployed.stage.tasks)
                 if (stream_progress := cut.stream_progress(task)) is not None
             }
-        done: Done | None = cut.driver.finished
+        done: Done | None = cut.driver.finished if progress is None else Done(cut.batch, progress)
         if done is not None and done.batch != cut.batch and done.progress:
             done = log_of(deployed, settings).done_record(cut.batch)
         if done is None and (plan := sql_plan_of(deployed.stage)) is not None and plan.nodes:
@@ -126,9 +126,9 @@ class StageState:
         )
 
 
-def content_of(version: PastVersion, tasks: int) -> dict[int, Iterator[Entry]]:
-    """Each task's store entries as of a past batch, by task number. A stateless stage gets `tasks` empty iterators."""
-    if version.deployed.stage.stateless:
+def content_of(version: PastVersion | None, tasks: int) -> dict[int, Iterator[Entry]]:
+    """Each task's store entries as of a past batch, by task number. They are empty without a version or state."""
+    if version is None or version.deployed.stage.stateless:
         return {number: iter(()) for number in range(tasks)}
     return {past.spec.number: version.entries(past.spec) for past in version.cut.tasks}
 

@@ -12,10 +12,12 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructField, StructType
 
 from pipelines.delivery.base import Delivery
+from pipelines.formats.arrow_types import all_nullable
 from pipelines.formats.internal import decode_rows
 from pipelines.operators.columns import DEAD
 from pipelines.sources.parts import SourcePart
 from pipelines.spark.arrow_frames import arrow_schema, frame_of
+from statestore.errors import InvalidConfig
 
 # A batch up to this size is read once, in the driver. Each action on it then saves a round of Python workers.
 _LOCAL_RECORDS = 32
@@ -105,12 +107,26 @@ def _read_tickets(
 
 
 def result_rows(part: SourcePart, schema: pa.Schema) -> Iterator[pa.RecordBatch]:
-    """Read the rows of one partition of a batch, with the names and types of `schema`."""
+    """Read the rows of one partition of a batch. Raises `InvalidConfig` unless they have the columns of `schema`."""
     for rows in decode_rows(part.part.records()):
         # By position: a result may have two columns of one name.
         columns = [column for name, column in zip(rows.schema.names, rows.columns, strict=True) if name != DEAD]
-        cast = [column.cast(field.type) for column, field in zip(columns, schema, strict=False)]
+        _require_columns(pa.schema([field for field in rows.schema if field.name != DEAD]), schema)
+        cast = [column.cast(field.type) for column, field in zip(columns, schema, strict=True)]
         yield pa.RecordBatch.from_arrays(cast, schema=schema)
+
+
+def _require_columns(found: pa.Schema, wanted: pa.Schema) -> None:
+    """The same code may build another query after a restart, from other variables, files or tables."""
+    # `DeliveredRows` numbers the columns if their names repeat.
+    has_names = found.names == wanted.names or len(set(found.names)) < len(found)
+    if not has_names or list(map(all_nullable, found.types)) != wanted.types:
+        raise InvalidConfig(
+            "the undelivered rows have other columns than the query has now",
+            rows=", ".join(f"{field.name} {field.type}" for field in found),
+            hint="restore the script's variables and configuration files; or, to compute the rows again, make any "
+            "edit to the script and deploy it with --replace",
+        )
 
 
 def _rows(parts: Iterable[SourcePart], schema: pa.Schema, counts: Accumulator[Counts]) -> Iterator[pa.RecordBatch]:

@@ -44,7 +44,7 @@ class Lockstep:
 
     def is_due(self, now_ms: int) -> bool:
         """Whether the query must run a batch now even without new input, for example because a timer is due."""
-        if self._triggers is not None and self._triggers.needs_first:
+        if self._triggers is not None and (self._triggers.needs_first or self._triggers.is_open):
             return True
         return any(each.batch_runner.runner.clock.is_due(each.done.progress, now_ms) for each in self._stages)
 
@@ -195,12 +195,13 @@ class Lockstep:
         if driver.batch_runner.is_sink and PARTIAL in trigger:
             # A sink gets all rows of a trigger at once. Until then they wait in the internal topic.
             ends = {slot: driver.offset_tracker.ends.get(slot, 0) for slot in ends}
-        return driver.next_plan(
+        planned = driver.next_plan(
             driver.offset_tracker.up_to(ends),
             processing_ms=before.newest.processing_ms,
             upstream=before.done.progress,
             trigger=trigger,
         )
+        return planned if self._triggers is None else self._triggers.with_rollback(driver, planned)
 
     def _prefetch(self, ends: Mapping[int, int], committing: set[int]) -> None:
         """Start staging the first stage's next batch, if the backlog fills one.

@@ -12,11 +12,11 @@ from dataclasses import replace
 
 from pipelines.driver.stage import StageDriver
 from pipelines.engine.clock import is_unfinished
-from pipelines.operators.base import PLANNED_MS, TRIGGER
+from pipelines.operators.base import PLANNED_MS, REPEAT, TRIGGER
 from pipelines.plan.stage import FIRST_TRIGGER, SCRIPT
 from pipelines.sources.trigger_limits import TriggerLimits
 from statestore.failpoints import reach
-from statestore.log.batch_log import PARTIAL, Planned, Range
+from statestore.log.batch_log import PARTIAL, Planned, Range, RollbackPoint
 from statestore.runtime.clock import now_ms
 
 
@@ -31,6 +31,11 @@ class TriggerPlanner:
     @property
     def is_open(self) -> bool:
         """Whether the latest trigger (one Spark micro-batch, run as one or more batches) still has work left."""
+        newest = self._first.newest
+        return self._is_begun or (newest is not None and REPEAT in newest.marks)
+
+    @property
+    def _is_begun(self) -> bool:
         return any(is_unfinished(each.done.progress) for each in self._stages)
 
     @property
@@ -64,16 +69,25 @@ class TriggerPlanner:
         A trigger is one Spark micro-batch, run as one or more batches. `ends` are its source end offsets.
         """
         first = self._first
-        continues = self.is_open
+        continues = self._is_begun
         newest = first.newest or Planned(-1, "", ())
         # After a reset or a rewind the number jumps to the batch's, so it never repeats.
-        number = newest.marks[TRIGGER] + (not continues) if TRIGGER in newest.marks else newest.batch + 1
+        number = newest.marks[TRIGGER] + (not self.is_open) if TRIGGER in newest.marks else newest.batch + 1
         marks = {TRIGGER: number, PLANNED_MS: now_ms()} if continues else {TRIGGER: number}
-        processing_ms = newest.processing_ms if continues and newest.processing_ms else None
+        processing_ms = newest.processing_ms if self.is_open and newest.processing_ms else None
         planned = first.next_plan(ranges, replay=replay, processing_ms=processing_ms, trigger=marks)
         if continues:
             reach("trigger.continued")
-        return replace(planned, trigger_ends={str(slot): end for slot, end in ends.items()})
+        return self.with_rollback(first, replace(planned, trigger_ends={str(slot): end for slot, end in ends.items()}))
+
+    def with_rollback(self, driver: StageDriver, planned: Planned) -> Planned:
+        """Add to a stage's next batch the point from which a new version of the script would compute it again."""
+        if self._first.stage.kind != SCRIPT or len(self._stages) == 1:
+            return planned
+        # An external sink gets no rows before the end of the trigger.
+        if PLANNED_MS in planned.marks and self._stages[-1].batch_runner.is_sink and driver.newest is not None:
+            return replace(planned, rollback=driver.newest.rollback)
+        return replace(planned, rollback=RollbackPoint.before(planned, driver.done))
 
 
 def following_marks(before: StageDriver) -> dict[str, int]:

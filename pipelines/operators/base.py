@@ -24,6 +24,8 @@ PENDING = "pending"
 DUE_MS = "due_ms"
 # Marks of a query with triggers: the trigger's number and, in each of its batches but the first, when that was planned.
 TRIGGER, PLANNED_MS = "trigger", "planned_ms"
+# A mark of the batch that rolled a trigger back. That trigger runs again before any other.
+REPEAT = "repeat"
 # The number in the batch that holds imported state. The next trigger is then the first, and has Spark's next batch id.
 IMPORTED_TRIGGER = -1
 # Takes the name and the value of a metric of the batch.

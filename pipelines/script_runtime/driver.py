@@ -40,6 +40,7 @@ from pipelines.script_runtime.hosting.intercept import intercept_process, interc
 from pipelines.script_runtime.queries.launcher import Launcher
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import check_batch_writes
+from pipelines.script_runtime.queries.old_rows import discard_old_rows
 from pipelines.script_runtime.queries.redirects import redirect_writes
 from pipelines.scripts.deployment import shared_variables, variables
 from pipelines.scripts.deployment.bundle import Bundle
@@ -109,6 +110,7 @@ class ScriptDriver(PipelineDriver):
             return
         earlier = EarlierVersions(self._row, body, self._settings, lambda: self._stop.is_set() or self._is_replaced)
         earlier.note_jars()
+        discard_old_rows(self._row, body, self._settings)
         if earlier.have_work():
             self._state = "recovering"
             self._heartbeat.beat_now()

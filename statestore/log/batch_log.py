@@ -138,6 +138,28 @@ class Recompute:
 
 
 @dataclass(frozen=True)
+class RollbackPoint:
+    """Where a stage was before it computed the rows that its query's sink has yet to receive.
+
+    It repeats what compaction may remove: the last `batch` before those rows, the clock's `progress` after that batch,
+    and the input `offsets`, keyed by slot as a string.
+    """
+
+    batch: int
+    progress: dict[str, int]
+    offsets: dict[str, int]
+
+    @classmethod
+    def before(cls, planned: Planned, done: Done) -> RollbackPoint:
+        """The point between the finished batch `done` and the next one, `planned`."""
+        return cls(done.batch, done.progress, {str(r.slot): r.start for r in planned.ranges})
+
+    def offset_of(self, slot: int) -> int:
+        """An input partition's offset; 0 for one that was added later."""
+        return self.offsets.get(str(slot), 0)
+
+
+@dataclass(frozen=True)
 class Planned:
     """A batch's entry in the batch log. It is fixed once any task may have committed the batch.
 
@@ -157,6 +179,7 @@ class Planned:
       the batch takes those corrected dead letters and no other input, and `refused` names offsets of that range.
     - `trigger_ends`: the source offsets at which the batch's trigger ends, keyed by slot as a string. Only the first
       stage of a query with triggers has them.
+    - `rollback`: where new code begins again. Only a script's query with several stages has it.
     """
 
     batch: int
@@ -173,6 +196,7 @@ class Planned:
     text_routing: bool = False
     replay: Range | None = None
     trigger_ends: dict[str, int] | None = None
+    rollback: RollbackPoint | None = None
 
     @property
     def all_marks(self) -> dict[str, int]:
@@ -351,6 +375,7 @@ def _planned(record: Record, topic: str) -> Planned:
     fields["refused"] = tuple(PoisonRecord(**r) for r in fields.get("refused", ()))
     fields["recompute"] = _recompute(fields.get("recompute"))
     fields["replay"] = Range(**fields["replay"]) if "replay" in fields else None
+    fields["rollback"] = RollbackPoint(**fields["rollback"]) if "rollback" in fields else None
     return Planned(**{"text_routing": version == 1, **fields})
 
 

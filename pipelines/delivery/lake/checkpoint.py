@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from pyspark.sql import SparkSession
@@ -17,7 +18,7 @@ from pipelines.delivery.base import Delivery, Sink, secret_values, sink_failed, 
 from pipelines.delivery.file_log import FileLog
 from pipelines.delivery.guarantees import is_file_format
 from pipelines.delivery.hadoop import Folder
-from pipelines.delivery.spark_logs import COMMIT_ENTRY, offsets_entry
+from pipelines.delivery.spark_logs import COMMIT_ENTRY, initial_offsets_entry, offsets_entry
 from pipelines.delivery.writer import Writer
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
@@ -28,11 +29,13 @@ _WRITTEN_BY = "rollforward.identity"
 _PARTITIONS = "spark.sql.shuffle.partitions"
 # Spark's default.
 _BATCHES_KEPT = 100
+# Holds the ids while `metadata` is replaced. Not every file system can rename over an existing file.
+_NEW_METADATA = "metadata.new"
 
 
 def query_ids(checkpoint: Folder) -> list[str]:
     """The ids under which the query of a checkpoint has written to Delta, the current one first."""
-    content = checkpoint.read("metadata")
+    content = checkpoint.read("metadata") or checkpoint.read(_NEW_METADATA)
     metadata: dict[str, Any] = json.loads(content) if content else {}
     return [metadata["id"], *metadata.get("earlierIds", ())] if metadata else []
 
@@ -94,6 +97,10 @@ class CheckpointedSink:
         if not self._is_taken_over:
             self._take_over(delivery.identity, number, follows=follows)
         offsets = offsets_entry(_kafka_offset(planned.ranges), processing_ms=planned.processing_ms, conf=self._conf)
+        if number == 0 and planned.rollback is not None:
+            # Without this file, Spark would resolve `startingOffsets` again when it repeats the first batch.
+            starts = [replace(r, end=planned.rollback.offset_of(r.slot)) for r in planned.ranges]
+            self._put("sources/0/0", initial_offsets_entry(_kafka_offset(starts)))
         if follows:
             self._put(f"offsets/{number}", offsets)
         reach("lake.checkpoint-planned")
@@ -134,7 +141,12 @@ class CheckpointedSink:
             self._put(f"commits/{number - 1}", COMMIT_ENTRY)
         ids = query_ids(self._folder)
         if ids[:1] != [identity]:
-            self._put("metadata", json.dumps({"id": identity, "earlierIds": ids}))
+            self._put(_NEW_METADATA, json.dumps({"id": identity, "earlierIds": ids}))
+            reach("lake.metadata-written")
+            self._folder.delete("metadata")
+            reach("lake.metadata-deleted")
+        if not self._folder.exists("metadata"):
+            self._folder.move(_NEW_METADATA, "metadata")
         self._is_taken_over = True
 
     def _put(self, name: str, text: str) -> None:

@@ -1,7 +1,8 @@
 """Finds the batches that an earlier version of a replaced script has to finish.
 
 A retry must send every row to the same task, so only the code that began a partly committed batch can complete it. And rows
-that wait between two stages can only be read by code that expects their columns.
+that wait between two stages can only be read by code that expects their columns. Both matter only for a batch
+that was not rolled back (`old_rows.py`).
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class Unfinished:
 def codes_in_use(row: PipelineDefinition, body: PipelineBody, settings: Settings) -> set[str]:
     """The fingerprints of the script versions that planned any stage's newest batch, including in removed queries."""
     stages = deployed_stages(replace(row, queries=all_entries(body)))
-    return set(filter(None, (_planned_by(log_of(each, settings).driver_log(uncommitted=True)) for each in stages)))
+    return set(filter(None, (planned_by(log_of(each, settings).driver_log(uncommitted=True)) for each in stages)))
 
 
 def find_unfinished(
@@ -58,13 +59,13 @@ def find_unfinished(
         if only not in ("", name):
             continue
         logs = [log_of(each, settings).driver_log(uncommitted=True) for each in chain]
-        if earlier.keys().isdisjoint(map(_planned_by, logs)):
+        if earlier.keys().isdisjoint(map(planned_by, logs)):
             continue
-        logs = [_committed_log(each, settings) for each in chain]
-        begun = [_may_have_committed(each, past, settings) for each, past in zip(chain, logs, strict=True)]
-        columns = {code: _columns(script, name) for code, script in earlier.items()}
-        moved = {code for code, old in columns.items() if _are_moved(old, _columns(body["script"], name))}
-        need = unfinished_of([each.stage for each in chain], logs, begun, body["script"]["code"], moved)
+        logs = [committed_log(each, settings) for each in chain]
+        begun = [may_have_committed(each, past, settings) for each, past in zip(chain, logs, strict=True)]
+        columns = _columns(body["script"], name)
+        differing = {code for code, script in earlier.items() if columns and _columns(script, name) != columns}
+        need = unfinished_of([each.stage for each in chain], logs, begun, body["script"]["code"], differing)
         if need is not None and need.code in earlier:
             found.append(need)
     return found
@@ -76,20 +77,20 @@ def has_earlier_work(chain: Sequence[DeployedStage], current: str, settings: Set
     It fences no driver, and may count work that the current version could finish.
     """
     logs = [log_of(each, settings).driver_log(uncommitted=True) for each in chain]
-    if logs[0].planned is None or set(map(_planned_by, logs)) <= {None, current}:
+    if logs[0].planned is None or set(map(planned_by, logs)) <= {None, current}:
         return False
     return any(past.done < logs[0].planned.batch or is_unfinished(past.finished.progress) for past in logs)
 
 
 def unfinished_of(
-    stages: Sequence[Stage], logs: Sequence[DriverLog], begun: Sequence[bool], current: str, moved: set[str]
+    stages: Sequence[Stage], logs: Sequence[DriverLog], begun: Sequence[bool], current: str, differing: set[str]
 ) -> Unfinished | None:
     """Decide whether an earlier version of the script has to finish a query's newest batch, and through which stages.
 
     Returns None if the version with the fingerprint `current` can do it.
 
     begun: for each stage, whether one of its tasks may have committed the planned batch.
-    moved: the versions whose result rows the current one would misread, because columns were added or reordered.
+    differing: the versions whose result has other column names or types than the current one's.
     """
     if logs[0].planned is None:
         return None
@@ -98,12 +99,12 @@ def unfinished_of(
     is_in_trigger = any(is_unfinished(past.finished.progress) for past in logs)
     for count, (stage, past, is_begun) in enumerate(zip(stages, logs, begun, strict=True), 1):
         if stage.kind == DELIVERY:
-            code = _planned_by(logs[-2]) or code if is_in_trigger and code == current else code
-            is_needed = code in moved and (is_in_trigger or past.done < batch)
+            code = planned_by(logs[-2]) or code if is_in_trigger and code == current else code
+            is_needed = code in differing and (is_in_trigger or past.done < batch)
         elif past.done >= batch or (is_begun and past.planned is not None and past.planned.batch == batch):
-            code, is_needed = _planned_by(past) or current, past.done < batch
+            code, is_needed = planned_by(past) or current, past.done < batch
         else:
-            is_needed = code != current and plan_for_rows(code, past.plans, stage) is not None
+            is_needed = code != current and (code in differing or plan_for_rows(code, past.plans, stage) is not None)
             code = code if is_needed else current
         if is_needed and code != current:
             if found is not None and found.code != code:
@@ -112,12 +113,13 @@ def unfinished_of(
     return found
 
 
-def _planned_by(past: DriverLog) -> str | None:
+def planned_by(past: DriverLog) -> str | None:
+    """The version of the script that planned a stage's newest batch; None for a delivery stage."""
     text = None if past.planned is None else past.plans.get(past.planned.plan)
     return None if text is None else script_code(stage_from_json(text))
 
 
-def _committed_log(deployed: DeployedStage, settings: Settings) -> DriverLog:
+def committed_log(deployed: DeployedStage, settings: Settings) -> DriverLog:
     """Read the committed records that drivers wrote to the stage's batch log, such as batches planned and done.
 
     A killed driver's open transaction would block the read until it times out. If there is an open transaction, this
@@ -132,7 +134,7 @@ def _committed_log(deployed: DeployedStage, settings: Settings) -> DriverLog:
     return log_of(deployed, settings).driver_log()
 
 
-def _may_have_committed(deployed: DeployedStage, past: DriverLog, settings: Settings) -> bool:
+def may_have_committed(deployed: DeployedStage, past: DriverLog, settings: Settings) -> bool:
     """Whether any task may have committed the unfinished batch.
 
     An open or aborted transaction counts too, so that the read need not wait for its outcome.
@@ -144,13 +146,6 @@ def _may_have_committed(deployed: DeployedStage, past: DriverLog, settings: Sett
     return any(each is not None and each.batch >= past.planned.batch for each in positions)
 
 
-def _columns(script: Mapping[str, Any], query: str) -> list[str]:
-    return [name for record in script["queries"] if record["name"] == query for name, _ in record["columns"]]
-
-
-def _are_moved(old: Sequence[str], new: Sequence[str]) -> bool:
-    """Whether a new version of a query adds or reorders result columns.
-
-    The sink's stage reads rows by column position, so renaming columns or dropping the last ones is harmless.
-    """
-    return len(new) > len(old) or any(name in old and name != old[at] for at, name in enumerate(new))
+def _columns(script: Mapping[str, Any], query: str) -> list[tuple[str, str]]:
+    """The names and types of a query's result; empty if this version has not started the query."""
+    return [(name, kind) for record in script["queries"] if record["name"] == query for name, kind in record["columns"]]

@@ -208,6 +208,7 @@ class Request:
     replaces: bool = False
     directory: Path | None = None
     time_columns: tuple[str, ...] = ()
+    keeps_undelivered: bool = False
 
 
 @dataclass(frozen=True)

@@ -4,20 +4,17 @@ ROLLFORWARD_SEEDS=0-99 runs those seeds in place of the usual ones. A failure pr
 """
 
 import json
-import os
 from contextlib import ExitStack, closing
 
 import pytest
 from confluent_kafka import Producer
 
 from ops.machine.environment import script_jars
-from statestore import failpoints
 from statestore.kafka.admin import Admin
-from tests.support.chains import Killed
 from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.differential.cases import PARTITIONS, START_MS, Case, case_of
 from tests.support.differential.parts import OPERATORS, Operator
-from tests.support.differential.session import start_comparison_session
+from tests.support.differential.session import seeds, start_comparison_session
 from tests.support.differential.sides import Rollforward, StockSpark
 from tests.support.waiting import await_
 
@@ -25,11 +22,6 @@ from tests.support.waiting import await_
 USUAL = "0-9,39,49,51,68,75,82,94,95"
 # By default the driver computes small batches itself. So that kills hit Spark's jobs too, every second seed changes that.
 _WAYS = [{}, {"small_batch_records": 0}, {}, {"script_arrow": False}]
-
-
-def seeds():
-    spans = [span.split("-") for span in os.environ.get("ROLLFORWARD_SEEDS", USUAL).split(",")]
-    return [seed for span in spans for seed in range(int(span[0]), int(span[-1]) + 1)]
 
 
 @pytest.fixture(scope="module")
@@ -41,17 +33,6 @@ def session(machine, tmp_path_factory):
 def postgres():
     with closing(Postgres()) as server:
         yield server
-
-
-@pytest.fixture
-def defaults(settings, machine, monkeypatch):
-    def die(_signal):
-        raise Killed
-
-    (settings.home / "points").mkdir(parents=True)
-    monkeypatch.setattr(failpoints, "FOLDER", str(settings.home / "points"))
-    monkeypatch.setattr(failpoints, "die", die)
-    return settings.model_copy(update={"batch_interval_s": machine.batch_interval_s})
 
 
 def send(producer, admin, topics, records):
@@ -70,7 +51,7 @@ def send(producer, admin, topics, records):
 
 
 @pytest.mark.usefixtures("session")
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", seeds(USUAL))
 def test_every_row_of_spark_and_no_more_duplicates(seed, defaults, unique, tmp_path, postgres):
     case, topics = case_of(seed), [f"{unique}-a", f"{unique}-b"]
     defaults = defaults.model_copy(update=_WAYS[seed % len(_WAYS)])

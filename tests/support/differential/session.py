@@ -1,5 +1,7 @@
 """What the comparisons share: the Spark session of both sides, and the choice of the cases that run in CI."""
 
+import os
+
 import pytest
 
 from tests.support.script_session import start_script_session
@@ -12,6 +14,12 @@ _OPTIONS = {
         "org.apache.spark.sql.execution.streaming.checkpointing.FileSystemBasedCheckpointFileManager"
     ),
 }
+
+
+def seeds(usual):
+    """The seeds in ROLLFORWARD_SEEDS, or else in `usual`. Both are written like "0-9,39"."""
+    spans = [span.split("-") for span in os.environ.get("ROLLFORWARD_SEEDS", usual).split(",")]
+    return [seed for span in spans for seed in range(int(span[0]), int(span[-1]) + 1)]
 
 
 def mostly_full(names, *usual):

@@ -16,7 +16,7 @@ from pipelines.scripts.compiler.planner import Planner
 from pipelines.scripts.compiler.query import STATELESS
 from pipelines.scripts.deployment.definition import Script
 from pipelines.scripts.deployment.variables import Secrets
-from statestore.failpoints import LAKE_CHECKPOINT_POINTS
+from statestore.failpoints import LAKE_CHECKPOINT_POINTS, LAKE_METADATA_POINTS
 from statestore.log.batch_log import Planned, Range
 from tests.support.delivery.lake import arrow_sink, data_files
 from tests.support.script_driver import ScriptPipeline
@@ -91,6 +91,25 @@ def test_spark_continues_exactly_after_a_kill_or_a_lost_checkpoint(job, kill_at,
         deliver(1, "b")
     job.run(kind, "c")
     assert "abc" == job.stored(kind)
+
+
+@pytest.mark.parametrize("point", LAKE_METADATA_POINTS)
+def test_a_kill_during_the_takeover_keeps_the_id_of_sparks_query(session, tmp_path, kill_at, point):
+    writer = Writer("parquet", {"path": str(tmp_path / "out")})
+    checkpoint = Folder(session, str(tmp_path / "checkpoint"))
+    checkpoint.write("metadata", b'{"id": "of-spark"}')
+    batch = delivery(0, [1])
+
+    def deliver():
+        sink = arrow_sink(session, session.range(0).toDF("n").schema, writer)
+        more = {"location": checkpoint.url(), "owner": "p/q", "known": 0, "newest": lambda: Planned(0, "", ())}
+        with closing(CheckpointedSink(session, sink, writer, **more)) as checkpointed:
+            checkpointed.write(batch)
+
+    kill_at(point, deliver)
+    assert "of-spark" in query_ids(checkpoint)
+    deliver()
+    assert {"id": batch.identity, "earlierIds": ["of-spark"]} == json.loads(checkpoint.read("metadata"))
 
 
 def test_only_a_new_query_that_is_all_in_arrow_leaves_spark(job, session):

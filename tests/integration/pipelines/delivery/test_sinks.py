@@ -151,7 +151,7 @@ def test_rows_reach_a_file_sink_once_wherever_the_chain_is_killed(session, setti
         world.services = replace(world.services, spark=SparkStart(lambda: session))
         first, _ = two_stages(world.name, world.sources, world.output)
         stage, path = delivery_stage(first[0]), str(tmp_path / "out")
-        schema = StructType([StructField("word", StringType())])
+        schema = StructType.fromDDL("__key binary")
         world.deploy([first, (stage, None)])
 
         def restart():
@@ -165,7 +165,7 @@ def test_rows_reach_a_file_sink_once_wherever_the_chain_is_killed(session, setti
             world.run_killed(point)
         restart()
         world.run()
-    found = sorted(row.word for row in session.read.schema(schema).json(path).collect())
+    found = sorted(row[0].decode() for row in session.read.schema(schema).json(path).collect())
     assert sorted(f"{point}{end}" for point in points for end in ("", "!")) == found
 
 

@@ -29,12 +29,14 @@ def log_of(number, state):
 
 
 @pytest.mark.parametrize(
-    ("states", "moved", "expected"),
+    ("states", "differs", "expected"),
     [
         ("v1 done, v1 done, v1 done", True, None),
         ("v1 planned, v1 waiting, v1 waiting", True, None),
-        ("v1 begun, v1 waiting, v1 waiting", True, ("v1", 1)),
-        ("v1 done, v1 planned, v1 waiting", True, None),
+        ("v1 begun, v1 waiting, v1 waiting", False, ("v1", 1)),
+        ("v1 begun, v1 waiting, v1 waiting", True, ("v1", 3)),
+        ("v1 done, v1 planned, v1 waiting", False, None),
+        ("v1 done, v1 planned, v1 waiting", True, ("v1", 3)),
         ("v1 done, v1 begun, v1 waiting", False, ("v1", 2)),
         ("v1 done, v1 begun, v1 waiting", True, ("v1", 3)),
         ("v1 done, v2 begun, v1 waiting", False, ("v2", 2)),
@@ -45,10 +47,10 @@ def log_of(number, state):
         ("v3 begun, v1 waiting, v1 waiting", True, None),
     ],
 )
-def test_an_earlier_version_runs_only_the_stages_that_need_it(states, moved, expected):
+def test_an_earlier_version_runs_only_the_stages_that_need_it(states, differs, expected):
     states = states.split(", ")
     logs, begun = [log_of(*each) for each in enumerate(states)], [state.endswith("begun") for state in states]
-    found = unfinished_of(stages_of("v3"), logs, begun, "v3", {"v1", "v2"} if moved else set())
+    found = unfinished_of(stages_of("v3"), logs, begun, "v3", {"v1", "v2"} if differs else set())
     assert (found and (found.code, found.stages)) == expected
 
 

@@ -1,0 +1,135 @@
+"""Rolls a script's query back to before the rows that its sink has not received, so that new code computes them again.
+
+For an external sink those are the rows of the open trigger. A Kafka sink is written by the last stage in every batch, so
+there they are the rows of the open batch.
+
+    1 own      fence the drivers and tasks, which settles what they have committed
+    2 build    rebuild each stage's stores as of its `RollbackPoint`, as a rewind does
+    3 commit   one transaction per stage, the last stage first, which skips the rows in the internal topics
+
+The new batch has the mark `REPEAT`. The driver then runs the trigger with its original number, end offsets and time, since
+the sink may hold it already. After a kill in step 3, the next call commits the remaining stages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+
+from pipelines.admin.stages import QueryRewrite, StageState, content_of
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import DeployedStage, log_of
+from pipelines.operators.base import PLANNED_MS, REPEAT, TRIGGER
+from pipelines.reads.as_of import PastVersion, past_version
+from pipelines.sources.inputs import StageSources
+from statestore.errors import InvalidConfig, Unrecoverable
+from statestore.failpoints import reach
+from statestore.log.batch_log import Done, DriverLog, Planned, RollbackPoint
+from statestore.timetravel.task_version import OutOfReach
+
+
+@dataclass(frozen=True)
+class _Target:
+    """What one stage goes back to. Without a `version`, its stores are empty."""
+
+    point: RollbackPoint
+    version: PastVersion | None
+
+    def state(self, settings: Settings) -> StageState:
+        if self.version is None:
+            return StageState(progress=self.point.progress)
+        return StageState.of(self.version, settings, self.point.progress)
+
+
+def is_interrupted(logs: Sequence[DriverLog]) -> bool:
+    """Whether only some stages of a query have been rolled back. `logs` are the stages' batch logs."""
+    first, last = logs[0].planned, logs[-1].planned
+    return first is not None and last is not None and REPEAT in last.marks and last.batch > first.batch
+
+
+def check_rollback(chain: Sequence[DeployedStage], logs: Sequence[DriverLog], settings: Settings) -> None:
+    """Raise `OutOfReach` if the query could not be rolled back. Changes nothing."""
+    with _targets(chain, logs, settings) as targets:
+        for target in targets:
+            if target.version is not None:
+                target.version.check()
+
+
+def roll_back(
+    chain: Sequence[DeployedStage], logs: Sequence[DriverLog], rewrite: QueryRewrite, settings: Settings
+) -> None:
+    """Take steps 2 and 3 for a query that `rewrite` owns. Raises `OutOfReach` before it changes anything."""
+    now = logs[0].planned
+    assert now is not None
+    with _targets(chain, logs, settings) as targets:
+        contents = [content_of(target.version, each.stage.tasks) for each, target in zip(chain, targets, strict=False)]
+        reach("undelivered.built")
+        starts = [targets[0].point.offset_of(r.slot) for r in now.ranges]
+        planned = Planned(
+            now.batch + 1,
+            chain[0].stage.fingerprint,
+            tuple(replace(r, start=start, end=start) for r, start in zip(now.ranges, starts, strict=True)),
+            floor=now.floor,
+            cut=now.cut,
+            processing_ms=now.processing_ms,
+            marks={TRIGGER: now.marks[TRIGGER], REPEAT: 1},
+        )
+        for number, of_stage, its_plan in rewrite.last_first(planned):
+            if number < len(targets):
+                state = targets[number].state(settings)
+                ends = now.trigger_ends if number == 0 else None
+                state.commit(of_stage, chain[number], contents[number], replace(its_plan, trigger_ends=ends), {})
+    reach("undelivered.rolled-back")
+
+
+@contextmanager
+def _targets(chain: Sequence[DeployedStage], logs: Sequence[DriverLog], settings: Settings) -> Iterator[list[_Target]]:
+    """The targets of the stages that are yet to be rolled back, from the first stage on."""
+    now = logs[0].planned
+    assert now is not None
+    if not settings.transactions:
+        raise OutOfReach("transactions are turned off")
+    start = _point_of(chain[0], now, settings)
+    if not is_interrupted(logs):
+        _require_input(chain[0], now, start, settings)
+    with ExitStack() as stack:
+        targets = []
+        for deployed, past in zip(chain, logs, strict=True):
+            if past.done > now.batch:
+                break
+            if past.planned is None or past.planned.batch == start.batch:
+                point = RollbackPoint(start.batch, past.finished.progress, {})
+            else:
+                point = _point_of(deployed, past.planned, settings)
+            version = None
+            if start.batch >= 0 and not deployed.stage.stateless:
+                version = stack.enter_context(past_version(deployed, settings, batch=start.batch))
+            targets.append(_Target(point, version))
+        yield targets
+
+
+def _point_of(deployed: DeployedStage, planned: Planned, settings: Settings) -> RollbackPoint:
+    """A batch's rollback point. Earlier releases stored none, but that of a trigger's first batch can be derived."""
+    if planned.rollback is not None:
+        return planned.rollback
+    done = log_of(deployed, settings).done_record(planned.batch - 1) if planned.batch else Done()
+    if done is None or PLANNED_MS in planned.marks or TRIGGER not in planned.marks:
+        raise OutOfReach("the start of the trigger is no longer known")
+    return RollbackPoint.before(planned, done)
+
+
+def _require_input(first: DeployedStage, now: Planned, start: RollbackPoint, settings: Settings) -> None:
+    """Raise `OutOfReach` unless the records since `start` can be read again."""
+    if now.next_floor > max(start.batch, 0) or now.is_replay:
+        raise OutOfReach("the trigger has corrected dead letters, or spans a rescale or the truncation of a source")
+    sources = StageSources(first.stage, settings)
+    try:
+        sources.refresh_metadata()
+        sources.require_same(now)
+    except (InvalidConfig, Unrecoverable) as error:
+        raise OutOfReach(error.message) from error
+    begins, ends = sources.begins(), sources.stable_ends()
+    for r in now.ranges:
+        if start.offset_of(r.slot) < min(begins[r.slot], r.end) or ends[r.slot] < r.end:
+            raise OutOfReach("source records of the trigger were deleted", reason=sources.label(r.slot))

@@ -1,0 +1,165 @@
+"""After failures, kills and changes, a job has the rows that it has on Spark, or stops with a clear error.
+
+ROLLFORWARD_SEEDS=0-99 runs those generated histories in place of the usual ones.
+"""
+
+import hashlib
+import json
+from contextlib import ExitStack, closing
+from datetime import datetime
+
+import pytest
+from confluent_kafka import Producer
+from pyspark.errors import StreamingQueryException
+
+from ops.actions.reset import reset_all
+from ops.machine.environment import script_jars
+from pipelines.admin.reset import Target
+from statestore.errors import InvalidInput
+from statestore.kafka.admin import Admin
+from tests.support.differential.histories import DELETIONS, GROWS, RECREATED
+from tests.support.differential.operated import OnRollforward, OnSpark
+from tests.support.differential.session import start_comparison_session
+
+USUAL = "3,4"
+LONG = "x" * 300
+
+
+class World:
+    """A source topic, and jobs that read it."""
+
+    def __init__(self, session, settings, topic, folder, exits):
+        self.settings, self.topic, self.partitions = settings, topic, 1
+        self.admin = Admin(settings.kafka_config())
+        self.admin.create(topic, partitions=1, settings={})
+        self._session, self._folder, self._exits = session, folder, exits
+
+    def job(self, kind=OnRollforward, folder="ours", **options):
+        job = kind(self._session, self.settings, self.topic, self._folder / folder, **options)
+        return self._exits.enter_context(closing(job))
+
+    def configure(self, **settings):
+        self.settings = self.settings.model_copy(update=settings)
+
+    def send(self, *values):
+        producer = Producer({"bootstrap.servers": self.settings.bootstrap_servers})
+        for number, value in enumerate(values):
+            text = value if isinstance(value, str) else json.dumps(value)
+            producer.produce(self.topic, text.encode(), partition=number % self.partitions)
+        assert 0 == producer.flush(30)
+
+    def apply(self, event, jobs):
+        if event == GROWS:
+            self.partitions += 1
+            self.admin.add_partitions(self.topic, self.partitions)
+        elif event == RECREATED:
+            self.admin.delete([self.topic])
+            self.admin.await_gone(self.topic)
+            self.admin.create(self.topic, partitions=self.partitions, settings={})
+        for job in jobs:
+            job.delete(*DELETIONS.get(event, ()))
+
+
+@pytest.fixture(scope="module")
+def session(machine, tmp_path_factory):
+    # Compiling a stage takes longer than running it on so few rows.
+    options = {"spark.sql.codegen.wholeStage": "false"}
+    return start_comparison_session(machine, tmp_path_factory.mktemp("spark"), script_jars([]), options)
+
+
+@pytest.fixture
+def world(session, defaults, unique, tmp_path):
+    with ExitStack() as exits:
+        yield World(session, defaults, unique, tmp_path, exits)
+
+
+def run_into_broken_sink(job):
+    with job.broken_sink(), pytest.raises(StreamingQueryException, match="the sink failed"):
+        job.run()
+
+
+def payments(*columns):
+    parsed = "from_json(v, 'shop string, card string, ms long') AS r"
+    return lambda values: values.selectExpr(parsed).select("r.*").selectExpr("shop AS part", *columns)
+
+
+def distinct(values):
+    return copied(values.dropDuplicates())
+
+
+def copied(values):
+    return values.selectExpr("'a' AS part", "v")
+
+
+def letters(job):
+    return "".join(sorted(row["v"] for row in job.rows()))
+
+
+def test_old_values_never_get_new_names_or_types(world):
+    job = world.job()
+    job.deploy(payments("card", "ms"))
+    world.send({"shop": "a", "card": "1234", "ms": 1767225600000})
+    run_into_broken_sink(job)
+    # The deployed code builds another query, as it may from a configuration file.
+    for columns in [("md5(card) AS card_hash", "ms"), ("card", "timestamp_millis(ms) AS ms")]:
+        job.version = payments(*columns)
+        with pytest.raises(StreamingQueryException, match="have other columns"):
+            job.run()
+    job.deploy(payments("md5(card) AS card_hash", "timestamp_millis(ms) AS paid_at"))
+    job.run()
+    paid_at = datetime.fromisoformat("2026-01-01")
+    assert [{"part": "a", "card_hash": hashlib.md5(b"1234").hexdigest(), "paid_at": paid_at}] == job.rows()
+
+
+@pytest.mark.parametrize("has_state", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_a_fix_reaches_the_rows_that_the_sink_has_rejected(world, has_state):
+    def pages(part, condition="true"):
+        return lambda rows: (
+            (rows.dropDuplicates() if has_state else rows).where(condition).selectExpr(f"{part} AS part", "1 AS n")
+        )
+
+    job = world.job()
+    job.deploy(pages("v"))
+    world.send("home", LONG, "cart")
+    with pytest.raises(StreamingQueryException, match="the sink failed"):
+        job.run()
+    job.deploy(pages("left(v, 50)") if has_state else pages("v", "length(v) < 50"))
+    job.run()
+    assert ["cart", "home", *[LONG[:50]] * has_state] == sorted(row["part"] for row in job.rows())
+
+
+@pytest.mark.parametrize("version", [distinct, pytest.param(copied, marks=pytest.mark.full)])
+def test_a_deleted_checkpoint_stops_the_query_until_it_is_continued_or_reset(world, version):
+    def delete(*folders):
+        job.delete(*folders)
+        with pytest.raises(InvalidInput, match=f"rollforward reset {job.name} --query q --to earliest"):
+            job.run()
+
+    job = world.job()
+    job.deploy(version)
+    world.send("a")
+    job.run()
+    world.send("b")
+    delete("checkpoint")
+    job.checkpoint.mkdir()
+    (job.checkpoint / "continue").touch()
+    job.run()
+    assert "ab" == letters(job)
+    world.send("c")
+    delete("checkpoint", "out")
+    job.stop()
+    reset_all(job.registry, job.settings, job.name, "q", Target("earliest"), dry_run=False)
+    job.run()
+    assert "abc" == letters(job)
+
+
+@pytest.mark.full
+def test_spark_repeats_a_failed_first_batch_that_began_at_the_latest_offsets(world):
+    world.send("a")
+    ours, spark = jobs = [world.job(start="latest"), world.job(OnSpark, start="latest")]
+    for job in jobs:
+        job.deploy(copied)
+    world.send("b", "c")
+    run_into_broken_sink(ours)
+    spark.run()
+    assert "bc" == letters(spark)
