@@ -9,14 +9,18 @@ import subprocess
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
 
+from pipelines.driver.resume import counted
+from pipelines.driver.stage import BatchAborted
 from pipelines.driver.watchdog import Watchdog
 from pipelines.engine.program import Routing
 from statestore.errors import Fault, fault_in
 from statestore.kafka.blocks import BlockReader
+from statestore.log.batch_log import Planned
 from tests import support
 from tests.support.chains import ChainWorld, two_stages
 from tests.support.needs import require_program
@@ -166,3 +170,28 @@ def test_the_watchdog_spares_a_server_that_waits_for_its_disk(kafka, make_world,
     assert once_each(words) == world.results()
     assert events(logs, "store server is waiting for a slow disk")
     assert not events(logs, "store server stopped responding and will be replaced")
+
+
+@pytest.mark.full
+def test_a_slow_later_stage_limits_the_batches_of_the_first(link, make_world, monkeypatch):
+    def slow_down(point):
+        if point == "chain.planned":
+            link.up = RATE
+
+    monkeypatch.setattr("pipelines.driver.lockstep.reach", slow_down)
+    world = make_world(link.address, transaction_timeout_s=5, max_records_per_batch=1_000)
+    world.deploy(two_stages(world.name, world.sources, world.output))
+    world.send(" ".join(words := long_words(1_300)))
+    world.run()
+    assert once_each(words) == world.results()
+    assert 1_000 == world.done[0].records
+    assert world.done[1].records < 300
+
+
+@pytest.mark.parametrize(("stall_s", "restarts"), [(3_600, 0), (0, 1)])
+def test_a_rerun_that_is_aborted_as_a_stall_counts_towards_shrinking(monkeypatch, stall_s, restarts):
+    monkeypatch.setattr("pipelines.driver.resume._STALL_S", stall_s)
+    driver = SimpleNamespace(plan=lambda planned: setattr(driver, "newest", planned))
+    with pytest.raises(BatchAborted), counted(driver, Planned(0, "", ())):
+        raise BatchAborted
+    assert restarts == driver.newest.restarts
