@@ -36,6 +36,8 @@ LONG_TRANSACTION_MS = 15 * 60 * 1000
 TRIAL_SHARE = 0.25
 # A batch larger than the topic's `max.message.bytes` would be rejected, even if its records are small.
 _BATCH_BYTES = 512 * 1024
+# With its default of five requests in flight, the client keeps a core busy while it waits for them.
+_CONGESTED_SETTINGS = {"batch.size": CONGESTED_BYTES, "max.in.flight.requests.per.connection": 2}
 
 _FENCED = {ck.KafkaError._FENCED, ck.KafkaError.INVALID_PRODUCER_EPOCH}
 # The consumer group has reassigned the partitions, or is about to.
@@ -151,7 +153,7 @@ class TransactionalProducer:
             config,
             {
                 "message.max.bytes": _MESSAGE_BYTES,
-                "batch.size": CONGESTED_BYTES if self._is_congested else _BATCH_BYTES,
+                **(_CONGESTED_SETTINGS if self._is_congested else {"batch.size": _BATCH_BYTES}),
                 "throttle_cb": self._congestion.on_throttle,
                 **settings,
                 **(
