@@ -127,6 +127,7 @@ def verdicts(
         health, headline, cause = (
             _not_wanted(seen, state, cause, kafka)
             or _failure(seen, state, cause, restart, kafka)
+            or _unproven_restart(registry, seen, restart, lag)
             or _stuck_start(registry, row, state, seen, driver, restarts.get(row.name))
             or _warning(settings, seen, state, cause, lag, reasons)
             or (Health.OK, state.capitalize(), cause)
@@ -230,6 +231,18 @@ def is_retrying(seen: PipelineStatus) -> bool:
     """Whether a live driver reports that its attempts fail, and not only that it waits or is slowed down."""
     is_slow = _WAITS_FOR_INPUT.match(seen.error) or seen.error.startswith(_THROTTLED)
     return is_up(seen) and bool(seen.error) and not is_slow
+
+
+def _unproven_restart(
+    registry: Registry, seen: PipelineStatus, restart: RestartRow | None, lag: PipelineLag
+) -> _Outcome:
+    """A driver that runs after several failures, but has not committed any of the waiting input yet."""
+    if seen.state != RUNNING or restart is None or restart.attempt == 1 or not lag.offsets:
+        return None
+    if registry.batches_around(seen.pipeline, restart.detected_at)[1] is not None:
+        return None
+    failure = _sentence(_FAILED_DRIVER.sub("", restart.cause))
+    return Health.FAILING, "Failing", f"{failure} (no batch has finished since restart {restart.attempt})"
 
 
 def _stuck_start(

@@ -234,3 +234,22 @@ def test_starting_does_not_last_for_ever(world, living_driver, monkeypatch):
     for state, health in (("starting", "failing"), ("recovering", "warning")):
         world.driver_row("sales", living_driver, state=state)
         assert health == judged(world)[0]
+
+
+def test_a_start_that_fails_before_it_has_a_driver_shows_its_error(world):
+    world.deploy("sales")
+    world.dead_driver("sales", state="stopped")
+    Restarts(world.registry.engine).end(world.claim_restart("sales", "it has stopped", "agent a"), "no Java was found")
+    assert ("failing", "Failing", "No Java was found") == judged(world)
+
+
+def test_after_several_failures_a_running_driver_is_green_only_once_it_commits(world, living_driver, monkeypatch):
+    world.deploy("sales")
+    monkeypatch.setattr("ops.observability.verdict.measure_lags", lambda *_: {"sales": lag.PipelineLag(offsets=5)})
+    for _ in range(2):
+        number = world.claim_restart("sales", "driver 7 died", "agent a")
+        world.driver_row("sales", living_driver)
+        Restarts(world.registry.engine).end(number)
+    assert ("failing", "Failing", "Driver 7 died (no batch has finished since restart 2)") == judged(world)
+    world.registry.add_batch(batch_row("sales", "cities", 0, finished_at=time.time()))
+    assert "ok" == judged(world)[0]

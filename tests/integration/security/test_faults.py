@@ -212,7 +212,6 @@ def test_a_pipeline_under_an_agent_causes_no_denial_and_shows_a_lost_permission_
         await_("the revocation", site.errors)
         site.feed.send(100)
         failing = site.await_verdict("the driver's report", lambda now: "retrying batch" in now.cause)
-        print("@@", failing.cause)
         assert ("failing", "authorization") == (failing.health, failing.fault)
         grant(site.admin, [reading], site.name)
         site.catch_up()
@@ -222,7 +221,6 @@ def test_a_pipeline_under_an_agent_causes_no_denial_and_shows_a_lost_permission_
         site.rotate(f"{CANARY}-2")
         site.settings = old
         refused = site.verdict()
-        print("@@", refused.cause)
         assert ("failing", "authentication") == (refused.health, refused.fault)
         assert "SASL authentication error" in running_check(refused)["description"]
         site.rotate(CANARY)
