@@ -50,8 +50,9 @@ from pipelines.spark import jvm
 from pipelines.spark.background import run_in_background, warm_up_in_background
 from pipelines.spark.cluster import Application
 from pipelines.spark.session import SparkStart, start_session, start_workers
-from statestore.errors import Fenced, RollforwardError, Unavailable, fault_of, text_of
+from statestore.errors import Fault, Fenced, RollforwardError, Unavailable, fault_of, text_of
 from statestore.kafka.admin import Admin
+from statestore.kafka.faults import kafka_error
 from statestore.runtime.aliases import forward_names
 from statestore.runtime.clock import Deadline
 
@@ -507,8 +508,10 @@ class PipelineDriver:
         upstreams = [] if self._layers is None else self._layers.trouble()
         sinks = [driver.waiting_for for driver in list(self._drivers)]
         failures = [stage.failure for driver in list(self._drivers) for stage in driver.stages]
+        throttled = ", ".join(driver.name for driver in list(self._drivers) if driver.throttled_s)
+        throttling = throttled and str(kafka_error(Fault.THROTTLING, f"a quota delays the commits of {throttled}"))
         # The most serious comes first, and decides the pipeline's health.
-        return "; ".join(filter(None, [self._application.trouble, *failures, *sinks, *upstreams]))
+        return "; ".join(filter(None, [self._application.trouble, *failures, *sinks, throttling, *upstreams]))
 
     def _reported_state(self) -> str:
         return "stopping" if self._stop.is_set() else self._state
