@@ -103,6 +103,10 @@ def _named_tests():
         ),
         replace(_tests("spark-4.3", *_in_environment("4.3")), reads=_RUN_IN_ENVIRONMENTS),
         _tests("spark-change", f"{_VERSIONS}/test_change.py"),
+        replace(
+            _tests("production", "tests/release/production"),
+            needs=(ROOT_USER, "systemd-analyze"),
+        ),
         _tests("game-day-short", "tests/unit/game_day/test_game_day.py::test_a_short_day_ends_with_exact_results"),
     ]
 

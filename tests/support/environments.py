@@ -6,6 +6,7 @@ its dependencies change; delete that folder to get the releases that have appear
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -49,6 +50,17 @@ def run_tests(spark, folder, *arguments):
     environment = {name: value for name, value in os.environ.items() if name != "PYTEST_ADDOPTS"}
     command = [python_with(spark), "-m", "pytest", "--basetemp", folder, *arguments]
     subprocess.run(command, cwd=ROOT, env=environment, check=True)
+
+
+def wheel(folder):
+    """Built through a source distribution, from the tracked and new files of the working tree."""
+    listed = subprocess.check_output(["git", "ls-files", "-z", "-co", "--exclude-standard"], cwd=ROOT, text=True)
+    for name in filter(lambda name: name and os.path.lexists(ROOT / name), listed.split("\0")):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, folder / name, follow_symlinks=False)
+    subprocess.run([UV, "build", "--quiet", "--python", sys.executable], cwd=folder, check=True)
+    (built,) = (folder / "dist").glob("*.whl")
+    return str(built)
 
 
 def _uv(*words):

@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 from collections import Counter
@@ -13,25 +12,14 @@ import pytest
 from ops import __version__
 from ops.demo import runs
 from tests import ROOT
+from tests.support.environments import UV, wheel
 from tests.support.waiting import await_
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(2400)]
 
-UV = Path(sys.prefix) / "tools" / "bin" / "uv"
 # What reaches the product from this machine: who the user is, and how to reach package registries.
 INHERITED = ("HOME", "USER", "LANG", "TMPDIR", "XDG_CACHE_HOME", "SSL_CERT_FILE", "JAVA_TOOL_OPTIONS")
 PROXIES = ("http_proxy", "https_proxy", "no_proxy")
-
-
-def wheel(folder):
-    """Built through a source distribution, from the tracked and new files of the working tree."""
-    listed = subprocess.check_output(["git", "ls-files", "-z", "-co", "--exclude-standard"], cwd=ROOT, text=True)
-    for name in filter(lambda name: name and os.path.lexists(ROOT / name), listed.split("\0")):
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / name, folder / name, follow_symlinks=False)
-    subprocess.run([UV, "build", "--quiet", "--python", sys.executable], cwd=folder, check=True)
-    (built,) = (folder / "dist").glob("*.whl")
-    return str(built)
 
 
 def git(_folder):

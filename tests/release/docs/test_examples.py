@@ -1,0 +1,58 @@
+"""The manual's PySpark examples run as written, twice in a row. The second run finds the first one's output."""
+
+import re
+
+import pytest
+from deltalake import DeltaTable
+
+from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE
+from tests import ROOT
+from tests.support.scripts import ScriptWorld
+
+pytestmark = pytest.mark.full
+TO_DELTA = """
+import os
+from pyspark.sql import SparkSession
+{session}
+source = {{"kafka.bootstrap.servers": os.environ["BROKERS"], "subscribe": os.environ["TOPIC"]}}
+rows = spark.readStream.format("kafka").options(**source, startingOffsets="earliest").load()
+writer = rows.selectExpr("string(value) AS v").writeStream.format("delta").option("checkpointLocation", "checkpoint")
+writer.trigger(availableNow=True).start("table").awaitTermination()
+"""
+
+
+@pytest.fixture
+def world(settings, unique, tmp_path):
+    world = ScriptWorld(settings, unique, tmp_path / "project")
+    yield world
+    world.registry.close()
+
+
+def example(page, text):
+    (block,) = (each for each in re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.S) if text in each)
+    return block
+
+
+def test_the_delta_example_runs_twice_and_only_with_the_package_for_this_spark(world):
+    script = TO_DELTA.format(session=example("docs/reference/pyspark.md", "io.delta"))
+    world.write("job.py", script.replace(DELTA_PACKAGE, "io.delta:delta-spark_4.0_2.13:4.4.1"))
+    assert f"use {DELTA_PACKAGE}" in world.deploy(code=1).stderr
+    world.write("job.py", script)
+    world.deploy()
+    for values in ("ab", "cd"):
+        world.send(*values)
+        world.run_until_end()
+    assert list("abcd") == sorted(DeltaTable(world.folder / "table").to_pandas()["v"])
+
+
+def test_the_readmes_job_runs_twice(world):
+    totals = f"{world.name}-totals"
+    script = example("README.md", "# job.py")
+    world.write("job.py", script.replace('"orders"', repr(world.name)).replace('"totals"', repr(totals)))
+    world.deploy("--", world.settings.bootstrap_servers)
+    # The job starts at the end of its topic.
+    world.run_until_end()
+    for values in ("ab", "cd"):
+        world.send(*values)
+        world.run_until_end()
+    assert [b"2", b"4"] == [record.value for record in world.records(totals)]

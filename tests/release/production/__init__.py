@@ -1,0 +1,1 @@
+"""The rehearsal of docs/guides/production.md."""
