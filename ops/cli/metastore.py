@@ -211,7 +211,7 @@ def _warn(effect: RestoreEffect) -> None:
     for name, why in effect.ends.items():
         note(f"Pipeline {name} will stop: {why}.")
     for name in effect.begins:
-        note(f"Pipeline {name} is marked as running in the backup, so Dagster will start it.")
+        note(f"Pipeline {name} is marked as running in the backup, so Dagster or an agent will start it.")
 
 
 def rebuild(

@@ -172,7 +172,7 @@ class MetastoreExecutor:
                 return Result(f"{what} exists already, nothing changed")
             again = f"; its driver stops after the open batch, and Dagster or `rollforward start {pipeline}` starts it again"
             return Result(f"{what}: query {queries[0]} is replaced{again if before.desired == RUNNING else ''}")
-        start = f"Dagster will start it, or run: rollforward start {queries[0].lower()}"
+        start = f"Dagster or an agent will start it, or run: rollforward start {queries[0].lower()}"
         row = self._registry.find(queries[0].lower())
         warnings = [] if row is None else deploy_warnings(row, self._registry)
         return Result("\nWarning: ".join([f"{what}: query {queries[0]} is deployed; {start}", *warnings]))

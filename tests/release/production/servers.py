@@ -65,7 +65,8 @@ class Kafka:
                 return True
             return False
 
-        with patch.object(broker, "answers", shakes_hands):
+        # The broker moves little data, and the optimizing compiler would take most of its CPU time.
+        with patch.multiple(broker, answers=shakes_hands, JVM_OPTIONS=(*broker.JVM_OPTIONS, "-XX:TieredStopAtLevel=1")):
             self._broker.start(self._java, self._jars)
 
     def stop(self):
