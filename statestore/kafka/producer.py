@@ -15,7 +15,7 @@ from statestore.errors import Fault, Fenced, RollforwardError, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.congestion import CONGESTED_BYTES, Congestion, congested_timeout_ms
 from statestore.kafka.connection import client_settings, connect_producer, new_client, unavailable
-from statestore.kafka.faults import classified
+from statestore.kafka.faults import REFUSED, classified
 from statestore.kafka.groups import GroupOffsets, TopicPartition
 from statestore.kafka.lost_requests import LostRequests
 from statestore.kafka.refusals import rejected_setting
@@ -145,7 +145,7 @@ class TransactionalProducer:
         # The error callback must not reference `self`: the cycle would keep the client and its threads alive.
         self._errors: deque[ck.KafkaError] = deque(maxlen=1)
         self._fatal: ck.KafkaError | None = None
-        # The (topic, partition) of the records queued since the last flush. The partition may be -1.
+        # The (topic, partition) of the records of this transaction, or else since the last flush. The partition may be -1.
         self._sent_to: set[tuple[str, int]] = set()
         self._begun = False
         self._client = new_client(
@@ -221,8 +221,19 @@ class TransactionalProducer:
         self._is_stale = True
         if error.code() in _NOT_A_MEMBER:
             kind = Fenced
+        elif error.code() == ck.KafkaError._INCONSISTENT:
+            error = self._denied_topic() or error
         hint = _HINTS.get(error.code(), "")
         return classified(kind, "transaction was aborted", what, error, hint, transactional_id=self.transactional_id)
+
+    def _denied_topic(self) -> ck.KafkaError | None:
+        """The error for a topic of the transaction that this user may not describe. A commit only counts its records."""
+        with suppress(ck.KafkaException):
+            for topic in {topic for topic, _ in self._sent_to}:
+                error = self._producer.list_topics(topic, timeout=ABORT_S).topics[topic].error
+                if error is not None and error.code() in REFUSED:
+                    return ck.KafkaError(error.code(), f"{error.str()}: {topic}")
+        return None
 
     def _note_lost_requests(self) -> None:
         self._poll_all()
@@ -298,6 +309,7 @@ class TransactionalProducer:
         if self._transactions:
             self._call("begin_transaction", lambda _: self._producer.begin_transaction())
             self._begun = True
+            self._sent_to.clear()
 
     def produce(
         self,
@@ -387,7 +399,7 @@ class TransactionalProducer:
                 raise unavailable("delivery of records", last, self._config, undelivered=remaining)
         if not self._transactions:
             self._require_all_sent()
-        self._sent_to.clear()
+            self._sent_to.clear()
 
     def _require_in_time(self) -> None:
         """Give up a transaction that would time out at its rate so far."""

@@ -24,8 +24,9 @@ from ops.observability.verdict import verdicts
 from pipelines.config.api_token import api_token
 from pipelines.metastore.registry import Registry
 from statestore.config import KafkaConfig
-from statestore.errors import fault_of
+from statestore.errors import RollforwardError, fault_of
 from statestore.kafka.connection import diagnose, unavailable
+from statestore.kafka.producer import TransactionalProducer
 from tests.support.certificates import secrets
 from tests.support.feed import SQL, Feed, differences
 from tests.support.guarded_broker import ADMIN, CANARY, OURS, denials, grant, revoke, set_password
@@ -143,6 +144,18 @@ def test_a_timeout_is_traced_to_its_fault_even_if_another_broker_is_down(guarded
         closed.bind(("127.0.0.1", 0))
         error = unavailable("read", "time-out", KafkaConfig(f"127.0.0.1:{closed.getsockname()[1]},{guarded}", client))
     assert fault == fault_of(error) and words in str(error) and CANARY not in str(error), error
+
+
+def test_a_write_to_a_topic_without_any_acl_is_a_fault_of_authorization(site):
+    grant(site.admin, site.accesses, site.name)
+    with closing(TransactionalProducer(site.settings.kafka_config(), f"{site.name}-writer")) as producer:
+        producer.init()
+        producer.begin()
+        producer.produce("forbidden", key=None, value=b"v")
+        producer.flush()
+        with pytest.raises(RollforwardError, match="forbidden") as raised:
+            producer.commit()
+    assert "authorization" == fault_of(raised.value)
 
 
 def test_a_closed_port_is_unreachable_and_an_unknown_certificate_is_a_fault_of_tls(tmp_path):
