@@ -85,7 +85,11 @@ class Layout:
         exports = self.root / "exports"
         began = time.monotonic()
         done = subprocess.run(
-            ["bash", "-c", f"set -eo pipefail\n. {exports}\n{line}\nexport -p > {exports}"],
+            [
+                "bash",
+                "-c",
+                f"set -eo pipefail\n. {exports}\n{line}\nexport -p > {exports}.$$\nmv {exports}.$$ {exports}",
+            ],
             cwd=self.root / folder,
             env=self._shell,
             stdin=subprocess.DEVNULL,

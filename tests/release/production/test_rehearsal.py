@@ -3,14 +3,15 @@
 The tests share it, and run in order. Nobody starts or recovers the pipeline by hand, except to give it a new password.
 """
 
-import json
 import os
-import re
 import shutil
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
+import psutil
 import pytest
 
 from ops.actions.access import accesses
@@ -60,8 +61,10 @@ def await_cause(site, words):
 
 def require_named_everywhere(site, words):
     await_cause(site, words)
-    for command in ("status", "doctor"):
-        assert words.lower() in site.run(f"rollforward {command}", check=False).lower()
+    # Concurrently, because each waits for Kafka's timeouts.
+    with ThreadPoolExecutor() as threads:
+        for output in threads.map(partial(site.run, check=False), ("rollforward status", "rollforward doctor")):
+            assert words.lower() in output.lower()
 
 
 @contextmanager
@@ -99,16 +102,16 @@ def test_a_hung_driver_is_replaced_and_its_lost_state_restored(site, record_prop
     assert "snapshot" in run["plan"] or "changelog replay" in run["plan"]
 
 
-def test_a_full_disk_heals_when_it_has_room(site):
-    with site.disk.full() as fill:
+def test_a_full_disk_heals_when_it_has_room(site, record_property):
+    driver = site.status()["pid"]
+    with recovery_run(site, "disk is full", record_property), site.disk.full() as fill:
 
-        def is_named():
+        def has_ended():
             fill()
-            check = site.dagster.check()
-            return not check["success"] and re.search("disk is full|no space left", check["description"].lower())
+            return not psutil.pid_exists(driver)
 
-        wait(site, "a check that names the disk", is_named, 120)
-    await_healed(site)
+        wait(site, "the end of the driver", has_ended, 120)
+        await_cause(site, "disk is full")
 
 
 def test_results_keep_coming_without_the_database_and_s3(site):
@@ -191,7 +194,6 @@ def test_the_totals_are_exact_and_no_log_has_a_secret(site):
     assert [] == [key for key in expected | found if expected.get(key) != found.get(key)][:5]
     assert [] == site.traffic.repeats[:5]
     wait(site, "a healthy status", lambda: site.status()["verdict"]["health"] == "ok")
-    print(json.dumps(site.dagster.runs(), indent=1))
     for log in site.logs():
         text = log.read_text(errors="replace")
         assert [] == [name for name, secret in site.secrets.items() if secret in text], log
