@@ -44,7 +44,7 @@ def test_acls_cover_exactly_the_deployed_pipelines(world: World) -> None:
     granted = json.loads(shown("acls", "--json"))
     topics = {entry["name"]: entry["prefixed"] for entry in granted if entry["resource"] == "topic"}
     assert {f"_rollforward_{world.service}_commands": False, "clicks": False, "sales-": True} == topics
-    assert [] == [entry for entry in granted if entry["resource"] == "cluster"]
+    assert [["DescribeConfigs"]] == [entry["operations"] for entry in granted if entry["resource"] == "cluster"]
     lines = shown("acls", "--user", "shop")
     assert (
         "--allow-principal User:shop --operation Read --operation Describe --operation DescribeConfigs --topic 'clicks'"

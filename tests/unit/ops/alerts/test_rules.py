@@ -161,7 +161,8 @@ def test_the_metrics_reference_is_current() -> None:
 
 
 def test_every_error_class_alert_and_check_has_a_runbook() -> None:
-    kinds = {name for name, kind in vars(errors).items() if isinstance(kind, type)} - {"RollforwardError"}
+    classes = [kind for kind in vars(errors).values() if isinstance(kind, type)]
+    kinds = {kind.__name__ for kind in classes if issubclass(kind, Exception)} - {"RollforwardError"}
     wanted = kinds | set(rules()) | {page for _, page in CHECKS.values()} | {"GivenUp"}
     pages = {path.stem: path.read_text() for path in (ROOT / "docs" / "runbooks").glob("*.md")}
     assert wanted == set(pages) - {"README"}
