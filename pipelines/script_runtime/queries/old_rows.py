@@ -20,6 +20,7 @@ from pipelines.engine.clock import is_unfinished
 from pipelines.metastore.deploy import DeployedStage, deployed_chains, log_of
 from pipelines.metastore.pipeline_body import PipelineBody, all_entries
 from pipelines.metastore.registry import PipelineDefinition
+from pipelines.operators.base import TRIGGER
 from pipelines.script_runtime.queries.unfinished import committed_log, may_have_committed, planned_by
 from statestore.errors import InvalidInput
 from statestore.log.batch_log import DriverLog
@@ -93,7 +94,8 @@ def _has_old_rows(chain: Sequence[DeployedStage], logs: Sequence[DriverLog], cod
     is_begun = logs[0].done == now.batch or may_have_committed(chain[0], logs[0], settings)
     is_open = is_begun and logs[-1].done < now.batch
     if chain[-1].stage.kind == DELIVERY:
-        return is_open or is_unfinished(logs[-1].finished.progress)
+        # A rewind into a trigger has no trigger number, and leaves no rows.
+        return is_open or (is_unfinished(logs[-1].finished.progress) and TRIGGER in now.marks)
     return is_open and not may_have_committed(chain[-1], logs[-1], settings)
 
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from ops.actions.past import rewind_all
 from ops.actions.replace import current_body
 from pipelines.config import names
 from pipelines.delivery.stage import DeliveryRunner, delivery_stage
@@ -75,9 +76,12 @@ class Counting(ChainWorld):
     def check(self, *, is_running=False):
         require_recomputable(*self.definition(), "new", self.settings, is_running=is_running)
 
-    def discard(self):
+    def release_stores(self):
         self.services.servers.close()
         self.services = services_of(self.settings, self.name)
+
+    def discard(self):
+        self.release_stores()
         discard_old_rows(*self.definition(), self.settings)
 
     def fail_second_trigger(self, text, point="delivery.before-write", passes=0):
@@ -158,3 +162,17 @@ def test_a_trigger_of_a_release_without_rollback_points_is_computed_again(world,
     world.discard()
     world.run()
     assert [(1, {"a": 2})] == world.sink.batches[1:]
+
+
+@pytest.mark.full
+def test_a_query_that_was_rewound_into_a_trigger_can_be_replaced(world):
+    world.deploy_without("nothing")
+    world.send("a a a a a a")
+    world.run()
+    world.release_stores()
+    rewind_all(world.registry, world.settings, world.name, None, batch=0, at_ms=None, dry_run=False, on_progress=print)
+    world.check()
+    world.deploy_without("b")
+    world.discard()
+    world.run()
+    assert {"a": 6} == world.sink.batches[-1][1]
