@@ -5,8 +5,10 @@ ROLLFORWARD_SEEDS=0-99 runs those generated histories in place of the usual ones
 
 import hashlib
 import json
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from datetime import datetime
+from pprint import pprint
 
 import pytest
 from confluent_kafka import Producer
@@ -17,11 +19,11 @@ from ops.machine.environment import script_jars
 from pipelines.admin.reset import Target
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
-from tests.support.differential.histories import DELETIONS, GROWS, RECREATED
+from tests.support.differential.histories import DELETIONS, GROWS, RECREATED, SINK_FAILS, history_of
 from tests.support.differential.operated import OnRollforward, OnSpark
-from tests.support.differential.session import start_comparison_session
+from tests.support.differential.session import seeds, start_comparison_session
 
-USUAL = "3,4"
+USUAL = "2,3,10"
 LONG = "x" * 300
 
 
@@ -71,6 +73,44 @@ def session(machine, tmp_path_factory):
 def world(session, defaults, unique, tmp_path):
     with ExitStack() as exits:
         yield World(session, defaults, unique, tmp_path, exits)
+
+
+def play(job, step):
+    if step.version:
+        job.deploy(step.version)
+    if step.fault == SINK_FAILS:
+        # A file sink does not fail on a batch without rows.
+        with job.broken_sink(), suppress(StreamingQueryException):
+            job.run()
+    elif step.fault:
+        job.run_killed(step.fault)
+    else:
+        job.run()
+
+
+@pytest.mark.parametrize("seed", seeds(USUAL))
+def test_a_generated_history_gives_sparks_rows_or_a_clear_error(world, seed, record_property):
+    history = history_of(seed)
+    pprint(history, width=200)
+    world.configure(batch_attempts=1)
+    if history.splits_triggers:
+        world.configure(max_records_per_batch=3)
+    options = {"sink": history.sink, "mode": history.mode}
+    ours, spark = jobs = [world.job(**options), world.job(OnSpark, "spark", **options)]
+    for number, step in enumerate(history.rounds):
+        world.apply(step.event, jobs)
+        world.send(*step.records)
+        if step.event == RECREATED or "checkpoint" in DELETIONS.get(step.event, ()):
+            cause = "recreated" if step.event == RECREATED else "checkpoint was deleted"
+            with pytest.raises((InvalidInput, StreamingQueryException), match=f"{cause}.*hint: "):
+                play(ours, replace(step, fault=""))
+            assert spark.counted_rows() == ours.counted_rows()
+            record_property("error", cause)
+            return
+        for job in jobs:
+            play(job, step)
+        assert spark.counted_rows() == ours.counted_rows(), f"after round {number}"
+    assert ours.rows()
 
 
 def run_into_broken_sink(job):
@@ -128,7 +168,8 @@ def test_a_fix_reaches_the_rows_that_the_sink_has_rejected(world, has_state):
     assert ["cart", "home", *[LONG[:50]] * has_state] == sorted(row["part"] for row in job.rows())
 
 
-@pytest.mark.parametrize("version", [distinct, pytest.param(copied, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("version", [distinct, copied])
 def test_a_deleted_checkpoint_stops_the_query_until_it_is_continued_or_reset(world, version):
     def delete(*folders):
         job.delete(*folders)

@@ -25,7 +25,7 @@ QUERIES = {
         lambda rows: rows.select("key", "n").dropDuplicates().groupBy("key").agg(F.sum("n").alias("n")),
     ),
 }
-_FILTERS = ["n > 0", "n != 2", "key != 'b'"]
+_FILTERS = ["true", "NOT n <=> 2", "NOT key <=> 'b'"]
 _RESULTS = [
     ("key", "n"),
     ("md5(key) AS key_hash", "timestamp_millis(n) AS paid_at"),

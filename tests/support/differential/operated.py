@@ -18,6 +18,7 @@ import pytest
 from pyspark.errors import StreamingQueryException
 
 from ops.actions.replace import current_body
+from pipelines.delivery.hadoop import Folder
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.pipeline_body import stages_of
 from pipelines.metastore.registry import Registry
@@ -67,7 +68,7 @@ class OnSpark:
             writer = writer.options(**self._kafka, topic=self.name)
         else:
             writer = result.writeStream.format(self.sink).option("path", str(self.out)).partitionBy("part")
-        writer = writer.queryName("q").outputMode(self.mode).trigger(availableNow=True)
+        writer = writer.queryName("q").outputMode(self.mode)
         return writer.option("checkpointLocation", str(self.checkpoint))
 
     def _save(self, frame, batch_id):
@@ -78,13 +79,18 @@ class OnSpark:
             file.write_text("\n".join(lines))
 
     def run(self):
-        assert self._writer(self.version).start().awaitTermination(_WAIT_S)
+        query = self._writer(self.version).start()
+        try:
+            query.processAllAvailable()
+        finally:
+            query.stop()
 
     def run_killed(self, point):
         """Leave the next batch uncommitted, before or after the sink has it."""
         if point == AFTER_WRITE:
             assert self._writer(self.version).trigger(once=True).start().awaitTermination(_WAIT_S)
-            max(self.checkpoint.glob("commits/[0-9]*"), key=lambda file: int(file.name)).unlink()
+            commits = Folder(self.session, str(self.checkpoint / "commits"))
+            commits.delete(max(commits.names(""), key=int))
         else:
             with pytest.raises(StreamingQueryException, match="ZeroDivisionError"):
                 self._writer(self.version, lambda *_: 1 / 0).start().awaitTermination(_WAIT_S)
@@ -176,7 +182,7 @@ class OnRollforward(OnSpark):
         launcher = Launcher(row, Script.from_json(row.script), *arguments, ignores_intervals=False)
         try:
             with intercept_queries(queries, launcher.start, id):
-                super().run()
+                assert self._writer(self.version).trigger(availableNow=True).start().awaitTermination(_WAIT_S)
         except StreamingQueryException:
             if isinstance(queries.all()["q"].failure, Killed):
                 raise Killed from None
