@@ -43,6 +43,7 @@ keeps every value unchanged. Input files must be UTF-8. A byte order mark is ign
 | 0 | Success. |
 | 1 | An error, or a check that did not pass. |
 | 2 | Wrong usage. |
+| 3 | `compare` could not compare everything, and found no difference. |
 | 130 | Interrupted with Ctrl-C. |
 
 With `--json`, an error is one object on stdout:

@@ -12,8 +12,10 @@ from ops.cli import deploy_script
 from ops.cli.context import configured
 from ops.cli.options import Json
 from ops.cli.past import time_ms
-from ops.terminal.output import answer, note, say
+from ops.terminal.output import answer, note, progress, say
 
+_DIFFERENT = 1
+_NOT_COMPARED = 3
 _TIME = "2026-03-01T12:00:00 (UTC), or -90 for 90 seconds ago"
 _CAUTION = (
     "The script's sinks, checkpoint and consumer groups are not written to. But its code runs up to three times, with "
@@ -26,11 +28,13 @@ def register(app: typer.Typer) -> None:
     app.command(
         epilog="[bold]rollforward compare job.py -- broker:9092[/]\n\n"
         "[bold]rollforward compare job.py --start-from state --records 100000 -- broker:9092[/]\n\n"
-        f"{_CAUTION}\n\nThe exit code is 0 only if every query was compared and is the same."
+        f"{_CAUTION}\n\nThe exit code is 0 if every query is the same or is left to Spark, {_DIFFERENT} if one "
+        f"differs, and {_NOT_COMPARED} if something could not be compared."
     )(compare)
 
 
 def compare(
+    ctx: typer.Context,
     file: Annotated[
         Path, typer.Argument(metavar="FILE", exists=True, dir_okay=False, readable=True, help="A PySpark script.")
     ],
@@ -67,7 +71,10 @@ def compare(
         ),
     ] = None,
     _flags: Annotated[
-        bool, typer.Option("--replace", "--dry-run", "--backfill-current-tables", hidden=True, help="Ignored.")
+        bool,
+        typer.Option(
+            "--replace", "--keep-undelivered", "--dry-run", "--backfill-current-tables", hidden=True, help="Ignored."
+        ),
     ] = False,
 ) -> None:
     """Run a PySpark script on Spark and on Rollforward over the same records, and compare the rows of every query.
@@ -92,15 +99,16 @@ def compare(
     )
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
+    ctx.obj["error_code"] = _NOT_COMPARED
     note(_CAUTION)
     settings = with_spark(configured())
-    comparison = compare_script(
-        request, Selection(records, from_ms, to_ms), settings, lambda step, detail: note(f"{step}: {detail}")
-    )
+    with progress("Comparing") as on_progress:
+        comparison = compare_script(request, Selection(records, from_ms, to_ms), settings, on_progress)
     if json:
         answer(compare_report.as_json(comparison))
     else:
         say(compare_report.as_text(comparison))
     if comparison.bootstrap_servers != settings.bootstrap_servers:
         note(f"Before you deploy, set bootstrap_servers to the script's cluster, {comparison.bootstrap_servers}.")
-    raise typer.Exit(0 if comparison.is_same else 1)
+    if not comparison.is_same:
+        raise typer.Exit(_DIFFERENT if comparison.is_different else _NOT_COMPARED)

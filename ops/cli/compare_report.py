@@ -12,6 +12,8 @@ from pipelines.compare.case import Case, Run
 from pipelines.compare.verdict import Difference, Result
 
 _VALUE_LENGTH_MAX = 200
+# With fewer records, a rate would only show the fixed cost of a trigger.
+_RATE_RECORDS_MIN = 100_000
 _WITHOUT_ARROW = {
     True: "`script_arrow = false` removes the difference",
     False: "`script_arrow = false` does not remove the difference",
@@ -30,16 +32,20 @@ def as_text(comparison: Comparison) -> str:
         paragraphs.append("\n".join([f"query {case.name}{read}", *lines]))
     if comparison.later_start:
         paragraphs.append(f"not compared: the rest of the script may start another query ({comparison.later_start})")
-    verdicts = Counter(each.verdict for each in comparison.results)
+    verdicts = Counter(map(_verdict, comparison.results))
     summary = ", ".join(f"{count} {verdict}" for verdict, count in verdicts.items())
     return "\n\n".join([*paragraphs, f"{'Passed' if comparison.is_same else 'Not passed'}. Queries: {summary}."])
+
+
+def _verdict(result: Result) -> str:
+    return "left to Spark" if result.case.is_left_to_spark else result.verdict
 
 
 def _lines(result: Result) -> Iterator[tuple[str, str]]:
     case = result.case
     rows = result.rows
     if result.reason:
-        yield result.verdict, result.reason
+        yield _verdict(result), result.reason
     if case.spark is None or case.here is None or case.here.error:
         return
     extra = f"; {rows.here_rows:,} here" if rows.here_rows != rows.spark_rows else ""
@@ -48,8 +54,6 @@ def _lines(result: Result) -> Iterator[tuple[str, str]]:
     yield "here", f"{_speed(case, case.here)}   steps: {case.steps}"
     yield from (("left out", f"{name}: {why}") for name, why in result.left_out.items())
     yield from (("compared", f"{name}: {how}") for name, how in result.relaxed.items())
-    if case.has_processor:
-        yield "note", "each trigger ran as one batch; a pipeline may split one, and then calls the processor more often"
     if result.differences:
         yield "differences", f"in {counted(len(result.differences), 'trigger')}"
         # The first of each kind. Later ones often follow from those.
@@ -77,7 +81,10 @@ def _unequal_rows(difference: Difference) -> Iterator[tuple[str, str]]:
 
 
 def _speed(case: Case, run: Run) -> str:
-    return f"{case.records / run.seconds:>9,.0f} records/s   {run.memory_bytes / 2**30:.1f} GiB"
+    memory = f"{run.memory_bytes / 2**30:.1f} GiB"
+    if case.records < _RATE_RECORDS_MIN:
+        return f"{run.seconds / (len(case.bounds) - 1):.2f} s per trigger   {memory}"
+    return f"{case.records / run.seconds:>9,.0f} records/s   {memory}"
 
 
 def _time(time_ms: int) -> str:
@@ -115,6 +122,7 @@ def _query_json(result: Result) -> dict[str, Any]:
     return {
         "query": case.name,
         "verdict": result.verdict,
+        "left_to_spark": case.is_left_to_spark,
         "reason": result.reason or None,
         "records": case.records,
         "triggers": max(0, len(case.bounds) - 1),

@@ -27,7 +27,9 @@ KeepUndelivered = Annotated[
 ]
 DryRun = Annotated[
     bool,
-    typer.Option("--dry-run", help="Show what --replace would do to each query and store, and change nothing."),
+    typer.Option(
+        "--dry-run", help="Show where each query would run and what --replace would do to it, and change nothing."
+    ),
 ]
 
 
@@ -44,12 +46,15 @@ def show_changes(changes: Sequence[QueryChange]) -> None:
             say(f"{each.query}: {note}.")
 
 
-def show_dry_run(pipeline: str, changes: Sequence[QueryChange], *, json: bool) -> None:
-    """Print how a redeploy would change each query. Then raise `InvalidInput` if the redeploy would be rejected."""
+def show_dry_run(pipeline: str, changes: Sequence[QueryChange], *, json: bool, **fields: object) -> None:
+    """Print how a redeploy would change each query. Then raise `InvalidInput` if the redeploy would be rejected.
+
+    `fields` are added to the JSON.
+    """
     from pipelines.metastore.replacement import require_compatible
 
     if json:
-        answer({"pipeline": pipeline, "dry_run": True, "changes": [each.to_json() for each in changes]})
+        answer({"pipeline": pipeline, "dry_run": True, "changes": [each.to_json() for each in changes], **fields})
     else:
         show_changes(changes)
         say("Nothing was changed.")

@@ -18,7 +18,8 @@ from statestore.runtime.logs import only_warnings
 
 if TYPE_CHECKING:
     from pipelines.metastore.schedules import BackfillSchedule
-    from pipelines.scripts.deployment.definition import QueryRecord, Request
+    from pipelines.plan.replacement import QueryChange
+    from pipelines.scripts.deployment.definition import Inspection, QueryRecord, Request
 
 
 class Guarantee(StrEnum):
@@ -122,13 +123,13 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
     """Deploy the script and report how each of its queries will run."""
     from ops.actions.backfill import plans_of
     from ops.actions.earliest import check_start
-    from ops.scripts.deploy import deploy_script, script_changes
+    from ops.scripts.deploy import deploy_script, dry_run_script
     from pipelines.scripts.deployment import shared_variables
 
     settings, pipeline = settings_of_here(), request.pipeline
     with registry_of(settings) as registry:
         if dry_run:
-            deploy_changes.show_dry_run(pipeline, script_changes(request, settings, registry), json=json)
+            _show_dry_run(pipeline, *dry_run_script(request, settings, registry), json=json)
             return
         before = registry.find(pipeline)
         with only_warnings():
@@ -183,6 +184,18 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
         say(f"Dagster {dagster}")
     if done.row.desired != "running":
         say(f"Next: rollforward start {pipeline}")
+
+
+def _show_dry_run(pipeline: str, found: Inspection, changes: list[QueryChange], *, json: bool) -> None:
+    queries = [{"query": query.pop("name"), **query} for query in found.script.to_json()["queries"]]
+    queries = [{**query, "steps": found.evaluation.get(query["query"])} for query in queries]
+    notices = list(dict.fromkeys(found.notices))
+    if not json:
+        for query in found.script.queries:
+            say(describe(query, found.evaluation.get(query.name, "all in Spark")) + "\n")
+        for notice in notices:
+            say(f"Notice: {notice}.")
+    deploy_changes.show_dry_run(pipeline, changes, json=json, queries=queries, warnings=notices)
 
 
 def describe(query: QueryRecord, steps: str = "", backfill: str = "") -> str:

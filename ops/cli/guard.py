@@ -1,6 +1,7 @@
 """Errors at the command line: an expected one is a message on stderr and exit code 1, never a traceback.
 
-Exit codes: 0 success, 1 error, 2 wrong usage, 130 Ctrl-C. With `--json` an error is one object on stdout:
+Exit codes: 0 success, 1 error, 2 wrong usage, 130 Ctrl-C. A command may set another `error_code` in its context.
+With `--json` an error is one object on stdout:
 
     {"error": {"kind": "Unavailable", "message": "…", "hint": "…", "runbook": "docs/runbooks/Unavailable.md"}}
 
@@ -67,7 +68,7 @@ class ErrorHandlingGroup(TyperGroup):
                 answer({"error": described})
             else:
                 note(error_text(described))
-            raise typer.Exit(1) from None
+            raise typer.Exit(ctx.obj.get("error_code", 1)) from None
 
 
 @contextmanager

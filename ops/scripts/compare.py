@@ -21,17 +21,19 @@ from infra.broker import Broker
 from infra.java import find_java
 from ops.machine.environment import Progress, cache_folder
 from ops.scripts.jvm_output import filtered_stderr
+from ops.terminal.output import note
 from pipelines.compare.case import Case
 from pipelines.compare.inputs import input_records
 from pipelines.compare.offsets import Selection
-from pipelines.compare.side import Assignment, Outcome
-from pipelines.compare.verdict import SAME, Result, judge
+from pipelines.compare.side import PROGRESS, Assignment, Outcome
+from pipelines.compare.verdict import DIFFERENT, SAME, Result, judge
 from pipelines.config.home import in_home
 from pipelines.config.settings import OFF, Settings
 from pipelines.host.child_environment import child_environment
 from pipelines.host.processes import runs
 from pipelines.scripts.deployment.definition import Request
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.spark.cluster import is_cluster
 from statestore.errors import InvalidInput, RollforwardError
 
 # The settings that say how a query is computed. All others could name a place to write to, and keep their defaults.
@@ -39,7 +41,7 @@ _COMPUTING = {
     *("spark_conf", "spark_driver_memory", "spark_jars", "package_dir", "java_home", "class_archive", "script_arrow"),
     *("tasks", "store_servers", "store_server_memory_bytes", "store_mechanism", "uncommitted_bytes_max"),
     *("max_records_per_batch", "max_bytes_per_batch", "target_batch_s", "catch_up_batch_s", "exactly_once_writes"),
-    *("small_batch_records", "small_batch_bytes", "small_batch_tasks"),
+    *("small_batch_records", "small_batch_bytes", "small_batch_tasks", "script_on_late"),
     *("answer_timeout_s", "request_timeout_s", "transaction_timeout_s"),
 }
 # The source cluster may take larger records than a broker does by default.
@@ -57,17 +59,23 @@ class Comparison:
 
     @property
     def is_same(self) -> bool:
-        """Whether every query of the script was compared, and is the same."""
-        return bool(self.results) and all(each.verdict == SAME for each in self.results) and not self.later_start
+        """Whether every query of the script was seen, and is the same or would run on Spark as written."""
+        passes = [each.verdict == SAME or each.case.is_left_to_spark for each in self.results]
+        return bool(passes) and all(passes) and not self.later_start
+
+    @property
+    def is_different(self) -> bool:
+        """Whether a query gives a result that Spark cannot give."""
+        return any(each.verdict == DIFFERENT for each in self.results)
 
 
 def compare_script(request: Request, selection: Selection, settings: Settings, on_progress: Progress) -> Comparison:
     """Compare the script's queries. Its output goes to stderr. Raises `RollforwardError` if the script itself fails."""
     with _scratch_folder(settings.home) as folder:
         source = _isolated(settings, folder / "spark", "bootstrap_servers", "kafka", "kafka_aliases")
-        assignment = Assignment(request, selection, source, folder / "checkpoints")
+        assignment = Assignment(request, selection, source, folder / "checkpoints", on_cluster=is_cluster(settings))
         on_progress("Spark", "running the script")
-        first = _run_side(assignment, None)
+        first = _run_side(assignment, None, on_progress)
         source = source.model_copy(update={"bootstrap_servers": first.bootstrap_servers})
         assignment = replace(assignment, source=source)
         results = {case.number: judge(case) for case in first.cases}
@@ -82,7 +90,9 @@ def compare_script(request: Request, selection: Selection, settings: Settings, o
             for case in second.cases:
                 on_progress(case.name, "comparing the rows")
                 results[case.number] = _traced(judge(case), source)
-        differing = [each.case for each in results.values() if each.differences]
+        # Without Arrow, Spark would run a query that writes files and has no state, and would write the files of any.
+        differing = [each.case for each in results.values() if each.verdict == DIFFERENT]
+        differing = [replace(case, writes_files=False) for case in differing if case.has_state or not case.writes_files]
         if differing and settings.script_arrow:
             assignment = replace(assignment, source=source.model_copy(update={"script_arrow": False}))
             # The differences stand even if this run fails.
@@ -101,7 +111,7 @@ def _on_engine(first: Assignment, name: str, cases: Sequence[Case], on_progress:
     scratch = _isolated(source, source.home)
     scratch = scratch.model_copy(update={"bootstrap_servers": _broker(folder).address, "service": name})
     request = replace(first.request, pipeline=name)
-    return _run_side(replace(first, request=request, source=source, cases=tuple(cases)), scratch)
+    return _run_side(replace(first, request=request, source=source, cases=tuple(cases)), scratch, on_progress)
 
 
 def _isolated(settings: Settings, home: Path, *also: str) -> Settings:
@@ -155,7 +165,7 @@ def _remove(folder: Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-def _run_side(assignment: Assignment, scratch: Settings | None) -> Outcome:
+def _run_side(assignment: Assignment, scratch: Settings | None, on_progress: Progress) -> Outcome:
     request = assignment.request
     result = assignment.source.home / "outcome"
     result.parent.mkdir()
@@ -163,7 +173,19 @@ def _run_side(assignment: Assignment, scratch: Settings | None) -> Outcome:
     secrets = Secrets()
     secrets.learn_environment({**environment, **request.variables})
     command = [sys.executable, "-m", "ops.scripts.compare_side", str(result)]
-    with filtered_stderr(secrets.masked) as output:
+
+    def show(line: str) -> str:
+        # Printed from here, so that the script's lines do not break the progress bar.
+        output, _, status = secrets.masked(line).rstrip("\n").partition(PROGRESS)
+        with suppress(OSError):
+            if output:
+                note(output)
+            if status:
+                step, _, detail = status.rpartition(": ")
+                on_progress(step, detail)
+        return ""
+
+    with filtered_stderr(show) as output:
         # In a session of its own, so that Ctrl-C reaches only this process, which then ends the side.
         side = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=environment, start_new_session=True

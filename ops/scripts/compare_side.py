@@ -18,7 +18,7 @@ from ops.terminal.output import log_to_stderr, note
 from pipelines.admin.generation import NextGeneration
 from pipelines.admin.spark_state import load_query
 from pipelines.compare.engine_side import EngineSide
-from pipelines.compare.side import Assignment, Outcome
+from pipelines.compare.side import PROGRESS, Assignment, Outcome
 from pipelines.compare.spark_side import SparkSide
 from pipelines.config.names import spark_folder
 from pipelines.config.settings import Settings
@@ -93,7 +93,7 @@ def _deploy(assignment: Assignment, scratch: Settings, spool: IO[bytes], found: 
 
 
 def _on_progress(step: str, detail: str) -> None:
-    note(f"{step}: {detail}")
+    note(f"{PROGRESS}{step}: {detail}")
 
 
 if __name__ == "__main__":

@@ -146,12 +146,17 @@ def _environment_notices(found: Inspection, settings: Settings) -> Iterator[str]
 
 def script_changes(request: Request, settings: Settings, registry: Registry) -> list[QueryChange]:
     """What replacing a deployed script would do to its queries that run on our engine. Stores nothing."""
+    return dry_run_script(request, settings, registry)[1]
+
+
+def dry_run_script(request: Request, settings: Settings, registry: Registry) -> tuple[Inspection, list[QueryChange]]:
+    """What a deploy with `--replace` would store, and its `script_changes`."""
     body = current_body(settings, registry, require_name(request.pipeline, "pipeline"))
     if body["sql"]:
         require_same_code(request.pipeline, None, {})
     found = _inspect(replace(request, replaces=True), with_spark(settings), registry)
     _require_recomputable(request, found, settings, registry)
-    return stage_changes(body, found.stages)
+    return found, stage_changes(body, found.stages)
 
 
 def _saved_variables(settings: Settings, pipeline: str, deployed: Script) -> dict[str, str]:

@@ -24,7 +24,7 @@ from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.stage import Stage
-from pipelines.scripts.compiler.query import STATELESS
+from pipelines.scripts.compiler.query import NO_STATE
 from pipelines.scripts.deployment import shared_variables, variables
 from pipelines.scripts.deployment.bundle import Bundle
 from pipelines.scripts.deployment.definition import HARMLESS_SINKS, SPARK, Cloning, QueryRecord, QueryStart, Script
@@ -113,7 +113,7 @@ class ScriptClone:
         return tuple(self._start(query, batch, at_ms) for query in self._script.queries if query.engine == SPARK)
 
     def _start(self, query: QueryRecord, batch: int | None, at_ms: int | None) -> QueryStart:
-        if query.reason != STATELESS.reason:
+        if not query.reason.startswith(NO_STATE):
             raise InvalidInput(
                 "a query's position and state are in a Spark checkpoint, which cannot be cloned",
                 query=query.name,

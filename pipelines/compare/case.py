@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from pathlib import Path
 from typing import NamedTuple
 
 # An offset for each topic and partition.
 Offsets = dict[tuple[str, int], int]
-# The cause of a column that is taken from any one of a row's duplicates.
-DEDUPLICATION = "dropDuplicates"
+# For sums of doubles. It is both relative and absolute, since a sum may cancel out.
+TOLERANCE = 1e-9
 
 
 class Rule(IntEnum):
@@ -21,10 +22,26 @@ class Rule(IntEnum):
     UNORDERED = 1
     # Its numbers depend on the order in which doubles are added.
     APPROXIMATE = 2
-    # It depends on an order that Spark does not define. It is compared, and left out if it differs.
-    ARBITRARY = 3
     # It is random or comes from the clock, and is left out.
-    VOLATILE = 4
+    VOLATILE = 3
+
+
+class Choice(NamedTuple):
+    """A step whose result Spark leaves open for some data, as `max_by` does in a tie. `call` tells aggregates apart."""
+
+    cause: str
+    call: int = 0
+
+
+DEDUPLICATION = Choice("dropDuplicates")
+TIMED_DEDUPLICATION = Choice("dropDuplicatesWithinWatermark")
+
+
+class Avro(NamedTuple):
+    """How a column is encoded: with this schema, after a header."""
+
+    schema: str
+    header_bytes: int = 0
 
 
 class Origin(NamedTuple):
@@ -39,34 +56,66 @@ class Column:
     """A column of a query's result.
 
     cause: the function that makes its rule other than exact.
-    unit: the step to which an approximate number is rounded; 0 if it is not rounded.
-    fields: those of a struct, or of the JSON text made from one. `rule` is then the loosest of theirs.
+    choices: those on which its value depends.
+    sums: the aggregates of doubles whose rounding errors it has. If it `is_rounded`, its integers have them too.
+    fields: those of a struct, or of the JSON or Avro made from one. They then have the rules and choices.
     """
 
     name: str = ""
     rule: Rule = Rule.EXACT
     cause: str = ""
-    unit: float = 0.0
+    choices: frozenset[Choice] = frozenset()
+    sums: frozenset[Choice] = frozenset()
+    is_rounded: bool = False
     origin: Origin | None = None
     fields: tuple[Column, ...] = ()
+    avro: Avro | None = None
+
+    def leaves(self) -> Iterator[Column]:
+        """Its innermost fields, or itself if it has none."""
+        if not self.fields:
+            yield self
+        for each in self.fields:
+            yield from each.leaves()
+
+    def with_leaves(self, change: Callable[[Column], Column]) -> Column:
+        """The column with each of its leaves changed."""
+        fields = tuple(each.with_leaves(change) for each in self.fields)
+        return replace(self, fields=fields) if fields else change(self)
+
+    def depending_on(self, *choices: Choice) -> Column:
+        """The column with further choices."""
+        return self.with_leaves(lambda leaf: replace(leaf, choices=leaf.choices.union(choices)))
+
+
+class Trigger(NamedTuple):
+    """A trigger that a side has run."""
+
+    watermark_ms: int
+    seconds: float
 
 
 @dataclass(frozen=True)
 class Run:
-    """One side's run of a query. `folder` has the rows of each trigger, and `watermarks_ms` each trigger's watermark."""
+    """One side's run of a query. `folder` has the rows of each trigger, and `watermarks_ms` each trigger's watermark.
+
+    seconds: for all its records, at the speed of the triggers after the first.
+    misread: what a filtered read of its files gets wrong.
+    """
 
     folder: Path
     watermarks_ms: tuple[int, ...] = ()
     seconds: float = 0.0
     memory_bytes: int = 0
     error: str = ""
+    misread: str = ""
 
 
 class Candidates(NamedTuple):
-    """The rows that Spark gives for a query without its deduplication. A correct run's rows are among them."""
+    """Rows from Spark that hold every value which each of the `listed` choices may give."""
 
     folder: Path
-    columns: tuple[Column, ...]
+    listed: frozenset[Choice]
 
 
 @dataclass(frozen=True)
@@ -77,6 +126,7 @@ class Case:
     bounds: the offsets before its first trigger, and after each trigger with input.
     doubt: why its rows may differ without either side being wrong.
     steps: says which of its steps run in Arrow.
+    writes_files: whether the engine's own Parquet and Delta writer would take its rows.
     """
 
     number: int
@@ -87,7 +137,8 @@ class Case:
     doubt: str = ""
     steps: str = ""
     has_state: bool = False
-    has_processor: bool = False
+    is_left_to_spark: bool = False
+    writes_files: bool = False
     spark: Run | None = None
     here: Run | None = None
     candidates: Candidates | None = None

@@ -1,11 +1,12 @@
 """Runs a script's query on the engine, with its real stages, stores and transactions, trigger by trigger.
 
 Everything is written to a scratch broker. That has empty topics in place of the sources, which are read from their own
-cluster, and topics in place of those of a Kafka sink.
+cluster, and topics in place of those of a Kafka sink. The files that the engine would write itself go to a scratch folder.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -13,7 +14,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 
-from pipelines.compare.case import Case, Offsets
+from pipelines.compare.case import Case, Offsets, Trigger
+from pipelines.compare.files import ScratchFiles
 from pipelines.compare.row_files import read_batches, save_batches, save_frame
 from pipelines.config.settings import Settings
 from pipelines.delivery.sinks import sink_of
@@ -49,7 +51,9 @@ class EngineRun:
         self._source = source
         self._kafka = scratch.kafka_config()
         self._admin = Admin(self._kafka)
-        self._watermarks_ms: list[int] = []
+        self._writer = planned.writer
+        self._files: ScratchFiles | None = None
+        self._triggers: list[Trigger] = []
         self._sink_topics = {} if planned.compiled.delivered is not None else self._topics_of_sink(planned.writer)
         # The ends of those topics before the first trigger, and after each.
         self._written: list[Offsets] = []
@@ -89,8 +93,8 @@ class EngineRun:
         first.track_partitions()
         return driver
 
-    def run(self, driver: QueryDriver, on_trigger: Callable[[int], None]) -> list[int]:
-        """Run the case's triggers, and one without input if there is work for it. Returns each trigger's watermark."""
+    def run(self, driver: QueryDriver, on_trigger: Callable[[int], None]) -> list[Trigger]:
+        """Run the case's triggers, and one without input if there is work for it."""
         bounds = self._case.bounds
         lockstep = Lockstep(driver.stages, self._admin)
         self._note_position(driver, bounds[0])
@@ -98,27 +102,33 @@ class EngineRun:
             if trigger == len(bounds) - 1 and not lockstep.is_due(now_ms()):
                 break
             on_trigger(trigger)
+            started = time.monotonic()
             self._run_trigger(lockstep, self._by_slot(offsets))
+            watermark_ms = max(stage.done.progress.get(USED, 0) for stage in driver.stages)
+            self._triggers.append(Trigger(watermark_ms, time.monotonic() - started))
             self._note_position(driver, offsets)
-            self._watermarks_ms.append(max(stage.done.progress.get(USED, 0) for stage in driver.stages))
-        return self._watermarks_ms
+            if self._files is not None:
+                self._files.note_files(trigger)
+        return self._triggers
 
     def _runners(self, frame: DataFrame, deployed: Sequence[DeployedStage]) -> Iterator[Runner]:
         for each, (_, program) in zip(deployed, self._compiled.stages, strict=False):
             yield ProgramRunner(each.stage, program)
         if self._compiled.delivered is not None:
             writer = Writer("foreachBatch", function=self._deliver)
+            if self._case.writes_files:
+                self._files = ScratchFiles(frame, self._writer, self._folder / "sink")
+                writer = self._files.writer
             sink = sink_of(frame.sparkSession, self._compiled.delivered, writer, owner=self._case.name)
+            sink.open()
             yield DeliveryRunner(deployed[-1].stage, sink)
 
     def _deliver(self, rows: DataFrame, _batch_id: int) -> None:
-        save_frame(self._folder, len(self._watermarks_ms), rows)
+        save_frame(self._folder, len(self._triggers), rows)
 
     def _run_trigger(self, lockstep: Lockstep, ends: Mapping[int, int]) -> None:
-        # A processor is called once per key and batch, so it would give other rows if the trigger were split.
-        is_whole = self._case.has_processor
         while True:
-            lockstep.run_next(ends, due_ms=now_ms(), prefetch=True, unlimited=True, whole=is_whole)
+            lockstep.run_next(ends, due_ms=now_ms(), prefetch=True, unlimited=True)
             if not lockstep.is_in_trigger:
                 return
 
@@ -138,12 +148,12 @@ class EngineRun:
         ends = {each.name: self._admin.ends(each.name, partitions=each.partitions) for each in topics}
         self._written.append({(topic, partition): at for topic in ends for partition, at in ends[topic].items()})
 
-    def save_records(self) -> None:
-        """Add to the rows what each trigger has committed to a Kafka sink."""
-        if self._compiled.delivered is not None:
-            return
-        for trigger, ends in enumerate(self._written[1:]):
-            save_batches(self._folder, trigger, self._records(self._written[trigger], ends))
+    def read_back(self) -> str:
+        """Add to the rows what each trigger has committed to Kafka or to files. Returns the run's `misread`."""
+        if self._compiled.delivered is None:
+            for trigger, ends in enumerate(self._written[1:]):
+                save_batches(self._folder, trigger, self._records(self._written[trigger], ends))
+        return "" if self._files is None else self._files.read_back(self._folder)
 
     def _records(self, starts: Offsets, ends: Offsets) -> Iterator[pa.RecordBatch]:
         names = tuple(each.name for each in self._case.columns)

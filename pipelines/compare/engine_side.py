@@ -9,8 +9,9 @@ from functools import partial
 
 from pyspark.sql import DataFrame
 
-from pipelines.compare.case import Case
+from pipelines.compare.case import Case, Run
 from pipelines.compare.engine import EngineRun
+from pipelines.compare.read_only import allow_sinks
 from pipelines.compare.side import Outcome, Side
 from pipelines.compare.stock import starting_at
 from pipelines.config.settings import Settings
@@ -18,6 +19,7 @@ from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition
+from pipelines.script_runtime.hosting.failures import summary
 from pipelines.script_runtime.queries.launcher import ScriptSpark
 from pipelines.scripts.compiler.session import job_session
 from pipelines.scripts.deployment.definition import Inspection
@@ -35,19 +37,25 @@ class EngineSide(Side):
         for run in runs:
             run.create_topics()
         chains = deployed_chains(deploy(found))
+        allow_sinks()
         done = []
-        for case, run in zip(self._assignment.cases, runs, strict=True):
-            query = self._started[case.number]
-            with closing(StoreServers.of(self._request.pipeline, scratch)) as servers:
-                servers.launch()
-                spark = ScriptSpark(partial(job_session, query.frame.sparkSession))
+        with closing(StoreServers.of(self._request.pipeline, scratch)) as servers:
+            servers.launch()
+            for case, run in zip(self._assignment.cases, runs, strict=True):
+                frame = self._started[case.number].frame
+                spark = ScriptSpark(partial(job_session, frame.sparkSession))
                 services = Services(scratch, servers, spark, masked=self._secrets.masked, is_first_revision=True)
-                with closing(run.open(query.frame, chains, services)) as driver:
+                with closing(run.open(frame, chains, services)) as driver:
                     here = self._measured(case, "here", partial(run.run, driver))
-            if not here.error:
-                run.save_records()
-            done.append(replace(case, here=here))
+                done.append(replace(case, here=here if here.error else self._read_back(case, run, here)))
         return self._outcome(done)
+
+    def _read_back(self, case: Case, run: EngineRun, here: Run) -> Run:
+        self._on_progress(case.name, "reading its output")
+        try:
+            return replace(here, misread=self._secrets.masked(run.read_back()))
+        except Exception as error:
+            return replace(here, error=f"its output cannot be read: {self._secrets.masked(summary(error))}")
 
     def _run_of(self, case: Case, scratch: Settings) -> EngineRun:
         planned = next((query.planned for query in self._started if query.case.number == case.number), None)

@@ -8,7 +8,7 @@ from itertools import islice, pairwise
 from typing import Any
 
 from pipelines.compare.case import Column, Offsets, Origin
-from pipelines.compare.rows import Cells
+from pipelines.compare.cells import Cells
 from statestore.config import KafkaConfig
 from statestore.kafka.reader import Reader
 

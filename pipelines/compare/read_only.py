@@ -7,6 +7,7 @@ It guards against accidents. It does not see what Python does by itself, or what
 from __future__ import annotations
 
 import re
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,6 +15,8 @@ from typing import Any
 
 from py4j.java_gateway import JavaMember
 
+from pipelines.compare.set_up import SetUp
+from pipelines.delivery import hadoop, stock_query
 from statestore.errors import InvalidInput
 
 # Patterns for the simple name of a class, and for its methods that write.
@@ -43,6 +46,8 @@ _CHANGING = re.compile(
     r"\b((INSERT|MERGE)\s+(INTO|OVERWRITE|WITH)|DELETE\s+FROM|UPDATE\s.*\sSET)\b", re.IGNORECASE | re.DOTALL
 )
 _thread = threading.local()
+# The modules whose calls may write.
+_writers: set[str] = set()
 
 
 def only_reads(sql: str) -> bool:
@@ -52,11 +57,18 @@ def only_reads(sql: str) -> bool:
 
 
 def reject_writes(on_rejected: Callable[[InvalidInput], None]) -> None:
-    """From now on, make every write of this process raise `InvalidInput`, which `on_rejected` gets first."""
+    """From now on, make every write of this process raise `InvalidInput`, which `on_rejected` gets first.
+
+    A write that would change nothing is skipped instead.
+    """
+    set_up = SetUp()
     call = JavaMember.__call__
 
     def checked(member: JavaMember, *arguments: Any) -> Any:
-        if not getattr(_thread, "may_write", False) and (write := _write_of(member, arguments)):
+        may_write = getattr(_thread, "may_write", False) or sys._getframe(1).f_globals.get("__name__") in _writers
+        if not may_write and (write := _write_of(member, arguments)):
+            if substitute := set_up.substitute(member, arguments):
+                return substitute()
             error = InvalidInput(
                 "the script would change data, which a comparison must not do",
                 call=write,
@@ -64,9 +76,16 @@ def reject_writes(on_rejected: Callable[[InvalidInput], None]) -> None:
             )
             on_rejected(error)
             raise error
-        return call(member, *arguments)
+        result = call(member, *arguments)
+        set_up.record(member, arguments, result)
+        return result
 
     JavaMember.__call__ = checked
+
+
+def allow_sinks() -> None:
+    """From now on, let the engine's file sinks write, in any thread. The caller opens them on scratch folders only."""
+    _writers.update((hadoop.__name__, stock_query.__name__))
 
 
 @contextmanager

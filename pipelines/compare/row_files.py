@@ -31,6 +31,13 @@ def save_batches(folder: Path, trigger: int, batches: Iterable[pa.RecordBatch]) 
             writer.write_batch(batch)
 
 
+def computed(frame: DataFrame) -> DataFrame:
+    """Compute a batch DataFrame now, and keep its rows on Spark's local disk."""
+    from pyspark import StorageLevel
+
+    return frame.localCheckpoint(storageLevel=StorageLevel.DISK_ONLY)
+
+
 def save_frame(folder: Path, trigger: int, frame: DataFrame) -> None:
     """Add a batch DataFrame to the rows of a trigger. Spark's workers write them."""
 

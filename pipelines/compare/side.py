@@ -1,25 +1,25 @@
 """Runs a script up to its first wait as a deploy does, and then runs its queries one after the other on one side.
 
-The script takes over the process, which must exit afterwards. No destination of the script's gets past `_plan`.
+The script takes over the process, which must exit afterwards. The script's destinations are at most read.
 """
 
 from __future__ import annotations
 
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from statistics import mean
 from typing import IO
 
 import psutil
 from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
-from pipelines.compare.case import Case, Run
+from pipelines.compare.case import Case, Run, Trigger
 from pipelines.compare.later_queries import later_start
 from pipelines.compare.offsets import Selection
 from pipelines.compare.read_only import reject_writes
@@ -38,7 +38,10 @@ from pipelines.scripts.spark_state.script import Importing
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 
+# Marks a line of stderr as progress, for the parent process to show.
+PROGRESS = "rollforward-progress: "
 _MEMORY_POLL_S = 0.5
+_BAR_WIDTH = 20
 
 
 @dataclass(frozen=True)
@@ -48,6 +51,7 @@ class Assignment:
     source: the settings that reach the source cluster. If they name none, it is that of the script's first source.
     checkpoints: the folder for the copies of the job's checkpoints, which both sides use.
     cases: what the side of Spark has found, for the engine's side.
+    on_cluster: whether a deployed pipeline would run on a Spark cluster. The sides never do.
     """
 
     request: Request
@@ -55,6 +59,7 @@ class Assignment:
     source: Settings
     checkpoints: Path
     cases: tuple[Case, ...] = ()
+    on_cluster: bool = False
 
 
 @dataclass(frozen=True)
@@ -77,6 +82,8 @@ class StartedQuery:
 
 class Side(Inspector):
     """Collects a script's queries for one side of a comparison. `on_progress` shows progress, given a step and a detail."""
+
+    _plans_backfills = False
 
     def __init__(
         self,
@@ -144,14 +151,13 @@ class Side(Inspector):
         location = own_checkpoint(session, writer)
         session.conf.unset("spark.sql.streaming.checkpointLocation")
         frame = self._prepared(case, frame, location)
-        kept = writer.options if writer.format.lower() == "kafka" else {}
-        if is_lake(writer):
-            # Its options decide where a query without state runs. The path is never opened.
-            kept = {**writer.options, "path": f"file:{self._settings.home / 'no-sink'}"}
+        # The options of other sinks do not decide where a query runs. On a cluster, Spark writes all files.
+        is_ours = writer.format.lower() == "kafka" or (is_lake(writer) and not self._assignment.on_cluster)
+        kept = writer.options if is_ours else {}
         options = {name: value for name, value in kept.items() if name != "checkpointlocation"}
         if self._request.start_from == STATE and location is not None:
             options["checkpointlocation"] = f"file:{self._checkpoint(case)}"
-        live = super()._plan(frame, replace(writer, options=options, table=None))
+        live = super()._plan(frame, replace(writer, options=options, table=None, replaced_checkpoint=location or ""))
         self._started.append(StartedQuery(case, frame, self._planned[-1]))
         return live
 
@@ -165,23 +171,24 @@ class Side(Inspector):
     def _checkpoint(self, case: Case) -> Path:
         return self._assignment.checkpoints / str(case.number)
 
-    def _measured(self, case: Case, side: str, work: Callable[[Callable[[int], None]], list[int]]) -> Run:
-        """Run a query. `work` gets a function to call before each trigger, and returns their watermarks."""
+    def _measured(self, case: Case, side: str, work: Callable[[Callable[[int], None]], list[Trigger]]) -> Run:
+        """Run a query. `work` gets a function to call before each trigger."""
         folder = self._folder(case)
         count = len(case.bounds) - 1
 
         def on_trigger(trigger: int) -> None:
             detail = f"trigger {trigger + 1} of {count}" if trigger < count else "a last trigger without input"
-            self._on_progress(f"{case.name} {side}", detail)
+            done = round(_BAR_WIDTH * (case.number + min(1, (trigger + 1) / count)) / len(self._started))
+            self._on_progress(f"[{'#' * done:-<{_BAR_WIDTH}}] {case.name} {side}", detail)
 
         try:
             with _peak_memory() as peak:
-                started = time.monotonic()
-                watermarks_ms = work(on_trigger)
-                seconds = time.monotonic() - started
+                triggers = work(on_trigger)
         except Exception as error:
             return Run(folder, error=self._secrets.masked(summary(error)))
-        return Run(folder, tuple(watermarks_ms), seconds, max(peak))
+        # The first trigger mostly compiles code, and more so on Spark.
+        seconds = count * mean(each.seconds for each in triggers[1:count] or triggers[:1])
+        return Run(folder, tuple(each.watermark_ms for each in triggers), seconds, max(peak))
 
     def _folder(self, case: Case) -> Path:
         folder = self._settings.home / "rows" / str(case.number)
@@ -192,7 +199,7 @@ class Side(Inspector):
         if self._rejected is not None:
             raise self._rejected
         threads = [frame for thread, frame in sys._current_frames().items() if thread != threading.get_ident()]
-        sources = [data for name, data in self._collect().contents.items() if name.endswith(".py")]
+        sources = {name: data for name, data in self._collect().contents.items() if name.endswith(".py")}
         queries_end = any(query.record.is_bounded for query in self._queries.all().values())
         later = later_start(threads, sources, queries_end=queries_end)
         if self._has_late_start:

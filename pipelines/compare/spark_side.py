@@ -6,21 +6,29 @@ import shutil
 from dataclasses import replace
 from functools import partial
 
+import structlog
 from pyspark.sql import DataFrame
 
-from pipelines.compare.case import Candidates, Case, Offsets, Rule, Run
+from pipelines.compare.candidates import with_candidates
+from pipelines.compare.case import Candidates, Case, Choice, Offsets, Rule, Run
 from pipelines.compare.checkpoint import copy_checkpoint
+from pipelines.compare.expressions import derived
+from pipelines.compare.files import as_stored
 from pipelines.compare.lineage import Lineage
 from pipelines.compare.offsets import trigger_bounds
 from pipelines.compare.row_files import read_batches
 from pipelines.compare.side import Outcome, Side, StartedQuery
 from pipelines.compare.stock import kafka_records, run_on_spark
+from pipelines.script_runtime.hosting.failures import summary
 from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles
+from pipelines.scripts.compiler.lake import why_spark_writes_now
 from pipelines.scripts.compiler.offsets import read_checkpoint
 from pipelines.scripts.compiler.planner import has_state
 from pipelines.scripts.deployment.definition import CHECKPOINT, STATE
 from pipelines.scripts.spark_state.sources import checked_starts
 from statestore.kafka.admin import Admin
+
+log = structlog.get_logger()
 
 
 class SparkSide(Side):
@@ -29,7 +37,9 @@ class SparkSide(Side):
     def compare(self) -> Outcome:
         """Run the script and its queries. Raises `RollforwardError` if the script itself fails."""
         self._inspect()
-        return self._outcome([self._run(query) for query in self._started])
+        cases = [self._run(query) for query in self._started]
+        # These come last, because they keep far more state and may exhaust the JVM's memory.
+        return self._outcome([replace(case, candidates=self._candidates(case)) for case in cases])
 
     def _prepared(self, case: Case, frame: DataFrame, location: str | None) -> DataFrame:
         start_from = self._assignment.request.start_from
@@ -44,7 +54,9 @@ class SparkSide(Side):
         planned = query.planned
         if planned is None or planned.compiled is None:
             reason = "it reads a source other than Kafka" if planned is None else planned.record.reason
-            return replace(case, obstacle=f"Rollforward would leave it to Spark, because {reason}")
+            return replace(
+                case, obstacle=f"Rollforward would leave it to Spark, because {reason}", is_left_to_spark=True
+            )
         compiled = planned.compiled
         admin = Admin(self._settings.kafka_config())
         inputs = compiled.stages[0][0].inputs
@@ -59,31 +71,67 @@ class SparkSide(Side):
             where = "after its checkpoint" if starts else "in the chosen range"
             return replace(case, obstacle=f"its topics have no records {where}")
 
-        frame = query.frame if compiled.delivered is not None else kafka_records(query.frame, planned.writer)
+        may_write = self._settings.script_arrow and compiled.delivered is not None
+        case = replace(case, writes_files=may_write and not why_spark_writes_now(query.frame, planned.writer))
+        frame = self._result(case)
         lineage = Lineage(frame)
-        case = replace(case, bounds=bounds, columns=lineage.columns, doubt=lineage.doubt, steps=compiled.evaluation)
-        case = replace(case, has_state=has_state(compiled), has_processor=lineage.has_processor)
+        case = replace(case, bounds=bounds, columns=lineage.columns, doubt=lineage.doubt)
+        case = replace(case, has_state=has_state(compiled), steps=self._steps[planned.record.name])
         if self._request.start_from == STATE:
             shutil.copytree(self._checkpoint(case), self._folder(case) / "checkpoint")
         work = partial(run_on_spark, frame, planned.writer.output_mode, bounds, self._folder(case))
         run = self._measured(case, "on Spark", work)
         case = replace(case, spark=run)
-        if not run.error and (with_duplicates := lineage.with_duplicates()) is not None:
-            case = replace(case, candidates=self._candidates(case, with_duplicates))
         return case if compiled.delivered is not None else _with_chosen_partitions(case, run)
 
-    def _candidates(self, case: Case, frame: DataFrame) -> Candidates | None:
+    def _result(self, case: Case) -> DataFrame:
+        """The query, with its rows as a reader of its sink would get them."""
+        query = self._started[case.number]
+        assert query.planned is not None and query.planned.compiled is not None
+        if query.planned.compiled.delivered is None:
+            return kafka_records(query.frame, query.planned.writer)
+        return as_stored(query.frame, query.planned.writer) if case.writes_files else query.frame
+
+    def _candidates(self, case: Case) -> Candidates | None:
+        """Let Spark list the values that it may choose. Without them, a query passes only if the sides choose alike."""
+        planned = self._started[case.number].planned
+        has_choices = any(leaf.choices for column in case.columns for leaf in column.leaves())
+        if planned is None or case.spark is None or case.spark.error or not has_choices:
+            return None
+        try:
+            lineage = Lineage(self._result(case))
+            if (found := with_candidates(lineage)) is None:
+                return None
+        except Exception as error:
+            log.warning(
+                "could not list the possible values", query=case.name, error=self._secrets.masked(summary(error))
+            )
+            return None
+        frame, listed = found
         folder = self._folder(case) / "candidates"
-        work = partial(run_on_spark, frame, "append", case.bounds, folder)
-        run = self._measured(case, "on Spark, with its duplicates", work)
-        return None if run.error else Candidates(folder, Lineage(frame).columns)
+        if self._request.start_from == STATE and "Aggregate" in lineage.combining_steps:
+            # Stored state has the sums, but not the rows among which other aggregates have chosen.
+            if not listed <= derived(case.columns).sums:
+                return None
+            shutil.copytree(self._checkpoint(case), folder / "checkpoint")
+        work = partial(run_on_spark, frame, planned.writer.output_mode, case.bounds, folder)
+        run = self._measured(case, "on Spark, with all possible values", work)
+        if run.error:
+            log.warning("could not list the possible values", query=case.name, error=run.error)
+            return None
+        return Candidates(folder, listed)
 
 
 def _with_chosen_partitions(case: Case, run: Run) -> Case:
     """Where a Kafka sink's `partition` is null, the producer chooses one. Only the engine's records have been produced."""
     columns = list(case.columns)
     for at, column in enumerate(columns):
+        if column.name != "partition":
+            continue
         batches = (batch for trigger in range(len(case.bounds)) for batch in read_batches(run.folder, trigger))
-        if column.name == "partition" and any(batch.column(at).null_count for batch in batches):
-            columns[at] = replace(column, rule=Rule.ARBITRARY, cause="a null partition")
+        nulls = {each for batch in batches for each in batch.column(at).is_null().unique().to_pylist()}
+        if nulls == {True}:
+            columns[at] = replace(column, rule=Rule.VOLATILE, cause="the producer's partitioner")
+        elif True in nulls:
+            columns[at] = column.depending_on(Choice("a null partition"))
     return replace(case, columns=tuple(columns))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -17,9 +18,9 @@ from pyspark.errors import StreamingQueryException
 from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter, StreamingQuery, StreamingQueryListener, StreamingQueryManager
 
-from pipelines.compare.case import Offsets
+from pipelines.compare.case import Offsets, Trigger
 from pipelines.compare.read_only import own_writes
-from pipelines.compare.row_files import save_frame
+from pipelines.compare.row_files import computed, save_frame
 from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst import jvm, with_source_option
 from pipelines.scripts.compiler.kafka_columns import SINK
@@ -65,18 +66,20 @@ def starting_at(frame: DataFrame, offsets: Offsets) -> DataFrame:
 
 def run_on_spark(
     frame: DataFrame, output_mode: str, bounds: Sequence[Offsets], folder: Path, on_trigger: Callable[[int], None]
-) -> list[int]:
+) -> list[Trigger]:
     """Run a trigger up to each of `bounds` after the first, and one without input if Spark has work for it.
 
-    The rows go to `folder`, which may hold a `checkpoint` to continue from. Returns each trigger's watermark.
+    The rows go to `folder`, which may hold a `checkpoint` to continue from. Saving them is not timed.
     """
     checkpoint = folder / "checkpoint"
     manager = frame.sparkSession._jsparkSession.streams()
     sources = _Sources(manager, bounds[1])
-    watermarks_ms: list[int] = []
+    triggers: list[Trigger] = []
+    started = time.monotonic()
 
     def collect(rows: DataFrame, batch_id: int, watermark_ms: int) -> None:
-        trigger = len(watermarks_ms)
+        nonlocal started
+        trigger = len(triggers)
         if trigger == len(bounds):
             # Timers in processing time would keep the query busy for ever.
             raise RuntimeError("the comparison needs no more triggers")
@@ -85,26 +88,31 @@ def run_on_spark(
         if set(read) != set(ends.items()):
             raise InvariantBroken("Spark chose other offsets for a trigger than it was given", trigger=trigger + 1)
         on_trigger(trigger)
+        rows = computed(rows)
+        seconds = time.monotonic() - started
         save_frame(folder, trigger, rows)
-        watermarks_ms.append(watermark_ms)
+        triggers.append(Trigger(watermark_ms, seconds))
         sources.end_at(bounds[min(trigger + 2, len(bounds) - 1)])
+        started = time.monotonic()
 
     # The script's listeners may commit offsets to its consumer group.
     for listener in manager.listListeners():
         manager.removeListener(listener)
     StreamingQueryManager(manager).addListener(sources)
     frame.sparkSession.conf.set("spark.sql.streaming.kafka.useDeprecatedOffsetFetching", "false")
+    # Each of the default 200 partitions commits a state store in every trigger. A checkpoint keeps its own number.
+    frame.sparkSession.conf.set("spark.sql.shuffle.partitions", frame.sparkSession.sparkContext.defaultParallelism)
     query = start_on_spark(starting_at(frame, bounds[0]), output_mode, checkpoint, collect)
     try:
         query.processAllAvailable()
     except StreamingQueryException:
-        if len(watermarks_ms) < len(bounds):
+        if len(triggers) < len(bounds):
             raise
     finally:
         stop_query(query._jsq, frame.sparkSession.sparkContext)
-    if len(watermarks_ms) < len(bounds) - 1:
-        raise InvariantBroken("Spark ran fewer triggers than it was given", triggers=len(watermarks_ms))
-    return watermarks_ms
+    if len(triggers) < len(bounds) - 1:
+        raise InvariantBroken("Spark ran fewer triggers than it was given", triggers=len(triggers))
+    return triggers
 
 
 class _Sources(StreamingQueryListener):

@@ -1,13 +1,17 @@
-"""Decides whether a query is the same on both sides. It is only if both ran, gave rows, and matched in every trigger."""
+"""Decides whether a query is the same on both sides. It is only if both ran, gave rows, and matched in every trigger.
+
+A value that differs passes only if Spark has listed it among those that it may give for this data.
+"""
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
-from pipelines.compare.case import DEDUPLICATION, Case, Column, Rule, Run
-from pipelines.compare.rows import TOLERANCE, Cells, Match, compare_trigger
+from pipelines.compare.case import TIMED_DEDUPLICATION, TOLERANCE, Case, Choice, Column, Rule, Run
+from pipelines.compare.cells import Cells
+from pipelines.compare.rows import Match, compare_trigger
 
 SAME = "same"
 DIFFERENT = "different"
@@ -27,7 +31,7 @@ class Difference:
 class Result:
     """The outcome for one query.
 
-    reason: why it was not compared.
+    reason: why it was not compared, or what differs other than its triggers.
     left_out, relaxed: by column, why it was not compared, or how it was compared other than exactly.
     inputs: input records of the first row that differs.
     same_without_arrow: whether `script_arrow = false` removes the difference; None if that was not found out.
@@ -57,21 +61,17 @@ def judge(case: Case) -> Result:
 
     result = _compared(case, spark=spark, here=here)
     leaves = [leaf for leaf in Cells(case.columns).leaves if not leaf.fields]
-    chosen = _from_other_duplicates(case, result.rows)
-    checked = chosen if case.candidates else []
-    reasons = {leaf.name: _why_left_out(leaf, result.rows.excused) for leaf in leaves if leaf.name not in checked}
-    result.left_out = {name: why for name, why in reasons.items() if why}
-    result.relaxed = {leaf.name: how for leaf in leaves if (how := _how_relaxed(leaf))}
-    result.relaxed |= dict.fromkeys(checked, f"with each duplicate that {DEDUPLICATION} may keep")
-    if result.differences and case.doubt:
-        result.reason = f"the sides differ, but both may be right: {case.doubt}"
-    elif result.differences:
+    result.left_out = {leaf.name: f"it comes from {leaf.cause}" for leaf in leaves if leaf.rule == Rule.VOLATILE}
+    result.relaxed = {leaf.name: how for leaf in leaves if (how := _how_relaxed(leaf))} | result.relaxed
+    doubts = [case.doubt or ("" if each.watermarks_ms else each.rows.doubt) for each in result.differences]
+    if here.misread or not all(doubts):
         result.verdict = DIFFERENT
-    elif chosen and not checked:
-        result.reason = f"the sides differ, but both may be right: {DEDUPLICATION} may have kept other duplicates"
+        result.reason = here.misread
+    elif doubts:
+        result.reason = f"the sides differ, but both may be right: {doubts[0]}"
     elif not result.rows.same_rows:
         result.reason = "neither side gave a row; choose more or other records with --records, --from and --to"
-    elif all(leaf.name in result.left_out for leaf in leaves):
+    elif all(leaf.rule == Rule.VOLATILE for leaf in leaves):
         result.reason = "every column was left out"
     else:
         result.verdict = SAME
@@ -81,17 +81,21 @@ def judge(case: Case) -> Result:
 def _compared(case: Case, *, spark: Run, here: Run) -> Result:
     result = Result(case)
     total = result.rows
+    doubt = ""
     # The last trigger has no input, and a side that has no work skips it.
     for trigger in range(len(case.bounds)):
         rows = compare_trigger(case.columns, trigger, spark=spark.folder, here=here.folder)
-        if case.candidates and rows.is_same and (chosen := _from_other_duplicates(case, rows)):
-            among = compare_trigger(case.candidates.columns, trigger, spark=case.candidates.folder, here=here.folder)
-            if among.same_rows < among.here_rows:
-                rows = replace(rows, same_rows=among.same_rows, columns=chosen, only_here=among.only_here)
+        chosen: list[Column] = []
+        if not rows.is_same:
+            rows, chosen = _with_choices(case, trigger, rows, spark=spark.folder, here=here.folder)
+        rows.doubt = rows.doubt or doubt
+        for leaf in chosen:
+            result.relaxed[leaf.name] = f"with each value that {_causes(leaf.choices)} may give for these records"
+            if TIMED_DEDUPLICATION in leaf.choices:
+                doubt = "they have kept other duplicates, whose times decide when a key expires"
         total.spark_rows += rows.spark_rows
         total.here_rows += rows.here_rows
         total.same_rows += rows.same_rows
-        total.excused += rows.excused
         watermarks_ms = None
         has_both = trigger < min(len(spark.watermarks_ms), len(here.watermarks_ms))
         if case.has_state and has_both and spark.watermarks_ms[trigger] != here.watermarks_ms[trigger]:
@@ -101,23 +105,51 @@ def _compared(case: Case, *, spark: Run, here: Run) -> Result:
     return result
 
 
-def _from_other_duplicates(case: Case, rows: Match) -> list[str]:
-    """The columns that differ, and would if the sides had kept other duplicates."""
-    return [leaf.name for leaf in Cells(case.columns).leaves if leaf.cause == DEDUPLICATION and rows.excused[leaf.name]]
+def _with_choices(case: Case, trigger: int, strict: Match, *, spark: Path, here: Path) -> tuple[Match, list[Column]]:
+    """Compare a trigger again whose `strict` comparison has failed, and allow for what Spark leaves open.
+
+    Also returns the columns in which the sides have chosen other values that are both right.
+    """
+
+    def compared(choices: frozenset[Choice], reference: Path) -> Match:
+        def restricted(leaf: Column) -> Column:
+            return replace(leaf, rule=Rule.VOLATILE) if leaf.choices and leaf.choices != choices else leaf
+
+        columns = [each.with_leaves(restricted) for each in case.columns]
+        return compare_trigger(columns, trigger, spark=reference, here=here)
+
+    leaves = [
+        leaf for leaf in Cells(case.columns, splits_all=True).leaves if leaf.choices and leaf.rule != Rule.VOLATILE
+    ]
+    defined = compared(frozenset(), spark) if leaves else strict
+    if not defined.is_same:
+        return defined, []
+    chosen = []
+    doubt = ""
+    candidates = case.candidates
+    # Columns with the same choices are checked together, since they come from one row.
+    for choices in dict.fromkeys(leaf.choices for leaf in leaves):
+        rows = compared(choices, spark)
+        if rows.is_same:
+            continue
+        among = compared(choices, candidates.folder) if candidates else rows
+        if among.same_rows == among.here_rows:
+            chosen += [leaf for leaf in leaves if leaf.choices == choices]
+        elif candidates and len(choices) == 1 and choices <= candidates.listed:
+            only_spark = rows.only_spark if among.same_rows == rows.same_rows else []
+            return replace(among, spark_rows=rows.spark_rows, columns=rows.columns, only_spark=only_spark), chosen
+        else:
+            doubt = f"Spark does not always define the result of {_causes(choices)}"
+    return replace(strict, doubt=doubt) if doubt else defined, chosen
 
 
-def _why_left_out(leaf: Column, excused: Counter[str]) -> str:
-    if leaf.rule == Rule.VOLATILE:
-        return f"it comes from {leaf.cause}"
-    if excused[leaf.name]:
-        return f"Spark does not define the result of {leaf.cause}; rows that differ in it: {excused[leaf.name]:,}"
-    return ""
+def _causes(choices: frozenset[Choice]) -> str:
+    return " and ".join(sorted({each.cause for each in choices}))
 
 
 def _how_relaxed(leaf: Column) -> str:
     if leaf.rule == Rule.UNORDERED:
         return f"elements in any order, because of {leaf.cause}"
     if leaf.rule == Rule.APPROXIMATE:
-        tolerance = f"one rounding step of {leaf.unit:g}" if leaf.unit else f"{TOLERANCE:g}, relative or absolute"
-        return f"within {tolerance}, because of {leaf.cause}"
+        return f"within {TOLERANCE:g}, relative or absolute, because of {leaf.cause}"
     return ""

@@ -23,6 +23,7 @@ from pyspark.sql.streaming import DataStreamWriter
 from pipelines.backfill.scripts.analysis import ScriptQuery, require_used, with_backfill
 from pipelines.config.names import spark_folder
 from pipelines.config.settings import Settings
+from pipelines.delivery.lake.support import FORMATS, why_spark_writes
 from pipelines.delivery.writer import Writer
 from pipelines.metastore.jobs import require_same_code
 from pipelines.plan.stage import Stage
@@ -62,6 +63,8 @@ class Inspector:
     For a pipeline that exists already, `deployed` is its script's description and `stored` has its queries' stages.
     """
 
+    _plans_backfills = True
+
     def __init__(
         self,
         request: Request,
@@ -95,6 +98,7 @@ class Inspector:
         )
         self._paused, self._lock = threading.Event(), threading.RLock()
         self._planned: list[PlannedQuery] = []
+        self._steps: dict[str, str] = {}
         self._rejected: RollforwardError | None = None
         self._first: tuple[Bundle, Script, Planner] | None = None
         self._directory = os.getcwd()
@@ -144,8 +148,7 @@ class Inspector:
         notices += [
             f"the libraries in {each} are not stored; other machines need them too" for each in bundle.libraries
         ]
-        evaluation = {each.record.name: each.compiled.evaluation for each in self._planned if each.compiled is not None}
-        return Inspection(script, stages, bundle.packed(), values, tuple(notices), evaluation, imports)
+        return Inspection(script, stages, bundle.packed(), values, tuple(notices), self._steps, imports)
 
     def _main(self) -> None:
         request = self._request
@@ -240,11 +243,16 @@ class Inspector:
         planned = planner.plan(frame, writer, self._queries)
         require_shared_query(frame, planned, self._request.pipeline, self._settings)
         self._notices += unshared_notices(frame, planned, self._request.pipeline, self._settings)
-        if planned.is_new or self._request.replaces or self._request.time_columns:
+        if self._plans_backfills and (planned.is_new or self._request.replaces or self._request.time_columns):
             query = ScriptQuery(self._request.pipeline, script, self._settings, frame, planned)
             planned = with_backfill(query, self._secrets)
         self._import.add(script, frame, planned)
         self._planned.append(planned)
+        if planned.compiled is not None:
+            steps = planned.compiled.evaluation
+            if writer.format.lower() in FORMATS and (why := why_spark_writes(frame.sparkSession, frame.schema, writer)):
+                steps += f"; Spark writes its files, because {why}"
+            self._steps[planned.record.name] = steps
         self._notices += planned.notices
         servers = [options.get(SERVERS, "") for options in (*kafka_sources(frame), writer.options)]
         self._notices += map(self._secrets.masked, unreachable_notices(planned.record.name, servers, self._settings))

@@ -31,7 +31,7 @@ from pipelines.scripts.compiler.kafka_options import SERVERS, ignored_notices, j
 from pipelines.scripts.compiler.lake import compile_for_lake
 from pipelines.scripts.compiler.latest import LatestOffsets
 from pipelines.scripts.compiler.offsets import continuation, read_checkpoint, reset_arguments, with_starts
-from pipelines.scripts.compiler.query import STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
+from pipelines.scripts.compiler.query import NO_STATE, STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.compiler.query_names import QueryNames
 from pipelines.scripts.compiler.start_report import StartReport
 from pipelines.scripts.deployment.definition import (
@@ -145,7 +145,7 @@ class Planner:
             return PlannedQuery(record, writer, None, (), is_new=False)
         compiled = _compile(request)
         if compiled == STATELESS:
-            compiled = compile_for_lake(request, own_checkpoint(session, writer)) or STATELESS
+            compiled = _compile_stateless(request)
         if known is not None and not self._replaces:
             compiled = _require_same(name, compiled, stored)
             notices = (*self._kept_state(request, compiled), *_notices(request, compiled, is_new=False))
@@ -318,6 +318,11 @@ def _compile(request: QueryRequest) -> CompiledQuery | RunsOnSpark:
     return compiled
 
 
+def _compile_stateless(request: QueryRequest) -> CompiledQuery | RunsOnSpark:
+    writer = request.writer
+    return compile_for_lake(request, writer.replaced_checkpoint or own_checkpoint(request.frame.sparkSession, writer))
+
+
 def _java_sink_options(request: QueryRequest) -> str:
     return java_sink_options(request.writer.options) if request.writer.format.lower() == "kafka" else ""
 
@@ -336,16 +341,20 @@ def _why_still_on_spark(known: QueryRecord, request: QueryRequest) -> str:
 
     Raises `InvalidInput` if the query has gained state, or now writes to Rollforward's Kafka cluster.
     """
+    stays = "its checkpoint is there; give it a new queryName to move it"
     compiled = _compile(request)
+    if compiled == STATELESS:
+        compiled = _compile_stateless(request)
+        return compiled.reason if isinstance(compiled, RunsOnSpark) else NO_STATE + stays
     if isinstance(compiled, RunsOnSpark):
         return compiled.reason
-    if known.reason == STATELESS.reason:
+    if known.reason.startswith(NO_STATE):
         raise InvalidInput(
             "the deployed query runs on Spark, and its new version needs Rollforward's engine",
             query=known.name,
             hint="give it a new queryName; if it sets checkpointLocation, it continues from the offsets there",
         )
-    return "its checkpoint is there; give it a new queryName to move it"
+    return stays
 
 
 def _require_same(name: str, compiled: CompiledQuery | RunsOnSpark, stored: Sequence[Stage]) -> CompiledQuery:

@@ -92,5 +92,6 @@ class RunsOnSpark:
     reason: str
 
 
-# Stored in the records of such queries, and compared at a replacement.
-STATELESS = RunsOnSpark("it has no state, and does not write to the service's Kafka")
+# The records of such queries store a reason that begins like this. A replacement and a clone look for it.
+NO_STATE = "it has no state, and "
+STATELESS = RunsOnSpark(f"{NO_STATE}does not write to the service's Kafka")

@@ -11,6 +11,7 @@ from pipelines.host.child_environment import child_environment
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
 from tests.benchmarks import orders, topics
+from tests.support.sinks import DELTA, DELTA_OPTIONS
 from tests.support.waiting import await_
 
 HEAD = """
@@ -28,6 +29,15 @@ orders = orders.withColumn("placed", F.timestamp_millis("placed"))
 def to_kafka(frame, name):
     return frame.writeStream.queryName(name).format("kafka").options(**kafka, topic=f"{topic}-out")
 """
+# Before a head, this saves time: three triggers, and no third run without Arrow.
+SHORT = """
+import sys
+from pipelines.compare import offsets
+offsets._TRIGGERS_MIN = 3
+assert "without_arrow" not in sys.orig_argv[-1]
+"""
+_WITH_DELTA = {**DELTA_OPTIONS, "spark.jars.packages": DELTA}
+DELTA_HEAD = HEAD.replace("builder.getOrCreate", f"builder.config(map={_WITH_DELTA}).getOrCreate")
 
 
 class Project:

@@ -13,7 +13,7 @@ from pipelines.delivery.lake.checkpoint import CheckpointedSink, query_ids
 from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.queries.live import Queries
 from pipelines.scripts.compiler.planner import Planner
-from pipelines.scripts.compiler.query import STATELESS
+from pipelines.scripts.compiler.query import NO_STATE
 from pipelines.scripts.deployment.definition import Script
 from pipelines.scripts.deployment.variables import Secrets
 from statestore.failpoints import LAKE_CHECKPOINT_POINTS, LAKE_METADATA_POINTS
@@ -132,7 +132,18 @@ def test_only_a_new_query_that_is_all_in_arrow_leaves_spark(job, session):
         plan(missing.load(subscribe=f"{job.name}-missing").select("value")),
     ]
     on_spark += [plan(ids, on_spark[0]), plan(ids, on_spark[0], replaces=True)]
-    assert {("spark", STATELESS.reason)} == {(each.record.engine, each.record.reason) for each in on_spark}
+    causes = [
+        "script_arrow",
+        "Kafka",
+        "maxrecordsperfile",
+        "soundex",
+        "coalesce",
+        "more than one source",
+        "does not exist",
+    ]
+    for each, cause in zip(on_spark, [*causes, "script_arrow", "new queryName"], strict=True):
+        assert (each.record.engine, each.record.reason.startswith(NO_STATE)) == ("spark", True)
+        assert cause in each.record.reason
     new = plan(ids)
     on_engine = [
         new,

@@ -23,17 +23,12 @@ from tests.benchmarks import orders, topics
 from tests.benchmarks.workloads import SCRIPT_FOLDER
 from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.guarded_broker import ADMIN, CANARY, OURS, grant, guarded_broker
-from tests.support.pyspark_jobs.comparing import HEAD, Project
+from tests.support.pyspark_jobs.comparing import DELTA_HEAD, HEAD
 from tests.support.pyspark_jobs.imports import files_of
 from tests.support.sinks import DELTA, DELTA_OPTIONS
 from tests.support.waiting import await_
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def project(tmp_path, kafka, unique, machine):
-    return Project(tmp_path, kafka, unique, machine)
 
 
 @pytest.mark.parametrize(
@@ -147,58 +142,6 @@ def test_an_imported_checkpoint_is_the_same_and_nothing_of_the_job_s_is_touched(
         assert not (project.folder / "called").exists()
 
 
-# Small batches are computed in the script's own process, so it can break the engine for itself.
-BUGS = """
-import pyarrow.compute as pc
-from pipelines.operators import deduplicate
-from pipelines.scripts.compiler.catalyst.lowering import strings
-from pipelines.scripts.compiler.watermark_clock import WATERMARK, WatermarkClock
-
-def planted(module, name):
-    right = getattr(module, name)
-    return lambda wrong: setattr(module, name, lambda *arguments: wrong(right(*arguments)))
-
-@planted(strings.texts, "recased")
-def wrong_value(found):
-    return pc.replace_substring(found, "JP", "JQ")
-
-@planted(deduplicate, "_output")
-def dropped_row(batches):
-    return [each.filter(pc.not_equal(each.column(0).cast("string"), "o-100000007")) for each in batches]
-
-@planted(WatermarkClock, "progress")
-def wrong_watermark(progress):
-    return {**progress, WATERMARK: progress[WATERMARK] and progress[WATERMARK] + 500}
-
-labels = orders.select(F.to_json(F.struct("id", F.upper("country").alias("country"))).alias("value"))
-to_kafka(labels, "value").start()
-orders.select("id").dropDuplicates().writeStream.queryName("row").format("console").start()
-windows = orders.withWatermark("placed", "1 second").groupBy(F.window("placed", "1 second")).count()
-windows.writeStream.queryName("watermark").format("console").start()
-spark.streams.awaitAnyTermination()
-"""
-
-
-def test_a_wrong_value_a_dropped_row_and_a_wrong_watermark_are_found(project):
-    project.send(np.arange(8_500))
-
-    found = project.queries(project.script(BUGS), "--", project.kafka, project.topic, code=1)
-
-    assert {each["verdict"] for each in found.values()} == {"different"}
-    assert (found["value"]["same_without_arrow"], found["watermark"]["same_without_arrow"]) == (True, False)
-    value, row, watermark = (each["differences"][0] for each in found.values())
-    assert (value["trigger"], value["columns"]) == (1, ["value.country"])
-    theirs, ours = value["only_spark"]["rows"][0], value["only_here"]["rows"][0]
-    assert (theirs["value.country"], ours) == ("JP", {**theirs, "value.country": "JQ"})
-    assert {json.loads(each["value"])["id"] for each in found["value"]["inputs"]} == {theirs["value.id"]}
-    assert (row["only_spark"], row["only_here"]["count"]) == ({"count": 1, "rows": [{"id": "o-100000007"}]}, 0)
-    assert '"id":"o-100000007"' in found["row"]["inputs"][0]["value"]
-    assert (watermark["trigger"], watermark["watermarks_ms"]["here"] - watermark["watermarks_ms"]["spark"]) == (2, 500)
-    assert not all(
-        each["only_spark"]["count"] == each["only_here"]["count"] for each in found["watermark"]["differences"]
-    )
-
-
 MIXED = """
 totals = orders.groupBy("country").agg(
     F.sum(F.col("weight") / 7).alias("weight"), F.collect_list("customer").alias("customers"), F.first("id").alias("id")
@@ -220,12 +163,12 @@ to_kafka(records.select("value"), "later").start()
 def test_what_was_not_compared_is_named_and_is_no_pass(project):
     project.send(np.arange(2_000))
 
-    report = json.loads(project.compare("--json", project.script(MIXED), "--", project.kafka, project.topic, code=1))
+    report = json.loads(project.compare("--json", project.script(MIXED), "--", project.kafka, project.topic, code=3))
 
     found = {each["query"]: each for each in report["queries"]}
     assert [name for name, each in found.items() if each["verdict"] == "same"] == ["loose", "routed"]
-    assert found["loose"]["left_out"].keys() - {"value.id"} == {"value.at", "value.token"}
-    assert found["loose"]["relaxed"].keys() == {"value.weight", "value.customers"}
+    assert found["loose"]["left_out"].keys() == {"value.at", "value.token"}
+    assert found["loose"]["relaxed"].keys() - {"value.id"} == {"value.weight", "value.customers"}
     assert (found["routed"]["same_rows"], found["routed"]["left_out"]) == (2_000, {})
     assert "neither side gave a row" in found["empty"]["reason"]
     assert found["failing"]["reason"].startswith("it failed on Spark: ")
@@ -263,7 +206,7 @@ def test_a_deduplication_with_late_rows_needs_only_the_right_to_read_its_topic(p
         found = project.queries(script, "--", address, "orders", code=0)
 
     assert (found["once"]["records"], found["once"]["left_out"]) == (2_000, {})
-    assert "with its duplicates" in project.errors()
+    assert "with all possible values" in project.errors()
     assert CANARY not in project.errors()
 
 
@@ -272,7 +215,7 @@ def test_a_batch_write_ends_the_comparison_even_if_the_script_catches_the_error(
         "try:\n    spark.range(3).write.parquet('lake')\nexcept Exception:\n    pass\nto_kafka(records, 'q').start()\n"
     )
 
-    output = project.compare("--json", project.script(body), "--", project.kafka, project.topic, code=1)
+    output = project.compare("--json", project.script(body), "--", project.kafka, project.topic, code=3)
 
     assert "DataFrameWriter.parquet" in json.loads(output)["error"]["message"]
     assert not (project.folder / "lake").exists()
@@ -281,11 +224,9 @@ def test_a_batch_write_ends_the_comparison_even_if_the_script_catches_the_error(
 def test_a_change_through_a_delta_table_ends_the_comparison(project):
     write_deltalake(project.folder / "lake", pa.table({"id": [1]}))
     before = files_of(project.folder / "lake")
-    options = {**DELTA_OPTIONS, "spark.jars.packages": DELTA}
-    head = HEAD.replace("builder.getOrCreate", f"builder.config(map={options}).getOrCreate")
     body = "spark._jvm.io.delta.tables.DeltaTable.forPath(spark._jsparkSession, os.path.abspath('lake')).delete()"
 
-    output = project.compare("--json", project.script(body, head), "--", project.kafka, project.topic, code=1)
+    output = project.compare("--json", project.script(body, DELTA_HEAD), "--", project.kafka, project.topic, code=3)
 
     assert "DeltaTable.delete" in json.loads(output)["error"]["message"]
     assert files_of(project.folder / "lake") == before

@@ -51,6 +51,9 @@ def test_any_other_sql_is_not(sql):
     assert not only_reads(sql)
 
 
+STEPS = "def copy(*_): writer.start(); wait()\ndef totals(*_): writer.start(); wait()\n"
+
+
 @pytest.mark.parametrize(
     ("script", "queries_end", "line"),
     [
@@ -62,6 +65,19 @@ def test_any_other_sql_is_not(sql):
         ("for topic in 'ab':\n    writer.start()\n    wait()", True, 2),
         ("def copy():\n    writer.start()\n    wait()\ndef both():\n    copy()\ncopy()\nboth()", True, 7),
         ("def main():\n    writer.start()\n    wait()\ndef other():\n    writer.start()\nmain()", True, None),
+        (STEPS + "for step in (copy, totals): step()", True, 3),
+        (STEPS + "steps = [copy, totals]\nfor step in steps: step()", True, 4),
+        (STEPS + "steps = {1: totals}\ncopy()\nsteps[1]()", True, 5),
+        (STEPS + "later = lambda: writer.start()\ncopy()\nlater()", True, 5),
+        (STEPS + "writer.later = totals\ncopy()\nwriter.later()", True, 5),
+        (STEPS + "[copy() for topic in 'ab']", True, 3),
+        (STEPS + "list(map(copy, 'ab'))", True, 3),
+        (STEPS + "copy(); totals()", True, 3),
+        (STEPS + "totals(copy())", True, 3),
+        (STEPS + "class Job:\n    def __init__(self): totals()\ncopy()\nJob()", True, 6),
+        (STEPS + "copy()\nimport other", True, 4),
+        (STEPS + "copy()\nimport json\nprint(json.dumps(window.start))\nspark.stop()", True, None),
+        ("wait(writer.start())", True, None),
     ],
 )
 def test_a_query_after_the_first_wait_is_noticed(tmp_path, script, queries_end, line):
@@ -70,7 +86,9 @@ def test_a_query_after_the_first_wait_is_noticed(tmp_path, script, queries_end, 
             pass
 
     def pause():
-        raise SystemExit(later_start([sys._getframe()], [script.encode()], queries_end=queries_end))
+        raise SystemExit(
+            later_start([sys._getframe()], {"job.py": script.encode(), "other.py": b""}, queries_end=queries_end)
+        )
 
     path = tmp_path / "job.py"
     path.write_text(script)

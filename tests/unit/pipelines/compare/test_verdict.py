@@ -1,24 +1,26 @@
 """Comparing the rows that two sides have left on disk, and the report of it. No JVM is needed."""
 
+import io
 import json
 import random
 from dataclasses import replace
 from datetime import UTC, datetime
 from decimal import Decimal
 
+import fastavro
 import pyarrow as pa
 import pytest
 
 from ops.cli.compare_report import as_json, as_text
 from ops.scripts.compare import Comparison
 from pipelines.compare import rows
-from pipelines.compare.case import DEDUPLICATION, Candidates, Case, Column, Rule, Run
+from pipelines.compare.case import DEDUPLICATION, TIMED_DEDUPLICATION, Avro, Candidates, Case, Choice, Column, Rule, Run
 from pipelines.compare.row_files import save_batches
 from pipelines.compare.verdict import DIFFERENT, NOT_COMPARED, SAME, judge
 
 KEY, COUNT = Column("key"), Column("count")
 SUM = Column("sum", Rule.APPROXIMATE, "sum()")
-FIRST = Column("first", Rule.ARBITRARY, "first()")
+FIRST = Column("first").depending_on(Choice("first()"))
 NOW = Column("now", Rule.VOLATILE, "now()")
 LIST = Column("list", Rule.UNORDERED, "collect_list()")
 
@@ -91,8 +93,8 @@ def test_nan_and_an_instant_in_two_zones_are_the_same(case):
         (SUM, 1.0, None, DIFFERENT),
         (SUM, b"shop 7: 1.0E10", b"shop 7: 9.999999999999998E9", SAME),
         (SUM, "70000000001: 1.5", "70000000002: 1.5", DIFFERENT),
-        (replace(SUM, unit=0.01), 1.14, 1.15, SAME),
-        (replace(SUM, unit=0.01), 1.14, 1.16, DIFFERENT),
+        (replace(SUM, is_rounded=True), 1.14, 1.15, DIFFERENT),
+        (replace(SUM, is_rounded=True), 10**17, 10**17 + 16, SAME),
         (LIST, [1, 2, 2], [2, 1, 2], SAME),
         (LIST, [1, 2, 2], [1, 1, 2], DIFFERENT),
     ],
@@ -109,17 +111,52 @@ def test_sums_without_a_key_are_paired_by_size(case):
     assert judge(case([SUM], [theirs], [ours[:20] + ours[21:]])).rows.same_rows == 49
 
 
-def test_an_arbitrary_column_is_left_out_only_where_it_differs(case):
-    assert judge(case([KEY, FIRST], [[("a", 1)]], [[("a", 1)]])).left_out == {}
-    result = judge(case([KEY, FIRST], [[("a", 1), ("b", 1)]], [[("a", 2), ("b", 1)]]))
-    assert result.verdict == SAME
-    assert result.left_out == {"first": "Spark does not define the result of first(); rows that differ in it: 1"}
+def test_a_rounding_error_in_one_sum_does_not_pair_other_rows(case):
+    theirs = [(0.6, 5.5), (0.1 + 0.2 + 0.3, 3.5)]
+    assert judge(case([SUM, SUM], [theirs], [[(0.6, 3.5), (0.1 + 0.2 + 0.3, 5.5)]])).verdict == SAME
+
+
+def test_a_large_sum_in_json_may_have_a_rounding_error(case):
+    theirs, ours = ([[(f'{{"sum":{text}}}',)]] for text in ("1.2345678E7", "1.2345678000000002E7"))
+    assert judge(case([Column("value", fields=(SUM,))], theirs, ours)).verdict == SAME
+
+
+def test_a_value_that_spark_may_have_chosen_does_not_pass_unchecked(case):
+    verdicts = [judge(case([KEY, FIRST], [[("a", 1)]], [[ours]])).verdict for ours in (("a", 1), ("a", 2), ("b", 2))]
+    assert verdicts == [SAME, NOT_COMPARED, DIFFERENT]
+
+
+def test_after_another_duplicate_a_key_may_expire_at_another_time(case):
+    kept = COUNT.depending_on(TIMED_DEDUPLICATION)
+    candidates = Candidates(case([], [[("a", 1), ("a", 2)]], []).spark.folder, kept.choices)
+    for count, verdict in ((1, DIFFERENT), (2, NOT_COMPARED)):
+        found = case([KEY, kept], [[("a", 1)], [("a", 3)]], [[("a", count)], []], candidates=candidates)
+        assert judge(found).verdict == verdict
+
+
+def test_avro_is_compared_by_its_fields_and_its_header(case):
+    schema = {"type": "record", "name": "r", "fields": [{"name": name, "type": "double"} for name in ("sum", "now")]}
+    value = Column("value", fields=(SUM, NOW), avro=Avro(json.dumps(schema), 5))
+
+    def encoded(total, now, header=bytes(5)):
+        stream = io.BytesIO()
+        fastavro.schemaless_writer(stream, schema, {"sum": total, "now": now})
+        return header + stream.getvalue()
+
+    def verdict(theirs, ours):
+        return judge(case([value], [[(theirs,)]], [[(ours,)]])).verdict
+
+    right = encoded(0.6, 1)
+    assert verdict(right, encoded(0.1 + 0.2 + 0.3, 2)) == SAME
+    for wrong in (encoded(0.7, 1), encoded(0.6, 1, b"\0\0\0\0\1"), right + b"x", right[:-1], None):
+        assert verdict(right, wrong) == DIFFERENT
+    assert verdict(encoded(0.6, 1, b""), encoded(0.6, 2, b"")) == NOT_COMPARED
 
 
 def test_another_duplicate_is_the_same_only_if_the_trigger_has_it(case):
-    kept = Column("count", Rule.ARBITRARY, DEDUPLICATION)
+    kept = COUNT.depending_on(DEDUPLICATION)
     duplicates = case([KEY, COUNT], [[("a", 1), ("a", 2), ("b", 3)], [("a", 4)]], [])
-    candidates = Candidates(duplicates.spark.folder, duplicates.columns)
+    candidates = Candidates(duplicates.spark.folder, kept.choices)
 
     def result(count, **fields):
         return judge(case([KEY, kept], [[("a", 1), ("b", 3)]], [[("a", count), ("b", 3)]], **fields))
@@ -135,7 +172,7 @@ def test_another_duplicate_is_the_same_only_if_the_trigger_has_it(case):
 
 
 def test_only_the_volatile_field_of_a_json_text_is_left_out(case):
-    value = Column("value", Rule.VOLATILE, "now()", fields=(COUNT, NOW))
+    value = Column("value", fields=(COUNT, NOW))
 
     def result(ours):
         return judge(case([value], [[(b'{"count":1,"now":"x"}',)]], [[(ours,)]]))
@@ -155,7 +192,7 @@ def test_nothing_is_the_same_that_was_not_shown_to_be(case):
     same = case([KEY], [[("a",)]], [[("a",)]])
     unshown = {
         "neither side gave a row": case([KEY], [[]], [[]]),
-        "every column was left out": case([NOW, FIRST], [[(1, 1)]], [[(2, 2)]]),
+        "every column was left out": case([NOW], [[(1,)]], [[(2,)]]),
         "both may be right: rand": case([KEY], [[("a",)]], [[("b",)]], doubt="rand"),
         "it reads files": replace(same, obstacle="it reads files"),
         "it failed on Spark: no": replace(same, spark=replace(same.spark, error="no")),
@@ -170,6 +207,8 @@ def test_nothing_is_the_same_that_was_not_shown_to_be(case):
         assert reason in as_text(comparison)
     assert Comparison([judge(same)], "", "").is_same
     assert not Comparison([judge(same)], "", "job.py, line 9").is_same
+    untouched = Comparison([judge(Case(0, "raw", "it has no state", is_left_to_spark=True))], "", "")
+    assert as_text(untouched).endswith("Passed. Queries: 1 left to Spark.")
     assert not Comparison([], "", "").is_same
 
 
@@ -183,8 +222,8 @@ def test_the_report_shows_a_difference(case, monkeypatch):
     assert as_text(Comparison([result], "", "")).splitlines() == [
         "query totals: 2,000 records in 2 triggers",
         "  same rows     1 of 6",
-        "  Spark             4,000 records/s   1.0 GiB",
-        "  here              4,000 records/s   1.0 GiB   steps: all in Arrow",
+        "  Spark         0.25 s per trigger   1.0 GiB",
+        "  here          0.25 s per trigger   1.0 GiB   steps: all in Arrow",
         "  differences   in 1 trigger",
         "  trigger 2     the watermark is 1970-01-01 00:00:00.000 UTC on Spark, and 2026-01-01 09:20:00.500 UTC here",
         "  trigger 2     5 rows only on Spark, 5 only here; they differ in count",

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from ops.cli.deploy_script import _show_dry_run
 from pipelines.config.settings import Settings
 from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.inspection import Inspector
@@ -12,7 +13,7 @@ from pipelines.script_runtime.queries.live import Queries
 from pipelines.scripts.compiler import planner
 from pipelines.scripts.compiler.query import STATELESS, CompiledQuery, RunsOnSpark
 from pipelines.scripts.deployment.bundle import collect
-from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Request, Script
+from pipelines.scripts.deployment.definition import ROLLFORWARD, SPARK, Inspection, QueryRecord, Request, Script
 from pipelines.scripts.deployment.variables import Secrets
 from statestore.errors import InvalidInput
 
@@ -60,3 +61,12 @@ def test_a_variable_that_only_env_named_is_kept(monkeypatch, tmp_path):
     deployed = Script("job.py", "code", variables=("PGPASSWORD",))
     inspector = Inspector(Request("p", script), Settings(home=tmp_path), lambda _packages: [], deployed, {})
     assert inspector._variables(collect(script, (), [])) == {"PGPASSWORD": "saved"}
+
+
+def test_a_dry_run_lists_every_query_with_its_steps(capsys):
+    script = Script("job.py", "code", queries=(replace(KNOWN, name="copy", engine=ROLLFORWARD), KNOWN))
+    _show_dry_run("p", Inspection(script, (), b"", {}, (), {"copy": "all in Arrow"}), [], json=False)
+    copy, out, end = capsys.readouterr().out.split("\n\n")
+    assert copy.startswith("Query copy") and copy.endswith("all in Arrow")
+    assert out.startswith("Query out") and KNOWN.reason in out and out.endswith("all in Spark")
+    assert end == "Nothing was changed.\n"
