@@ -314,6 +314,11 @@ class Settings(BaseSettings):
     poisoned_records_max: _Positive = Field(
         100, description="Maximum number of poison records in one batch. The batch ends after the last of them."
     )
+    similar_failures_max: _Positive = Field(
+        3,
+        description="If user code raises one class of exception on more rows than this within a minute, an outage is "
+        "suspected, and the batch may be retried instead of making dead letters.",
+    )
     answer_timeout_s: _Wait = Field(
         20.0,
         description="A store server or JVM that does not respond for this long, or a Spark worker that is suspended "

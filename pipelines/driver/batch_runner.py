@@ -148,7 +148,7 @@ class BatchRunner:
             context.addJobTag(self._stage.query)
             self._claimed.done = True
         if isinstance(self.runner, ProgramRunner) and self.samples.has_functions:
-            require_evidence(self._session, self.samples.witnesses)
+            require_evidence(self._session, self.samples.witnesses, self.judge.similar_max)
         return self._session
 
     def cancel(self) -> None:

@@ -7,26 +7,28 @@ Its runs change no state and have no output.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
 
+from pipelines.driver.recent_failures import FailedRow
 from pipelines.driver.samples import StepInput
 from pipelines.engine.data_errors import data_error
 from pipelines.engine.isolation import NotedOperator, NotIsolated, UserFunctions, identity
 from pipelines.engine.local import evaluate_in_spark
 from pipelines.engine.memory import empty_context
 from pipelines.engine.program import SparkSegment
-from pipelines.engine.user_errors import NO_OTHER, Unconfirmed
+from pipelines.engine.user_errors import MANY_ALIKE, NO_OTHER, Unconfirmed, exception_class
 from pipelines.operators.base import BatchTime, TaskContext, UserCodeFailed
-from pipelines.operators.blame import USER_CODE, is_at_fault
-from pipelines.operators.failed_rows import Judge, failure_of
+from pipelines.operators.blame import USER_CODE, is_at_fault, is_data_class
+from pipelines.operators.columns import KEY
+from pipelines.operators.failed_rows import Judge, failure_of, rows_json
 from statestore.errors import InvalidInput
 from statestore.log.batch_log import PARTIAL, Planned
 
@@ -38,6 +40,8 @@ _CANDIDATES = 64
 _WITNESS_ROWS = 4
 # How many parts of one input are tried, at the first try of a batch and at later ones. In an outage all of them fail.
 _TRIALS = (8, 24, 72)
+# The share of rows that fail is estimated from this many, each of which costs a Spark job or two.
+_SURVEYED_ROWS = 16
 
 
 @dataclass(frozen=True)
@@ -62,14 +66,27 @@ class Evidence(Judge):
         self._latest: tuple[object, pa.Table] | None = None
         # By the code's `identity`, and the position of the failing function in it.
         self._witnesses: dict[tuple[int, int], Callable[[], bool]] = {}
+        self._failed_key: bytes | None = None
+        # By the code's `identity`.
+        self._surveys: dict[int, list[str | None]] = {}
+        self._failures = driver.batch_runner.samples.failures
+        if tries:
+            self._failures.forget_batch(planned.processing_ms)
+        # Replayed records are dead letters already, and bad corrections must not stop the query.
+        if not planned.is_replay:
+            self.similar_max = driver.services.settings.similar_failures_max
 
     def note(self, code: object, rows: pa.Table, task: int = 0) -> None:
         self._latest = code, rows
+        self._failed_key = None
         inputs = self._inputs.setdefault(identity(code), {})
         if task not in inputs and len(rows):
             inputs[task] = StepInput(_spread(rows), task)
 
-    def confirm(self, rerun: Callable[[], str | None], reason: str) -> None:
+    def note_failed_key(self, key: bytes | None) -> None:
+        self._failed_key = key
+
+    def confirm(self, rerun: Callable[[], str | None], reason: str, position: Hashable) -> None:
         if not reason.startswith(USER_CODE):
             return
         assert self._latest is not None
@@ -79,10 +96,56 @@ class Evidence(Judge):
         is_first = key not in self._witnesses
         if is_first:
             self._require_no_regression(reason)
+        name = exception_class(reason)
+        row = position, hash(_last_as_json(rows))
+        count = self._failures.add(FailedRow((key, name), self._time.processing_ms, self._failed_key, row))
+        if self._suggests_outage(code, arrivals, name, count):
+            raise Unconfirmed.of(reason, MANY_ALIKE)
+        if is_first:
             self._witnesses[key] = self._witness(code, arrivals, reason)
         if not is_at_fault(lambda: rerun() is not None, self._witnesses[key], is_first=is_first):
             raise Unconfirmed.of(reason, "it does not always fail on the same records")
         self._require_no_regression(reason)
+
+    def _suggests_outage(self, code: object, arrivals: Sequence[SparkSegment], name: str, count: int) -> bool:
+        """Whether too many rows fail with the exception class `name`. `count` of them have been found lately."""
+        are_many = count > self.similar_max
+        if is_data_class(name):
+            # One bad value or key may occur many times.
+            return are_many and self._fails_on_half(code, arrivals, name, at_least=2)
+        # Other records can reveal an outage before it has cost a row.
+        return are_many or self._fails_on_half(code, arrivals, name, at_least=self.similar_max + 1)
+
+    def _fails_on_half(self, code: object, arrivals: Sequence[SparkSegment], name: str, *, at_least: float) -> bool:
+        if identity(code) not in self._surveys:
+            self._surveys[identity(code)] = list(islice(self._survey(code, arrivals), _SURVEYED_ROWS))
+        outcomes = self._surveys[identity(code)]
+        return outcomes.count(name) >= max(at_least, len(outcomes) / 2)
+
+    def _survey(self, code: object, arrivals: Sequence[SparkSegment]) -> Iterator[str | None]:
+        """Try distinct rows one by one, and yield the exception class, or None, of each that reaches the code.
+
+        A processor gets one row of each key, which has failed only if it fails both with and without the key's state.
+        """
+        seen = set()
+        for given in self._inputs_of(code):
+            candidates = list(self._candidates(code, arrivals, given))
+            rows = _spread(given.rows, _SURVEYED_ROWS)
+            for row in (rows.slice(at, 1) for at in range(len(rows))):
+                subject = row[KEY][0].as_py() if isinstance(code, NotedOperator) else _last_as_json(row)
+                if subject in seen:
+                    continue
+                seen.add(subject)
+                reasons = [_failure(partial(each.run, row)) for each in candidates]
+                if reasons[0] and all(reasons):
+                    yield exception_class(reasons[0])
+                elif candidates[0].reach(row):
+                    yield None
+
+    def _inputs_of(self, code: object) -> Iterator[StepInput]:
+        """The code's input in this batch, and then that from the sample records."""
+        yield from list(self._inputs.get(identity(code), {}).values())
+        yield from self._driver.batch_runner.samples.inputs_of(code, self._driver)
 
     def _require_no_regression(self, reason: str) -> None:
         if not self._driver.stage.upstream and not _succeeds(self._driver.batch_runner.samples.require_no_regression):
@@ -97,11 +160,7 @@ class Evidence(Judge):
 
     def _witness(self, code: object, arrivals: Sequence[SparkSegment], reason: str) -> Callable[[], bool]:
         """Find rows on which the code succeeds, and return a function that tries them again."""
-        inputs = chain(
-            list(self._inputs.get(identity(code), {}).values()),
-            self._driver.batch_runner.samples.inputs_of(code, self._driver),
-        )
-        for each in chain.from_iterable(self._candidates(code, arrivals, given) for given in inputs):
+        for each in chain.from_iterable(self._candidates(code, arrivals, given) for given in self._inputs_of(code)):
             if (rows := self._passing(each)) is not None:
                 return partial(_succeeds, partial(each.run, rows))
         raise Unconfirmed.of(reason, NO_OTHER)
@@ -150,11 +209,19 @@ class Evidence(Judge):
                 raise NotIsolated("a processor failed in the driver", error=error) from error
 
 
+def _failure(call: Callable[[], object]) -> str | None:
+    """Why the call fails, or None. An error that no row can have caused is raised."""
+    return failure_of(lambda *_: call(), 0, 0, data_error)
+
+
 def _succeeds(call: Callable[[], object]) -> bool:
-    """Whether the call succeeds. An error that no row can have caused is raised."""
-    return failure_of(lambda *_: call(), 0, 0, data_error) is None
+    return _failure(call) is None
 
 
-def _spread(rows: pa.Table) -> pa.Table:
-    """At most `_CANDIDATES` of the rows, evenly spaced."""
-    return rows.take(np.linspace(0, len(rows) - 1, min(len(rows), _CANDIDATES)).round().astype(np.int64))
+def _last_as_json(rows: pa.Table) -> str:
+    return rows_json(rows.take([len(rows) - 1]).to_batches()[0])[0]
+
+
+def _spread(rows: pa.Table, count: int = _CANDIDATES) -> pa.Table:
+    """At most `count` of the rows, evenly spaced."""
+    return rows.take(np.linspace(0, len(rows) - 1, min(len(rows), count)).round().astype(np.int64))

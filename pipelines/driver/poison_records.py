@@ -187,8 +187,8 @@ def find_poison_records(
                 # If no record precedes it, keep it in the batch: it has failed only once.
                 return tuple(found), front if count_offsets(front) else _up_to(ranges, ends)
         elif reason is not None:
-            (judge or Judge()).confirm(rerun, again or reason)
             (only,) = [r for r in part if r.offsets]
+            (judge or Judge()).confirm(rerun, again or reason, only)
             found.append(PoisonRecord(only.partition, only.start, reason, only.input))
             log.warning(
                 "found a poison record", topic=only.topic, partition=only.partition, offset=only.start, reason=reason

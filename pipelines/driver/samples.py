@@ -16,6 +16,7 @@ from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
 
 from pipelines.config.names import dead_letter_topic
+from pipelines.driver.recent_failures import RecentFailures
 from pipelines.engine.batch_input import Batch, uncounted
 from pipelines.engine.data_errors import cause_of, data_error
 from pipelines.engine.isolation import IsolatingExecutor, Isolation, identity
@@ -85,6 +86,7 @@ class Samples:
     def __init__(self, stages: Sequence[StageDriver]) -> None:
         self.stages = stages
         self.witnesses: python_functions.Witnesses | None = None
+        self.failures = RecentFailures()
         # The source records that are dead letters, as topic, partition and offset, and how far their topic was read.
         self._letters: set[tuple[str, int, int]] = set()
         self._letters_end = 0

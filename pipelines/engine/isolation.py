@@ -223,8 +223,9 @@ class IsolatingExecutor(LocalExecutor):
                 else:
                     failing = middle
                     reason = shorter
-            self._isolation.judge.confirm(partial(failure_of, call, 0, failing, self._reason_of), reason)
-            yield int(kept[passing]), reason
+            at = int(kept[passing])
+            self._isolation.judge.confirm(partial(failure_of, call, 0, failing, self._reason_of), reason, at)
+            yield at, reason
             kept = np.delete(kept, passing)
 
     def _require_cause_in_rows(self, segment: SparkSegment, rows: pa.Table, time: BatchTime) -> None:

@@ -17,6 +17,7 @@ PYTHON_WORKER = "org.apache.spark.api.python.PythonException"
 # How Spark wraps what a function in the JVM raises, such as an ML model's.
 JVM_FUNCTION = "[FAILED_EXECUTE_UDF]"
 NO_OTHER = "it has succeeded on no other record"
+MANY_ALIKE = "it fails alike on more rows than similar_failures_max"
 _RAISED = "[USER_RAISED_EXCEPTION] "
 _CONNECTION = "it is a connection error or a timeout"
 # What a processor raises for a record, and elsewhere, such as for a timer.
@@ -83,7 +84,8 @@ def blameless(error: BaseException, masked: Callable[[str], str] = str) -> Uncon
         if text.startswith(_RAISED + OUTAGE):
             return Outage.of(_marked_error(text, OUTAGE), _CONNECTION)
         if text.startswith(_RAISED + NO_WITNESS):
-            return NoWitness.of(_marked_error(text, NO_WITNESS), "it does not reliably succeed on other records")
+            why = f"it does not reliably succeed on other records, or {MANY_ALIKE}"
+            return NoWitness.of(_marked_error(text, NO_WITNESS), why)
         if function is not None and any(map(is_outage_class, _class_names(cause))):
             return Outage.of(masked(str(function.toString())), _CONNECTION)
         if function is None and text.startswith(JVM_FUNCTION):
@@ -125,6 +127,11 @@ def user_frames(text: str) -> list[re.Match[str]]:
     """
     frames = _frames(text)
     return [] if has_own_frames(text) else [frame for frame in frames if not _SPARK.search(frame["file"])]
+
+
+def exception_class(reason: str) -> str:
+    """The name of the exception's class in the reason for a failure of user code."""
+    return re.split("[: ]", reason.removeprefix(USER_CODE))[0]
 
 
 def user_error(text: str) -> str | None:

@@ -3,6 +3,9 @@
 A connection error or a timeout never is. For any other failure, the suspect record must fail again while the same code
 succeeds on another record, the witness. The witness is run again too, because an expired credential also succeeded on
 every earlier record.
+
+A witness may not need the service that is down. So no record is blamed either if many fail alike, that is, with one class
+of exception. For a class that bad data usually raises, they must also be at least half of the records.
 """
 
 from __future__ import annotations
@@ -28,6 +31,12 @@ _HTTP_STATUSES = (408, 429, 502, 503, 504)
 _GRPC_CODES = ("UNAVAILABLE", "DEADLINE_EXCEEDED")
 # PostgreSQL's classes of connection failures, exhausted resources, and cancellations. The client's own errors have none.
 _SQLSTATE_CLASSES = ("08", "53", "57", "")
+# What parsing, looking up and computing raise on a bad value. Spark's ML models raise `SparkException`.
+_DATA_CLASS = re.compile(
+    r"(Value|Key|Index|Lookup|Type|Attribute|Assertion|Arithmetic|ZeroDivision|Overflow|Recursion|Syntax|Decode|Encode"
+    r"|Parser?|Validation|Serialization|Format|IllegalArgument|NullPointer|ClassCast|Spark)(Error|Exception)$"
+    r"|OutOfBounds|ArrowInvalid|InvalidOperation|DivisionByZero|^(struct|binascii|zlib)\."
+)
 # How often the witness runs after each run of the suspect. Code that fails half of its calls passes with a chance of
 # 2^-29, and unequal counts rule out code that fails every n-th call. Later suspects only need to rule out a new outage.
 _FIRST_RUNS, _LATER_RUNS = (2, 3, 5, 6, 8), (1, 2, 1)
@@ -41,6 +50,11 @@ def is_outage(error: BaseException) -> bool:
 def is_outage_class(name: str) -> bool:
     """Whether the simple name of a Python or Java exception class is that of a connection error or a timeout."""
     return _OUTAGE_CLASS.search(name) is not None
+
+
+def is_data_class(name: str) -> bool:
+    """Whether bad data usually raises the Python or Java exception class of this name, which may be qualified."""
+    return _DATA_CLASS.search(name) is not None
 
 
 def _chain(error: BaseException) -> Iterator[BaseException]:

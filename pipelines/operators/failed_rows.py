@@ -6,7 +6,7 @@ import json
 import math
 import re
 from base64 import b64encode
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import date, time
 from functools import partial
@@ -65,7 +65,7 @@ def bisect_rows(
     def search(start: int, end: int, *, suspect: bool) -> Iterator[tuple[int, str]]:
         if end - start == 1:
             if (reason := failure_of(call, start, end, reason_of)) is not None:
-                (judge or Judge()).confirm(partial(failure_of, call, start, end, reason_of), reason)
+                (judge or Judge()).confirm(partial(failure_of, call, start, end, reason_of), reason, start)
                 yield start, reason
         elif suspect or failure_of(call, start, end, reason_of) is not None:
             yield from halves(start, end)
@@ -83,15 +83,23 @@ def bisect_rows(
 
 
 class Judge:
-    """Decides whether a row on which a script's code has failed is at fault. This base class blames every such row."""
+    """Decides whether a row on which a script's code has failed is at fault. This base class blames every such row.
+
+    `similar_max` is the number of rows that may fail alike (`operators/blame.py`).
+    """
+
+    similar_max: float = math.inf
 
     def note(self, code: object, rows: pa.Table, task: int = 0) -> None:
         """Take note that `code`, a Spark segment or a processor, is about to run on the rows."""
 
-    def confirm(self, rerun: Callable[[], str | None], reason: str) -> None:
+    def note_failed_key(self, key: bytes | None) -> None:
+        """Take note that the processor noted last has failed, and on which encoded key if that is known."""
+
+    def confirm(self, rerun: Callable[[], str | None], reason: str, position: Hashable) -> None:
         """Raise unless a row on which the code noted last has failed is at fault.
 
-        `rerun` tries that row again, and returns why it fails.
+        `rerun` tries that row again, and returns why it fails. `position` tells it from other rows of the same search.
         """
 
 

@@ -27,7 +27,7 @@ from pyspark.sql.functions import arrow_udf
 from pipelines import udf
 from pipelines.config.secrets import Secrets
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.operators.blame import NO_WITNESS, OUTAGE, is_at_fault, is_outage
+from pipelines.operators.blame import NO_WITNESS, OUTAGE, is_at_fault, is_data_class, is_outage
 from pipelines.plan.expressions import PythonCall
 from pipelines.spark_compat import from_arrow_type
 
@@ -55,9 +55,9 @@ def register(session: SparkSession, calls: Iterable[PythonCall]) -> None:
         session.udf.register(call.spark_name, declare(evaluator, from_arrow_type(outcome)))
 
 
-def require_evidence(session: SparkSession, witnesses: Witnesses | None) -> None:
+def require_evidence(session: SparkSession, witnesses: Witnesses | None, similar_max: float) -> None:
     """Make this thread's jobs blame a row only with evidence. Until `witnesses` have been sought, they blame none."""
-    session.sparkContext.setLocalProperty(_PROPERTY, b64encode(pickle.dumps(witnesses)).decode())
+    session.sparkContext.setLocalProperty(_PROPERTY, b64encode(pickle.dumps((witnesses, similar_max))).decode())
 
 
 @contextmanager
@@ -152,13 +152,27 @@ class _Calls:
             texts[row] = text.rstrip().encode(errors="replace").decode()
         return texts
 
+    def _suggest_outage(self, suspects: Sequence[int], similar_max: float, rows: int) -> bool:
+        """Whether too many of the suspects fail alike, out of this number of rows."""
+        alike: dict[str, list[int]] = {}
+        for row in suspects:
+            alike.setdefault(type(self._errors[row]).__name__, []).append(row)
+        for name, failed in alike.items():
+            # One bad value may occur many times.
+            are_half = len(failed) >= rows / 2 and len({repr(self._arguments(row)) for row in failed}) > 1
+            if len(failed) > similar_max and (are_half or not is_data_class(name)):
+                return True
+        return False
+
     def _are_at_fault(self, suspects: Sequence[int]) -> bool:
         context = TaskContext.get()
         given = context and context.getLocalProperty(_PROPERTY)
         if not given:
             return True
-        known = pickle.loads(b64decode(given))
+        known, similar_max = pickle.loads(b64decode(given))
         if known is None or not (witnesses := [*known.get(self._name, ()), *self._passed()]):
+            return False
+        if self._suggest_outage(suspects, similar_max, self._count + len(known.get(self._name, ()))):
             return False
         rotation = cycle(witnesses)
 

@@ -253,6 +253,8 @@ class _Run:
             if self._wave.failure is not None:
                 raise self._wave.failure from None
             if method is None:
+                if (failed := self._context.failed_rows) is not None:
+                    failed.judge.note_failed_key(self._wave.group)
                 raise UserCodeFailed(_summary(error)) from error
             raise InvalidInput(f"the processor's {method} failed", error=_summary(error)) from error
         finally:

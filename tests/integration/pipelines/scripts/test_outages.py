@@ -213,6 +213,73 @@ def test_a_record_that_never_reaches_the_service_is_no_evidence(world, monkeypat
     assert ("A B cached", "") == world.outcome()
 
 
+def with_cache(service, error):
+    """A lookup that raises `error` for every failure, and needs no service for words that begin with `cached`."""
+
+    def lookup(word):
+        try:
+            return word.upper() if word.startswith("cached") else service(word)
+        except (PermissionError, ValueError):
+            raise error("503") from None
+
+    return lookup
+
+
+def numbered(prefix, count):
+    return " ".join(f"{prefix}{number:02}" for number in range(count))
+
+
+@pytest.mark.parametrize(
+    ("kind", "error", "cached", "others"),
+    [
+        ("after an aggregate", RuntimeError, 1, 19),
+        pytest.param("udf", KeyError, 1, 7, marks=full),
+        pytest.param("later processor", KeyError, 1, 19, marks=full),
+        pytest.param("later processor", RuntimeError, 40, 4, marks=full),
+        pytest.param("processor", RuntimeError, 1, 5, marks=full),
+    ],
+)
+def test_an_outage_that_spares_some_rows_costs_none(world, monkeypatch, kind, error, cached, others):
+    monkeypatch.setattr("pipelines.driver.stage._UNTIL_END_TRIES", 1)
+    # As thorough as a last try, so that it finds the row that succeeds.
+    monkeypatch.setattr("pipelines.driver.evidence._TRIALS", (72,))
+    world.start(KINDS[kind](world.words.select("word"), with_cache(world.service, error)))
+    words = f"{numbered('cached', cached)} {numbered('w', others)}"
+    with pytest.raises(Unconfirmed, match=r"503.*fails alike"):
+        world.run_on(words, EXPIRED)
+    world.run_on("")
+    assert (words.upper(), "") == world.outcome()
+
+
+@full
+def test_earlier_records_reveal_an_outage_at_its_first_row_after_a_shuffle(world, monkeypatch):
+    monkeypatch.setattr("pipelines.driver.stage._UNTIL_END_TRIES", 1)
+    world.start(KINDS["after an aggregate"](world.words, with_cache(world.service, RuntimeError)))
+    world.run_on("a b c cached")
+    with pytest.raises(Unconfirmed, match="fails alike"):
+        world.run_on("d", EXPIRED)
+    world.run_on("")
+    world.run_on("bad")
+    assert ("A B C CACHED D", "bad") == world.outcome()
+
+
+@full
+@pytest.mark.parametrize(
+    ("error", "bad", "limit"),
+    [
+        (ValueError, numbered("bad", 6), 3),
+        (RuntimeError, "bad bad bad bad bad", 3),
+        (RuntimeError, numbered("bad", 6), 6),
+    ],
+    ids=["some bad values", "one bad key", "a raised limit"],
+)
+def test_several_bad_rows_do_not_stop_the_others(world, error, bad, limit):
+    world.services = replace(world.services, settings=world.settings.model_copy(update={"similar_failures_max": limit}))
+    world.start(KINDS["later processor"](world.words.select("word"), with_cache(world.service, error)))
+    world.run_on(f"{bad} {numbered('w', 30)}")
+    assert (numbered("W", 30), bad) == world.outcome()
+
+
 @full
 def test_a_bad_result_of_a_window_that_closes_alone_is_a_dead_letter(world):
     counts = (

@@ -204,6 +204,16 @@ def test_only_a_bad_record_becomes_a_dead_letter(lookups, query):
 
 
 @pytest.mark.full
+def test_an_outage_that_spares_one_record_costs_none(lookups):
+    lookups.deploy("CREATE STREAM o AS SELECT lookup(word) AS found FROM s")
+    with pytest.raises(NoWitness, match="PermissionError"):
+        lookups.run(["", *"abcdefgh"], EXPIRED)
+    lookups.run([])
+    lookups.run(["bad"] * 20)
+    assert (["", *"ABCDEFGH"], 20) == (lookups.found(), len(lookups.letters()))
+
+
+@pytest.mark.full
 def test_decoding_base64_does_not_hide_the_error_of_its_argument(lookups):
     decoded = "FROM_BYTES(TO_BYTES(lookup(word), 'base64'), 'hex')"
     lookups.deploy(f"CREATE STREAM o AS SELECT COALESCE({decoded}, 'try_to_binary(') AS found FROM s")

@@ -9,6 +9,7 @@ from itertools import count
 
 import pytest
 
+from pipelines.driver.recent_failures import FailedRow, RecentFailures
 from pipelines.engine.user_errors import user_error
 from pipelines.operators.blame import is_at_fault, is_outage
 from pipelines.reads.dead_letters import kind_of
@@ -152,3 +153,12 @@ def test_the_reason_of_an_exception_group_is_its_last_member():
 )
 def test_the_category_of_a_reason_names_the_error_and_quotes_no_record(kind, rest):
     assert kind == kind_of(kind + rest)
+
+
+def test_rows_that_fail_alike_are_counted_once_each_over_the_batches_of_a_minute():
+    recent = RecentFailures()
+    rows = [("a", 0, None, 0), ("a", 0, None, 0), ("b", 0, None, 1), ("a", 59_999, None, 0), ("a", 60_000, None, 0)]
+    assert [1, 1, 1, 2, 2] == [recent.add(FailedRow(*each)) for each in rows]
+    recent.forget_batch(60_000)
+    assert 2 == recent.add(FailedRow("a", 60_000, None, 1))
+    assert [1, 1, 3] == [recent.add(FailedRow("c", 60_000, key, row)) for row, key in enumerate([b"k", b"k", b"l"])]
