@@ -28,8 +28,7 @@ _EXTENSIONS = {"snappy": ".snappy", "gzip": ".gz", "zstd": ".zstd", "none": ""}
 _INDEXED_COLUMNS = 32
 _PREFIX_LENGTH = 32
 _LAST_CHARACTER = "\U0010ffff"
-# Readers of statistics agree on the calendar only from this year on.
-_FIRST_YEAR = 1900
+_INFINITIES = {math.inf: "Infinity", -math.inf: "-Infinity"}
 
 
 class NeedsSparkWriter(Exception):
@@ -58,6 +57,7 @@ class ParquetFiles:
         repeated = [schema[name] for name in partition_by] if for_delta else []
         data = StructType([*(each for each in schema if each.name not in partition_by), *repeated])
         self._stored = pa.schema(map(_stored_field, to_arrow_schema(data)))
+        self._column_paths = _column_paths(self._stored)
         self._footer = {"org.apache.spark.version": version, "org.apache.spark.sql.parquet.row.metadata": data.json()}
         self._partition_by = list(partition_by)
         self._codec = CODECS[codec]
@@ -104,6 +104,8 @@ class ParquetFiles:
         leaves = [each for each in _leaves(rows.column_names, rows.columns) if each[0][0] not in partition]
         # Arrow leaves NaN out of a column's bounds. Spark sorts it last, and its filters would then skip such rows.
         has_nan = any(map(_has_nan, (column for _, column in leaves)))
+        # Spark skips a row group whose dictionary lacks the wanted value, and there tells -0.0 from 0.0.
+        plain = {".".join(names) for names, column in leaves if _has_zero_float(column)}
         path = folder / f"part-{task:05}-{uuid.uuid4()}-c000{_EXTENSIONS[self._codec]}.parquet"
         with pq.ParquetWriter(
             path,
@@ -112,7 +114,10 @@ class ParquetFiles:
             use_deprecated_int96_timestamps=self._int96,
             store_decimal_as_integer=True,
             store_schema=False,
+            use_dictionary=[name for name in self._column_paths if name not in plain],
             write_statistics=not has_nan,
+            write_page_index=True,
+            write_page_checksum=True,
         ) as writer:
             writer.write_table(rows)
             writer.add_key_value_metadata(self._footer)
@@ -131,6 +136,13 @@ def _stored_field(field: pa.Field, *, is_optional: bool = False) -> pa.Field:
     elif pa.types.is_list(kind):
         kind = pa.list_(_stored_field(kind.value_field))
     return pa.field(field.name, kind, is_nullable)
+
+
+def _column_paths(schema: pa.Schema) -> list[str]:
+    """The names by which the Parquet writer's options refer to the physical columns."""
+    footer = pa.BufferOutputStream()
+    pq.write_metadata(schema, footer)
+    return [each.path for each in pq.read_metadata(footer.getvalue()).schema]
 
 
 def _buffered(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
@@ -173,11 +185,20 @@ def _has_nan(column: pa.ChunkedArray) -> bool:
     return pa.types.is_floating(column.type) and bool(pc.any(pc.is_nan(column)).as_py())
 
 
+def _has_zero_float(column: pa.ChunkedArray) -> bool:
+    return pa.types.is_floating(column.type) and bool(pc.any(pc.equal(column, 0)).as_py())
+
+
 def _statistics(rows: int, leaves: Iterable[tuple[tuple[str, ...], pa.ChunkedArray]]) -> str:
-    """The statistics by which Delta's readers skip a file. They read it if a bound is missing."""
+    """The statistics by which Delta's readers skip a file.
+
+    They have the bounds of all columns or of none, because `deltalake` skips a file that lacks only the one it needs.
+    """
     found: dict[str, Any] = {"numRecords": rows, "minValues": {}, "maxValues": {}, "nullCount": {}}
     for (*parents, name), column in islice(leaves, _INDEXED_COLUMNS):
-        for section, value in {**_bounds(column), "nullCount": column.null_count}.items():
+        if (bounds := _bounds(column)) is None:
+            return orjson.dumps({"numRecords": rows}).decode()
+        for section, value in {**bounds, "nullCount": column.null_count}.items():
             place = found[section]
             for parent in parents:
                 place = place.setdefault(parent, {})
@@ -185,22 +206,22 @@ def _statistics(rows: int, leaves: Iterable[tuple[tuple[str, ...], pa.ChunkedArr
     return orjson.dumps(found).decode()
 
 
-def _bounds(column: pa.ChunkedArray) -> dict[str, object]:
-    kind = column.type
-    if pa.types.is_nested(kind) or kind in (pa.binary(), pa.bool_()) or _has_nan(column):
+def _bounds(column: pa.ChunkedArray) -> dict[str, object] | None:
+    """The column's bounds, if it needs any. None if it has a value that Delta's readers do not agree on."""
+    if pa.types.is_nested(column.type) or column.type == pa.binary() or column.null_count == len(column):
         return {}
+    if _has_nan(column):
+        return None
     try:
         least, most = (each.as_py() for each in pc.min_max(column).values())
     except (OverflowError, ValueError):
         # A time that Python cannot represent, or a string that is not UTF-8.
-        return {}
-    if least is None or (isinstance(least, datetime.date) and least.year < _FIRST_YEAR):
-        return {}
-    if isinstance(least, float) and (math.isinf(least) or math.isinf(most)):
-        return {}
+        return None
     if isinstance(least, str):
+        if most[_PREFIX_LENGTH:].startswith(_LAST_CHARACTER):
+            return None
         least = least[:_PREFIX_LENGTH]
-        if len(most) > _PREFIX_LENGTH and most[_PREFIX_LENGTH] != _LAST_CHARACTER:
+        if len(most) > _PREFIX_LENGTH:
             most = most[:_PREFIX_LENGTH] + _LAST_CHARACTER
     return {"minValues": _json_value(least), "maxValues": _json_value(most)}
 
@@ -209,4 +230,6 @@ def _json_value(value: object) -> object:
     if isinstance(value, datetime.datetime):
         # Delta cuts off both bounds at the millisecond, and its readers allow for that.
         return value.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    if isinstance(value, float):
+        return _INFINITIES.get(value, value)
     return orjson.Fragment(f"{value:f}") if isinstance(value, Decimal) else value

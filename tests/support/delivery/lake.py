@@ -74,20 +74,20 @@ def arrow_sink(session, schema, writer):
     return LakeSink(session, schema, writer, "p/q", NoStockWriter())
 
 
-def write_both(session, folder, writer, columns, watermark=""):
+def write_both(session, folder, writer, columns, watermark="", count=ROWS):
     """Write the columns with stock Spark to `folder/spark`, and from Arrow to `folder/arrow`. Returns both paths."""
     selected = [f"{sql} AS `{name}`" for name, sql in columns.items()]
     stream = (
-        session.readStream.format("rate-micro-batch").load(rowsPerBatch=ROWS, numPartitions=1).selectExpr(*selected)
+        session.readStream.format("rate-micro-batch").load(rowsPerBatch=count, numPartitions=1).selectExpr(*selected)
     )
     stream = stream.withWatermark(watermark, "1 minute") if watermark else stream
     theirs, ours = folder / "spark", folder / "arrow"
     stock = stream.writeStream.trigger(once=True).partitionBy(*writer.partition_by).options(**writer.options)
     stock.start(str(theirs), writer.format, checkpointLocation=str(folder / "checkpoint")).awaitTermination()
-    rows = table_of(session.range(0, ROWS, 1, 1).selectExpr("nullif(id, -1) AS value").selectExpr(*selected))
+    rows = table_of(session.range(0, count, 1, 1).selectExpr("nullif(id, -1) AS value").selectExpr(*selected))
     writer = replace(writer, options={**writer.options, "path": str(ours)})
     with closing(arrow_sink(session, stream.schema, writer)) as sink:
-        assert ROWS == sink.write(delivery(0, pa.concat_batches(rows.to_batches())))
+        assert count == sink.write(delivery(0, pa.concat_batches(rows.to_batches())))
     return theirs, ours
 
 

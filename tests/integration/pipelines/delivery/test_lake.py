@@ -78,6 +78,12 @@ def require_same(session, kind, theirs, ours):
     assert in_pyarrow(theirs).equals(in_pyarrow(ours))
 
 
+def require_same_rows(session, kind, paths, conditions):
+    for condition in conditions:
+        expected, found = (in_spark(session, kind, each, condition)[1] for each in paths)
+        assert expected == found != [], condition
+
+
 def flat(statistics, prefix=()):
     for name, value in statistics.items():
         yield from flat(value, (*prefix, name)) if isinstance(value, dict) else [((*prefix, name), value)]
@@ -106,9 +112,9 @@ def test_a_delta_table_of_every_type_reads_back_as_sparks(session, tmp_path):
     expected, found = (
         dict(flat(json.loads(delta_actions(each, "add")[0]["stats"], parse_float=Decimal))) for each in (theirs, ours)
     )
-    # A float has more digits here, and Spark appends another character to a string that it cuts off.
-    assert {"single", "text"} >= {path[1] for path in found if expected.get(path) != found[path]}
-    assert {"double", "old_day", "old_time", "record"} == {path[1] for path in expected.keys() - found.keys()}
+    # A float has more digits here, a boolean has bounds, and Spark appends another character to a string that it cuts off.
+    assert {"single", "flag", "text"} >= {path[1] for path in found if expected.get(path) != found[path]}
+    assert expected.keys() <= found.keys()
 
 
 @pytest.mark.parametrize("kind", ["parquet", pytest.param("delta", marks=FULL)])
@@ -128,16 +134,24 @@ def test_partition_values_are_escaped_as_spark_does(session, tmp_path, kind):
 
 @pytest.mark.parametrize("kind", ["parquet", pytest.param("delta", marks=FULL)])
 def test_statistics_hide_no_row_from_a_filter(session, tmp_path, kind):
-    columns = {name: COLUMNS[name] for name in ("n", "single", "d38", "text", "time")}
-    columns |= {"odd": f"named_struct('x', {cycled('double', 1, repr('NaN'))})", "raw": "string(x'ff')"}
-    paths = write_both(session, tmp_path, Writer(kind), columns)
-    conditions = ["odd.x > 2"]
+    names = ("n", "flag", "single", "double", "d38", "text", "time", "old_day", "old_time", "list", "lookup")
+    columns = {name: COLUMNS[name] for name in names}
+    columns |= {"refund": "-double(value)", "s": "named_struct('x', float(value))"}
+    conditions = ["refund = 0", "s.x = float('-0.0')", "n IN (999, 19999, 20000, 40000)"]
     if kind == "delta":
-        conditions += ["single >= float(0.1)", f"d38 >= {'9' * 28}.{'9' * 10}", f"text >= '{'😀' * 40}'", "raw > 'z'"]
-        conditions += [f"time >= {OLD_TIMES[0]}", f"time <= {OLD_TIMES[1]}", "text IS NULL", "odd.x IS NULL"]
-    for condition in conditions:
-        expected, found = (in_spark(session, kind, each, condition)[1] for each in paths)
-        assert expected == found != [], condition
+        conditions += ["single >= float(0.1)", f"d38 >= {'9' * 28}.{'9' * 10}", f"text >= '{'😀' * 40}'", "flag"]
+        conditions += [f"time >= {OLD_TIMES[0]}", f"time <= {OLD_TIMES[1]}", "text IS NULL", "double > 1e308"]
+        conditions += ["old_day <= '0001-01-01'", f"old_time <= {OLD_TIMES[4]}", f"old_time >= {OLD_TIMES[5]}"]
+    # Enough rows for several pages.
+    paths = write_both(session, tmp_path, Writer(kind), columns, count=45_000 if kind == "parquet" else 1_000)
+    require_same_rows(session, kind, paths, conditions)
+
+
+@pytest.mark.parametrize("kind", ["parquet", pytest.param("delta", marks=FULL)])
+def test_values_without_bounds_hide_no_row_from_a_filter(session, tmp_path, kind):
+    columns = {"n": "value", "odd": f"named_struct('x', {cycled('double', 1, repr('NaN'))})", "raw": "string(x'ff')"}
+    paths = write_both(session, tmp_path, Writer(kind), columns)
+    require_same_rows(session, kind, paths, ["odd.x > 2", "odd.x IS NULL AND raw > 'z'"])
 
 
 @FULL
