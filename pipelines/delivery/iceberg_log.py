@@ -72,7 +72,7 @@ class History:
         snapshots = [Snapshot(each["snapshot-id"], each.get("summary", {})) for each in ancestors]
         reverted = {int(each.summary[_REVERTS]) for each in snapshots if _REVERTS in each.summary}
         kept = tuple(each for each in snapshots if each.id not in reverted and _REVERTS not in each.summary)
-        return cls(kept, ancestors[-1]["timestamp-ms"] if ancestors and parent is not None else None)
+        return cls(kept, ancestors[-1]["timestamp-ms"] if ancestors and _had_parent(ancestors[-1]) else None)
 
     def commits(self, mark: Mark) -> list[tuple[int, Snapshot]]:
         """The writer's snapshots with their batch ids, newest first."""
@@ -90,6 +90,15 @@ class History:
     def may_have_lost(self, mark: Mark, planned_ms: int) -> bool:
         """Whether the writer's snapshot of a batch that was planned at this time could be among the expired ones."""
         return self.expired_before_ms is not None and self.expired_before_ms >= planned_ms and not self.commits(mark)
+
+
+def _had_parent(snapshot: Mapping[str, Any]) -> bool:
+    """Whether a snapshot followed another. PyIceberg removes the id of a parent that it expires."""
+    summary = snapshot.get("summary", {})
+    total, added, deleted = (int(summary.get(f"{name}-records", 0)) for name in ("total", "added", "deleted"))
+    # Version 1 of the table format has no sequence numbers, but its counts show earlier rows.
+    had_rows = total - added + deleted > 0
+    return snapshot.get("parent-snapshot-id") is not None or snapshot.get("sequence-number", 0) > 1 or had_rows
 
 
 class IcebergTable:

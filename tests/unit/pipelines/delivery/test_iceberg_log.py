@@ -42,6 +42,19 @@ def test_a_commit_may_be_lost_only_if_all_of_the_history_is_newer_than_its_batch
     assert not history(4, snapshot(3, None), snapshot(4, 3)).may_have_lost(OURS, 0)
 
 
+@pytest.mark.parametrize(
+    ("fields", "is_cut"),
+    [
+        ({"sequence-number": 1, "summary": {"total-records": "2", "added-records": "2"}}, False),
+        ({"sequence-number": 2}, True),
+        ({"summary": {"total-records": "3", "added-records": "2"}}, True),
+        ({"summary": {"total-records": "2", "added-records": "2", "deleted-records": "2"}}, True),
+    ],
+)
+def test_expiry_is_noticed_without_the_id_of_the_parent(fields, is_cut):
+    assert is_cut == history(3, snapshot(3, None) | fields).may_have_lost(OURS, 0)
+
+
 def test_a_reverted_duplicate_is_left_out_with_its_delete():
     revert = snapshot(3, 2, **{"operation": "delete", "rollforward.reverts": "2"})
     found = history(4, snapshot(1, None, 7), snapshot(2, 1, 7), revert, snapshot(4, 3, operation="replace"))
