@@ -14,7 +14,7 @@ from pyspark.sql.types import StructField, StructType
 from pipelines.delivery.base import Delivery
 from pipelines.formats.arrow_types import all_nullable
 from pipelines.formats.internal import decode_rows
-from pipelines.operators.columns import DEAD
+from pipelines.operators.columns import DEAD, escaped_name
 from pipelines.sources.parts import SourcePart
 from pipelines.spark.arrow_frames import arrow_schema, frame_of
 from statestore.errors import InvalidConfig
@@ -119,7 +119,7 @@ def result_rows(part: SourcePart, schema: pa.Schema) -> Iterator[pa.RecordBatch]
 def _require_columns(found: pa.Schema, wanted: pa.Schema) -> None:
     """The same code may build another query after a restart, from other variables, files or tables."""
     # `DeliveredRows` numbers the columns if their names repeat.
-    has_names = found.names == wanted.names or len(set(found.names)) < len(found)
+    has_names = found.names == list(map(escaped_name, wanted.names)) or len(set(found.names)) < len(found)
     if not has_names or list(map(all_nullable, found.types)) != wanted.types:
         raise InvalidConfig(
             "the undelivered rows have other columns than the query has now",

@@ -43,6 +43,7 @@ from pipelines.engine.user_errors import NoWitness, Outage, Unconfirmed, blamele
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.operators.blame import USER_CODE
 from pipelines.operators.failed_rows import Judge
+from pipelines.plan.stage import SCRIPT
 from pipelines.plan.table_inputs import orders_moved_keys
 from pipelines.sources.batch_sizer import batch_sizer_of
 from pipelines.sources.inputs import StageSources
@@ -335,6 +336,9 @@ class StageDriver:
     def _may_search(self, planned: Planned, reason: str) -> bool:
         """Whether to search the source records of a batch that has failed for this reason."""
         if not (self.may_shorten and self._writes_dead_letters(planned)):
+            return False
+        # Spark has no limit on the size of state, so ours must not cost a script a record.
+        if self.stage.kind == SCRIPT and f"topic=`{self.deployed.changelog_topic}`" in reason:
             return False
         # A partly committed batch can exclude no record. Its user code has succeeded on all of them, and may do so again.
         return not (reason.startswith(USER_CODE) and self.tasks.may_have_committed(planned, "failed"))

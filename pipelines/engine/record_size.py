@@ -59,6 +59,11 @@ class ResultLimit:
             plain = min(most, plain)
         return cls(topic, most, plain, admin.describe([topic])[topic].partitions)
 
+    @property
+    def safe_bytes(self) -> int:
+        """The size of a key and value that fit even if they cannot be compressed."""
+        return min(self.compressed, self.plain) - _OVERHEAD_BYTES
+
     def require(self, keys: pa.Array, values: pa.Array, emits: pa.Array | None = None) -> None:
         """Raise `ResultTooLarge` if any result exceeds the limits.
 
@@ -71,7 +76,7 @@ class ResultLimit:
         self, keys: pa.Array, values: pa.Array, emits: pa.Array | None = None
     ) -> Iterator[tuple[int, ResultTooLarge]]:
         """Yield the row index and error of each result that exceeds the topic's or the producer's size limit."""
-        most = min(self.compressed, self.plain) - _OVERHEAD_BYTES
+        most = self.safe_bytes
         if keys.nbytes + values.nbytes <= most:
             return
         sizes = pc.add(*(pc.fill_null(pc.binary_length(column), 0) for column in (keys, values)))

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from pipelines.engine.attempt import Attempt
 from pipelines.engine.job import TaskResult
-from pipelines.formats.internal import encode_rows, port_key
+from pipelines.formats.internal import encode_records
 from pipelines.operators.base import RESULTS, BatchTime
 from pipelines.operators.columns import DEAD, EMIT, HEADERS, KEY, PARTITION, TIME, TOPIC, VALUE
 from pipelines.operators.failed_rows import FailedRows
@@ -111,13 +111,13 @@ class AttemptContext:
         They are produced when the driver commits the batch.
         """
         rows = self._live(rows)
-        values = list(encode_rows(rows))
-        count = len(values)
+        records = list(encode_records(rows, port, self._attempt.results.safe_bytes))
+        count = len(records)
         self._stage(
             count,
             EMIT_VALUE,
-            key=_repeated(port_key(port), count),
-            value=pa.array(values, pa.binary()),
+            key=pa.array([key for key, _ in records], pa.binary()),
+            value=pa.array([value for _, value in records], pa.binary()),
             time_ms=_repeated(max(1, self.time.processing_ms), count),
             topic=_repeated(self._topic, count),
             partition=_repeated(self.task, count),

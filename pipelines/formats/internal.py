@@ -1,6 +1,9 @@
-"""The format of the internal topics between stages, version 1: a record's value is an Arrow IPC stream of rows.
+"""The format of the internal topics between stages, version 2: a record's value is an Arrow IPC stream of rows.
 
 A stage may hand rows of several schemas, called ports, to the next. A record's key is its port number in decimal.
+
+A stream that is too large for the topic is cut into consecutive records, and the key of each but the last ends with `+`.
+Version 1 had no such records.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ CHUNK_BYTES = 256 * 1024
 # Every column costs some microseconds, which small chunks do not repay.
 _COMPRESSED = pa.ipc.IpcWriteOptions(compression=pa.Codec("zstd", 1), use_threads=False)
 _COMPRESSED_FROM_BYTES = 64 * 1024
+_CONTINUED = b"+"
 _READING = pa.ipc.IpcReadOptions(use_threads=False)
 
 
@@ -43,11 +47,24 @@ def port_key(port: int) -> bytes:
     return b"%d" % port
 
 
+def encode_records(rows: pa.RecordBatch, port: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the keys and values of the records that carry the rows. No key and value together exceed `max_bytes`."""
+    key = port_key(port)
+    size = max(1, max_bytes - len(key + _CONTINUED))
+    for stream in encode_rows(rows):
+        for start in range(0, len(stream), size):
+            yield key + _CONTINUED if start + size < len(stream) else key, stream[start : start + size]
+
+
 def decode_rows(blocks: Iterable[Records], port: int = 0) -> Iterator[pa.RecordBatch]:
     """Decode, in order, the rows of the stage output numbered `port` from the records of an internal topic."""
     wanted = port_key(port)
+    pieces: list[bytes] = []
     for records in blocks:
         for key, value in zip(records.keys.to_pylist(), records.values, strict=True):
-            if key == wanted:
+            if key in (wanted, wanted + _CONTINUED):
                 # A copy: values lie unaligned in the block.
-                yield from pa.ipc.open_stream(value.as_py(), options=_READING)
+                pieces.append(value.as_py())
+            if key == wanted:
+                yield from pa.ipc.open_stream(b"".join(pieces), options=_READING)
+                pieces = []

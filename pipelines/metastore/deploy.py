@@ -21,7 +21,7 @@ from pipelines.plan import Query, Source
 from pipelines.plan.conventions import Conventions
 from pipelines.plan.sink import sink_plan
 from pipelines.plan.sql_plan import result_query, single_query
-from pipelines.plan.stage import Stage, StageOutput, stage_from_json, stage_of
+from pipelines.plan.stage import SCRIPT, Stage, StageOutput, stage_from_json, stage_of
 from pipelines.sources.resolve import MAX_BYTES, record_size, resolved_stage, result_settings
 from statestore.config import StoreSpec, TaskSpec
 from statestore.errors import InvalidConfig, InvalidInput, Unrecoverable
@@ -40,7 +40,7 @@ BATCHES_SETTINGS = {
 }
 CHANGELOG_SETTINGS = compacted()
 DEAD_LETTER_SETTINGS = {**EVENT_TIMES, "cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
-# The driver trims an internal topic, which frees whole segments. A row is never split over records.
+# The driver trims an internal topic, which frees whole segments.
 INTERNAL_SETTINGS = {**DEAD_LETTER_SETTINGS, "segment.bytes": str(128 * 1024 * 1024)}
 _SINK_TOMBSTONES_MS = 30 * 24 * 3600 * 1000
 _INTERNAL_RECORD_BYTES = 8 * 1024 * 1024
@@ -260,10 +260,12 @@ class KafkaResources:
             self._keep_tombstones(sink.source.topic)
         dead_letters = names.dead_letter_topic(pipeline)
         size = record_size([each.topic for each in stage.inputs], self._admin)
+        # State that exceeds the limit stops a script's query.
+        state_size = _internal_size(size) if stage.kind == SCRIPT else size
         wanted = {
             dead_letters: (1, {**DEAD_LETTER_SETTINGS, **size}),
             **self._output_topic(pipeline, stage, size),
-            changelog: (stage.tasks, {**CHANGELOG_SETTINGS, **size}),
+            changelog: (stage.tasks, {**CHANGELOG_SETTINGS, **state_size}),
             # One partition per task, and one for the driver.
             batches: (stage.tasks + 1, BATCHES_SETTINGS),
         }
@@ -317,8 +319,7 @@ class KafkaResources:
         if output.internal:
             if self._holds_records(output.topic):
                 raise _leftover_state_error(output.topic, pipeline)
-            max_bytes = max(_INTERNAL_RECORD_BYTES, int(size.get(MAX_BYTES, 0)))
-            return {output.topic: (stage.tasks, {**INTERNAL_SETTINGS, MAX_BYTES: str(max_bytes)})}
+            return {output.topic: (stage.tasks, {**INTERNAL_SETTINGS, **_internal_size(size)})}
         if not output.topic or self._admin.describe([output.topic]):
             return {}
         if (result := result_query(stage)) is not None:
@@ -353,6 +354,11 @@ class KafkaResources:
 def output_settings(output: StageOutput) -> dict[str, str]:
     """The Kafka topic configuration with which a deploy creates a stage's result topic, if it is missing."""
     return {**EVENT_TIMES, **({"cleanup.policy": "compact"} if output.compacted else {})}
+
+
+def _internal_size(size: dict[str, str]) -> dict[str, str]:
+    """The record size limit for rows that are computed from sources with the limit `size`."""
+    return {MAX_BYTES: str(max(_INTERNAL_RECORD_BYTES, int(size.get(MAX_BYTES, 0))))}
 
 
 def _leftover_state_error(topic: str, pipeline: str) -> InvalidInput:

@@ -15,3 +15,8 @@ ROW = "__row"
 PASSED = "__passed"
 # The headers of the record that caused the row; see `headers.py`.
 HEADERS = "__headers"
+
+
+def escaped_name(name: str) -> str:
+    """The name of a script's result column on its way to a sink, where `DEAD` would make every row a dead letter."""
+    return f"{name}_" if name == DEAD else name

@@ -227,7 +227,7 @@ def _results(query: _Query, messages: Sequence[Message]) -> Iterator[Record]:
             headers = tuple((name, value and value.decode(errors="replace")) for name, value in each.headers)
             yield Record(each.topic, _decoded(each.key), _decoded(each.value), each.time_ms, None, headers or None)  # type: ignore[arg-type]
         else:
-            rows = pa.ipc.open_stream(each.value).read_all().to_pylist()
+            rows = pa.ipc.open_stream(each.value).read_all().rename_columns(query.compiled.delivered.names).to_pylist()
             yield from (Record(query.name, None, plain(row, decimal=lambda exact: Number(str(exact)))) for row in rows)
 
 

@@ -9,6 +9,7 @@ from pyspark.sql import DataFrame
 
 from pipelines.delivery.writer import Writer
 from pipelines.engine.program import ArrowSegment
+from pipelines.operators.columns import escaped_name
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.cutter import Cutter
 from pipelines.scripts.compiler.catalyst.jvm import Plan, Unsupported
@@ -108,6 +109,6 @@ def delivered_sink(plan: Plan, names: Sequence[str], cutter: Cutter) -> Node:
     output = jvm.items(plan.output())
     if not output:
         raise Unsupported("its result has no columns")
-    typed = wire.Typed.of(names, output)
+    typed = wire.Typed.of(list(map(escaped_name, names)), output)
     feed = cutter.feed(plan, output, stateful=False)
     return Node("hand over for delivery", (feed,), (ArrowSegment(typed, typed.schema, "result rows"),), shuffles=False)

@@ -5,7 +5,7 @@ import random
 import pyarrow as pa
 import pytest
 
-from pipelines.formats.internal import CHUNK_BYTES, decode_rows, encode_rows, port_key
+from pipelines.formats.internal import CHUNK_BYTES, decode_rows, encode_records, encode_rows, port_key
 from pipelines.formats.records import GivenRecords
 
 
@@ -42,3 +42,13 @@ def test_rows_that_do_not_compress_stay_within_the_size_of_a_record():
     values = list(encode_rows(rows))
     assert max(map(len, values)) <= CHUNK_BYTES
     assert rows.to_pylist() == decoded(values)
+
+
+@pytest.mark.parametrize("spare", [-4_000, -1, 0, 1, 2])
+def test_a_row_that_exceeds_the_topics_limit_spans_records_and_blocks(spare):
+    rows = pa.record_batch({"b": [random.Random(1).randbytes(5_000)]})
+    limit = len(next(encode_rows(rows))) + spare
+    records = [each for port in (0, 1, 0) for each in encode_records(rows, port, limit)]
+    assert max(len(key + value) for key, value in records) <= limit
+    blocks = [GivenRecords(0, *(pa.array([each]) for each in (key, value, 0, 0))) for key, value in records]
+    assert ([rows, rows], [rows]) == (list(decode_rows(blocks)), list(decode_rows(blocks, 1)))
