@@ -151,7 +151,8 @@ def without_records(blocks: Iterable[Records], positions: set[tuple[int, int]], 
         columns = (records.keys, records.values, records.offsets, records.times)
         keys, values, offsets, times = (column.filter(kept) for column in columns)
         headers = list(compress(records.record_headers or (), kept.to_pylist())) or None
-        yield GivenRecords(records.partition, keys, values, offsets, times, headers)
+        appended = None if records.is_append_time is None else records.is_append_time.filter(kept)
+        yield GivenRecords(records.partition, keys, values, offsets, times, headers, appended)
 
 
 def _reported(count: Count, time: BatchTime, number: int, records: int, bad: int, values: int, size: int) -> None:

@@ -46,6 +46,11 @@ class Records(Protocol):
         ...
 
     @property
+    def is_append_time(self) -> pa.BooleanArray | None:
+        """Which timestamps the broker has set; None if it is not known to have set any."""
+        ...
+
+    @property
     def record_headers(self) -> Sequence[Headers] | None:
         """Each record's headers; None if no record has any."""
         ...
@@ -66,6 +71,7 @@ class GivenRecords:
     offsets: pa.Int64Array
     times: pa.Int64Array
     record_headers: Sequence[Headers] | None = None
+    is_append_time: pa.BooleanArray | None = None
 
     def __len__(self) -> int:
         return len(self.offsets)

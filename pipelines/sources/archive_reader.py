@@ -59,6 +59,7 @@ class _ArchivedRecords:
     offsets: pa.Int64Array
     times: pa.Int64Array
     header_lists: pa.ListArray | None
+    is_append_time: pa.BooleanArray | None = None
 
     def __len__(self) -> int:
         return len(self.offsets)

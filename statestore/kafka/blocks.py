@@ -115,6 +115,13 @@ class Block:
             return times
         return pc.coalesce(pa.array(map(header_time, self.record_headers), pa.int64()), times)
 
+    @cached_property
+    def is_append_time(self) -> pa.BooleanArray | None:
+        """Which timestamps are LogAppendTime; None if none is."""
+        if all(run.is_append_time is None for run in self.runs):
+            return None
+        return self._column(lambda run: run.is_append_time or pa.repeat(False, len(run)))
+
     def _column(self, of: Callable[[Records], pa.Array]) -> pa.Array:
         found = [of(run) for run in self.runs]
         return found[0] if len(found) == 1 else pa.concat_arrays(found)

@@ -108,6 +108,7 @@ class Records:
     keys, values: null where a record has none.
     offsets, times_ms: one per record, with -1 for a missing timestamp.
     headers: see `columnar/headers.py`. None if no record has any, or if they were not requested.
+    is_append_time: which timestamps the broker has set. None if it has set none.
     """
 
     topic: str
@@ -117,6 +118,7 @@ class Records:
     offsets: Integers
     times_ms: Integers
     headers: pa.ListArray | None = None
+    is_append_time: pa.BooleanArray | None = None
 
     def __len__(self) -> int:
         return len(self.offsets)
@@ -140,6 +142,7 @@ class Records:
             self.offsets[:count],
             self.times_ms[:count],
             None if self.headers is None else self.headers.slice(0, count),
+            None if self.is_append_time is None else self.is_append_time.slice(0, count),
         )
 
 
@@ -328,9 +331,14 @@ def _records(first: _Message, found: Integers, key_bytes: int, value_bytes: int,
     _require_fits(max(key_bytes, value_bytes))
     keys, values = _Field.of(len(found), key_bytes), _Field.of(len(found), value_bytes)
     offsets, times_ms = np.empty(len(found), np.int64), np.empty(len(found), np.int64)
-    may_have_headers = messages.copy(messages.MEMORY, found, keys.target, values.target, offsets, times_ms)
+    types = np.empty(len(found), np.int32)
+    may_have_headers = messages.copy(
+        messages.MEMORY, found, keys.target, values.target, offsets, times_ms, types.ctypes.data
+    )
+    is_append_time = types == binding.TIMESTAMP_LOG_APPEND_TIME
+    appended = pa.array(is_append_time) if is_append_time.any() else None
     lists = _headers(found) if headers and may_have_headers else None
-    return Records(first.topic, first.partition, keys.column(), values.column(), offsets, times_ms, lists)
+    return Records(first.topic, first.partition, keys.column(), values.column(), offsets, times_ms, lists, appended)
 
 
 @dataclass(frozen=True)

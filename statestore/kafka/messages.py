@@ -114,10 +114,12 @@ def copy(
     values: Field,
     offsets: Integers,
     times_ms: Integers,
+    time_types: int,
 ) -> bool:
     """Copy the keys, values, offsets and timestamps of librdkafka messages into the given buffers.
 
     The `ends` of `keys` and `values` are Arrow offsets: one more than there are records, starting with 0.
+    `time_types` is the address of one 32-bit `rd_kafka_timestamp_type_t` per record.
     Returns whether a record may have headers, which is cheapest to see while its value is in the cache.
     """
     (key_bytes, key_ends, key_nulls), (value_bytes, value_ends, value_nulls) = keys, values
@@ -134,7 +136,7 @@ def copy(
         value_end += memory[at + LEN]
         key_ends[row + 1], value_ends[row + 1] = key_end, value_end
         offsets[row] = memory[at + OFFSET]
-        times_ms[row] = _message_timestamp(messages[row], 0)
+        times_ms[row] = _message_timestamp(messages[row], time_types + 4 * row)
         may_have_headers = may_have_headers or not _has_no_headers(memory, messages[row])
     return may_have_headers
 
@@ -237,7 +239,7 @@ def ready() -> None:
     no_ends, no_nulls = np.zeros(1, np.int32), np.zeros(0, np.bool_)
     written, read = (0, no_ends, no_nulls), (0, read_only(no_ends), read_only(no_nulls))
     run(MEMORY, np.array([nobody.ctypes.data]), 0)
-    copy(MEMORY, none, written, written, none, none)
+    copy(MEMORY, none, written, written, none, none, 0)
     header_sizes(MEMORY, none)
     copy_headers(MEMORY, none, no_ends, written, written)
     free_messages(none)

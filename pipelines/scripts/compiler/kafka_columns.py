@@ -14,7 +14,7 @@ from pipelines.operators import columns as hidden
 from pipelines.operators.base import BatchTime
 from statestore.columnar.headers import HEADERS
 
-_CREATE_TIME, _NO_TIME = 0, -1
+_NO_TIME, _CREATE_TIME, _LOG_APPEND_TIME = -1, 0, 1
 _SOURCE: dict[str, Callable[[Records, str], pa.Array]] = {
     "key": lambda records, _: records.keys,
     "value": lambda records, _: records.values,
@@ -22,7 +22,7 @@ _SOURCE: dict[str, Callable[[Records, str], pa.Array]] = {
     "partition": lambda records, _: partitions(records),
     "offset": lambda records, _: records.offsets,
     "timestamp": lambda records, _: pc.multiply(records.times, 1000),
-    "timestampType": lambda records, _: pc.if_else(pc.less(records.times, 0), _NO_TIME, _CREATE_TIME).cast(pa.int32()),
+    "timestampType": lambda records, _: _time_types(records),
     "headers": lambda records, _: _headers(records),
 }
 SINK = {
@@ -32,6 +32,13 @@ SINK = {
     "partition": pa.field(hidden.PARTITION, pa.int32()),
     "headers": pa.field(hidden.HEADERS, HEADERS),
 }
+
+
+def _time_types(records: Records) -> pa.Array:
+    types = pc.if_else(pc.less(records.times, 0), _NO_TIME, _CREATE_TIME)
+    if records.is_append_time is not None:
+        types = pc.if_else(records.is_append_time, _LOG_APPEND_TIME, types)
+    return types.cast(pa.int32())
 
 
 def _headers(records: Records) -> pa.Array:
