@@ -36,6 +36,8 @@ _WAITS_FOR_INPUT = re.compile(r"quer(y|ies) [^:;]+ (is|are) waiting for (query|p
 _ERROR_FIELD = re.compile(r" error=`(.*?)`(?= \w+=`|; |$)", re.DOTALL)
 # A running driver's error if a quota slows it down, but no attempt has failed.
 _THROTTLED = "kafka is throttling"
+# The same if a limit has split a trigger of a query with a processor.
+_SPLIT = "a trigger was split"
 _KAFKA_DOWN = "Kafka does not answer."
 _REFUSALS = (Fault.AUTHENTICATION, Fault.AUTHORIZATION, Fault.TLS)
 # How long a pipeline may wait for a driver, and how long a driver may take to start, before it counts as failing.
@@ -229,7 +231,7 @@ def _failure(seen: PipelineStatus, state: str, cause: str, restart: RestartRow |
 
 def is_retrying(seen: PipelineStatus) -> bool:
     """Whether a live driver reports that its attempts fail, and not only that it waits or is slowed down."""
-    is_slow = _WAITS_FOR_INPUT.match(seen.error) or seen.error.startswith(_THROTTLED)
+    is_slow = _WAITS_FOR_INPUT.match(seen.error) or seen.error.startswith((_THROTTLED, _SPLIT))
     return is_up(seen) and bool(seen.error) and not is_slow
 
 
@@ -282,6 +284,8 @@ def _warning(
     headline = state.capitalize()
     if is_up(seen) and seen.error.startswith(_THROTTLED):
         return Health.WARNING, f"{headline}, throttled", _sentence(seen.error)
+    if is_up(seen) and seen.error.startswith(_SPLIT):
+        return Health.WARNING, f"{headline}, with split triggers", _sentence(seen.error)
     if state not in (RUNNING, FINISHED):
         return Health.WARNING, headline, cause
     if state == RUNNING and seen.error:

@@ -14,6 +14,7 @@ from itertools import pairwise
 
 from pipelines.backfill.live import Corrections
 from pipelines.driver.backfill_sliced import SlicedBackfills
+from pipelines.driver.processor_calls import has_processor
 from pipelines.driver.resume import run_again, unfinished
 from pipelines.driver.stage import StageDriver, StageRun
 from pipelines.driver.triggers import TriggerPlanner, following_marks
@@ -94,9 +95,11 @@ class Lockstep:
         planned = first.prefetcher.planned
         if planned is None:
             first.batch_runner.expect(first.offset_tracker.left(ends))
-            ranges = (
-                first.offset_tracker.up_to(ends) if whole else first.offset_tracker.next(ends, first.cold_start_limit)
-            )
+            limit = first.cold_start_limit
+            if any(map(has_processor, self._stages)) and PARTIAL not in first.done.progress:
+                first.sizer.lift_limit()
+                limit = None
+            ranges = first.offset_tracker.up_to(ends) if whole else first.offset_tracker.next(ends, limit)
             if ranges is None and not self.is_due(due_ms):
                 return []
             planned = self._plan(ranges or first.offset_tracker.nothing(), ends)

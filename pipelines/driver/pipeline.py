@@ -510,8 +510,9 @@ class PipelineDriver:
         failures = [stage.failure for driver in list(self._drivers) for stage in driver.stages]
         throttled = ", ".join(driver.name for driver in list(self._drivers) if driver.throttled_s)
         throttling = throttled and str(kafka_error(Fault.THROTTLING, f"a quota delays the commits of {throttled}"))
+        splits = [driver.split_warning.text for driver in list(self._drivers)]
         # The most serious comes first, and decides the pipeline's health.
-        return "; ".join(filter(None, [self._application.trouble, *failures, *sinks, throttling, *upstreams]))
+        return "; ".join(filter(None, [self._application.trouble, *failures, *sinks, throttling, *upstreams, *splits]))
 
     def _reported_state(self) -> str:
         return "stopping" if self._stop.is_set() else self._state

@@ -29,6 +29,7 @@ from pipelines.driver.backfill_steps import BackfillSteps
 from pipelines.driver.batch_reports import BatchDone, MergedReports, report_window_s
 from pipelines.driver.lockstep import Lockstep
 from pipelines.driver.pacing import Pacing
+from pipelines.driver.processor_calls import SplitWarning
 from pipelines.driver.rounds import GroupMember, ReadLimit
 from pipelines.driver.samples import Samples
 from pipelines.driver.services import Services
@@ -127,6 +128,7 @@ class QueryDriver:
         is_slow = any(each.is_sink or each.runner.clock.has_watermarks for each in runners)
         self._pacing = Pacing(self._settings.batch_interval_s, is_slow=is_slow)
         self._watermark = QueryWatermark(self.stages)
+        self.split_warning = SplitWarning(self.stages)
         self._logged = MergedReports(self._log_done, report_window_s(self._settings))
         self._backfills: SlicedBackfills | BackfillSteps | None = None
         if requests is not None and first.deployed.sql is not None and not first.stage.stateless:
@@ -459,6 +461,7 @@ class QueryDriver:
             watermark_ms=self._watermark.after(runs),
         )
         self.last_runs = runs
+        self.split_warning.check_batch()
         self._pacing.record_batch()
         self._logged.add(done)
         self._on_done(done)

@@ -116,6 +116,10 @@ class BatchSizer:
         self._records = min(self._records, offsets)
         self._min_records = min(self._min_records, offsets)
 
+    def lift_limit(self) -> None:
+        """Let the next batch take all that the record and byte limits allow, however long it lasts."""
+        self._records = float(self._limits.records)
+
     def record_batch(
         self, *, offsets: int, values: int, read_bytes: int, seconds: float, left: int = 0, by_spark: bool = True
     ) -> None:

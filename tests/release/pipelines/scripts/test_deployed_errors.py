@@ -131,6 +131,18 @@ def test_an_outage_fails_a_run_and_holds_up_a_driver_and_only_a_bad_record_is_a_
     assert "this run made 1 dead letter" in ended.stderr
 
 
+def test_status_warns_of_a_processors_split_trigger(world):
+    world.settings = world.settings.model_copy(update={"max_records_per_batch": 4})
+    world.variables["OUTAGE"] = "none"
+    world.write("job.py", READ + NUMBERED + WRITE)
+    world.send(*"aaaaaa")
+    world.deploy()
+    world.command("start", world.name)
+    await_("the warning", lambda: "split" in control.status(world.registry, world.name).error)
+    verdict = world.status()["verdict"]
+    assert ("warning", "Running, with split triggers") == (verdict["health"], verdict["headline"])
+
+
 def test_a_row_of_a_later_stage_is_a_result_or_a_dead_letter_once_despite_kills(world, points, tmp_path):
     world.write("job.py", READ + NUMBERED + WRITE)
     # The flaky rows fail until the store server is killed, so they fail in one of the three runs of the batch.
