@@ -80,6 +80,17 @@ class LatestOffsets:
 
         return with_source_option(frame, "startingOffsets", starting_offsets, without=_BY_TIME)
 
+    def partitions(self, frame: DataFrame, options: Options) -> int:
+        """How many partitions a Kafka source reads; 0 if the service cannot see them."""
+        if assigned := _json_option(options, "assign"):
+            return sum(map(len, assigned.values()))
+        if not self._is_service_kafka(options.get("kafka.bootstrap.servers", "")):
+            return 0
+        try:
+            return sum(each.partitions for each in self._admin.describe(self._topics(frame, options)).values())
+        except InvalidConfig:
+            return 0
+
     def _starts_at_latest(self, options: Options) -> bool:
         if options.keys() & set(_BY_TIME):
             return False

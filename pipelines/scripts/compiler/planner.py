@@ -34,6 +34,7 @@ from pipelines.scripts.compiler.offsets import continuation, read_checkpoint, re
 from pipelines.scripts.compiler.query import NO_STATE, STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.compiler.query_names import QueryNames
 from pipelines.scripts.compiler.start_report import StartReport
+from pipelines.scripts.compiler.task_slots import TaskSlots
 from pipelines.scripts.deployment.definition import (
     CHECKPOINT,
     EXACTLY_ONCE,
@@ -105,6 +106,7 @@ class Planner:
         self._stages = {name: tuple(stages) for name, stages in stored.items()}
         self._admin = Admin(settings.kafka_config())
         self.latest = LatestOffsets(self._admin, self._is_service_kafka)
+        self._slots = TaskSlots(settings.spark_master, self.latest.partitions)
         self.names = QueryNames(self._records, script.first_checkpoints)
         self.lock = threading.RLock()
 
@@ -117,6 +119,13 @@ class Planner:
 
         Raises what Spark's `start` would, and `InvalidInput` or `InvalidConfig`.
         """
+        planned = self._plan(frame, writer, queries)
+        notices = self._slots.reserve(
+            planned.record.name, frame, writer, (each.record.name for each in queries.active())
+        )
+        return replace(planned, notices=(*planned.notices, *notices))
+
+    def _plan(self, frame: DataFrame, writer: Writer, queries: StartedQueries) -> PlannedQuery:
         self._secrets.learn(writer.options)
         session = frame.sparkSession
         name, is_restart = self._name(session, writer, queries)

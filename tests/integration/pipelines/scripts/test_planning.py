@@ -82,6 +82,23 @@ def test_the_start_is_resolved_once_and_a_changed_query_is_refused(world):
         world.write_to(world.read(), topic="elsewhere").start()
 
 
+@pytest.mark.parametrize("trigger", ["realTime", "continuous"])
+def test_a_query_whose_tasks_never_end_needs_a_core_for_each_partition(world, trigger):
+    def start(master, frame):
+        world.settings = world.settings.model_copy(update={"spark_master": master})
+        planned = world.run()
+        world.write_to(frame).outputMode("update").trigger(**{trigger: "5 minutes"}).start()
+        return [notice for notice in planned[0].notices if "a core for each" in notice]
+
+    four = world.read().union(world.read())
+    with pytest.raises(InvalidInput, match=r"set spark_master to local\[4\]"):
+        start("local[2]", four)
+    assert [] == start("local[4]", four)
+    with pytest.raises(InvalidInput, match=r"local\[5\]"):
+        world.write_to(world.read(), "other").start()
+    assert 1 == len(start("yarn", four))
+
+
 def test_a_spark_checkpoint_gives_the_start_unless_it_has_state(world, tmp_path):
     location = str(tmp_path / "checkpoint")
     stock = DataStreamWriter(world.read(startingOffsets="earliest")).format("noop").trigger(availableNow=True)
