@@ -23,6 +23,7 @@ from statestore import failpoints
 from statestore.errors import InvalidInput
 from statestore.log.batch_log import BatchesLog
 from tests.support.chains import ChainWorld, Killed, services_of, two_stages
+from tests.support.compacted import allow_deletion
 from tests.support.programs import WORDS, words
 
 
@@ -137,7 +138,7 @@ def test_a_replacement_is_rejected_if_that_is_impossible_and_keeping_the_rows_lo
         world.admin.trim(world.sources[0], 0, before=2)
     else:
         changelog = world.stages[1][0].changelog_topic
-        world.admin.configure(changelog, {"cleanup.policy": "compact,delete"})
+        allow_deletion(world.admin, changelog)
         for partition, end in world.admin.ends(changelog, partitions=2).items():
             world.admin.trim(changelog, partition, before=min(1, end))
     with pytest.raises(InvalidInput, match=f"cannot compute them again.*{lost}.*--keep-undelivered"):

@@ -45,6 +45,7 @@ from statestore.recovery.planner import Strategy
 from statestore.runtime.clock import Moment, now_ms
 from statestore.store import Isolation
 from statestore.taskstores import TaskStores, restoring_file
+from tests.support.compacted import allow_deletion
 from tests.support.counting import Counting, Input
 from tests.support.present import present
 from tests.support.statestore.program.fixtures import Start
@@ -513,7 +514,7 @@ class TestRefusals:
     ) -> None:
         admin, topic = Admin(config.kafka), f"{ended}-indexed-changelog"
         # Brokers refuse to delete records of a topic that is only compacted.
-        admin.configure(topic, {"cleanup.policy": "compact,delete"})
+        allow_deletion(admin, topic)
         admin.trim(topic, 0, before=5)
         admin.configure(topic, {"cleanup.policy": "compact"})
         start(of=("indexed",)).task.close()
@@ -539,7 +540,7 @@ class TestRefusals:
         admin.delete_groups([ended])
         for store in ("indexed", "windows", "cached"):
             topic = f"{ended}-{store}-changelog"
-            admin.configure(topic, {"cleanup.policy": "compact,delete"})
+            allow_deletion(admin, topic)
             admin.trim(topic, 0, before=reader.begin_and_end(topic, 0)[1])
         with pytest.raises(Unrecoverable, match="changelog is not new"):
             start(of=("indexed",))

@@ -24,8 +24,8 @@ from statestore.recovery.planner import Strategy
 from statestore.runtime.clock import now_ms
 from statestore.server.fencing import take_ownership
 from statestore.server.task import Task
+from tests.support.compacted import allow_deletion
 from tests.support.task import COMPACT, ROCKS, TaskWorld, commit_batch
-from tests.support.waiting import await_
 
 KEPT = {b"a": b"1", b"b": b"2"}
 Edit = Callable[[dict[str, Any]], object]
@@ -159,9 +159,7 @@ def test_a_changelog_with_a_truncated_start_is_not_replayed_whatever_its_cleanup
 ) -> None:
     written(world)
     topic = world.spec.store.changelog_topic
-    world.admin.configure(topic, {"cleanup.policy": "compact,delete"})
-    # The controller acknowledges a change before the broker has it.
-    await_("the new policy", lambda: world.admin.configs(topic)["cleanup.policy"] == "compact,delete")
+    allow_deletion(world.admin, topic)
     world.admin.trim(topic, 0, before=1)
     world.admin.configure(topic, {"cleanup.policy": policy})
     # The local store is complete, so it needs no replay.
