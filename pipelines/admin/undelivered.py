@@ -25,6 +25,7 @@ from pipelines.reads.as_of import PastVersion, past_version
 from pipelines.sources.inputs import StageSources
 from statestore.errors import InvalidConfig, Unrecoverable
 from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
 from statestore.log.batch_log import Done, DriverLog, Planned, RollbackPoint
 from statestore.timetravel.task_version import OutOfReach
 
@@ -49,11 +50,25 @@ def is_interrupted(logs: Sequence[DriverLog]) -> bool:
 
 
 def check_rollback(chain: Sequence[DeployedStage], logs: Sequence[DriverLog], settings: Settings) -> None:
-    """Raise `OutOfReach` if the query could not be rolled back. Changes nothing."""
+    """Raise `OutOfReach` if the query could not be rolled back. Changes nothing, and fences nobody.
+
+    A killed process's open transaction hides the history of the stores until it times out. Only the input is checked then.
+    """
+    admin, now = Admin(settings.kafka_config()), logs[0].planned
+    assert now is not None
+    if any(_has_open_transaction(each, admin) for each in chain):
+        if now.rollback is not None:
+            _require_input(chain[0], now, now.rollback, settings)
+        return
     with _targets(chain, logs, settings) as targets:
         for target in targets:
             if target.version is not None:
                 target.version.check()
+
+
+def _has_open_transaction(deployed: DeployedStage, admin: Admin) -> bool:
+    topic, partitions = deployed.batches_topic, deployed.stage.tasks + 1
+    return admin.stable_ends(topic, partitions=partitions) != admin.ends(topic, partitions=partitions)
 
 
 def roll_back(

@@ -23,7 +23,7 @@ from tests.support.differential.histories import DELETIONS, GROWS, RECREATED, SI
 from tests.support.differential.operated import OnRollforward, OnSpark
 from tests.support.differential.session import seeds, start_comparison_session
 
-USUAL = "2,3,10"
+USUAL = "2,23,83"
 LONG = "x" * 300
 
 

@@ -177,3 +177,13 @@ def test_a_query_that_was_rewound_into_a_trigger_can_be_replaced(world):
     world.discard()
     world.run()
     assert {"a": 6} == world.sink.batches[-1][1]
+
+
+@pytest.mark.full
+def test_a_killed_drivers_open_transaction_does_not_block_the_replacement(world):
+    world.fail_second_trigger("a b", "driver.before-done-commit", passes=1)
+    world.check()
+    world.deploy_without("b")
+    world.discard()
+    world.run()
+    assert [(1, {"a": 2})] == world.sink.batches[1:]

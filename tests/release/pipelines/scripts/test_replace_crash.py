@@ -93,19 +93,37 @@ words = (SparkSession.builder.getOrCreate().readStream.format("kafka")
 
 def save(frame, batch_id):
     with open("rows", "a") as file:
-        file.writelines(f"{row.word}{row.loud}\\n" for row in frame.collect())
+        file.writelines(f"{frame.columns[0]}={row[0]}\\n" for row in frame.collect())
 
 words.select(*sys.argv[1:]).writeStream.queryName("words").foreachBatch(save).start().awaitTermination()
 """
 
 
-def test_rows_that_wait_for_the_sink_keep_their_columns_when_a_replacement_moves_them(world, points):
+def die_before_delivery(world, points):
     world.write("job.py", COLUMNS)
-    world.deploy("--", "word", "loud")
+    world.deploy("--", "word")
     world.send("a", "b")
     failpoints.arm(points, "delivery.before-write")
     world.run_until_end(code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points))
-    world.deploy("--replace", "--", "loud", "word")
+    # Otherwise the replacement would start a driver.
+    world.command("stop", world.name)
     world.send("a", "c")
+
+
+def test_undelivered_rows_are_computed_again_through_kills_of_the_new_driver(world, points):
+    die_before_delivery(world, points)
+    world.deploy("--replace", "--", "loud")
+    for point in ("undelivered.built", "rewrite.between-stages", "rewrite.before-commit", "undelivered.rolled-back"):
+        failpoints.arm(points, point)
+        world.run_until_end(code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points))
     world.run_until_end()
-    assert sorted((world.folder / "rows").read_text().split()) == ["aA", "bB", "cC"]
+    assert sorted((world.folder / "rows").read_text().split()) == ["loud=A", "loud=B", "loud=C"]
+
+
+def test_undelivered_rows_that_are_kept_have_their_old_names(world, points):
+    die_before_delivery(world, points)
+    world.admin.trim(world.name, 0, before=1)
+    assert "--keep-undelivered" in world.deploy("--replace", "--", "loud", code=1).stderr
+    world.deploy("--replace", "--keep-undelivered", "--", "loud")
+    world.run_until_end()
+    assert sorted((world.folder / "rows").read_text().split()) == ["loud=C", "word=a", "word=b"]

@@ -125,6 +125,8 @@ def test_a_trigger_that_began_with_more_tasks_reaches_the_sink_whole(world, poin
     assert {"ids": 2, "ids-delivery": 1} == tasks_of(world)
     refused = rescale(world, 3, code=1)
     assert "previous version" in refused.stdout + refused.stderr
+    # Another version would compute the waiting rows again.
+    world.deploy("--replace", "--", "v1")
 
     world.run_until_end()
     assert [[0, [[100 * number + at] for number in range(4) for at in range(len(WORDS))]]] == batches(world)
