@@ -120,6 +120,6 @@ def test_a_stage_reads_rows_that_an_earlier_version_left_in_its_internal_topic(m
     def as_before(rows):
         return encode_rows(rows.drop_columns("__headers"))
 
-    monkeypatch.setattr("pipelines.engine.task_context.encode_rows", as_before)
+    monkeypatch.setattr("pipelines.formats.internal.encode_rows", as_before)
     query = query_of("STREAM r AS SELECT c, name FROM s JOIN a ON c = a.id JOIN b ON c = b.id", editions=ALL_ORIGINAL)
     assert ["-"] * 3 == causes(query, MESSAGES)
