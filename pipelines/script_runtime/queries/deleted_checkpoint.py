@@ -41,7 +41,8 @@ def require_checkpoint(session: SparkSession, planned: PlannedQuery, first: Depl
         if all(name.startswith(".") for name in folder.names("")):
             if record.exists() and record.read_text() == seen and _has_run(first, settings):
                 raise _deleted(planned, first.pipeline, folder)
-            folder.write(OWN_FOLDER)
+            # The location may be the folder of a file sink, which also keeps files in ours.
+            folder.write(f"{OWN_FOLDER}/checkpoint")
     except (Py4JJavaError, PySparkException, psutil.Error):
         # The engine itself does not need the location.
         log.warning("cannot check whether the checkpoint was deleted", query=first.stage.query)
