@@ -52,6 +52,12 @@ def is_outage_class(name: str) -> bool:
     return _OUTAGE_CLASS.search(name) is not None
 
 
+def class_name(error: BaseException) -> str:
+    """The name of the error's class, with its module if it says nothing alone, as in `binascii.Error`."""
+    kind = type(error)
+    return f"{kind.__module__}.{kind.__name__}" if kind.__name__.lower() == "error" else kind.__name__
+
+
 def is_data_class(name: str) -> bool:
     """Whether bad data usually raises the Python or Java exception class of this name, which may be qualified."""
     return _DATA_CLASS.search(name) is not None

@@ -27,7 +27,7 @@ from pyspark.sql.functions import arrow_udf
 from pipelines import udf
 from pipelines.config.secrets import Secrets
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.operators.blame import NO_WITNESS, OUTAGE, is_at_fault, is_data_class, is_outage
+from pipelines.operators.blame import NO_WITNESS, OUTAGE, class_name, is_at_fault, is_data_class, is_outage
 from pipelines.plan.expressions import PythonCall
 from pipelines.spark_compat import from_arrow_type
 
@@ -156,7 +156,7 @@ class _Calls:
         """Whether too many of the suspects fail alike, out of this number of rows."""
         alike: dict[str, list[int]] = {}
         for row in suspects:
-            alike.setdefault(type(self._errors[row]).__name__, []).append(row)
+            alike.setdefault(class_name(self._errors[row]), []).append(row)
         for name, failed in alike.items():
             # One bad value may occur many times.
             are_half = len(failed) >= rows / 2 and len({repr(self._arguments(row)) for row in failed}) > 1

@@ -22,6 +22,7 @@ from pyspark.sql.streaming.stateful_processor import ExpiredTimerInfo, TimerValu
 from pyspark.sql.types import Row, StructType
 
 from pipelines.operators.base import DUE_MS, PENDING, Inputs, TaskContext, UserCodeFailed
+from pipelines.operators.blame import class_name
 from pipelines.operators.canonical import decode_rows
 from pipelines.operators.event_time import EVICTED_MAX, Watermarks, event_times
 from pipelines.operators.failed_rows import FailedRows, bisect_rows, failure_of
@@ -269,7 +270,7 @@ def _summary(error: Exception) -> str:
     locations = [
         f"{Path(each.filename).name}:{each.lineno} in {each.name}" for each in frames if each.name != "__exit__"
     ]
-    message = f"{type(error).__name__}: {error}".splitlines()[0][:10_000]
+    message = f"{class_name(error)}: {error}".splitlines()[0][:10_000]
     return f"{message} (traceback: {' > '.join(locations[:4])})" if locations else message
 
 
