@@ -545,7 +545,7 @@ def _with_outcome(error: Unavailable, key: str, unknown: bool) -> Unavailable:
 def _raise_exhausted(state: RetryCallState, key: str, unknown: bool) -> None:
     error = state.outcome.exception() if state.outcome is not None else None
     if isinstance(error, RollforwardError) and fault_of(error) is not None and not unknown:
-        raise Unavailable(error.message, **error.fields, key=key, hint=error.hint) from error
+        raise Unavailable(error.message, **error.fields, hint=error.hint) from error
     raise Unavailable(
         "outcome of the statement is unknown"
         if unknown

@@ -42,6 +42,14 @@ DAMAGED = {ck.KafkaError._BAD_MSG, ck.KafkaError._BAD_COMPRESSION, ck.KafkaError
 # A paused or unreachable broker leaves its connections open. A request that takes this long is tried again, on a new
 # connection and with new metadata. A fetch gets longer, because its response can have megabytes.
 _ATTEMPT_MS, _FETCH_ATTEMPT_MS = 5_000, 10_000
+# A broker that returns one of these is reachable, and waiting does not help.
+_REJECTED = {
+    ck.KafkaError.POLICY_VIOLATION,
+    ck.KafkaError.INVALID_REQUEST,
+    ck.KafkaError.INVALID_CONFIG,
+    ck.KafkaError.UNSUPPORTED_VERSION,
+    ck.KafkaError.TOPIC_DELETION_DISABLED,
+}
 _TRANSIENT = {
     ck.KafkaError._TRANSPORT,
     ck.KafkaError._ALL_BROKERS_DOWN,
@@ -170,6 +178,8 @@ def unavailable(
     `error` is a `KafkaError` or text. If neither it nor the caller names the fault, a new connection is tried to find it.
     """
     if isinstance(error, ck.KafkaError):
+        if error.code() in _REJECTED:
+            return Unavailable(f"kafka rejected a request: {what}", error=error.str(), hint="", **fields)
         fault = fault or REFUSED.get(error.code())
         error = error.str()
     if fault is None:

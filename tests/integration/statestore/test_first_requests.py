@@ -1,7 +1,7 @@
 """A client's first request is answered as quickly as later ones.
 
 librdkafka closes its bootstrap connection after the first response, and retries the requests that were lost with it
-seconds later. Without `connected`, up to one reader in twenty waited three seconds.
+seconds later. Without a wait for the connection, up to one reader in twenty waited three seconds.
 """
 
 import time
