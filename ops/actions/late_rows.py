@@ -10,8 +10,8 @@ from typing import Any
 
 from ops.actions.backfill import plans_of, utc_text
 from pipelines.metastore.deploy import deployed_chains
-from pipelines.metastore.recomputes import RecomputeRow, Recomputes
-from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.recomputes import RecomputeRow
+from pipelines.metastore.registry import PipelineDefinition
 from pipelines.operators.dead_letters import LATE, late_times
 from pipelines.plan.backfills import NONE, BackfillOptions, BackfillPlan
 from pipelines.plan.flow import SESSION
@@ -58,13 +58,12 @@ def late_backfills(row: PipelineDefinition, letters: Iterable[Letter]) -> list[L
     ]
 
 
-def handled_letters(row: PipelineDefinition, registry: Registry) -> Callable[[Letter], bool]:
-    """A test of whether a dead letter needs no more action: it was replayed, or is a late row that was backfilled.
+def backfilled_letters(row: PipelineDefinition, applied: Sequence[RecomputeRow]) -> Callable[[Letter], bool]:
+    """A test of whether a dead letter is a late row that the `applied` backfills have brought in.
 
     A backfill counts if it began after the row had arrived. Several may cover a row's range together.
     """
-    applied = Recomputes(registry.engine).applied(row.name, since=row.deployed_at)
-    plans, chains = (plans_of(row), deployed_chains(row)) if applied else ({}, {})
+    plans, chains = plans_of(row), deployed_chains(row)
     windows = {name: _sql_windows(stages[-1].stage) for name, stages in chains.items()}
     by_query = {name: [each for each in applied if _corrects(each, plan)] for name, plan in plans.items()}
 
@@ -72,15 +71,15 @@ def handled_letters(row: PipelineDefinition, registry: Registry) -> Callable[[Le
     def letters_end(query: str, at_ms: int) -> int:
         return max((each.letters_end for each in by_query[query] if each.from_ms <= at_ms < each.to_ms), default=0)
 
-    def is_handled(letter: Letter) -> bool:
+    def is_backfilled(letter: Letter) -> bool:
         query = letter["query"]
-        if letter["replayed"] or not (letter["reason"].startswith(LATE) and query in windows and by_query.get(query)):
-            return bool(letter["replayed"])
+        if not (letter["reason"].startswith(LATE) and query in windows and by_query.get(query)):
+            return False
         unit_ms = plans[query].unit_ms
         ranges = _ranges(_with_windows(windows[query], [event_times_of(letter)]), unit_ms)
         return bool(ranges) and all(letter["offset"] < letters_end(query, at) for at in range(*ranges[0], unit_ms))
 
-    return is_handled
+    return is_backfilled
 
 
 def _corrects(backfill: RecomputeRow, plan: BackfillPlan) -> bool:

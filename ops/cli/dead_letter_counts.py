@@ -21,7 +21,7 @@ def reasons_by_pipeline(settings: Settings, pipelines: Sequence[PipelineStatus])
     """Count each pipeline's dead letters by reason. A pipeline is left out if its topic cannot be read."""
     found: dict[str, dict[str, int]] = {each.pipeline: {} for each in pipelines if not each.newest_batches}
     if started := [each.pipeline for each in pipelines if each.newest_batches]:
-        from ops.actions.late_rows import handled_letters
+        from ops.actions.handled_letters import handled_letters
         from pipelines.metastore.embedded import with_short_timeout
         from pipelines.metastore.registry import Registry
         from pipelines.reads.dead_letters import count_reasons

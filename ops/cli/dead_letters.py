@@ -59,7 +59,7 @@ def dead_letters(
     json: Json = False,
 ) -> None:
     """Count a pipeline's dead letters by query and reason, export them, or replay corrected ones."""
-    from ops.actions.late_rows import handled_letters
+    from ops.actions.handled_letters import handled_letters
     from pipelines.metastore.deploy import deployed_stages
     from pipelines.operators.dead_letters import LATE
     from pipelines.reads.dead_letters import read_letters

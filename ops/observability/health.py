@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from ops.actions.late_rows import handled_letters
+from ops.actions.handled_letters import handled_letters
 from ops.actions.snapshots import repositories
 from ops.drivers import control
 from ops.observability.backlog import BacklogReader

@@ -49,7 +49,7 @@ def _reasons(
 ) -> dict[str, int]:
     """The counts of the newest `count` dead letters. Only a backfill or a batch, such as a replay, changes them."""
     # Loading Dagster's definitions must not load Kafka's library.
-    from ops.actions.late_rows import handled_letters
+    from ops.actions.handled_letters import handled_letters
     from pipelines.reads.dead_letters import count_reasons
 
     now = time.time()
