@@ -91,8 +91,7 @@ def _named_tests():
             "tests/integration/crash/test_join_kills.py",
         ),
         _tests("simulation", "tests/unit/test_simulation.py"),
-        # CI has the upgrades from the two earlier releases.
-        _tests("upgrade", "tests/release/upgrade"),
+        _tests("upgrade", "tests/integration/upgrade", "tests/release/upgrade"),
         _tests("interop", "tests/release/interop"),
         _tests(
             "cluster", "tests/release/cluster/test_cluster.py::test_tasks_of_a_lost_server_move_and_nothing_is_lost"

@@ -35,7 +35,7 @@ from tests.support.upgrade.topics import Topics
 from tests.support.waiting import await_
 
 # The first test also pays for the module's fixtures.
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
 
 CENTURY_MS = 100 * 365 * 86_400_000
 LOCAL, SNAPSHOT, CHANGELOG = (0, 1), (2, 3), (4, 5)
@@ -205,7 +205,6 @@ def test_deploying_the_same_file_again_changes_nothing(installation, upgraded):
     assert not answer["changed"]
 
 
-@pytest.mark.full
 def test_a_console_query_continues_on_a_new_machine_from_the_metastore_backup(installation, upgraded):
     """Nothing local is left: the definitions come from the release's backup, and the state from the changelog."""
     tree, home = installation.working_tree, {"ROLLFORWARD_HOME": str(installation.folder / "new-home")}
@@ -216,7 +215,6 @@ def test_a_console_query_continues_on_a_new_machine_from_the_metastore_backup(in
     tree.cli("metastore", "rebuild", "--accept-loss", "--json")
 
 
-@pytest.mark.full
 def test_the_state_of_the_release_moves_to_other_tasks(installation, released, upgraded):
     tree = installation.working_tree
     tree.cli("stop", PIPELINE, "--json")
@@ -229,7 +227,6 @@ def test_the_state_of_the_release_moves_to_other_tasks(installation, released, u
     test_every_bad_record_is_a_dead_letter_exactly_once_per_query(installation, upgraded)
 
 
-@pytest.mark.full
 def test_a_new_pipeline_bootstraps_from_the_archive_of_the_release(installation, upgraded):
     """Last in the module, because it deletes source records that the other tests need."""
     tree, totals, topic = installation.working_tree, BY_NAME["totals"], topic_of("sales")

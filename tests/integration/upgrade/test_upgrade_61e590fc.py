@@ -35,7 +35,7 @@ from tests.support.upgrade.shop import SCRIPT_PIPELINE, SQL_PIPELINE, UNFINISHED
 from tests.support.upgrade.topics import Topics
 
 # The first test of each pipeline also pays for its fixtures.
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
 
 TO_KAFKA = ("windows", "pairs", "running")
 
