@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pyarrow as pa
@@ -22,7 +23,7 @@ from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import DeliveryRunner
 from pipelines.delivery.writer import Writer
 from pipelines.driver.lockstep import Lockstep
-from pipelines.driver.query import QueryDriver
+from pipelines.driver.query import QueryDriver, take_over
 from pipelines.driver.services import Services
 from pipelines.engine.program import ReadContext
 from pipelines.engine.runners import ProgramRunner, Runner
@@ -31,7 +32,6 @@ from pipelines.operators.base import BatchTime
 from pipelines.scripts.compiler.kafka_columns import SINK, SourceColumns
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.scripts.compiler.watermark_clock import USED
-from pipelines.sources.inputs import StageSources
 from statestore.errors import InvariantBroken
 from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import BlockReader
@@ -82,21 +82,16 @@ class EngineRun:
     def open(self, frame: DataFrame, chains: Mapping[str, Sequence[DeployedStage]], services: Services) -> QueryDriver:
         """Open the query's stages, which are among the deployed `chains`. The caller closes them."""
         deployed = chains[self._name]
+        services = replace(services, source_settings=self._source)
         driver = QueryDriver(list(zip(deployed, self._runners(frame, deployed), strict=True)), services)
-        first = driver.stages[0]
-        first.sources.topics[:] = StageSources(first.stage, self._source).topics
-        first.batch_runner.source_kafka = self._source.kafka_config()
-        driver.own()
-        for stage in driver.stages:
-            stage.tasks.open("start")
-        driver.resume()
-        first.track_partitions()
+        take_over([driver])
+        driver.stages[0].track_partitions()
         return driver
 
     def run(self, driver: QueryDriver, on_trigger: Callable[[int], None]) -> list[Trigger]:
         """Run the case's triggers, and one without input if there is work for it."""
         bounds = self._case.bounds
-        lockstep = Lockstep(driver.stages, self._admin)
+        lockstep = driver.lockstep
         self._note_position(driver, bounds[0])
         for trigger, offsets in enumerate([*bounds[1:], bounds[-1]]):
             if trigger == len(bounds) - 1 and not lockstep.is_due(now_ms()):

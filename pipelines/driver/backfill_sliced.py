@@ -11,6 +11,8 @@ from pyspark.errors import PySparkException
 
 from pipelines.backfill.requests import TAKINGS_MAX, BackfillRequests, aborted_message
 from pipelines.backfill.slices import SlicePlanner
+from pipelines.driver.batch_runner import BatchJob
+from pipelines.driver.executor import BatchExecutor
 from pipelines.driver.resume import counted
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
 from pipelines.engine.data_errors import cause_of
@@ -26,10 +28,11 @@ class SlicedBackfills:
     `limit` is the number of source offsets that a step should read. `is_running` is true during one.
     """
 
-    def __init__(self, driver: StageDriver, requests: BackfillRequests, *, limit: int) -> None:
+    def __init__(self, driver: StageDriver, executor: BatchExecutor, requests: BackfillRequests, *, limit: int) -> None:
         self.is_running = False
         self.requests = requests
         self._driver = driver
+        self._executor = executor
         self._slices = SlicePlanner(
             driver.deployed.query, driver.sources.topics[0], driver.batch_runner.extents, limit=limit
         )
@@ -64,14 +67,14 @@ class SlicedBackfills:
         """
         driver = self._driver
         try:
-            driver.batch_runner.samples.find_witnesses()
+            self._executor.samples.find_witnesses()
             recompute = self._slices.next(asked, driver.offset_tracker.ends)
             if recompute is None:
                 self.requests.release(asked)
                 return None
             planned = driver.next_plan(driver.offset_tracker.nothing(), recompute=recompute)
             if asked.dry_run:
-                driver.batch_runner.backfill(planned, recompute, dry_run=True)
+                driver.batch_runner.backfill(BatchJob(planned, driver.version.runner), recompute, dry_run=True)
                 self.requests.done(recompute, None, driver.batch_runner.compared)
                 return None
         except (Fenced, SparkNotStarted):
@@ -83,14 +86,12 @@ class SlicedBackfills:
             driver.log.warning("backfill failed", request=asked.id, error=cause_of(error))
             self.requests.failed(asked.id, cause_of(error))
             return None
-        with driver.traced(planned):
-            driver.plan(planned)
-            return self._run(planned)
+        return self._run(planned)
 
     def resume(self, planned: Planned) -> StageRun:
         """Finish a backfill batch that an earlier driver planned. It is cancelled if it keeps crashing drivers."""
         driver = self._driver
-        with driver.traced(planned), self._running():
+        with self._running():
             if planned.restarts >= TAKINGS_MAX and not driver.tasks.may_have_committed(
                 planned, "needs to be cancelled"
             ):
@@ -99,19 +100,22 @@ class SlicedBackfills:
                 return self._run(again)
 
     def _run(self, planned: Planned) -> StageRun:
-        """Run a planned backfill batch. If it cannot be computed, cancel it, unless a task may have committed it."""
+        """Execute a backfill batch. If it cannot be computed, cancel it, unless a task may have committed it."""
         assert planned.recompute is not None
+        driver = self._driver
+        previous = driver.newest
         try:
-            run = self._driver.run(planned)
+            run = self._executor.execute(driver, BatchJob(planned, driver.version.runner))
         except SparkNotStarted:
             raise
         except (Unavailable, InvalidInput, Unrecoverable, DataCorrupted) as error:
             # The last two can come from the archive, which live batches do not need. If a store raised them, the check
             # below raises them again.
-            if self._driver.tasks.may_have_committed(planned, f"failed: {error}"):
+            is_planned = driver.newest is not previous
+            if not is_planned or driver.tasks.may_have_committed(planned, f"failed: {error}"):
                 raise
             return self._cancel(planned, str(error))
-        self.requests.done(planned.recompute, planned.batch, self._driver.batch_runner.compared)
+        self.requests.done(planned.recompute, planned.batch, driver.batch_runner.compared)
         return run
 
     def _cancel(self, planned: Planned, reason: str) -> StageRun:
@@ -120,7 +124,6 @@ class SlicedBackfills:
         request = planned.recompute.request
         self._driver.log.error("backfill cancelled", batch=planned.batch, request=request, error=reason)
         empty = replace(planned, recompute=None, refused=(), restarts=0)
-        self._driver.plan(empty)
-        run = self._driver.run(empty)
+        run = self._executor.execute(self._driver, BatchJob(empty, self._driver.version.runner))
         self.requests.failed(request, reason)
         return run

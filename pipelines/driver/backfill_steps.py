@@ -18,6 +18,7 @@ from pipelines.backfill.live import Backfill, Corrections, Offsets, Request, Ste
 from pipelines.backfill.requests import BackfillRequests
 from pipelines.backfill.topics import KafkaTopics
 from pipelines.driver.lockstep import Lockstep
+from pipelines.driver.samples import Samples
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
 from pipelines.engine.clock import Progress
 from pipelines.engine.record_size import ResultLimit
@@ -50,7 +51,7 @@ class _Live:
         self.stages: Sequence[Stage] = [each.services.with_defaults(each.stage) for each in drivers]
         self.page = min(_PAGE_MAX, settings.max_records_per_batch)
         topics = KafkaTopics(first.stage, settings, self.positions, first.replays.corrected)
-        topics.sources.orders = first.sources.orders
+        topics.sources.sort_by(first.sources.orders)
         self.topics: Topics = topics
 
     def positions(self) -> Offsets:
@@ -84,13 +85,12 @@ class _Begun:
 class BackfillSteps:
     """Runs one query's backfills with the function `backfill`. `is_running` is true during `advance`."""
 
-    def __init__(
-        self, drivers: Sequence[StageDriver], lockstep: Lockstep, requests: BackfillRequests, backfill: Backfill
-    ) -> None:
+    def __init__(self, lockstep: Lockstep, samples: Samples, requests: BackfillRequests, backfill: Backfill) -> None:
         self.is_running = False
         self.requests = requests
-        self._drivers = drivers
-        self._first = drivers[0]
+        self._drivers = lockstep.stages
+        self._first = lockstep.stages[0]
+        self._samples = samples
         self._lockstep = lockstep
         self._backfill = backfill
         self._settings = self._first.services.settings
@@ -157,7 +157,7 @@ class BackfillSteps:
             self.close()
             self._folder.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             first.log.info("computing backfill", request=asked.id)
-            first.batch_runner.samples.find_witnesses()
+            self._samples.find_witnesses()
             request = Request(asked.next_ms, asked.to_ms, asked.dry_run, BackfillOptions(**asked.options))
             # A name of its own, so that a fenced driver does not delete its successor's files.
             folder = Path(mkdtemp(prefix=f"{self._folder.name}.", dir=self._folder.parent))

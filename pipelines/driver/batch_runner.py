@@ -6,10 +6,12 @@ they are committed, so a batch can be staged again, even by a different executio
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, count
 
@@ -22,9 +24,10 @@ from pipelines.backfill.aggregation import ComparisonCounts, run_backfill
 from pipelines.backfill.live import Correct
 from pipelines.backfill.requests import range_of
 from pipelines.backfill.time_index import Extent, find_extents
+from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.driver.batch_reports import report_window_s
-from pipelines.driver.samples import Samples
 from pipelines.driver.services import Services
+from pipelines.driver.witnesses import FunctionWitnesses
 from pipelines.engine.attempt import Fetched, ServerAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.data_errors import data_error
@@ -43,10 +46,10 @@ from pipelines.sources.inputs import StageSources
 from pipelines.sources.replays import ReplayReader
 from pipelines.spark.background import warm_up_in_background
 from pipelines.spark.job_queue import JOB_QUEUE
-from pipelines.spark.python_functions import require_evidence
 from pipelines.spark.task_log import hide_task_failures
 from statestore.errors import Fenced, Unavailable
 from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
 from statestore.log.batch_log import Planned, PoisonRecord, Range, Recompute, count_offsets
 from statestore.runtime.clock import Deadline, now_ms
 
@@ -61,38 +64,56 @@ _SHORT_BACKLOG_BATCHES = 30
 _SHORT_BACKLOG_S = 10.0
 
 
+@dataclass(frozen=True)
+class BatchJob:
+    """The values with which one batch of a stage is computed.
+
+    runner: that of the deployed version, unless an earlier one must finish the batch (`driver/versions.py`).
+    corrections: what each task stages in the batch of a general backfill.
+    judge: confirms the rows on which user code fails.
+    after: for each task, a batch that it must have committed before a prefetch reads its state.
+    """
+
+    planned: Planned
+    runner: Runner
+    corrections: Mapping[int, Correct] = field(default_factory=dict)
+    judge: Judge = field(default_factory=Judge)
+    after: tuple[int, ...] = ()
+
+    @property
+    def isolates(self) -> bool:
+        """Whether the stage runs a script's code, whose failing rows can be isolated (`engine/isolation.py`)."""
+        return isinstance(self.runner, ProgramRunner) and self.runner.isolates
+
+
 class BatchRunner:
     """Computes one query stage's batches, and sends the results to the store servers to await the commit.
 
-    `epoch` is the driver's fencing token, set once it owns the stage. `compared` counts how the latest backfill
-    differed from the store. `results` and `states` are the record size limits of the output topic and the changelog.
-    `corrections` are what each task stages in the batch of a general backfill. `judge` confirms the rows on which a
-    script's code fails, and `samples` are the query's sample records.
+    `compared` counts how the latest backfill differed from the store. `results` and `states` are the record size limits
+    of the output topic and the changelog.
     """
 
     def __init__(
         self,
         deployed: DeployedStage,
         runner: Runner,
+        batch_log: BatchLogWriter,
         sources: StageSources,
         replays: ReplayReader,
         services: Services,
         aborted: threading.Event,
-        samples: Samples,
+        witnesses: FunctionWitnesses,
     ) -> None:
-        self.runner = runner
-        self.judge = Judge()
-        self.samples = samples
-        self.epoch = -1
+        self._runner = runner
         self.compared = ComparisonCounts()
-        self.corrections: Mapping[int, Correct] = {}
         self.results: ResultLimit = ANY
         self.states: ResultLimit = ANY
         self._deployed = deployed
         self._stage = deployed.stage
         self._effective = services.with_defaults(self._stage)
-        # The cluster from which tasks read the stage's input.
-        self.source_kafka = services.settings.kafka_config()
+        self._batch_log = batch_log
+        self._witnesses = witnesses
+        self._input_kafka = services.input_settings(self._stage).kafka_config()
         self._small_records = services.settings.small_batch_records
         self._small_tasks = services.settings.small_batch_tasks
         self._small_bytes = services.settings.small_batch_bytes
@@ -120,21 +141,27 @@ class BatchRunner:
     @property
     def is_sink(self) -> bool:
         """Whether the stage writes to an external sink, so that staging a batch has side effects."""
-        return isinstance(self.runner, SinkRunner)
+        return isinstance(self._runner, SinkRunner)
+
+    def refresh_size_limits(self, admin: Admin) -> None:
+        """Read again from Kafka the largest record size that the changelog topic and the output topic accept."""
+        self.states = ResultLimit.of(self._deployed.changelog_topic, admin, admin.config)
+        if self._stage.output.topic:
+            self.results = ResultLimit.of(self._stage.output.topic, admin, admin.config)
 
     # Spark.
 
     @contextmanager
-    def _own_session(self, *, long: bool = False) -> Iterator[SparkSession]:
+    def _own_session(self, job: BatchJob | None = None, *, long: bool = False) -> Iterator[SparkSession]:
         """Wait for Spark and for a place in the job queue, then yield the stage's session for one job.
 
         `long` means that the job may take minutes.
         """
-        session = self.session()
+        session = self.session(job)
         with JOB_QUEUE.enqueue(session.sparkContext, long=long):
             yield session
 
-    def session(self) -> SparkSession:
+    def session(self, job: BatchJob | None = None) -> SparkSession:
         """Wait for Spark, and return the stage's session. `cancel` ends the jobs that this thread runs in it."""
         with self._claiming:
             if self._session is None:
@@ -147,8 +174,8 @@ class BatchRunner:
             # Jobs are cancelled by tag, because Spark logs a warning when it cancels a group that has none.
             context.addJobTag(self._stage.query)
             self._claimed.done = True
-        if isinstance(self.runner, ProgramRunner) and self.samples.has_functions:
-            require_evidence(self._session, self.samples.witnesses, self.judge.similar_max)
+        similar_max = job.judge.similar_max if job else math.inf
+        self._witnesses.hand_to(self._session, job.runner if job else self._runner, similar_max)
         return self._session
 
     def cancel(self) -> None:
@@ -172,21 +199,27 @@ class BatchRunner:
                     # Only a program that runs in every task connects, and learns that batch -1 is committed.
                     with suppress(Unavailable):
                         sockets = self._servers.sockets(self._stage.name)
-                    nothing = StateAccess(self._stage.name, self.epoch, -1, sockets, pipeline=self._servers.pipeline)
+                    nothing = StateAccess(
+                        self._stage.name, self._batch_log.epoch, -1, sockets, pipeline=self._servers.pipeline
+                    )
                     batch = self._batch(Planned(-1, "", ()), ())
-                    self.runner.run(session, batch, ServerAttempts(nothing, self.source_kafka, trial=True))
+                    self._runner.run(session, batch, ServerAttempts(nothing, self._input_kafka, trial=True))
         finally:
             self._warm.set()
 
     @property
+    def is_warm(self) -> bool:
+        return self._warm.is_set()
+
+    @property
     def may_be_small(self) -> bool:
         """Whether the stage can compute batches in the driver, without Spark."""
-        return self.runner.is_local and (self._small_records > 0 or self.is_sink)
+        return self._runner.is_local and (self._small_records > 0 or self.is_sink)
 
     @property
     def cold_start_limit(self) -> int | None:
         """The offset limit that keeps a batch small enough to run without Spark while Spark warms up, or else None."""
-        return None if self._warm.is_set() or not self.may_be_small or self.is_sink else self._small_records
+        return None if self.is_warm or not self.may_be_small or self.is_sink else self._small_records
 
     def expect(self, offsets: int) -> None:
         """Report the size of the backlog. If it needs Spark, start and warm up Spark in the background."""
@@ -197,7 +230,7 @@ class BatchRunner:
         if self._has_backlog and self._alone is None:
             self._alone = Deadline(_SHORT_BACKLOG_S)
         is_short = self.postpones_spark and offsets <= _SHORT_BACKLOG_BATCHES * limit
-        if (self._has_backlog and not is_short) or self._has_many_tasks(offsets):
+        if (self._has_backlog and not is_short) or self._has_many_tasks(self._runner, offsets):
             self._spark.ask()
             warm_up_in_background(f"warm-up of {self._stage.name}", self.warm_up)
 
@@ -209,48 +242,50 @@ class BatchRunner:
 
     # Execution paths.
 
-    def stage(self, planned: Planned, after: tuple[int, ...] = ()) -> StagedBatch:
+    def stage(self, job: BatchJob) -> StagedBatch:
         """Compute the batch and send its results to the store servers, uncommitted.
 
-        It runs in Spark, or in the driver for a sink that needs no Spark. `after` gives, for each task, a batch that
-        the task must have committed before its state is read.
+        It runs in Spark, or in the driver for a sink that needs no Spark.
         """
+        planned = job.planned
         if planned.recompute is not None:
-            return self.backfill(planned, planned.recompute)
-        self._log.info("staging", batch=planned.batch, epoch=self.epoch)
-        if self.is_sink and self.runner.is_local:
-            staged = self._locally(planned, 0)
+            return self.backfill(job, planned.recompute)
+        self._log.info("staging", batch=planned.batch, epoch=self._batch_log.epoch)
+        if self.is_sink and job.runner.is_local:
+            staged = self._locally(job, 0)
         else:
-            with self._own_session(long=self.is_sink) as session, self._waiting(planned, after) as state_access:
+            with self._own_session(job, long=self.is_sink) as session, self._waiting(job) as state_access:
                 attempts = self._attempts(planned, state_access)
-                staged = self.runner.run(session, self._batch(planned, planned.ranges), attempts)
-        self._log.info("staged", batch=planned.batch, epoch=self.epoch, records=staged.records)
+                staged = job.runner.run(session, self._batch(planned, planned.ranges), attempts)
+        self._log.info("staged", batch=planned.batch, epoch=self._batch_log.epoch, records=staged.records)
         reach("driver.job-done")
         return staged
 
-    def is_small(self, planned: Planned) -> bool:
+    def is_small(self, job: BatchJob) -> bool:
         """Whether the batch is small and plain enough to try in the driver process, before using a Spark job."""
+        planned = job.planned
         if self.is_sink or planned.refused or planned.recompute is not None or planned.restarts > _RESTARTS_MAX:
             return False
         offsets = count_offsets(planned.ranges)
-        if self._warm.is_set() and self._has_many_tasks(offsets):
+        if self.is_warm and self._has_many_tasks(job.runner, offsets):
             return False
-        return self.may_be_small and offsets <= self._small_records
+        return job.runner.is_local and self._small_records > 0 and offsets <= self._small_records
 
-    def _has_many_tasks(self, offsets: int) -> bool:
+    def _has_many_tasks(self, runner: Runner, offsets: int) -> bool:
         """Whether a batch of this size may have work for more tasks than the driver's one process should compute."""
-        runs_all = isinstance(self.runner, ProgramRunner) and self.runner.every_task
+        runs_all = isinstance(runner, ProgramRunner) and runner.every_task
         return self._stage.tasks > self._small_tasks and (runs_all or offsets > self._small_tasks)
 
-    def small(self, planned: Planned, tried: int) -> StagedBatch | None:
+    def small(self, job: BatchJob, tried: int) -> StagedBatch | None:
         """Stage the batch in the driver. Returns None if it is too large for that, or has rows that need Spark.
 
         `tried` is the number of earlier attempts. Raises `Fenced`, `Unavailable`, or `NotComputed` for any other
         failure, after which the batch should run in Spark.
         """
+        planned = job.planned
         reach("driver.small")
         try:
-            staged = self._locally(planned, tried)
+            staged = self._locally(job, tried)
         except NeedsSpark as error:
             self._log.info("the driver cannot compute the batch; using Spark", batch=planned.batch, reason=str(error))
             return None
@@ -260,12 +295,15 @@ class BatchRunner:
             raise NotComputed("computing the batch in the driver failed", batch=planned.batch, error=error) from error
         if time.monotonic() >= self._next_log_at:
             self._next_log_at = time.monotonic() + self._log_window_s
-            self._log.info("staged without spark", batch=planned.batch, epoch=self.epoch, records=staged.records)
+            self._log.info(
+                "staged without spark", batch=planned.batch, epoch=self._batch_log.epoch, records=staged.records
+            )
         reach("driver.job-done")
         return staged
 
-    def _locally(self, planned: Planned, tried: int) -> StagedBatch:
-        return self.runner.run_locally(
+    def _locally(self, job: BatchJob, tried: int) -> StagedBatch:
+        planned = job.planned
+        return job.runner.run_locally(
             self._batch(planned, planned.ranges),
             self._attempts(planned, self._state_access(planned)),
             attempt=ATTEMPT - tried,
@@ -273,24 +311,18 @@ class BatchRunner:
             at=self._servers.at,
         )
 
-    @property
-    def isolates(self) -> bool:
-        """Whether the stage runs a script's code, whose failing rows can be isolated (`engine/isolation.py`)."""
-        return isinstance(self.runner, ProgramRunner) and self.runner.isolates
-
-    def failing_records(self, planned: Planned, max_records: int) -> list[PoisonRecord]:
+    def failing_records(self, job: BatchJob, max_records: int) -> list[PoisonRecord]:
         """Find up to `max_records` source records of the batch on which the script's code fails before the shuffle.
 
         This is a trial run that writes nothing.
         """
-        with self._isolating(planned) as (runner, isolation):
-            return runner.failing_records(self._batch(planned, planned.ranges), isolation, max_records)
+        with self._isolating(job) as (runner, isolation):
+            return runner.failing_records(self._batch(job.planned, job.planned.ranges), isolation, max_records)
 
-    def isolated(self, planned: Planned) -> StagedBatch:
+    def isolated(self, job: BatchJob) -> StagedBatch:
         """Stage the batch, with a dead letter for each row on which the script's code fails after the shuffle."""
-        staged, reasons = self._run_isolated(
-            planned, planned.ranges, self._attempts(planned, self._state_access(planned))
-        )
+        planned = job.planned
+        staged, reasons = self._run_isolated(job, planned.ranges, self._attempts(planned, self._state_access(planned)))
         if reasons:
             self._log.error(
                 "sending failed rows to the dead-letter topic", batch=planned.batch, rows=len(reasons), first=reasons[0]
@@ -301,16 +333,17 @@ class BatchRunner:
         return staged
 
     def _run_isolated(
-        self, planned: Planned, ranges: tuple[Range, ...], attempts: ServerAttempts
+        self, job: BatchJob, ranges: tuple[Range, ...], attempts: ServerAttempts
     ) -> tuple[StagedBatch, list[str]]:
-        batch = self._batch(planned, ranges)
+        batch = self._batch(job.planned, ranges)
         attempt = next(self._isolated_attempts)
-        with self._isolating(planned) as (runner, isolation):
+        with self._isolating(job) as (runner, isolation):
             return runner.run_isolated(batch, attempts, isolation, attempt=attempt, at=self._servers.at)
 
     @contextmanager
-    def _isolating(self, planned: Planned) -> Iterator[tuple[ProgramRunner, Isolation]]:
-        assert isinstance(self.runner, ProgramRunner)
+    def _isolating(self, job: BatchJob) -> Iterator[tuple[ProgramRunner, Isolation]]:
+        assert isinstance(job.runner, ProgramRunner)
+        batch = job.planned.batch
         logged = time.monotonic()
         newest = ""
 
@@ -323,53 +356,54 @@ class BatchRunner:
         def before_job() -> None:
             nonlocal logged
             if self._aborted.is_set():
-                raise Unavailable("the search for failing rows was cancelled", batch=planned.batch)
+                raise Unavailable("the search for failing rows was cancelled", batch=batch)
             if time.monotonic() > logged + _PROGRESS_S:
                 logged = time.monotonic()
-                self._log.warning("still searching for failing rows", batch=planned.batch, error=newest)
+                self._log.warning("still searching for failing rows", batch=batch, error=newest)
 
         try:
-            with self._own_session(long=True) as session:
-                yield self.runner, Isolation(session, reason_of, not self._stage.upstream, before_job, self.judge)
+            with self._own_session(job, long=True) as session:
+                yield job.runner, Isolation(session, reason_of, not self._stage.upstream, before_job, job.judge)
         except (PySparkException, Py4JJavaError, Fenced, Unavailable):
             raise
         except Exception as error:
-            raise NotIsolated("computing the batch in the driver failed", batch=planned.batch, error=error) from error
+            raise NotIsolated("computing the batch in the driver failed", batch=batch, error=error) from error
 
-    def backfill(self, planned: Planned, recompute: Recompute, *, dry_run: bool = False) -> StagedBatch:
+    def backfill(self, job: BatchJob, recompute: Recompute, *, dry_run: bool = False) -> StagedBatch:
         """Compute and stage a backfill batch. With `dry_run`, only compare its result with the store."""
+        planned = job.planned
         self.compared = ComparisonCounts()
         if not count_offsets(recompute.ranges):
-            return self._corrected(planned)
+            return self._corrected(job)
         self._log.info("computing backfill", batch=planned.batch, request=recompute.request)
         time_range = range_of(recompute, dry_run=dry_run)
         batch = self._batch(planned, recompute.ranges)
-        with self._own_session(long=True) as session, self._waiting(planned) as state_access:
-            attempts = ServerAttempts(state_access, self.source_kafka)
+        with self._own_session(job, long=True) as session, self._waiting(job) as state_access:
+            attempts = ServerAttempts(state_access, self._input_kafka)
             staged, self.compared = run_backfill(self._effective, time_range, session, batch, attempts)
         self._log.info("backfill computed", batch=planned.batch, **self.compared.to_json())
         reach("driver.recomputed")
         return staged
 
-    def _corrected(self, planned: Planned) -> StagedBatch:
-        state_access = self._state_access(planned)
+    def _corrected(self, job: BatchJob) -> StagedBatch:
+        state_access = self._state_access(job.planned)
         attempt = next(self._isolated_attempts)
 
         def stage(task: int) -> list[TaskResult]:
-            with ServerAttempts(state_access, self.source_kafka).open(task, attempt, 0, 1) as opened:
+            with ServerAttempts(state_access, self._input_kafka).open(task, attempt, 0, 1) as opened:
                 context = AttemptContext(opened, task, self._stage.tasks, BatchTime(now_ms()), self._stage.output.topic)
                 if not opened.is_committed:
-                    self.corrections[task](context)
+                    job.corrections[task](context)
                 result = context.close()
             return [] if result is None else [result]
 
-        staged = (self._servers.at(state_access.sockets[task], partial(stage, task)) for task in self.corrections)
+        staged = (self._servers.at(state_access.sockets[task], partial(stage, task)) for task in job.corrections)
         return StagedBatch(0, 0, tuple(chain.from_iterable(staged)), by_spark=False)
 
     @contextmanager
     def committed(self, task: int, *, after: int) -> Iterator[AttemptContext]:
         """Open a task's state for reading, as it is after the finished batch `after`."""
-        attempts = ServerAttempts(self._state_access(Planned(after + 1, "", ())), self.source_kafka, trial=True)
+        attempts = ServerAttempts(self._state_access(Planned(after + 1, "", ())), self._input_kafka, trial=True)
         with attempts.open(task, ATTEMPT, 0, 1) as opened:
             context = AttemptContext(opened, task, self._stage.tasks, BatchTime(), self._stage.output.topic)
             yield context
@@ -389,23 +423,24 @@ class BatchRunner:
                 raise
             return None
 
-    def failure(self, planned: Planned, ranges: tuple[Range, ...]) -> str | None:
+    def failure(self, job: BatchJob, ranges: tuple[Range, ...]) -> str | None:
         """Try the batch on these offset ranges, writing nothing. Returns the data error that it fails with, or None.
 
         A row on which a script's code fails is no error if it can be sent to the dead-letter topic by itself.
         """
-        reason = self._reason(partial(self._try_job, planned, ranges))
-        if reason is None or not self.isolates:
+        reason = self._reason(partial(self._try_job, job, ranges))
+        if reason is None or not job.isolates:
             return reason
-        attempts = ServerAttempts(self._state_access(planned), self.source_kafka, trial=True)
-        return self._reason(partial(self._run_isolated, planned, ranges, attempts))
+        attempts = ServerAttempts(self._state_access(job.planned), self._input_kafka, trial=True)
+        return self._reason(partial(self._run_isolated, job, ranges, attempts))
 
-    def _try_job(self, planned: Planned, ranges: tuple[Range, ...]) -> None:
-        with self._own_session(long=planned.recompute is not None) as session, self._waiting(planned) as state_access:
+    def _try_job(self, job: BatchJob, ranges: tuple[Range, ...]) -> None:
+        planned = job.planned
+        with self._own_session(job, long=planned.recompute is not None) as session, self._waiting(job) as state_access:
             batch = self._batch(planned, ranges)
-            attempts = ServerAttempts(state_access, self.source_kafka, trial=True)
+            attempts = ServerAttempts(state_access, self._input_kafka, trial=True)
             if planned.recompute is None:
-                self.runner.run(session, batch, attempts)
+                job.runner.run(session, batch, attempts)
             else:
                 run_backfill(self._effective, range_of(planned.recompute), session, batch, attempts)
 
@@ -443,12 +478,12 @@ class BatchRunner:
                 record = each.record
                 fetched = corrected.setdefault((at.topic, at.partition), {})
                 fetched[at.offset] = record.key, record.value, record.timestamp_ms
-        return ServerAttempts(state_access, self.source_kafka, corrected=corrected)
+        return ServerAttempts(state_access, self._input_kafka, corrected=corrected)
 
     @contextmanager
-    def _waiting(self, planned: Planned, after: tuple[int, ...] = ()) -> Iterator[StateAccess]:
+    def _waiting(self, job: BatchJob) -> Iterator[StateAccess]:
         """Yield a Spark job's store server connections, and register them for `cancel_at` while the job runs."""
-        state_access = self._state_access(planned, after)
+        state_access = self._state_access(job.planned, job.after)
         self._active_accesses.append(state_access)
         try:
             yield state_access
@@ -459,4 +494,6 @@ class BatchRunner:
         name = self._stage.name
         sockets = self._servers.sockets(name)
         pipeline = self._servers.pipeline
-        return StateAccess(name, self.epoch, planned.batch, sockets, after, self.results, pipeline, self.states)
+        return StateAccess(
+            name, self._batch_log.epoch, planned.batch, sockets, after, self.results, pipeline, self.states
+        )

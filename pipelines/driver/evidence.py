@@ -12,13 +12,13 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
-from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
 
 from pipelines.driver.recent_failures import FailedRow
-from pipelines.driver.samples import StepInput
+from pipelines.driver.samples import Samples, StepInput
+from pipelines.driver.stage import StageDriver
 from pipelines.engine.data_errors import data_error
 from pipelines.engine.isolation import NotedOperator, NotIsolated, UserFunctions, identity
 from pipelines.engine.local import evaluate_in_spark
@@ -31,9 +31,6 @@ from pipelines.operators.columns import KEY
 from pipelines.operators.failed_rows import Judge, failure_of, rows_json
 from statestore.errors import InvalidInput
 from statestore.log.batch_log import PARTIAL, Planned
-
-if TYPE_CHECKING:
-    from pipelines.driver.stage import StageDriver
 
 # The rows of one input that are candidates, and those of a witness.
 _CANDIDATES = 64
@@ -56,8 +53,9 @@ class _Candidates:
 class Evidence(Judge):
     """Judges the suspects of one try at a batch. `tries` is the number of earlier ones."""
 
-    def __init__(self, driver: StageDriver, planned: Planned, tries: int) -> None:
+    def __init__(self, driver: StageDriver, samples: Samples, planned: Planned, tries: int) -> None:
         self._driver = driver
+        self._samples = samples
         self._batch = planned.batch
         self._time = BatchTime(planned.processing_ms, planned.all_marks)
         self._tries = tries
@@ -69,7 +67,7 @@ class Evidence(Judge):
         self._failed_key: bytes | None = None
         # By the code's `identity`.
         self._surveys: dict[int, list[str | None]] = {}
-        self._failures = driver.batch_runner.samples.failures
+        self._failures = samples.failures
         if tries:
             self._failures.forget_batch(planned.processing_ms)
         # Replayed records are dead letters already, and bad corrections must not stop the query.
@@ -145,10 +143,10 @@ class Evidence(Judge):
     def _inputs_of(self, code: object) -> Iterator[StepInput]:
         """The code's input in this batch, and then that from the sample records."""
         yield from list(self._inputs.get(identity(code), {}).values())
-        yield from self._driver.batch_runner.samples.inputs_of(code, self._driver)
+        yield from self._samples.inputs_of(code, self._driver)
 
     def _require_no_regression(self, reason: str) -> None:
-        if not self._driver.stage.upstream and not _succeeds(self._driver.batch_runner.samples.require_no_regression):
+        if not self._driver.stage.upstream and not _succeeds(self._samples.require_no_regression):
             raise Unconfirmed.of(reason, "it also fails on records on which it has succeeded")
 
     def _arrivals(self, code: object, rows: pa.Table) -> Sequence[SparkSegment]:

@@ -14,12 +14,15 @@ from itertools import pairwise
 
 from pipelines.backfill.live import Corrections
 from pipelines.driver.backfill_sliced import SlicedBackfills
+from pipelines.driver.batch_runner import BatchJob
+from pipelines.driver.evidence import Evidence
+from pipelines.driver.executor import BatchExecutor
 from pipelines.driver.processor_calls import has_processor
+from pipelines.driver.replanning import limit_batches
 from pipelines.driver.resume import run_again, unfinished
-from pipelines.driver.stage import StageDriver, StageRun
+from pipelines.driver.stage import StageDriver, StageRun, Version
 from pipelines.driver.triggers import TriggerPlanner, following_marks
-from pipelines.driver.versions import following
-from pipelines.engine.clock import Clock
+from pipelines.driver.versions import resuming_version
 from pipelines.engine.job import StagedBatch
 from pipelines.operators.base import PENDING
 from statestore.errors import InvariantBroken, Unavailable
@@ -31,9 +34,10 @@ from statestore.log.batch_log import PARTIAL, Planned, Range, Recompute, count_o
 class Lockstep:
     """Runs each batch through the stages of one query, in order."""
 
-    def __init__(self, stages: Sequence[StageDriver], admin: Admin) -> None:
-        self._stages = stages
+    def __init__(self, stages: Sequence[StageDriver], executor: BatchExecutor, admin: Admin) -> None:
+        self.stages = stages
         self._first = stages[0]
+        self._executor = executor
         self._admin = admin
         self._trimmed: dict[tuple[str, int], int] = {}
         self._triggers = TriggerPlanner(stages) if self._first.stage.has_triggers else None
@@ -47,26 +51,26 @@ class Lockstep:
         """Whether the query must run a batch now even without new input, for example because a timer is due."""
         if self._triggers is not None and (self._triggers.needs_first or self._triggers.is_open):
             return True
-        return any(each.batch_runner.runner.clock.is_due(each.done.progress, now_ms) for each in self._stages)
+        return any(each.version.runner.clock.is_due(each.done.progress, now_ms) for each in self.stages)
 
     @property
     def has_pending(self) -> bool:
         """Whether a task of any stage reported unfinished work in the last batch, which another batch must continue."""
-        return any(PENDING in each.done.progress for each in self._stages)
+        return any(PENDING in each.done.progress for each in self.stages)
 
     def resume(self, backfills: SlicedBackfills | None) -> list[StageRun]:
         """After a restart, finish in every stage the newest batch that the query's first stage has planned."""
         runs = []
-        for before, driver in pairwise([None, *self._stages]):
+        for before, driver in pairwise([None, *self.stages]):
             assert driver is not None
-            with following(before, driver):
-                planned = unfinished(driver)
-                if planned is not None and planned.recompute is not None and backfills is not None:
-                    runs.append(backfills.resume(planned))
-                elif planned is not None:
-                    runs.append(run_again(driver, planned))
-                if before is not None and driver.done.batch != before.done.batch:
-                    runs.append(self._follow(before, driver))
+            version = resuming_version(before, driver)
+            planned = unfinished(driver, version)
+            if planned is not None and planned.recompute is not None and backfills is not None:
+                runs.append(backfills.resume(planned))
+            elif planned is not None:
+                runs.append(run_again(self._executor, driver, planned, version))
+            if before is not None and driver.done.batch != before.done.batch:
+                runs.append(self._follow(before, driver, version, {}))
         return runs
 
     def run_next(
@@ -96,7 +100,7 @@ class Lockstep:
         if planned is None:
             first.batch_runner.expect(first.offset_tracker.left(ends))
             limit = first.cold_start_limit
-            if any(map(has_processor, self._stages)) and PARTIAL not in first.done.progress:
+            if any(map(has_processor, self.stages)) and PARTIAL not in first.done.progress:
                 first.sizer.lift_limit()
                 limit = None
             ranges = first.offset_tracker.up_to(ends) if whole else first.offset_tracker.next(ends, limit)
@@ -105,24 +109,22 @@ class Lockstep:
             planned = self._plan(ranges or first.offset_tracker.nothing(), ends)
         prefetch = prefetch and not first.batch_runner.is_sink
         # A clock with watermarks needs this batch's result for the next one's time.
-        is_timeless = type(first.batch_runner.runner.clock).marks is Clock.marks and self._triggers is None
+        is_timeless = not first.version.runner.clock.has_marks and self._triggers is None
 
         def before_commit(staged: StagedBatch) -> None:
             if prefetch and is_timeless:
                 self._prefetch(ends, {result.task for result in staged.results})
 
-        with first.traced(planned):
-            first.plan(planned)
-            runs = [first.run(planned, before_commit)]
-        if prefetch and not is_timeless and len(self._stages) > 1:
+        runs = [self._executor.execute(first, BatchJob(planned, first.version.runner), before_commit=before_commit)]
+        if prefetch and not is_timeless and len(self.stages) > 1:
             self._prefetch(ends, set())
-        runs += [self._follow(before, driver) for before, driver in pairwise(self._stages)]
+        runs += self._run_later_stages({})
         staged = runs[0].staged
         later_load = max((run.staged.commit_load for run in runs[1:]), default=0.0)
         # Without a backlog, a large commit more likely comes from closing windows than from the batch's size.
         if later_load > 1 and staged.records and first.offset_tracker.left(available):
             first.prefetcher.drop()
-            first.limit_batches(runs[0].planned, later_load)
+            limit_batches(first, runs[0].planned, later_load)
         first.sizer.record_batch(
             offsets=count_offsets(runs[0].planned.ranges),
             values=staged.values,
@@ -151,30 +153,22 @@ class Lockstep:
             return []
         first.prefetcher.drop()
         planned = self._plan(first.offset_tracker.nothing(), first.offset_tracker.ends, waiting)
-        with first.traced(planned):
-            first.plan(planned)
-            runs = [first.run(planned)]
-        return runs + [self._follow(before, driver) for before, driver in pairwise(self._stages)]
+        return [self._executor.execute(first, BatchJob(planned, first.version.runner)), *self._run_later_stages({})]
 
     def run_corrections(self, recompute: Recompute, corrections: Corrections) -> list[StageRun]:
         """Commit a backfill's corrections as one batch of all stages."""
         first = self._first
-        try:
-            for position, driver in enumerate(self._stages):
-                driver.batch_runner.corrections = {
-                    task: each for (at, task), each in corrections.items() if at == position
-                }
-            planned = _correction_plan(first, recompute)
-            with first.traced(planned):
-                first.plan(planned)
-                reach("backfill.planned")
-                runs = [first.run(planned)]
-            return runs + [self._follow(before, driver) for before, driver in pairwise(self._stages)]
-        finally:
-            for driver in self._stages:
-                driver.batch_runner.corrections = {}
+        job = self._job(first, _correction_plan(first, recompute, first.version), first.version, corrections)
+        return [self._executor.execute(first, job, failpoint="backfill.planned"), *self._run_later_stages(corrections)]
 
-    def _follow(self, before: StageDriver, driver: StageDriver) -> StageRun:
+    def _job(self, driver: StageDriver, planned: Planned, version: Version, corrections: Corrections) -> BatchJob:
+        own = {task: each for (position, task), each in corrections.items() if position == self.stages.index(driver)}
+        return BatchJob(planned, version.runner, own)
+
+    def _run_later_stages(self, corrections: Corrections) -> list[StageRun]:
+        return [self._follow(before, driver, driver.version, corrections) for before, driver in pairwise(self.stages)]
+
+    def _follow(self, before: StageDriver, driver: StageDriver, version: Version, corrections: Corrections) -> StageRun:
         """Plan and run, in a later stage, the batch that the preceding stage has just finished."""
         if before.newest is None or driver.batch + 1 != before.done.batch:
             raise InvariantBroken(
@@ -184,15 +178,13 @@ class Lockstep:
                 hint="if a reset, rewind or clone was interrupted, run it again",
             )
         reach("chain.between-stages")
-        recompute = before.newest.recompute
-        planned = self._following_plan(before, driver) if recompute is None else _correction_plan(driver, recompute)
-        with driver.traced(planned):
-            driver.plan(planned)
-            reach("chain.planned")
-            return driver.run(planned)
+        job = self._job(driver, self._following_plan(before, driver, version), version, corrections)
+        return self._executor.execute(driver, job, failpoint="chain.planned")
 
-    def _following_plan(self, before: StageDriver, driver: StageDriver) -> Planned:
+    def _following_plan(self, before: StageDriver, driver: StageDriver, version: Version) -> Planned:
         assert before.newest is not None
+        if before.newest.recompute is not None:
+            return _correction_plan(driver, before.newest.recompute, version)
         ends = dict(enumerate(before.done.ends))
         trigger = {} if self._triggers is None else following_marks(before)
         if driver.batch_runner.is_sink and PARTIAL in trigger:
@@ -203,6 +195,7 @@ class Lockstep:
             processing_ms=before.newest.processing_ms,
             upstream=before.done.progress,
             trigger=trigger,
+            version=version,
         )
         return planned if self._triggers is None else self._triggers.with_rollback(driver, planned)
 
@@ -222,12 +215,14 @@ class Lockstep:
             return
         planned = self._plan(ranges, ends)
         after = tuple(first.batch if task in committing else -1 for task in range(first.stage.tasks))
-        first.prefetcher.begin(planned, lambda: first.batch_runner.stage(planned, after))
+        judge = Evidence(first, self._executor.samples, planned, 0)
+        job = BatchJob(planned, first.version.runner, judge=judge, after=after)
+        first.prefetcher.begin(planned, lambda: first.batch_runner.stage(job))
         reach("driver.ahead")
 
     def trim(self) -> None:
         """Delete the records in the Kafka topics between stages that the downstream stage has finished processing."""
-        for driver in self._stages[1:]:
+        for driver in self.stages[1:]:
             if driver.newest is None or driver.batch != driver.done.batch:
                 continue
             try:
@@ -240,9 +235,9 @@ class Lockstep:
                 driver.log.warning("could not trim the internal topic; will retry", error=str(error))
 
 
-def _correction_plan(driver: StageDriver, recompute: Recompute) -> Planned:
+def _correction_plan(driver: StageDriver, recompute: Recompute, version: Version) -> Planned:
     """Plan a stage's batch for a backfill's corrections. It has no input, and the time of the batch before it."""
-    planned = driver.next_plan(driver.offset_tracker.nothing(), recompute=recompute)
+    planned = driver.next_plan(driver.offset_tracker.nothing(), recompute=recompute, version=version)
     last = driver.newest
     if last is None:
         return planned

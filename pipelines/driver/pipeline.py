@@ -31,11 +31,12 @@ from pipelines.driver.batch_reports import BatchDone, MergedReports, batch_write
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.layers import GroupCoordinator
 from pipelines.driver.metrics import DriverMetrics
-from pipelines.driver.query import QueryDriver
+from pipelines.driver.query import QueryDriver, take_over
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
 from pipelines.driver.signals import StopSignals
 from pipelines.driver.sink_wait import SinkWait
+from pipelines.driver.stage import BatchAborted
 from pipelines.driver.watchdog import Watchdog
 from pipelines.engine import jit_warmup
 from pipelines.host.processes import remove_left
@@ -131,10 +132,8 @@ class PipelineDriver:
         self._layers: GroupCoordinator | None = None
         self._sink_wait = SinkWait(settings.sink_wait_s)
         self._work = names.spark_folder(settings.home, pipeline.name)
-        self._servers = StoreServers.of(pipeline.name, settings)
-        self._servers.on_lost = self._cancel_jobs_at
+        self._servers = StoreServers.of(pipeline.name, settings, on_lost=self._cancel_jobs_at, on_opened=self._opened)
         self._watchdog = Watchdog(self._servers, answer_timeout_s=settings.answer_timeout_s)
-        self._servers.on_opened = self._opened
         self._traces = traces_of(settings, self.name)
         self._metrics = DriverMetrics(self.name, settings, self._servers, self._drivers, self._reported_state)
         self._metastore = Metastore(with_short_timeout(settings), registry.engine)
@@ -226,23 +225,16 @@ class PipelineDriver:
                 settings.kafka_config(),
             )
             runners = [(deployed, layers.runner(deployed, services)) for deployed in stages]
-            driver = QueryDriver(runners, services, self._done, requests, layers.member(name))
-            witness = self._drivers[0] if self._drivers else None
-            self._drivers.append(driver)
-            driver.own(witness)
-        self._state = "recovering"
-        self._heartbeat.beat_now()
-        if not self._open_tasks():
-            return
-        for driver in self._drivers:
-            self._startups.append(run_in_background(f"start of {driver.name}", partial(self._begin, driver)))
-        log.info("all tasks are open", pipeline=self.name)
+            self._drivers.append(QueryDriver(runners, services, self._done, requests, layers.member(name)))
+        take_over(self._drivers, open_tasks=lambda _all: self._open_tasks(), resume=self._begin_in_background)
 
     def _open_tasks(self) -> bool:
-        """Open every task.
+        """Open the tasks of all stages at once.
 
         Returns False if a stop is requested first: recovery can take minutes, and the next start repeats it.
         """
+        self._state = "recovering"
+        self._heartbeat.beat_now()
         opening = run_in_background("opening tasks", partial(self._servers.ensure, "start"))
         slow_from = Deadline(_SLOW_OPEN_S)
         while not wait([opening], timeout=_STARTING_S).done:
@@ -251,6 +243,7 @@ class PipelineDriver:
             if slow_from.has_passed:
                 self._start_spark_ahead()
         opening.result()
+        log.info("all tasks are open", pipeline=self.name)
         return True
 
     def _check_startup(self) -> None:
@@ -306,6 +299,9 @@ class PipelineDriver:
         row = self._registry.driver(self.name)
         return row is not None and (row.pid, row.host) == (os.getpid(), socket.gethostname())
 
+    def _begin_in_background(self, driver: QueryDriver) -> None:
+        self._startups.append(run_in_background(f"start of {driver.name}", partial(self._begin, driver)))
+
     def _begin(self, driver: QueryDriver) -> None:
         """Resume and start one query, without waiting for Spark.
 
@@ -314,9 +310,12 @@ class PipelineDriver:
         if self._stop.is_set():
             return
         if not self._until_end:
-            driver.outlast_outages()
+            driver.failures.outlast_outages()
         if driver.stages[0].stage.kind != SQL_SINK:
-            driver.resume()
+            try:
+                driver.resume()
+            except BatchAborted:
+                log.info("batch aborted", pipeline=self.name, query=driver.name, batch=driver.stages[0].batch)
             driver.start(until_end=self._until_end)
         elif self._until_end:
             self._last.append(driver)
@@ -507,7 +506,7 @@ class PipelineDriver:
     def _trouble(self) -> str:
         upstreams = [] if self._layers is None else self._layers.trouble()
         sinks = [driver.waiting_for for driver in list(self._drivers)]
-        failures = [stage.failure for driver in list(self._drivers) for stage in driver.stages]
+        failures = [driver.failures.failure for driver in list(self._drivers)]
         throttled = ", ".join(driver.name for driver in list(self._drivers) if driver.throttled_s)
         throttling = throttled and str(kafka_error(Fault.THROTTLING, f"a quota delays the commits of {throttled}"))
         splits = [driver.split_warning.text for driver in list(self._drivers)]

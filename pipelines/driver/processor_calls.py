@@ -15,7 +15,7 @@ _HINT = "set maxOffsetsPerTrigger so that a trigger fits max_records_per_batch, 
 
 def has_processor(driver: StageDriver) -> bool:
     """Whether the stage calls a processor. It does so once per key and batch, so a trigger should be one batch."""
-    runner = driver.batch_runner.runner
+    runner = driver.version.runner
     return isinstance(runner, ProgramRunner) and runner.program.runs_user_code
 
 

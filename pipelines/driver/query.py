@@ -1,7 +1,7 @@
 """Runs one query, a chain of one or more stages, in a thread of its own.
 
     driver = QueryDriver([(deployed, runner), ...], services, on_done)
-    driver.launch()             # or step by step: own, open the tasks, resume, start
+    driver.launch()             # or take_over([driver]) in this thread, and then driver.start()
     driver.await_available()
     driver.stop(); driver.join(); driver.close()
 
@@ -27,6 +27,7 @@ from pipelines.backfill.requests import BackfillRequests
 from pipelines.driver.backfill_sliced import SlicedBackfills
 from pipelines.driver.backfill_steps import BackfillSteps
 from pipelines.driver.batch_reports import BatchDone, MergedReports, report_window_s
+from pipelines.driver.executor import BatchExecutor
 from pipelines.driver.lockstep import Lockstep
 from pipelines.driver.pacing import Pacing
 from pipelines.driver.processor_calls import SplitWarning
@@ -36,6 +37,7 @@ from pipelines.driver.services import Services
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
 from pipelines.driver.triggers import TriggerListener, TriggerSchedule
 from pipelines.driver.watermark import QueryWatermark
+from pipelines.driver.witnesses import FunctionWitnesses
 from pipelines.engine.runners import Runner
 from pipelines.engine.sink_runner import SinkRunner
 from pipelines.metastore.deploy import DeployedStage, require_unchanged
@@ -110,41 +112,41 @@ class QueryDriver:
         self.error: BaseException | None = None
         self.stopping = threading.Event()
         self._aborted = threading.Event()
+        runners = [runner or services.runner_of(deployed.stage) for deployed, runner in stages]
+        witnesses = FunctionWitnesses(runners)
         self.stages = [
-            StageDriver(deployed, runner or services.runner_of(deployed.stage), services, self.stopping, self._aborted)
-            for deployed, runner in stages
+            StageDriver(deployed, runner, services, self.stopping, self._aborted, witnesses)
+            for (deployed, _), runner in zip(stages, runners, strict=True)
         ]
-        samples = Samples(self.stages)
-        for driver in self.stages:
-            driver.batch_runner.samples = samples
+        samples = Samples(self.stages, witnesses)
+        executor = BatchExecutor(samples)
+        self.failures = executor.failures
         self._first = first = self.stages[0]
         self.name = first.stage.query
-        self._services = services
         self._settings = services.settings
         self._on_done = on_done
         self._admin = Admin(self._settings.kafka_config())
-        self._lockstep = Lockstep(self.stages, self._admin)
-        runners = [driver.batch_runner for driver in self.stages]
-        is_slow = any(each.is_sink or each.runner.clock.has_watermarks for each in runners)
+        self.lockstep = Lockstep(self.stages, executor, self._admin)
+        is_slow = any(isinstance(each, SinkRunner) or each.clock.has_watermarks for each in runners)
         self._pacing = Pacing(self._settings.batch_interval_s, is_slow=is_slow)
         self._watermark = QueryWatermark(self.stages)
         self.split_warning = SplitWarning(self.stages)
         self._logged = MergedReports(self._log_done, report_window_s(self._settings))
         self._backfills: SlicedBackfills | BackfillSteps | None = None
         if requests is not None and first.deployed.sql is not None and not first.stage.stateless:
-            self._backfills = SlicedBackfills(first, requests, limit=self._settings.max_records_per_batch)
+            self._backfills = SlicedBackfills(first, executor, requests, limit=self._settings.max_records_per_batch)
         elif requests is not None:
-            self._backfills = BackfillSteps(self.stages, self._lockstep, requests, backfill)
+            self._backfills = BackfillSteps(self.lockstep, samples, requests, backfill)
         # The lag of each source partition, by slot, after the latest batch.
         self.last_lags: dict[int, int] = {}
         # The stages' results of the latest batch, as `_report` got them.
         self.last_runs: list[StageRun] = []
-        self.listener = TriggerListener()
-        # Whether `launch` has opened the tasks.
+        self._listener = TriggerListener()
+        # Whether `take_over` has opened the tasks.
         self.is_open = False
         self._member = member
         if member is not None:
-            first.sources.orders = member.orders
+            first.sources.sort_by(member.orders)
         self._thread: threading.Thread | None = None
         # The monotonic start time of the latest loop iteration that ended with no work left.
         self._caught_up_at = -1.0
@@ -154,71 +156,44 @@ class QueryDriver:
 
     # Starting.
 
-    def launch(self, *, until_end: bool = False, once: bool = False, triggered: bool = True) -> None:
-        """In the query's thread, fence earlier drivers, open the tasks, finish any unfinished batch, and run batches.
-
-        A failure is stored in `error`.
+    def launch(
+        self,
+        listener: TriggerListener | None = None,
+        *,
+        until_end: bool = False,
+        once: bool = False,
+        triggered: bool = True,
+    ) -> None:
+        """In the query's thread, take the query over and run batches. A failure is stored in `error`.
 
         once: run one trigger: the one that was interrupted, or else a new one over all records that exist now.
         triggered: whether triggers wait for the first stage's interval and for `minOffsetsPerTrigger`.
         """
+        self._listener = listener or self._listener
         if triggered and not (until_end or once):
-            self.outlast_outages()
+            self.failures.outlast_outages()
 
         def work() -> None:
             for driver in self.stages:
                 require_unchanged(driver.deployed, self._admin)
-            self.own()
-            for driver in self.stages:
-                driver.tasks.open("start")
-            self.is_open = True
-            has_resumed = self._resume()
+            take_over([self])
             if once:
-                self._once(has_begun=has_resumed or self.is_in_trigger)
+                self._once(has_begun=bool(self.last_runs) or self.is_in_trigger)
             else:
                 self._follow(self._goal(until_end), triggered=triggered)
 
         self._spawn(work)
-
-    def outlast_outages(self) -> None:
-        """Retry a batch for as long as its user code fails through no record's fault, and not only a few times."""
-        for driver in self.stages:
-            driver.outlasts_outages = True
-
-    def own(self, witness: QueryDriver | None = None) -> None:
-        """Fence earlier drivers and take ownership of every stage of the query.
-
-        `witness` is another query that this process already owns. If a newer driver has taken that one over, this
-        raises `Fenced` instead of taking the next stage.
-        """
-        if self.needs_spark:
-            self._services.spark.ask()
-        for driver in self.stages:
-            reach("driver.before-own")
-            if witness is not None:
-                # A process that was suspended must not take a stage from a newer driver: each would fence the other.
-                witness.require_newest()
-            driver.own()
-            witness = witness or self
 
     def require_newest(self) -> None:
         """Raise `Fenced` if a newer driver owns the query."""
         self._first.batch_log.require_newest()
 
     def resume(self) -> None:
-        """Finish the batch that an earlier driver left unfinished. The tasks must be open."""
-        try:
-            self._resume()
-        except BatchAborted:
-            self._log.info("batch aborted", batch=self._first.batch)
-
-    def _resume(self) -> bool:
-        """Finish the batch that an earlier driver left unfinished, and report it. Returns whether there was one."""
+        """Finish the batch that an earlier driver left unfinished, and report it. The last step of `take_over`."""
+        self.is_open = True
         sliced = self._backfills if isinstance(self._backfills, SlicedBackfills) else None
         started = time.monotonic()
-        runs = self._lockstep.resume(sliced)
-        self._report(runs, started)
-        return bool(runs)
+        self._report(self.lockstep.resume(sliced), started)
 
     def start(self, *, until_end: bool) -> None:
         """Run batches in the query's thread: until stopped, or with `until_end` over the records that exist now."""
@@ -231,7 +206,7 @@ class QueryDriver:
         """
 
         def work() -> None:
-            self._resume()
+            self.resume()
             self._follow(self._goal(until_end))
 
         self._spawn(work)
@@ -280,13 +255,13 @@ class QueryDriver:
         if begins:
             self._announce(self._stable_ends(), now_ms())
         elif not has_begun:
-            self.listener.trigger_idle(self._stable_ends())
+            self._listener.trigger_idle(self._stable_ends())
         while (begins or self.is_in_trigger) and not self.stopping.is_set():
             started = time.monotonic()
             ends = self._stable_ends()
             begins = False
-            self._report(self._lockstep.run_next(ends, due_ms=now_ms(), prefetch=True, unlimited=True), started)
-        self._lockstep.trim()
+            self._report(self.lockstep.run_next(ends, due_ms=now_ms(), prefetch=True, unlimited=True), started)
+        self.lockstep.trim()
 
     def _follow(self, goal: dict[int, int] | None, *, triggered: bool = True) -> None:
         stage = self._first.stage
@@ -307,7 +282,7 @@ class QueryDriver:
             elif outcome is not _Outcome.LOOK_AGAIN:
                 self._await_next_batch(loop, due_ms, started)
         if not self._aborted.is_set():
-            self._lockstep.trim()
+            self.lockstep.trim()
 
     def _between_batches(self, loop: _Loop) -> float:
         """Do the upkeep and the step of a backfill that are due. Returns the time from which the next batch counts."""
@@ -334,19 +309,17 @@ class QueryDriver:
         limit = ReadLimit(ends) if self._member is None else self._member.read_limit(first, ends)
         runs = []
         if fires or self.is_in_trigger:
-            runs = self._lockstep.run_next(
-                limit.ends, due_ms=due_ms, prefetch=True, waits=loop.waits, whole=limit.whole
-            )
+            runs = self.lockstep.run_next(limit.ends, due_ms=due_ms, prefetch=True, waits=loop.waits, whole=limit.whole)
         self._report(runs, started)
         loop.has_run = bool(runs)
         if fires:
             loop.schedule.fired(time.monotonic() - started, ran=loop.has_run)
         if fires and not runs:
-            self.listener.trigger_idle(ends)
-        loop.is_behind = loop.has_run and (tracker.left(limit.ends) > 0 or self._lockstep.has_pending)
+            self._listener.trigger_idle(ends)
+        loop.is_behind = loop.has_run and (tracker.left(limit.ends) > 0 or self.lockstep.has_pending)
         if tracker.left(ends) > 0:
             return _Outcome.INPUT_LEFT
-        return _Outcome.TIMERS_LEFT if self._lockstep.is_due(due_ms) else _Outcome.CAUGHT_UP
+        return _Outcome.TIMERS_LEFT if self.lockstep.is_due(due_ms) else _Outcome.CAUGHT_UP
 
     def _note_caught_up(self, started: float) -> None:
         with self._changed:
@@ -355,7 +328,7 @@ class QueryDriver:
 
     def _await_next_batch(self, loop: _Loop, due_ms: int, started: float) -> None:
         member = self._member
-        has_paused = member is not None and member.pause(self._first, is_due=self._lockstep.is_due(due_ms))
+        has_paused = member is not None and member.pause(self._first, is_due=self.lockstep.is_due(due_ms))
         if not has_paused and not self.is_in_trigger:
             self._pause(started, loop.schedule, ran=loop.has_run, behind=loop.is_behind)
 
@@ -372,8 +345,8 @@ class QueryDriver:
 
     def _announce(self, ends: dict[int, int], due_ms: int) -> None:
         has_input = self._first.offset_tracker.left(ends) > 0
-        if has_input or self._lockstep.is_due(due_ms):
-            self.listener.trigger_fired(ends, has_input=has_input)
+        if has_input or self.lockstep.is_due(due_ms):
+            self._listener.trigger_fired(ends, has_input=has_input)
 
     def _misses_partitions(self, ends: dict[int, int], due_ms: int, *, fires: bool) -> bool:
         """Before a trigger runs, look for new source partitions, and return whether any were found.
@@ -383,7 +356,7 @@ class QueryDriver:
         """
         if self._first.stage.kind == SCRIPT:
             return not self.is_in_trigger and self._find_partitions()
-        will_run = fires and (self._first.offset_tracker.left(ends) > 0 or self._lockstep.is_due(due_ms))
+        will_run = fires and (self._first.offset_tracker.left(ends) > 0 or self.lockstep.is_due(due_ms))
         return self._first.stage.has_triggers and will_run and self._find_partitions()
 
     def _stable_ends(self) -> dict[int, int]:
@@ -409,14 +382,14 @@ class QueryDriver:
         for driver in self.stages:
             # A read that finds corruption stops its task, and without input no batch would notice.
             driver.tasks.running("a task was not running")
-        self._lockstep.trim()
+        self.lockstep.trim()
 
     def _replay(self) -> bool:
         """Process pending replayed dead letters before any newer source record. Returns whether there were any."""
         has_run = False
         while not self.stopping.is_set():
             started = time.monotonic()
-            if not (runs := self._lockstep.run_replay()):
+            if not (runs := self.lockstep.run_replay()):
                 break
             self._report(runs, started)
             has_run = True
@@ -485,7 +458,7 @@ class QueryDriver:
     @property
     def is_in_trigger(self) -> bool:
         """Whether a Structured Streaming trigger that is split into several batches still has batches to run."""
-        return self._lockstep.is_in_trigger
+        return self.lockstep.is_in_trigger
 
     @property
     def is_current_thread(self) -> bool:
@@ -500,7 +473,7 @@ class QueryDriver:
     @property
     def waiting_for(self) -> str:
         """Why a sink or user code blocks the current batch; empty if none does."""
-        return next(filter(None, (driver.waiting_for for driver in self.stages)), "")
+        return self.failures.waiting_for
 
     @property
     def throttled_s(self) -> float:
@@ -555,8 +528,8 @@ class QueryDriver:
     def cancel_job(self) -> None:
         """Cancel the running Spark job or sink write, if there is one. Its batch fails and is tried again."""
         for driver in self.stages:
-            if isinstance(driver.batch_runner.runner, SinkRunner):
-                driver.batch_runner.runner.cancel()
+            if isinstance(driver.version.runner, SinkRunner):
+                driver.version.runner.cancel()
             driver.batch_runner.cancel()
 
     def cancel_job_at(self, address: str) -> None:
@@ -569,8 +542,42 @@ class QueryDriver:
         for driver in self.stages:
             driver.close()
         for driver in self.stages:
-            if isinstance(driver.batch_runner.runner, SinkRunner):
-                driver.batch_runner.runner.close()
+            if isinstance(driver.version.runner, SinkRunner):
+                driver.version.runner.close()
+
+
+def _open_in_turn(stages: Sequence[StageDriver]) -> bool:
+    for driver in stages:
+        driver.tasks.open("start")
+    return True
+
+
+def take_over(
+    queries: Sequence[QueryDriver],
+    *,
+    open_tasks: Callable[[Sequence[StageDriver]], bool] = _open_in_turn,
+    resume: Callable[[QueryDriver], None] = QueryDriver.resume,
+) -> None:
+    """Take queries over from their earlier drivers: step 1 of the commit protocol, with which every driver begins.
+
+    The last two parts can take minutes, so a caller may run them in other threads. If `open_tasks` returns False, it has
+    stopped waiting, and nothing is resumed.
+    """
+    stages = [driver for query in queries for driver in query.stages]
+    if any(query.needs_spark for query in queries):
+        stages[0].services.spark.ask()
+    # Own: fence the earlier drivers, and read what they have planned and finished.
+    for driver in stages:
+        reach("driver.before-own")
+        if driver is not stages[0]:
+            # A process that was suspended must not take a stage from a newer driver: each would fence the other.
+            stages[0].batch_log.require_newest()
+        driver.own()
+    # Open: fence the tasks' earlier producers, and recover their stores.
+    if open_tasks(stages):
+        # Resume: finish the batch that is planned but not done.
+        for query in queries:
+            resume(query)
 
 
 # The released name.

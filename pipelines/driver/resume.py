@@ -11,8 +11,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
+from pipelines.driver.batch_runner import BatchJob
+from pipelines.driver.executor import BatchExecutor
 from pipelines.driver.shrink_batch import is_suspect, shortened
-from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
+from pipelines.driver.stage import BatchAborted, StageDriver, StageRun, Version
 from pipelines.driver.versions import earlier_runner
 from pipelines.engine.data_errors import data_error
 from pipelines.engine.user_errors import blameless
@@ -26,7 +28,7 @@ from statestore.runtime.clock import Deadline, now_ms
 _STALL_S = 120.0
 
 
-def unfinished(driver: StageDriver) -> Planned | None:
+def unfinished(driver: StageDriver, version: Version) -> Planned | None:
     """The planned batch that has to run again, without any offsets that Kafka has lost since; None if there is none."""
     planned = driver.newest
     sources = driver.sources
@@ -37,7 +39,7 @@ def unfinished(driver: StageDriver) -> Planned | None:
     gone = any(start < begins.get(slot, 0) for slot, start in starts.items())
     if gone and planned.recompute is None and driver.tasks.have_all_committed(planned):
         driver.log.info("input of a committed batch was deleted; marking the batch as done", batch=planned.batch)
-        driver.finish(planned)
+        driver.finish(BatchJob(planned, version.runner))
         return None
     deleted = sources.deleted(starts, begins)
     cut = sources.truncated({r.slot: r.end for r in planned.ranges}, sources.stable_ends())
@@ -49,18 +51,18 @@ def unfinished(driver: StageDriver) -> Planned | None:
     return replace(planned, processing_ms=planned.processing_ms or now_ms())
 
 
-def run_again(driver: StageDriver, planned: Planned) -> StageRun:
+def run_again(executor: BatchExecutor, driver: StageDriver, planned: Planned, version: Version) -> StageRun:
     """Rerun a batch, other than a backfill, that an earlier driver left unfinished.
 
     It is shrunk first if no task has committed it, and it has repeatedly crashed the driver or exceeds a lowered
     `max_records_per_batch`.
     """
-    current = driver.batch_runner.runner
-    if planned.plan != driver.batch_log.hash:
+    runner = version.runner
+    if planned.plan != version.plan:
         if driver.tasks.may_have_committed(planned, "was planned by an earlier version of the query"):
-            driver.batch_runner.runner = earlier_runner(driver, planned.plan, planned.batch)
+            runner = earlier_runner(driver, planned.plan, planned.batch)
         else:
-            planned = replace(planned, plan=driver.batch_log.hash, refused=(), restarts=0)
+            planned = replace(planned, plan=version.plan, refused=(), restarts=0)
     limit = driver.services.settings.max_records_per_batch
     is_over_limit = driver.may_shorten and count_offsets(planned.ranges) > limit
     if is_over_limit and not driver.tasks.may_have_committed(planned, "exceeds max_records_per_batch"):
@@ -72,25 +74,20 @@ def run_again(driver: StageDriver, planned: Planned) -> StageRun:
         offsets = count_offsets(planned.ranges)
         driver.sizer.lower_limit(offsets)
         driver.log.warning("shrinking a batch that repeatedly crashed the driver", batch=planned.batch, offsets=offsets)
-    try:
-        with counted(driver, planned) as again, driver.traced(again):
-            return driver.run(again)
-    finally:
-        driver.batch_runner.runner = current
+    with counted(driver, planned) as again:
+        return executor.execute(driver, BatchJob(again, runner))
 
 
 @contextmanager
 def counted(driver: StageDriver, planned: Planned) -> Iterator[Planned]:
-    """Increment the batch's restart count in the batch log before it runs, since it may crash this process too.
+    """Yield the plan to execute, with one more restart, since the batch may crash this process too.
 
     The increment is undone after an early, clean shutdown, if Spark did not start, or if a record or user code fails
     the batch.
     """
-    again = replace(planned, restarts=planned.restarts + 1)
-    driver.plan(again)
     stall = Deadline(_STALL_S)
     try:
-        yield again
+        yield replace(planned, restarts=planned.restarts + 1)
     except (BatchAborted, Unavailable) as error:
         cause = error.__cause__ or error
         is_early_stop = isinstance(error, BatchAborted) and not stall.has_passed

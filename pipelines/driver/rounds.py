@@ -21,7 +21,6 @@ from pipelines.driver.input_gate import InputGate, shifted
 from pipelines.driver.pacing import Pacing
 from pipelines.driver.query_graph import QueryGraph, QueryNode
 from pipelines.driver.stage import StageDriver
-from pipelines.sources.time_order import TimeOrder
 from statestore.log.batch_log import slot_of, split_slot
 
 # The first pause while brokers write the markers of an upstream's commit. It doubles up to the poll interval.
@@ -85,8 +84,7 @@ class Rounds:
     def _follow(self, graph: QueryGraph) -> None:
         self._graph = graph
         self.gate.follow(graph)
-        for member in self.members:
-            member.orders = graph.orders(member.node)
+        self.orders = {member: graph.orders(member.node) for member in self.members}
 
     @property
     def is_single(self) -> bool:
@@ -102,7 +100,7 @@ class Rounds:
         with self._lock:
             if (graph := self._current_graph()) is not self._graph:
                 self._follow(graph)
-            first.sources.orders = member.orders
+            first.sources.sort_by(member.orders)
             member.note(first, ends)
             if self.is_single:
                 return None
@@ -182,8 +180,6 @@ class GroupMember:
     def __init__(self, rounds: Rounds, node: QueryNode, first_input: int) -> None:
         self.node = node
         self.first_input = first_input
-        # As `StageSources.orders`.
-        self.orders: Mapping[int, TimeOrder] = {}
         # What the query last reported: its position, whether it had more to read, and the size of its batches.
         self.at: dict[int, int] | None = None
         self.has_input = False

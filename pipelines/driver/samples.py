@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import TYPE_CHECKING
 
 import pyarrow as pa
 from py4j.protocol import Py4JJavaError
@@ -17,14 +16,15 @@ from pyspark.errors import PySparkException
 
 from pipelines.config.names import dead_letter_topic
 from pipelines.driver.recent_failures import RecentFailures
+from pipelines.driver.stage import StageDriver
+from pipelines.driver.witnesses import FunctionWitnesses, calls_functions
 from pipelines.engine.batch_input import Batch, uncounted
 from pipelines.engine.data_errors import cause_of, data_error
 from pipelines.engine.isolation import IsolatingExecutor, Isolation, identity
 from pipelines.engine.local import LocalExecutor
 from pipelines.engine.memory import MemoryQuery, MemoryStage, Message
 from pipelines.engine.program import Program, SparkSegment
-from pipelines.engine.runners import ProgramRunner
-from pipelines.engine.segments import FunctionSegment
+from pipelines.engine.runners import ProgramRunner, Runner
 from pipelines.operators.base import BatchTime
 from pipelines.operators.blame import USER_CODE
 from pipelines.operators.event_time import Watermarks
@@ -34,9 +34,6 @@ from pipelines.spark import python_functions
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import PoisonRecord, Range
 from statestore.runtime.clock import now_ms
-
-if TYPE_CHECKING:
-    from pipelines.driver.stage import StageDriver
 
 # The offsets of one sample, and the fewest of one partition, where transaction markers take some.
 _OFFSETS = 128
@@ -80,60 +77,51 @@ class _RecordingExecutor(IsolatingExecutor):
 class Samples:
     """The sample records of the query that has these `stages`.
 
-    `witnesses` are those of the query's SQL functions, or None until they have been sought.
+    A method's `runners` take the place of the deployed ones, for a batch that an earlier version must finish.
     """
 
-    def __init__(self, stages: Sequence[StageDriver]) -> None:
+    def __init__(self, stages: Sequence[StageDriver], witnesses: FunctionWitnesses) -> None:
         self.stages = stages
-        self.witnesses: python_functions.Witnesses | None = None
+        self._witnesses = witnesses
         self.failures = RecentFailures()
         # The source records that are dead letters, as topic, partition and offset, and how far their topic was read.
         self._letters: set[tuple[str, int, int]] = set()
         self._letters_end = 0
 
-    @property
-    def has_functions(self) -> bool:
-        """Whether the query is one in SQL that calls Python functions."""
-        return any(
-            isinstance(each, FunctionSegment)
-            for _, program in self._programs(self.stages)
-            for each in program.spark_segments
-        )
-
     def inputs_of(self, code: object, driver: StageDriver) -> Iterator[StepInput]:
         """Yield the rows that the sample records give to a segment or processor of the stage `driver`."""
         recorder = _Recorder(code)
         isolation = Isolation(driver.batch_runner.session(), data_error, has_source_records=False, judge=recorder)
-        programs = self._programs(self.stages[: self.stages.index(driver) + 1])
+        programs = self._programs(self.stages[: self.stages.index(driver) + 1], {})
         stage, program = programs[-1]
         if all(code is not each for each in program.spark_segments):
             programs[-1] = stage, program.observing()
         executors = {
             stage.name: _RecordingExecutor(each, stage.tasks, stage.output.topic, isolation) for stage, each in programs
         }
-        for _ in self._runs(MemoryQuery(programs, executors=executors)):
+        for _ in self._runs(MemoryQuery(programs, executors=executors), {}):
             yield from recorder.inputs
             recorder.inputs = []
 
-    def find_witnesses(self) -> None:
+    def find_witnesses(self, runners: Mapping[StageDriver, Runner] = {}) -> None:
         """Find new witnesses for the query's SQL functions, if it has any. Raises as `require_no_regression` does."""
-        if not self.has_functions:
+        if not calls_functions(runners.get(each, each.version.runner) for each in self.stages):
             return
-        self.witnesses = None
-        self.require_no_regression()
+        self._witnesses.keep(None)
+        self.require_no_regression(runners)
         session = self.stages[0].batch_runner.session()
         with python_functions.collecting(session) as found:
-            for _ in self._runs(MemoryQuery(self._programs(self.stages), lambda: session)):
+            for _ in self._runs(MemoryQuery(self._programs(self.stages, runners), lambda: session), runners):
                 pass
-        self.witnesses = found
+        self._witnesses.keep(found)
 
-    def require_no_regression(self) -> None:
+    def require_no_regression(self, runners: Mapping[StageDriver, Runner] = {}) -> None:
         """Run the steps before the first shuffle on records that have passed them, and raise if user code fails now.
 
         One witness is not enough where only some records need the service that is down.
         """
         first = self.stages[0]
-        ((stage, program),) = self._programs([first])
+        ((stage, program),) = self._programs([first], runners)
         ranges = self._earlier(self._passed_from())
         topics = tuple(each.topic for each in stage.inputs)
         refused = tuple(
@@ -193,14 +181,14 @@ class Samples:
             for slot, end in ends.items()
         )
 
-    def _runs(self, query: MemoryQuery) -> Iterator[None]:
+    def _runs(self, query: MemoryQuery, runners: Mapping[StageDriver, Runner]) -> Iterator[None]:
         """Run the earlier records, then the newest ones, and then let time pass. Yields after each."""
         first = self.stages[0]
         self._read_letters()
         earlier = self._earlier({})
         newest = self._last(self._positions(), first.sources.stable_ends())
         later_ms = now_ms() + _CENTURY_MS
-        operators = sum(len(program.steps) for _, program in self._programs(self.stages))
+        operators = sum(len(program.steps) for _, program in self._programs(self.stages, runners))
         closing = {Watermarks(position).evict: later_ms for position in range(operators + 1)}
         for ranges, time_ms, marks in ((earlier, now_ms(), {}), (newest, now_ms(), {}), ((), later_ms, closing)):
             messages = list(self._messages(ranges))
@@ -222,6 +210,6 @@ class Samples:
                         yield Message(topic, key, value, time_ms, partition, tuple(own or ()), offset)
 
     @staticmethod
-    def _programs(drivers: Iterable[StageDriver]) -> list[tuple[Stage, Program]]:
-        runners = ((each.stage, each.batch_runner.runner) for each in drivers)
-        return [(stage, runner.program) for stage, runner in runners if isinstance(runner, ProgramRunner)]
+    def _programs(drivers: Iterable[StageDriver], runners: Mapping[StageDriver, Runner]) -> list[tuple[Stage, Program]]:
+        used = ((each.stage, runners.get(each, each.version.runner)) for each in drivers)
+        return [(stage, runner.program) for stage, runner in used if isinstance(runner, ProgramRunner)]

@@ -19,7 +19,8 @@ from pipelines.spark.session import SparkStart
 class Services:
     """The settings, store servers, Spark and tracer of a driver. `masked` hides a script's secrets in a text.
 
-    `is_first_revision` is true if the pipeline's code has never been replaced.
+    `is_first_revision` is true if the pipeline's code has never been replaced. `source_settings` reach the source
+    topics if those are in another cluster, as in a comparison with Spark.
     """
 
     settings: Settings
@@ -28,6 +29,11 @@ class Services:
     traces: Traces = NO_TRACES
     masked: Callable[[str], str] = str
     is_first_revision: bool = False
+    source_settings: Settings | None = None
+
+    def input_settings(self, stage: Stage) -> Settings:
+        """The settings with which the stage reads its input."""
+        return self.settings if stage.upstream else self.source_settings or self.settings
 
     def with_defaults(self, stage: Stage) -> Stage:
         """The stage as it runs: the `on_error` setting applies unless the plan has its own.

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import itertools
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import structlog
 
+from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.engine.job import StagedBatch
 from pipelines.metrics.traces import Traces
@@ -23,21 +25,30 @@ _METRICS_ATTEMPTS = 3
 class StageTasks:
     """Opens, commits and inspects the `count` tasks of the stage `name`.
 
-    `epoch` is the driver's, once it owns the stage. `throttled_s` is the longest recent delay that a Kafka quota imposed
-    on a task, as of their latest metrics.
+    `throttled_s` is the longest recent delay that a Kafka quota imposed on a task, as of their latest metrics.
     """
 
-    def __init__(self, name: str, count: int, servers: StoreServers, traces: Traces) -> None:
-        self.epoch = -1
+    def __init__(self, name: str, count: int, batch_log: BatchLogWriter, servers: StoreServers, traces: Traces) -> None:
         self.throttled_s = 0.0
         self._name = name
         self._count = count
+        self._batch_log = batch_log
         self._servers = servers
         self._traces = traces
 
     def pinned(self) -> AbstractContextManager[object]:
         """Keep the tasks on their servers during the block. A planned move waits for its end."""
         return self._servers.pinned(self._name)
+
+    @contextmanager
+    def unpinned(self) -> Iterator[None]:
+        """Allow planned moves during a part of a `pinned` block."""
+        lock = self._servers.pinned(self._name)
+        lock.release()
+        try:
+            yield
+        finally:
+            lock.acquire()
 
     def commit(self, planned: Planned, staged: StagedBatch, *, in_turn: bool = False) -> None:
         """Commit the batch, in parallel, on every task that has uncommitted writes for it.
@@ -83,7 +94,7 @@ class StageTasks:
     def _known(self) -> TaskMetrics:
         """Fetch the available task metrics, without tasks that a remote server holds for an earlier driver."""
         try:
-            tasks = [task for task in self._servers.task_metrics(self._name) if task["epoch"] == self.epoch]
+            tasks = [task for task in self._servers.task_metrics(self._name) if task["epoch"] == self._batch_log.epoch]
         except Unavailable as error:
             log.warning("could not collect metrics from every task", query=self._name, error=str(error))
             return []

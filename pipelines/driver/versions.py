@@ -7,11 +7,10 @@ script, that happens before this driver starts its queries (`script_runtime/earl
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import replace
 
-from pipelines.driver.stage import StageDriver
+from pipelines.driver.stage import StageDriver, Version
 from pipelines.engine.runners import Runner, program_of
 from pipelines.plan.flow import Group
 from pipelines.plan.migration import stage_slots
@@ -31,7 +30,7 @@ def earlier_runner(driver: StageDriver, plan: str, batch: int) -> Runner:
         raise Unrecoverable("plan of an unfinished batch is missing", plan=plan, batch=batch)
     earlier = stage_from_json(text)
     if is_same_script(earlier, driver.stage):
-        return driver.batch_runner.runner
+        return driver.version.runner
     try:
         return driver.services.runner_of(earlier)
     except FormatUnsupported as error:
@@ -43,28 +42,20 @@ def earlier_runner(driver: StageDriver, plan: str, batch: int) -> Runner:
         ) from error
 
 
-@contextmanager
-def following(before: StageDriver | None, driver: StageDriver) -> Iterator[None]:
-    """Within the block, run a stage with the query's previous version if only that can read the stage's pending input.
+def resuming_version(before: StageDriver | None, driver: StageDriver) -> Version:
+    """The version with which a stage resumes: the deployed one, unless only the previous can read its pending input.
 
     `driver` runs the stage. `before` runs the upstream stage, which has committed that input.
     """
     plan = None if before is None or driver.done.batch == before.done.batch else _needed_plan(before, driver)
     if plan is None:
-        yield
-        return
-    current = driver.batch_runner.runner, driver.batch_log.hash
+        return driver.version
     driver.log.info("finishing the batch with the previous version of the query", batch=driver.done.batch + 1)
-    driver.batch_runner.runner = earlier_runner(driver, plan, driver.done.batch + 1)
-    driver.batch_log.hash = plan
-    try:
-        yield
-    finally:
-        driver.batch_runner.runner, driver.batch_log.hash = current
+    return Version(plan, earlier_runner(driver, plan, driver.done.batch + 1))
 
 
 def _needed_plan(before: StageDriver, driver: StageDriver) -> str | None:
-    if before.newest is None or before.newest.plan == before.batch_log.hash:
+    if before.newest is None or before.newest.plan == before.version.plan:
         return None
     text = before.batch_log.plan_texts().get(before.newest.plan)
     version = None if text is None else _version(stage_from_json(text))

@@ -24,7 +24,7 @@ class QueryWatermark:
     def after(self, runs: Sequence[StageRun]) -> int | None:
         """The watermark in ms after the batch of `runs`; None if the query has none, or it has not left the epoch."""
         if self._grace_ms is None:
-            marks = (each.batch_runner.runner.clock.watermark_ms(each.done.progress) for each in reversed(self._stages))
+            marks = (each.version.runner.clock.watermark_ms(each.done.progress) for each in reversed(self._stages))
             return next((mark for mark in marks if mark is not None), None) or None
         times = [task.get("stream_time_ms", -1) for run in runs for task in run.task_metrics]
         times += [each.done.progress.get(NEWEST, -1) for each in self._stages]

@@ -22,6 +22,9 @@ class Clock:
     Tasks report those in their `PENDING` and `DUE_MS` notes. A subclass adds watermarks.
     """
 
+    # Whether `marks` returns any. The next batch can then be planned only when the current one has finished.
+    has_marks = False
+
     @property
     def has_watermarks(self) -> bool:
         """Whether each trigger advances a watermark, so that the pace of triggers decides which rows are late."""

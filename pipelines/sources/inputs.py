@@ -53,13 +53,16 @@ class StageSources:
         ]
         self._ahead = [each if isinstance(each, ColumnTimes) else _kafka_times(each) for each in self._times]
         self._inputs, self._limit = stage.inputs, settings.max_records_per_batch
-        # By input number: how a batch sorts the records of a topic that the tasks of another query write.
         self.orders: Mapping[int, TimeOrder] = {}
 
     @property
     def partitions(self) -> int:
         """The total number of input partitions at the last metadata refresh."""
         return sum(each.topic.partitions for each in self.topics)
+
+    def sort_by(self, orders: Mapping[int, TimeOrder]) -> None:
+        """Choose, by input number, how later batches sort the records of a topic that another query's tasks write."""
+        self.orders = orders
 
     def refresh_metadata(self) -> None:
         for topic in self.topics:

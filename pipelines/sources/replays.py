@@ -26,7 +26,7 @@ from statestore.config import KafkaConfig
 from statestore.errors import FormatUnsupported, RollforwardError, Unrecoverable
 from statestore.kafka.admin import Admin, Topic, is_same_id
 from statestore.kafka.reader import Reader, Record
-from statestore.log.batch_log import Range
+from statestore.log.batch_log import Planned, Range
 
 log = structlog.get_logger()
 VERSION = 1
@@ -97,6 +97,10 @@ class ReplayReader:
         self._passed: dict[str, int] = {}
         self._polled_at, self._has_warned = -_POLL_S, False
         self._held: tuple[Range, list[Correction]] | None = None
+
+    def advance_to(self, planned: Planned) -> None:
+        """Move the read position to the end of a planned batch."""
+        self.taken = planned.next_replay
 
     def waiting(self) -> Range | None:
         """Return the replay topic's offset range for the next batch of corrected dead letters; None if none is waiting.

@@ -89,6 +89,7 @@ class Stores:
     def served(self, objects: ObjectsConfig | None) -> Iterator[tuple[StoreServers, list[dict[str, Any]]]]:
         """Servers that own all tasks, and how each was opened."""
         config = None if objects is None else SnapshotConfig(objects, interval_s=0, changelog_records=0)
+        opened: list[dict[str, Any]] = []
         servers = StoreServers(
             NAME,
             SERVERS,
@@ -97,9 +98,8 @@ class Stores:
             transactions=True,
             log_file=self.folder / "servers.log",
             snapshots=config,
+            on_opened=lambda _cause, one: opened.append({**one, "ended": time.monotonic()}),
         )
-        opened: list[dict[str, Any]] = []
-        servers.on_opened = lambda _cause, one: opened.append({**one, "ended": time.monotonic()})
         # Start the servers without tasks first, so that their startup is not timed.
         servers.ensure("bench")
         servers.assign([world.spec for world in self.worlds], self.worlds[0].start_driver())

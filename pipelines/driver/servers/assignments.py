@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from pipelines.driver.servers.handle import Server
@@ -61,6 +60,6 @@ class Assignments:
             self._tasks[old.spec.name] = new
             return True
 
-    def pinned(self, stage: str) -> AbstractContextManager[object]:
+    def pinned(self, stage: str) -> threading.RLock:
         """The reentrant lock that keeps a stage's batches and the planned moves of its tasks apart."""
         return self._stage_locks.setdefault(stage, threading.RLock())

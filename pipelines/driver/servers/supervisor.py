@@ -14,7 +14,6 @@ import math
 import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -77,12 +76,15 @@ class StoreServers:
         memory_bytes: int | None = None,
         silent_s: float = 5.0,
         rejoin_s: float = 30.0,
+        on_lost: Callable[[str], None] = lambda _address: None,
+        on_opened: Callable[[str, dict[str, Any]], None] = lambda _cause, _opened: None,
     ) -> None:
-        """Use the pool of store servers at `addresses`, or if there are none, `count` local server processes."""
+        """Use the pool of store servers at `addresses`, or if there are none, `count` local server processes.
+
+        Spark workers that wait for a lost server of the pool get no error, so `on_lost` has to cancel their jobs.
+        """
         self.pipeline = pipeline
-        # Spark workers that wait for a lost server of the pool get no error, so the driver has to cancel their jobs.
-        self.on_lost: Callable[[str], None] = lambda _address: None
-        self.on_opened: Callable[[str, dict[str, Any]], None] = lambda _cause, _opened: None
+        self._on_opened = on_opened
         config = {
             "kafka": asdict(kafka),
             "uncommitted": asdict(uncommitted or UncommittedConfig()),
@@ -100,9 +102,7 @@ class StoreServers:
             modules=() if snapshots is None else modules_of(snapshots.objects),
             answer_timeout_s=answer_timeout_s,
         )
-        self._pool = ServerPool(
-            pipeline, addresses, silent_s=silent_s, busy_s=answer_timeout_s, on_lost=lambda at: self.on_lost(at)
-        )
+        self._pool = ServerPool(pipeline, addresses, silent_s=silent_s, busy_s=answer_timeout_s, on_lost=on_lost)
         self._assignments = Assignments()
         self._workers = ThreadPoolExecutor(max_workers=16, thread_name_prefix="store-servers")
         self._rebalancer = Rebalancer(
@@ -111,7 +111,7 @@ class StoreServers:
             rejoin_s=rejoin_s,
             # Its own threads, so that the recovery from a failure never waits for a snapshot.
             workers=ThreadPoolExecutor(max_workers=16, thread_name_prefix="moves"),
-            on_opened=lambda cause, opened: self.on_opened(cause, opened),
+            on_opened=on_opened,
         )
         self._round_robin = itertools.count()
         self._spare_from = math.inf
@@ -120,8 +120,8 @@ class StoreServers:
         self._lock = RLock()
 
     @classmethod
-    def of(cls, pipeline: str, settings: Settings) -> StoreServers:
-        """The store servers that these settings give a pipeline's driver."""
+    def of(cls, pipeline: str, settings: Settings, **callbacks: Callable[..., None]) -> StoreServers:
+        """The store servers that these settings give a pipeline's driver. `callbacks` are `on_lost` and `on_opened`."""
         return cls(
             pipeline,
             settings.store_servers,
@@ -136,6 +136,7 @@ class StoreServers:
             memory_bytes=settings.store_server_memory_bytes,
             silent_s=settings.store_server_timeout_s,
             rejoin_s=settings.store_server_rejoin_s,
+            **callbacks,
         )
 
     @property
@@ -224,7 +225,7 @@ class StoreServers:
             raise Unavailable("store server is not running", fault=Fault.UNREACHABLE.value, task=task.spec.name)
         opened = server.ask(partial(server.client.open_task, task.spec, task.epoch))
         if self._assignments.swap(task, replace(task, opened_on=server)):
-            self.on_opened(cause, opened)
+            self._on_opened(cause, opened)
 
     def _home(self, task: Assignment) -> Server | None:
         """The server that the task is assigned to; None if it has none, or that server is gone."""
@@ -277,7 +278,7 @@ class StoreServers:
 
     # The requests of a batch.
 
-    def pinned(self, query: str) -> AbstractContextManager[object]:
+    def pinned(self, query: str) -> RLock:
         """Keep the tasks of the stage `query` where they are during the block, unless their server is lost."""
         return self._assignments.pinned(query)
 

@@ -40,6 +40,7 @@ class FlowClock(Clock):
 
     follows: bool
     hold_ms: int = 0
+    has_marks = True
 
     def marks(self, before: Progress, upstream: Progress | None) -> dict[str, int]:
         return {NOW: (upstream or {}).get(_RELEASED, -1) if self.follows else before.get(NEWEST, -1)}

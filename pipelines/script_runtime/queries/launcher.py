@@ -21,7 +21,7 @@ from pipelines.delivery.stage import DeliveryRunner
 from pipelines.delivery.stock_query import stream_writer
 from pipelines.delivery.writer import Writer
 from pipelines.driver.batch_reports import BatchDone
-from pipelines.driver.query import QueryDriver
+from pipelines.driver.query import QueryDriver, take_over
 from pipelines.driver.services import Services
 from pipelines.engine.runners import ProgramRunner, Runner
 from pipelines.host.processes import own_agent
@@ -141,10 +141,7 @@ class Launcher:
                 if query_driver.error is not None:
                     raise query_driver.error
             else:
-                query_driver.own()
-                for driver in query_driver.stages:
-                    driver.tasks.open("start")
-                query_driver.resume()
+                take_over([query_driver])
 
     def _shared_latest(self) -> Ends:
         """The offsets that `startingOffsets=latest` meant for the running queries, for a new query to start at too.

@@ -79,9 +79,8 @@ class EngineQuery(LiveQuery, TriggerListener):
         They must report batches to `batch_done`, and `close` is called when they have ended.
         """
         self.query_driver = query_driver
-        query_driver.listener = self
         self.begin(self._job_tags)
-        query_driver.launch(**mode)
+        query_driver.launch(self, **mode)
 
         def await_end() -> None:
             query_driver.join()

@@ -60,6 +60,7 @@ class WatermarkClock(Clock):
     operators: tuple[TimedOperator, ...]
     choose: Callable[[list[int]], int] = min
     calls: Mapping[str, str] = field(default_factory=dict)
+    has_marks = True
 
     @property
     def has_watermarks(self) -> bool:

@@ -57,9 +57,15 @@ class Machines:
         """Process the input as a driver does. Returns the server and the recovery strategy of each task."""
         kafka, log, ways = self.settings.kafka_config(), self.settings.home / "log", {}
         servers = StoreServers(
-            self.name, 0, self.settings.states, kafka, transactions=True, log_file=log, addresses=tuple(self.addresses)
+            self.name,
+            0,
+            self.settings.states,
+            kafka,
+            transactions=True,
+            log_file=log,
+            addresses=tuple(self.addresses),
+            on_opened=lambda _cause, opened: ways.update({opened["task"]: opened["way"]}),
         )
-        servers.on_opened = lambda _cause, opened: ways.update({opened["task"]: opened["way"]})
         (stages,) = deployed_chains(self.world.registry.pipeline(self.name)).values()
         services = Services(self.settings, servers, SparkStart(lambda: pytest.fail("no Spark")))
         chain = QueryDriver([(stage, None) for stage in stages], services)

@@ -67,9 +67,13 @@ def test_a_released_servers_store_is_opened_where_it_is(kafka, unique, tmp_path,
         released.wait(30)
 
         pool.serve(number)
-        with closing(StoreServers.of(spec.pipeline, pool.settings)) as servers:
-            epoch, opened = world.start_driver(), []
-            servers.on_opened = lambda _cause, report: opened.append((report["way"], report["batch"]))
+        opened = []
+
+        def on_opened(_cause, report):
+            opened.append((report["way"], report["batch"]))
+
+        with closing(StoreServers.of(spec.pipeline, pool.settings, on_opened=on_opened)) as servers:
+            epoch = world.start_driver()
             servers.assign([spec], epoch)
             servers.ensure("start")
             assert ((address,), [("nothing", 0)]) == (servers.sockets("q"), opened)

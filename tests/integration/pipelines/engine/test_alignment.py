@@ -167,7 +167,7 @@ def test_a_batch_sorts_a_result_topic_by_time(inputs, number):
     ranges = (inputs.sources.range(slot_of(number, 0), 0, 4),)
 
     def offsets(order):
-        inputs.sources.orders = {number: order}
+        inputs.sources.sort_by({number: order})
         (each,) = inputs.sources.parts(ranges)
         return [offset for block in each.part.records() for offset in block.offsets.to_pylist()]
 

@@ -73,6 +73,8 @@ class Countdown:
 
 
 class CountingClock(Clock):
+    has_marks = True
+
     def marks(self, before, upstream):
         return {"batches": before.get("batches", 0) + 1}
 

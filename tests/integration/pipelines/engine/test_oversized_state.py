@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pyarrow as pa
 import pytest
 
-from pipelines.driver.stage import StageDriver
+from pipelines.driver.failures import FailureHandler
 from pipelines.engine.data_errors import data_error
 from pipelines.engine.record_size import ResultTooLarge
 from pipelines.operators.aggregate.failures import KeysFailed
@@ -43,11 +43,11 @@ def test_an_entry_that_is_too_large_fails_before_any_task_commits(world, monkeyp
     # The driver gives what it cannot compute to Spark, which this test does without.
     failures = []
 
-    def no_spark(_driver, _planned, error, _attempt):
+    def no_spark(_handler, _driver, _attempt, error):
         failures.append(error.__cause__)
         raise error
 
-    monkeypatch.setattr(StageDriver, "_failed", no_spark)
+    monkeypatch.setattr(FailureHandler, "next_attempt", no_spark)
     with pytest.raises(Unavailable):
         world.run()
     assert [ResultTooLarge] == [type(each) for each in failures]

@@ -6,8 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from pipelines.config.settings import Settings
-from pipelines.driver import stage as stage_module
+from pipelines.driver import replanning
 from pipelines.driver.backfill_sliced import SlicedBackfills
+from pipelines.driver.batch_runner import BatchJob
+from pipelines.driver.stage import BatchAborted
 from pipelines.engine.job import StagedBatch, TaskResult
 from pipelines.spark.session import SparkNotStarted
 from statestore.errors import DataCorrupted, Unavailable, Unrecoverable
@@ -32,26 +34,22 @@ def chain_of(tmp_path, kafka):
         (driver,) = chain.stages
         chain.seen = seen = {"planned": [], "finished": [], "failed": [], "done": []}
 
-        def stage(planned):
-            if planned.recompute is not None and error is not None:
+        def stage(job):
+            if job.planned.recompute is not None and error is not None:
                 raise error
             return StagedBatch(0, 0, ())
 
         servers = driver.services.servers
         servers.task_metrics, servers.ensure = lambda _query: figures, nothing
-        driver.tasks.epoch, driver.batch_runner.stage, driver.batch_runner.compared = 1, stage, None
-        driver.batch_log = SimpleNamespace(
-            hash="plan",
-            epoch=1,
-            require_newest=nothing,
-            plan=seen["planned"].append,
-            finish=lambda planned, _done: seen["finished"].append(planned),
-        )
+        driver.batch_runner.stage, driver.batch_runner.compared = stage, None
+        log = driver.batch_log
+        log.epoch, log.require_newest, log.plan = 1, nothing, seen["planned"].append
+        log.finish = lambda planned, _done: seen["finished"].append(planned)
         requests = SimpleNamespace(
             failed=lambda *told: seen["failed"].append(told),
             done=lambda part, *told: seen["done"].append((part.request, *told)),
         )
-        chain._backfills = SlicedBackfills(driver, requests, limit=100)
+        chain._backfills = SlicedBackfills(driver, chain.lockstep._executor, requests, limit=100)
         driver.sources = SimpleNamespace(begins=dict, stable_ends=dict, deleted=lambda *_: (), truncated=lambda *_: ())
         return chain
 
@@ -80,11 +78,12 @@ def test_an_abort_reports_no_commits_only_when_that_is_certain(chain_of, figures
     def commit(*_, **__):
         raise Unavailable("store server has exited", task="q-1")
 
-    (driver,) = chain_of(figures).stages
-    driver.batch_runner.stage = lambda _planned: StagedBatch(10, 0, (TaskResult(0, 0, 1, 0),))
+    chain = chain_of(figures)
+    (driver,) = chain.stages
+    driver.batch_runner.stage = lambda _job: StagedBatch(10, 0, (TaskResult(0, 0, 1, 0),))
     driver.services.servers.commit = commit
     with pytest.raises(Unavailable) as given_up:
-        driver.run(PLANNED)
+        chain.lockstep._executor.execute(driver, BatchJob(PLANNED, driver.version.runner))
     assert given_up.value.hint == f"{known}; fix the cause and start the pipeline again"
 
 
@@ -115,7 +114,8 @@ HELD = Unrecoverable("archive does not contain the requested records", partition
 def test_a_backfill_missing_from_the_archive_is_aborted_and_the_stream_continues(chain_of, error):
     chain = chain_of(NONE_COMMITTED, error)
     chain._backfills._run(PERIOD)
-    assert {"planned": [NOTHING], "finished": [NOTHING], "failed": [("r", str(error))], "done": []} == chain.seen
+    failed = [("r", str(error))]
+    assert {"planned": [PERIOD, NOTHING], "finished": [NOTHING], "failed": failed, "done": []} == chain.seen
 
 
 @pytest.mark.parametrize("figures", [[task(7), {**task(6), "task": "q-1"}], [task(6)]])
@@ -123,7 +123,19 @@ def test_a_backfill_that_may_be_partly_committed_is_not_aborted(chain_of, figure
     chain = chain_of(figures, HELD)
     with pytest.raises(Unrecoverable):
         chain._backfills._run(PERIOD)
-    assert {"planned": [], "finished": [], "failed": [], "done": []} == chain.seen
+    assert {"planned": [PERIOD], "finished": [], "failed": [], "done": []} == chain.seen
+
+
+def test_a_backfill_whose_plan_cannot_be_written_is_left_to_the_next_driver(chain_of):
+    def plan(planned):
+        if planned == PERIOD:
+            raise Unavailable("driver could not commit to the batches topic")
+
+    chain = chain_of(NONE_COMMITTED)
+    chain.stages[0].batch_log.plan = plan
+    with pytest.raises(Unavailable):
+        chain._backfills._run(PERIOD)
+    assert [] == chain.seen["failed"] == chain.seen["finished"]
 
 
 def resume(chain, restarts):
@@ -169,7 +181,8 @@ def test_a_batch_is_not_finished_without_the_notes_of_every_task(chain_of):
 def test_a_graceful_stop_does_not_count_as_a_crash_of_the_backfill(chain_of):
     chain = chain_of(NONE_COMMITTED)
     chain.abort()
-    resume(chain, 1)
+    with pytest.raises(BatchAborted):
+        resume(chain, 1)
     assert [restarted(2), restarted(1)] == chain.seen["planned"]
     chain = chain_of(NONE_COMMITTED, SparkNotStarted("the driver ends"))
     with pytest.raises(SparkNotStarted):
@@ -184,14 +197,14 @@ def test_an_error_while_planning_the_prefetch_does_not_fail_the_staged_batch(cha
     chain = chain_of([task(6)])
     (driver,) = chain.stages
     driver.offset_tracker.next_full = gone
-    chain._lockstep._prefetch({0: 20}, set())
+    chain.lockstep._prefetch({0: 20}, set())
     assert driver.prefetcher.planned is None
 
 
 def test_a_search_without_poison_records_replaces_a_plan_whose_commit_was_unacknowledged(chain_of, monkeypatch):
     short = replace(PLANNED, ranges=(Range("s", "id", 0, 0, 5),))
     searches, log = iter([short, PLANNED]), [PLANNED]
-    monkeypatch.setattr(stage_module, "without_poison_records", lambda *_, **__: next(searches))
+    monkeypatch.setattr(replanning, "without_poison_records", lambda *_, **__: next(searches))
 
     def plan(planned):
         log.append(planned)
@@ -200,7 +213,8 @@ def test_a_search_without_poison_records_replaces_a_plan_whose_commit_was_unackn
 
     (driver,) = chain_of(NONE_COMMITTED).stages
     driver.batch_log.plan = plan
+    job = BatchJob(PLANNED, driver.version.runner)
     with pytest.raises(Unavailable):
-        driver._exclude_poison_records(PLANNED)
+        replanning.exclude_poison_records(driver, job)
     # The logged plan must match what the tasks commit, because the next driver resumes after it.
-    assert PLANNED == driver._exclude_poison_records(PLANNED) == log[-1]
+    assert PLANNED == replanning.exclude_poison_records(driver, job) == log[-1]

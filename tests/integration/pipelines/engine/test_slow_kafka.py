@@ -122,7 +122,7 @@ def test_a_partly_committed_batch_finishes_with_a_longer_timeout(link, make_worl
 @pytest.mark.full
 @pytest.mark.parametrize("in_turn_load", [1, 1_000], ids=["in turn", "in parallel"])
 def test_a_later_stage_finishes_after_a_kill_and_cannot_be_shortened(link, make_world, monkeypatch, in_turn_load):
-    monkeypatch.setattr("pipelines.driver.stage._IN_TURN_LOAD", in_turn_load)
+    monkeypatch.setattr("pipelines.driver.executor._IN_TURN_LOAD", in_turn_load)
     # Otherwise the batch would need Spark after its second restart.
     monkeypatch.setattr("pipelines.driver.batch_runner._RESTARTS_MAX", 2)
     world = make_world(link.address, transaction_timeout_s=5)
@@ -178,7 +178,7 @@ def test_a_slow_later_stage_limits_the_batches_of_the_first(link, make_world, mo
         if point == "chain.planned":
             link.up = RATE
 
-    monkeypatch.setattr("pipelines.driver.lockstep.reach", slow_down)
+    monkeypatch.setattr("pipelines.driver.executor.reach", slow_down)
     world = make_world(link.address, transaction_timeout_s=5, max_records_per_batch=1_000)
     world.deploy(two_stages(world.name, world.sources, world.output))
     world.send(" ".join(words := long_words(1_300)))
@@ -192,6 +192,7 @@ def test_a_slow_later_stage_limits_the_batches_of_the_first(link, make_world, mo
 def test_a_rerun_that_is_aborted_as_a_stall_counts_towards_shrinking(monkeypatch, stall_s, restarts):
     monkeypatch.setattr("pipelines.driver.resume._STALL_S", stall_s)
     driver = SimpleNamespace(plan=lambda planned: setattr(driver, "newest", planned))
-    with pytest.raises(BatchAborted), counted(driver, Planned(0, "", ())):
+    with pytest.raises(BatchAborted), counted(driver, Planned(0, "", ())) as again:
+        driver.plan(again)
         raise BatchAborted
     assert restarts == driver.newest.restarts

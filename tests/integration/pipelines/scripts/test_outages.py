@@ -107,7 +107,7 @@ KINDS = {
 
 @pytest.mark.parametrize("kind", [each if each == "udf" else pytest.param(each, marks=full) for each in KINDS])
 def test_only_a_bad_record_becomes_a_dead_letter(world, kind, monkeypatch):
-    monkeypatch.setattr("pipelines.driver.stage._UNTIL_END_TRIES", 1)
+    monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
     world.start(KINDS[kind](world.words.select("word"), world.service))
     world.run_on("a b")
     with pytest.raises(Outage, match="LookupError: no answer"):
@@ -156,7 +156,7 @@ def test_a_driver_waits_with_a_bad_first_record_until_a_good_one_arrives(world, 
 
 @full
 def test_a_record_that_never_reaches_the_service_is_no_evidence(world, monkeypatch):
-    monkeypatch.setattr("pipelines.driver.stage._UNTIL_END_TRIES", 1)
+    monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
     service = world.service
     lookup = F.udf(lambda word: word if word == "cached" else service(word))
     world.start(world.words.where("word <> 'dropped'").select(lookup("word")))
@@ -196,7 +196,7 @@ def numbered(prefix, count):
     ],
 )
 def test_an_outage_that_spares_some_rows_costs_none(world, monkeypatch, kind, error, cached, others):
-    monkeypatch.setattr("pipelines.driver.stage._UNTIL_END_TRIES", 1)
+    monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
     # As thorough as a last try, so that it finds the row that succeeds.
     monkeypatch.setattr("pipelines.driver.evidence._TRIALS", (72,))
     world.start(KINDS[kind](world.words.select("word"), with_cache(world.service, error)))
@@ -209,7 +209,7 @@ def test_an_outage_that_spares_some_rows_costs_none(world, monkeypatch, kind, er
 
 @full
 def test_earlier_records_reveal_an_outage_at_its_first_row_after_a_shuffle(world, monkeypatch):
-    monkeypatch.setattr("pipelines.driver.stage._UNTIL_END_TRIES", 1)
+    monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
     world.start(KINDS["after an aggregate"](world.words, with_cache(world.service, RuntimeError)))
     world.run_on("a b c cached")
     with pytest.raises(Unconfirmed, match="fails alike"):
@@ -250,7 +250,7 @@ def test_a_bad_result_of_a_window_that_closes_alone_is_a_dead_letter(world):
 
 @full
 def test_a_timer_waits_for_its_service(world, monkeypatch):
-    monkeypatch.setattr("pipelines.driver.stage._UNTIL_END_TRIES", 1)
+    monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
     service = world.service
 
     class Timed(StatefulProcessor):
@@ -277,7 +277,7 @@ def test_a_timer_waits_for_its_service(world, monkeypatch):
 def test_a_function_in_the_jvm_needs_the_same_evidence(world, monkeypatch):
     from pyspark.ml.feature import Bucketizer
 
-    monkeypatch.setattr("pipelines.driver.stage._UNTIL_END_TRIES", 1)
+    monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
     sizes = Bucketizer(splits=[0, 1, 2], inputCol="length", outputCol="size")
     world.start(sizes.transform(world.words.selectExpr("length(word) AS length")).selectExpr("string(size)"))
     with pytest.raises(Unconfirmed, match="out of Bucketizer bounds"):

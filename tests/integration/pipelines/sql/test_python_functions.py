@@ -145,7 +145,7 @@ class Lookups:
 def lookups(spark, installed, monkeypatch, desk):  # noqa: F811
     path = os.pathsep.join([str(installed), str(Path(udf.__file__).parents[1])])
     monkeypatch.setitem(spark.sparkContext.environment, "PYTHONPATH", path)
-    monkeypatch.setattr("pipelines.driver.stage._UNTIL_END_TRIES", 1)
+    monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
     return Lookups(desk, installed, spark)
 
 

@@ -16,12 +16,12 @@ from tests.support.feed import SQL
 def test_a_stage_of_two_tasks(tmp_path, monkeypatch, limit, offsets, every_task, in_spark):
     settings = Settings(home=tmp_path, bootstrap_servers="127.0.0.1:1", small_batch_tasks=limit)
     runner, asked = idle_chain(settings, SQL.format(topic="s")).stages[0].batch_runner, []
-    runner.runner.every_task = every_task
+    runner._runner.every_task = every_task
     monkeypatch.setattr(runner._spark, "ask", lambda: asked.append("spark"))
     monkeypatch.setattr(batch_runner, "warm_up_in_background", lambda *_: None)
-    planned = Planned(0, "plan", (Range("s", "id", 0, 0, offsets),))
+    job = batch_runner.BatchJob(Planned(0, "plan", (Range("s", "id", 0, 0, offsets),)), runner._runner)
     runner.expect(offsets)
     assert in_spark == bool(asked)
-    assert runner.is_small(planned)
+    assert runner.is_small(job)
     runner._warm.set()
-    assert in_spark != runner.is_small(planned)
+    assert in_spark != runner.is_small(job)

@@ -59,10 +59,14 @@ class World:
         self.drivers, self.lost = [], set()
 
     def start(self, tasks, rejoin_s=0.0):
-        options = {"addresses": tuple(self._by_address), "silent_s": 0.05, "rejoin_s": rejoin_s}
+        options = {
+            "addresses": tuple(self._by_address),
+            "silent_s": 0.05,
+            "rejoin_s": rejoin_s,
+            "on_lost": self.lost.add,
+        }
         driver = StoreServers("p", 0, Path(), KafkaConfig("unused:1"), transactions=True, log_file=Path(), **options)
         self.drivers.append(driver)
-        driver.on_lost = self.lost.add
         store = StoreSpec("q", "c", "id")
         driver.assign([TaskSpec("p", "q", n, tasks, "b", "o", "d", store, Path()) for n in range(tasks)], 4)
         driver.ensure("start")

@@ -1,0 +1,166 @@
+"""Decides what follows an attempt at a batch that did not commit.
+
+the plan has changed                         another attempt at once, which does not count
+the sink is unavailable                      the same attempt after a pause, without limit
+user code fails through no record's fault    the attempts start over after a pause
+anything else                                the next of `batch_attempts`, after the tasks are reopened
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from pipelines.driver.batch_runner import BatchJob
+from pipelines.driver.evidence import Evidence
+from pipelines.driver.replanning import may_search
+from pipelines.driver.retries import BatchAttempt, Replanned
+from pipelines.driver.samples import Samples
+from pipelines.driver.stage import BatchAborted, StageDriver
+from pipelines.engine.data_errors import cause_of, data_error
+from pipelines.engine.local import NotComputed
+from pipelines.engine.sink_runner import RetryLater
+from pipelines.engine.user_errors import NoWitness, Outage, Unconfirmed, blameless
+from pipelines.operators.blame import USER_CODE
+from pipelines.spark.session import SparkNotStarted
+from statestore.errors import Unavailable, text_of
+from statestore.log.batch_log import count_offsets
+
+# The pause between retries of an unavailable sink, or of failing user code, doubles from the first to the longest.
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 30.0
+# How often a run to the end of its input tries a batch whose user code fails through no record's fault.
+_UNTIL_END_TRIES = 3
+_DETAILS_MAX = 4_000
+
+
+class FailureHandler:
+    """Chooses the attempts at one query's batches, and keeps the reasons for its status.
+
+    `failure` is the last failed attempt at the current batch that no record has caused; empty if there was none.
+    """
+
+    def __init__(self, samples: Samples) -> None:
+        self.failure = ""
+        self._sink_error = ""
+        self._code_error = ""
+        self._samples = samples
+        self._outlasts_outages = False
+
+    @property
+    def waiting_for(self) -> str:
+        """Why a sink or user code blocks the current batch; empty if it is not blocked."""
+        return self._sink_error or self._code_error
+
+    def outlast_outages(self) -> None:
+        """Retry a batch for as long as its user code fails through no record's fault, and not only a few times."""
+        self._outlasts_outages = True
+
+    @contextmanager
+    def reporting(self) -> Iterator[None]:
+        """Enclose one batch. `waiting_for` is cleared when it ends, and `failure` only if it succeeds."""
+        try:
+            yield
+            self.failure = ""
+        finally:
+            self._sink_error = self._code_error = ""
+
+    def first_attempt(self, driver: StageDriver, job: BatchJob, code_waits: int = 0) -> BatchAttempt:
+        """A small batch gets an extra attempt in the driver, with the number 0, so that Spark gets all of its own."""
+        job = replace(job, judge=Evidence(driver, self._samples, job.planned, code_waits))
+        fits = driver.sizer.bytes_of(count_offsets(job.planned.ranges)) <= driver.services.settings.small_batch_bytes
+        is_small = fits and driver.batch_runner.is_small(job)
+        return BatchAttempt(job, 0 if is_small else 1, in_driver=is_small, code_waits=code_waits)
+
+    def await_sink(self, driver: StageDriver, attempt: BatchAttempt, error: RetryLater) -> BatchAttempt:
+        """Report an unavailable sink until `end_sink_wait`, and pause."""
+        self._sink_error = str(error)
+        driver.log.warning("sink is unavailable; retrying", batch=attempt.planned.batch, error=str(error))
+        _pause(driver, attempt.sink_waits, error)
+        return replace(attempt, sink_waits=attempt.sink_waits + 1)
+
+    def end_sink_wait(self) -> None:
+        self._sink_error = ""
+
+    def next_attempt(self, driver: StageDriver, attempt: BatchAttempt, error: Exception) -> BatchAttempt:
+        """The attempt after one that has ended with `error`. Raises if none should follow."""
+        if isinstance(error, Replanned):
+            return attempt.after_replanning(error)
+        self.end_sink_wait()
+        _require_retriable(driver, error)
+        reason = data_error(error, driver.services.masked)
+        unconfirmed = blameless(error, driver.services.masked)
+        is_last = attempt.number == driver.services.settings.batch_attempts
+        if is_last and attempt.job.isolates and reason is not None and reason.startswith(USER_CODE):
+            unconfirmed = Unconfirmed.of(reason, "no single record makes it fail")
+        if unconfirmed is not None and (isinstance(unconfirmed, Outage) or driver.writes_dead_letters(attempt.planned)):
+            return self._await_user_code(driver, attempt, unconfirmed)
+        return self._count_failure(driver, attempt, error, reason)
+
+    def _await_user_code(self, driver: StageDriver, attempt: BatchAttempt, error: Unconfirmed) -> BatchAttempt:
+        """Report a failure of user code, pause and start over. Raises it if the batch must not wait any longer."""
+        waits = attempt.code_waits
+        no_witness = isinstance(error, NoWitness)
+        # The first failure of a SQL function only shows that it needs witnesses.
+        if not no_witness or attempt.lacked_witness:
+            waits += 1
+            if attempt.planned.recompute is not None or (waits == _UNTIL_END_TRIES and not self._outlasts_outages):
+                raise error from None
+            self._code_error = f"query {driver.stage.query} is retrying: {error}"
+            driver.log.warning("user code failed; retrying the batch", batch=attempt.planned.batch, **error.fields)
+            with driver.tasks.unpinned():
+                _pause(driver, attempt.code_waits, error)
+        assert driver.newest is not None
+        first = self.first_attempt(driver, replace(attempt.job, planned=driver.newest), waits)
+        return replace(first, logs_plan=True, is_retry=True, finds_witnesses=no_witness, lacked_witness=no_witness)
+
+    def _count_failure(
+        self, driver: StageDriver, attempt: BatchAttempt, error: Exception, reason: str | None
+    ) -> BatchAttempt:
+        """Log a failure and reopen the tasks, or raise if no attempt is left. A record caused it if it has a `reason`."""
+        planned = attempt.planned
+        masked = driver.services.masked
+        attempts = driver.services.settings.batch_attempts
+        cause = cause_of(error)
+        fields = {"error": reason or cause}
+        if not isinstance(error, Unavailable) and (reason is None or attempt.number == attempts):
+            # Spark's own report of the failed task is not logged.
+            fields["details"] = masked(text_of(error))[:_DETAILS_MAX]
+        driver.log.warning("batch attempt failed", batch=planned.batch, attempt=attempt.number, **fields)
+        needs_spark = reason is not None or isinstance(error, NotComputed)
+        if not needs_spark:
+            self.failure = f"query {driver.stage.query} is retrying batch {planned.batch}: {masked(cause)}"
+        if attempt.number == attempts:
+            raise Unavailable(
+                "batch failed",
+                query=driver.stage.name,
+                batch=planned.batch,
+                attempts=attempts,
+                error=reason or cause,
+                hint=driver.tasks.hint(planned),
+            ) from error
+        if reason is not None:
+            # It may be a result that was too large for its topic, whose limit may have been raised since.
+            driver.batch_runner.refresh_size_limits(driver.admin)
+        driver.tasks.open(f"batch {planned.batch} failed: {cause}")
+        has_poison = reason is not None and may_search(driver, planned, reason)
+        # Until Spark is warm, a failure of a server or broker is no reason to wait for it.
+        prefers_spark = needs_spark or driver.batch_runner.is_warm
+        return attempt.after_failure(attempts=attempts, prefers_spark=prefers_spark, has_poison=has_poison)
+
+
+def _require_retriable(driver: StageDriver, error: Exception) -> None:
+    """Drop any prefetched batch, and raise if the driver is aborted or fenced, or a retry would fail the same way."""
+    driver.prefetcher.drop()
+    if driver.aborted.is_set():
+        raise BatchAborted from error
+    if isinstance(error, SparkNotStarted):
+        raise error
+    driver.batch_log.require_newest()
+    if driver.batch_runner.is_sink and not isinstance(error, Unavailable):
+        raise error
+
+
+def _pause(driver: StageDriver, earlier_waits: int, error: Exception) -> None:
+    if driver.stopping.wait(min(_FIRST_PAUSE_S * 2 ** min(earlier_waits, 16), _LONGEST_PAUSE_S)):
+        raise BatchAborted from error
