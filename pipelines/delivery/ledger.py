@@ -70,18 +70,22 @@ def witness_text(**details: object) -> str:
     return json.dumps({_VERSION: 2, **details})
 
 
-def later_batch_error(batch_id: int, later: int) -> SinkFailed:
-    """The error for a sink's destination that already holds a later batch than the one being written.
+def holds_batch(batch_id: int, *, last: int | None) -> bool:
+    """The replay check of the sinks: whether a target holds this batch, given the `last` that it has of the query."""
+    require_no_later_batch(batch_id, last=last)
+    return last == batch_id
 
-    Skipping the write instead would lose rows.
-    """
-    return SinkFailed(
-        "the target already holds a later batch of this query",
-        batch=batch_id,
-        later=later,
-        hint="another driver has taken over, or the query's position was restored from a backup; "
-        "in that case deploy the pipeline under a new name",
-    )
+
+def require_no_later_batch(batch_id: int, *, last: int | None) -> None:
+    """Raise `SinkFailed` if a target's `last` batch of the query is after this one. Skipping the write would lose rows."""
+    if last is not None and last > batch_id:
+        raise SinkFailed(
+            "the target already holds a later batch of this query",
+            batch=batch_id,
+            later=last,
+            hint="another driver has taken over, or the query's position was restored from a backup; "
+            "in that case deploy the pipeline under a new name",
+        )
 
 
 class Ledger:
@@ -117,8 +121,7 @@ class Ledger:
             key.write_id,
         )
         entry = next((Entry(int(batch), int(at), witness or "") for batch, at, witness in rows), None)
-        if entry is not None and entry.batch_id > key.batch_id:
-            raise later_batch_error(key.batch_id, entry.batch_id)
+        require_no_later_batch(key.batch_id, last=None if entry is None else entry.batch_id)
         return entry
 
     def record(self, key: WriteKey, before: Entry | None, witness: str = "") -> None:

@@ -24,7 +24,7 @@ from pipelines.delivery.base import Delivery, SinkFailed, secret_values, sink_fa
 from pipelines.delivery.delta_log import committed_version, delta_table
 from pipelines.delivery.file_log import FileLog
 from pipelines.delivery.iceberg_log import IcebergTable, Mark
-from pipelines.delivery.ledger import later_batch_error
+from pipelines.delivery.ledger import holds_batch, require_no_later_batch
 from pipelines.delivery.rows import DeliveredRows, tickets_of
 from pipelines.delivery.spark_logs import COMMIT_ENTRY, offsets_entry
 from pipelines.delivery.writer import Writer
@@ -141,9 +141,7 @@ class StockQuerySink:
         if self._iceberg is None or self._running is not None:
             return False
         last = self._iceberg.last_batch(delivery.identity, delivery.batch_id, delivery.planned_ms)
-        if last > delivery.batch_id:
-            raise later_batch_error(delivery.batch_id, last)
-        return last == delivery.batch_id
+        return holds_batch(delivery.batch_id, last=last)
 
     def _query_for(self, delivery: Delivery) -> _Running:
         running = self._running
@@ -156,8 +154,7 @@ class StockQuerySink:
         if self._delta_path:
             # Delta would skip the batch silently.
             committed = committed_version(delta_table(self._session, path=self._delta_path), delivery.identity)
-            if committed > batch_id:
-                raise later_batch_error(batch_id, committed)
+            require_no_later_batch(batch_id, last=committed)
         tasks = min(delivery.partitions, self._session.sparkContext.defaultParallelism)
         return self._start(delivery.identity, batch_id, tasks)
 

@@ -19,7 +19,7 @@ from pipelines.delivery.file_log import FileLog
 from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.lake.parquet import DataFile, NeedsSparkWriter
 from pipelines.delivery.lake.support import why_table_needs_spark
-from pipelines.delivery.ledger import later_batch_error
+from pipelines.delivery.ledger import holds_batch
 from pipelines.delivery.writer import Writer
 from statestore.runtime.clock import now_ms
 
@@ -66,10 +66,7 @@ class DeltaAppends:
         The commit fails if the table's definition or the query's last batch changes meanwhile.
         """
         transaction = self._transaction()
-        committed = self._committed_batch(transaction, delivery.identity)
-        if committed > delivery.batch_id:
-            raise later_batch_error(delivery.batch_id, committed)
-        if committed == delivery.batch_id:
+        if holds_batch(delivery.batch_id, last=self._committed_batch(transaction, delivery.identity)):
             return None
         if reason := why_table_needs_spark(transaction, self._schema, self._writer):
             raise NeedsSparkWriter(reason)

@@ -8,7 +8,7 @@ import re
 import pyarrow as pa
 from deltalake import CommitProperties, DeltaTable, Transaction, write_deltalake
 
-from pipelines.delivery.ledger import later_batch_error
+from pipelines.delivery.ledger import holds_batch
 from pipelines.delivery.sql.target import DELETED, Changes, Rejected, Target, schema_problems, stored_type
 from pipelines.plan.sink import SinkColumn
 from statestore.config import ObjectsConfig
@@ -41,10 +41,7 @@ class DeltaTarget(Target):
         assert table is not None
         table.update_incremental()
         application = f"rollforward-{key.identity}"
-        committed = table.transaction_version(application)
-        if committed is not None and committed > key.batch_id:
-            raise later_batch_error(key.batch_id, committed)
-        if committed == key.batch_id:
+        if holds_batch(key.batch_id, last=table.transaction_version(application)):
             return []
         once = CommitProperties(app_transactions=[Transaction(application, key.batch_id)])
         rows = changes.stored(self._schema)

@@ -13,7 +13,7 @@ from pyspark.sql import DataFrame
 from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.delta_log import are_rows_unchanged, commits_since, committed_version, delta_table
 from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
-from pipelines.delivery.ledger import later_batch_error
+from pipelines.delivery.ledger import holds_batch
 from pipelines.delivery.writes.base import Call, Committed, FrameTarget, Refused, Write
 
 OWN_TRANSACTION = Guarantee(EXACTLY_ONCE, "the script sets txnAppId and txnVersion itself")
@@ -37,9 +37,7 @@ class DeltaTarget(FrameTarget):
         if batch_id < self.call.batch_id and self.call.may_be_replay:
             application = f"rollforward-{self.call.identity}-{write_id}"
             batch_id, found = committed_version(table, application), Committed(write_id, None, evidence=application)
-        if batch_id > self.call.batch_id:
-            raise later_batch_error(self.call.batch_id, batch_id)
-        return found if batch_id == self.call.batch_id else None
+        return found if holds_batch(self.call.batch_id, last=batch_id) else None
 
     def is_unchanged(self, committed: Committed) -> bool:
         session, table = self.write.frame.sparkSession, _table(self.write)

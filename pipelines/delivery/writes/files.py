@@ -21,7 +21,7 @@ from functools import cached_property
 from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder
-from pipelines.delivery.ledger import later_batch_error
+from pipelines.delivery.ledger import holds_batch
 from pipelines.delivery.writes.base import Committed, FrameTarget
 from statestore.failpoints import reach
 
@@ -104,9 +104,7 @@ class FilesTarget(FrameTarget):
     def _committed_token(self, names: list[str]) -> str | None:
         committed = [(int(found[1]), found[2]) for name in names if (found := _COMMITTED.fullmatch(name))]
         batch_id, token = max(committed, default=(-1, ""))
-        if batch_id > self.call.batch_id:
-            raise later_batch_error(self.call.batch_id, batch_id)
-        return token if batch_id == self.call.batch_id else None
+        return token if holds_batch(self.call.batch_id, last=batch_id) else None
 
     def _are_rows_in_folder(self) -> bool:
         frame = self.rows.frame

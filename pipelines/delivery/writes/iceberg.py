@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pipelines.delivery.guarantees import EXACTLY_ONCE, ICEBERG_BRANCH, Guarantee
 from pipelines.delivery.iceberg_log import FINGERPRINT, IcebergTable, Mark, spark_planned_ms
-from pipelines.delivery.ledger import later_batch_error
+from pipelines.delivery.ledger import require_no_later_batch
 from pipelines.delivery.writes import replay
 from pipelines.delivery.writes.base import Call, Committed, FrameTarget, InDoubt, Refused, Write
 from pipelines.spark.streams import active_query
@@ -25,8 +25,7 @@ class IcebergTarget(FrameTarget):
             raise Refused(ICEBERG_BRANCH.reason)
         history = self._table.history()
         mark = self._mark(write_id)
-        if (last := history.last_batch(mark)) > self.call.batch_id:
-            raise later_batch_error(self.call.batch_id, last)
+        require_no_later_batch(self.call.batch_id, last=history.last_batch(mark))
         for batch_id, snapshot in history.commits(mark):
             if batch_id == self.call.batch_id:
                 return Committed(write_id, snapshot.summary[FINGERPRINT], evidence=snapshot)

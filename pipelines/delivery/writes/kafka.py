@@ -22,7 +22,7 @@ from pyspark.sql import functions as F
 from pipelines.config.urls import share_a_broker
 from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
-from pipelines.delivery.ledger import later_batch_error
+from pipelines.delivery.ledger import holds_batch
 from pipelines.delivery.writes.base import Call, Committed, FrameTarget, Refused, Write
 from pipelines.delivery.writes.kafka_witness import are_latest
 from statestore.config import KafkaConfig
@@ -113,9 +113,7 @@ class KafkaTarget(FrameTarget):
             if "authoriz" not in str(error).lower():
                 raise
             raise Refused("the Kafka user may not use consumer groups that begin with rollforward-") from error
-        if offset - 1 > self.call.batch_id:
-            raise later_batch_error(self.call.batch_id, offset - 1)
-        if offset - 1 < self.call.batch_id:
+        if not holds_batch(self.call.batch_id, last=offset - 1):
             return None
         details = json.loads(note or "{}")
         return Committed(write_id, details.get("rows"), details.get("token", ""), details.get("starts"))
