@@ -201,6 +201,15 @@ def test_an_error_while_planning_the_prefetch_does_not_fail_the_staged_batch(cha
     assert driver.prefetcher.planned is None
 
 
+def test_a_prefetched_batch_has_the_limit_on_similar_failures(chain_of):
+    chain = chain_of([task(6)])
+    (driver,) = chain.stages
+    driver.offset_tracker.next_full = lambda _ends: PLANNED.ranges
+    driver.batch_runner.stage = lambda job: job.judge.similar_max
+    chain.lockstep._prefetch({0: 20}, set())
+    assert driver.services.settings.similar_failures_max == driver.prefetcher.take(driver.prefetcher.planned)
+
+
 def test_a_search_without_poison_records_replaces_a_plan_whose_commit_was_unacknowledged(chain_of, monkeypatch):
     short = replace(PLANNED, ranges=(Range("s", "id", 0, 0, 5),))
     searches, log = iter([short, PLANNED]), [PLANNED]

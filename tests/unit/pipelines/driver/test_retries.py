@@ -12,6 +12,7 @@ from pipelines.driver.retries import Replanned
 from pipelines.engine.job import StagedBatch
 from pipelines.engine.sink_runner import RetryLater
 from pipelines.engine.user_errors import NoWitness, Outage
+from pipelines.spark.background import run_in_background
 from statestore.errors import Unavailable
 from statestore.log.batch_log import Planned
 from tests.support.chains import idle_chain
@@ -110,3 +111,17 @@ def test_a_run_to_the_end_of_its_input_tries_user_code_three_times(batch):
 def test_only_the_first_lack_of_a_witness_is_retried_at_once(batch):
     steps = batch.run(NO_WITNESS, NO_WITNESS)
     assert "plan driver plan witnesses driver 0.5s plan witnesses driver commit finish" == steps
+
+
+def test_tasks_may_move_while_a_batch_waits_for_user_code(batch):
+    (driver,) = batch.chain.stages
+    lock, movable = driver.tasks.pinned(), []
+
+    def try_move():
+        movable.append(lock.acquire(blocking=False))
+        if movable[-1]:
+            lock.release()
+
+    driver.stopping.wait = driver.tasks.commit = lambda *_, **__: run_in_background("move", try_move).result()
+    batch.run(SERVICE_DOWN)
+    assert [True, False] == movable
