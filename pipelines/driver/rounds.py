@@ -21,6 +21,7 @@ from pipelines.driver.input_gate import InputGate, shifted
 from pipelines.driver.pacing import Pacing
 from pipelines.driver.query_graph import QueryGraph, QueryNode
 from pipelines.driver.stage import StageDriver
+from pipelines.sources.time_order import TimeOrder
 from statestore.log.batch_log import slot_of, split_slot
 
 # The first pause while brokers write the markers of an upstream's commit. It doubles up to the poll interval.
@@ -191,6 +192,11 @@ class GroupMember:
         self._settings = rounds.settings
         self._share: _Share | None = None
         self._markers_s = _MARKERS_S
+
+    @property
+    def orders(self) -> Mapping[int, TimeOrder]:
+        """The query's argument for `StageSources.sort_by`."""
+        return self._rounds.orders[self]
 
     def note(self, first: StageDriver, ends: Mapping[int, int]) -> None:
         self.at = first.offset_tracker.ends
