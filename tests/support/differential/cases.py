@@ -103,7 +103,8 @@ def case_of(seed):
     if sink in CALLBACKS:
         kill = chance.choice(["before", "between", "between", "after"] if "between" in CALLBACKS[sink] else ["after"])
     else:
-        splits = sizes[killed_in] == BACKLOG and not limit
+        # A processor gets a whole trigger in one batch.
+        splits = sizes[killed_in] == BACKLOG and not limit and not OPERATORS[operator].has_processor
         kill = "trigger.continued" if splits else chance.choice(POINTS)
     shapes = tuple(chance.choice(SHAPES) for _ in sizes)
     return Case(seed, operator, mode, sink, target, trigger, limit, shapes, tuple(sizes), live, kill, killed_in)

@@ -39,6 +39,10 @@ class Operator:
     code: str
     topics: int = 1
 
+    @property
+    def has_processor(self):
+        return "WithState" in self.code
+
 
 _JOIN = """
     other = sample(1).toDF("other_id", "other_shop", "other_amount", "other_ts")
