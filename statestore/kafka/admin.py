@@ -14,6 +14,7 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from statestore.errors import InvalidConfig, InvalidInput, RollforwardError
 from statestore.kafka import topic_settings
 from statestore.kafka.connection import AdminRequester, attempt_timeout_s, request_with_retries, unavailable
+from statestore.kafka.faults import REJECTED
 from statestore.kafka.offsets import list_offsets, require_leaders
 from statestore.runtime.clock import Deadline
 
@@ -21,8 +22,6 @@ log = structlog.get_logger()
 # The id of every topic on a cluster without topic ids.
 NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
 _SETTINGS_REFUSED = (ck.KafkaError.INVALID_CONFIG, ck.KafkaError.POLICY_VIOLATION)
-# Managed services answer INVALID_REQUEST when a quota is used up.
-_REQUEST_REFUSED = (*_SETTINGS_REFUSED, ck.KafkaError.INVALID_REQUEST)
 # The offset that a broker returns for a timestamp later than all its records.
 _NO_RECORD = -1
 _NOT_VISIBLE = (ck.KafkaError.UNKNOWN_TOPIC_OR_PART, ck.KafkaError.TOPIC_AUTHORIZATION_FAILED)
@@ -217,7 +216,7 @@ class Admin(AdminRequester):
         return refused
 
     def _failure(self, request: str, error: ck.KafkaError, topic: str) -> RollforwardError:
-        if error.code() not in _REQUEST_REFUSED:
+        if error.code() not in REJECTED:
             return unavailable(request, error, self._config, topic=topic)
         hint = "check the cluster's limits on topic settings and partitions; fewer tasks need fewer partitions"
         return InvalidConfig("kafka rejected a request", request=request, topic=topic, error=error.str(), hint=hint)
@@ -226,7 +225,9 @@ class Admin(AdminRequester):
         deadline = Deadline(self._config.request_timeout_s)
         while len(found := self.describe(names)) < len(set(names)):
             if deadline.has_passed:
-                raise unavailable("topic creation", "time-out", self._config, topics=", ".join(names))
+                missing = ", ".join(name for name in names if name not in found)
+                error = ck.KafkaError(ck.KafkaError.UNKNOWN_TOPIC_OR_PART)
+                raise unavailable("describe_topics", error, self._config, topics=missing)
             time.sleep(0.02)
         return found
 
@@ -271,7 +272,7 @@ class Admin(AdminRequester):
             try:
                 futures[resource].result()
             except ck.KafkaException as raised:
-                if raised.args[0].code() in _REQUEST_REFUSED:
+                if raised.args[0].code() in REJECTED:
                     raise self._failure("incremental_alter_configs", raised.args[0], topic) from raised
                 raise
 

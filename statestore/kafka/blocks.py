@@ -21,6 +21,7 @@ from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import Any
 
+import confluent_kafka as ck
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -36,10 +37,10 @@ from statestore.kafka.connection import (
     PARTITION_END,
     attempt_timeout_s,
     corrupt_batch_error,
+    read_timeout,
     reader_settings,
     unavailable,
 )
-from statestore.kafka.faults import REFUSED
 from statestore.kafka.librdkafka import Consumer, Event, Records
 from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone
 from statestore.layouts.timestamped import header_time
@@ -162,7 +163,7 @@ class BlockReader:
         with closing(self._consumer(fetching, headers=headers)) as consumer:
             yield from wanted.blocks(consumer, self._config.request_timeout_s)
         if not wanted.has_ended:
-            raise unavailable("read of a range", "time-out", self._config, **wanted.where())
+            raise read_timeout("read of a range", self._config, **wanted.where())
         if wanted.longest_wait_s > attempt_timeout_s(self._config):
             self._congestion.note_wait(is_long=True)
 
@@ -296,7 +297,7 @@ class _Range:
                 raise corrupt_batch_error(event.text, self._topic, self._partition, event.offset)
             self.has_ended = True
         elif event.code in DEFINITE:
-            raise unavailable("read of a range", event.text, self._config, REFUSED.get(event.code), **self.where())
+            raise unavailable("read of a range", ck.KafkaError(event.code, event.text), self._config, **self.where())
 
     def _require_in_log(self) -> None:
         """Raise unless the Kafka partition still holds all offsets that are left to read."""

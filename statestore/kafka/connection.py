@@ -14,7 +14,7 @@ from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_expone
 
 from statestore.config import KafkaConfig
 from statestore.errors import DataCorrupted, Fault, InvalidConfig, Unavailable
-from statestore.kafka.faults import REFUSED, ConnectionFailures, kafka_error
+from statestore.kafka.faults import MISSING, REFUSED, REJECTED, ConnectionFailures, kafka_error
 from statestore.kafka.oauth import with_provider
 from statestore.kafka.refusals import rejected_setting
 from statestore.runtime.clock import Deadline
@@ -30,26 +30,12 @@ _visible_topic: dict[tuple[str, str | None], str | None] = {}
 _CREDENTIALS = re.compile(r"\S*@")
 PARTITION_END = ck.KafkaError._PARTITION_EOF
 OFFSET_OUT_OF_RANGE = ck.KafkaError._AUTO_OFFSET_RESET
-DEFINITE = {
-    ck.KafkaError.UNKNOWN_TOPIC_OR_PART,
-    ck.KafkaError.TOPIC_AUTHORIZATION_FAILED,
-    ck.KafkaError._UNKNOWN_TOPIC,
-    ck.KafkaError._UNKNOWN_PARTITION,
-    ck.KafkaError._AUTHENTICATION,
-}
+DEFINITE = {*MISSING, ck.KafkaError.TOPIC_AUTHORIZATION_FAILED, ck.KafkaError._AUTHENTICATION}
 # Errors for a corrupt or unreadable record batch. The client would skip the batch and continue.
 DAMAGED = {ck.KafkaError._BAD_MSG, ck.KafkaError._BAD_COMPRESSION, ck.KafkaError._NOT_IMPLEMENTED}
 # A paused or unreachable broker leaves its connections open. A request that takes this long is tried again, on a new
 # connection and with new metadata. A fetch gets longer, because its response can have megabytes.
 _ATTEMPT_MS, _FETCH_ATTEMPT_MS = 5_000, 10_000
-# A broker that returns one of these is reachable, and waiting does not help.
-_REJECTED = {
-    ck.KafkaError.POLICY_VIOLATION,
-    ck.KafkaError.INVALID_REQUEST,
-    ck.KafkaError.INVALID_CONFIG,
-    ck.KafkaError.UNSUPPORTED_VERSION,
-    ck.KafkaError.TOPIC_DELETION_DISABLED,
-}
 _TRANSIENT = {
     ck.KafkaError._TRANSPORT,
     ck.KafkaError._ALL_BROKERS_DOWN,
@@ -178,8 +164,11 @@ def unavailable(
     `error` is a `KafkaError` or text. If neither it nor the caller names the fault, a new connection is tried to find it.
     """
     if isinstance(error, ck.KafkaError):
-        if error.code() in _REJECTED:
+        if error.code() in REJECTED:
             return Unavailable(f"kafka rejected a request: {what}", error=error.str(), hint="", **fields)
+        if error.code() in MISSING:
+            hint = "check the topic's name, and whether it was deleted"
+            return Unavailable(f"kafka has no such topic or partition: {what}", error=error.str(), hint=hint, **fields)
         fault = fault or REFUSED.get(error.code())
         error = error.str()
     if fault is None:
@@ -191,6 +180,15 @@ def unavailable(
         bootstrap_servers=_CREDENTIALS.sub("***@", config.bootstrap_servers),
         **fields,
     )
+
+
+def read_timeout(what: str, config: KafkaConfig, *, topic: str, **fields: object) -> Unavailable:
+    """Build the error for a read that has timed out. A consumer of a missing topic gets no error, so ask for the topic."""
+    error = None
+    with suppress(ck.KafkaException, InvalidConfig):
+        admin = new_client(AdminClient, config, client_settings(config, allow_auto_create_topics=False))
+        error = admin.list_topics(topic, timeout=_CONNECT_S).topics[topic].error
+    return unavailable(what, error or "time-out", config, topic=topic, **fields)
 
 
 def is_transient(error: BaseException) -> bool:

@@ -20,6 +20,16 @@ REFUSED = {
     _E._SSL: Fault.TLS,
     _E.THROTTLING_QUOTA_EXCEEDED: Fault.THROTTLING,
 }
+# A broker that returns one of these is reachable, and waiting does not help. Managed services answer INVALID_REQUEST
+# when a quota is used up.
+REJECTED = {
+    _E.POLICY_VIOLATION,
+    _E.INVALID_REQUEST,
+    _E.INVALID_CONFIG,
+    _E.UNSUPPORTED_VERSION,
+    _E.TOPIC_DELETION_DISABLED,
+}
+MISSING = {_E.UNKNOWN_TOPIC_OR_PART, _E._UNKNOWN_TOPIC, _E._UNKNOWN_PARTITION}
 # A failed connection in librdkafka's debug log, after the names of the thread and the broker.
 _FAILURE = re.compile(r"\]: \S+: (?P<text>.*) \(after \d+ms in state (?P<state>\w+)\) \((?P<code>\w+)\)")
 _SECRET = re.compile(r"password|passphrase|secret|key\.pem|oauthbearer\.config")

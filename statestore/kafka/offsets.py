@@ -95,7 +95,11 @@ def require_leaders(admin: AdminClient, config: KafkaConfig, partitions: Iterabl
         if found.error is not None and found.error.code() != ck.KafkaError.UNKNOWN_TOPIC_OR_PART:
             raise ck.KafkaException(found.error)
         for number in asked:
-            if number not in found.partitions or found.partitions[number].leader < 0:
+            if number not in found.partitions:
+                # This broker may not have heard of a new partition yet.
+                text = f"{topic}-{number} does not exist"
+                raise ck.KafkaException(ck.KafkaError(ck.KafkaError._UNKNOWN_PARTITION, text, retriable=True))
+            if found.partitions[number].leader < 0:
                 raise ck.KafkaException(ck.KafkaError(ck.KafkaError._NOENT, f"no broker leads {topic}-{number}"))
 
 

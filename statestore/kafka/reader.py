@@ -28,6 +28,7 @@ from statestore.kafka.connection import (
     AdminRequester,
     corrupt_batch_error,
     new_client,
+    read_timeout,
     reader_settings,
     unavailable,
 )
@@ -320,9 +321,8 @@ class Reader(LogBounds):
                         self._require_present(topic, partition, span.next)
                         _assign(consumer, topic, spans)
                 if spans and deadline.has_passed:
-                    raise unavailable(
+                    raise read_timeout(
                         "read to the end of the log",
-                        "time-out",
                         self._config,
                         topic=topic,
                         partitions=sorted(spans),

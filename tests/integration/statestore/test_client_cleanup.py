@@ -107,7 +107,7 @@ def test_an_admin_client_is_freed_after_its_last_request(kafka: str, unique: str
     Admin(config).create(unique, partitions=1, settings={})
     for _ in range(3):
         assert (0, 0) == Reader(config).begin_and_end(unique, 0)
-        with pytest.raises(Unavailable, match="no broker leads"):
+        with pytest.raises(Unavailable, match="does not exist"):
             Reader(replace(config, request_timeout_s=0.1)).begin_and_end(f"{unique}-missing", 0)
     await_threads(before)
 

@@ -11,8 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from statestore.config import KafkaConfig
-from statestore.errors import Unavailable
+from statestore.errors import Unavailable, fault_of
 from statestore.kafka.admin import Admin
+from statestore.kafka.blocks import BlockReader
 from statestore.kafka.reader import Reader
 
 READERS = 240
@@ -60,7 +61,20 @@ def test_leaders_are_cached_before_offsets_are_requested(
     assert "query partition leaders" not in log
 
 
-def test_a_missing_topic_is_eventually_an_error(kafka: str, unique: str) -> None:
-    with pytest.raises(Unavailable, match=f"no broker leads {unique}-0"):
-        Reader(KafkaConfig(kafka, request_timeout_s=0.2)).begin_and_end(unique, 0)
+@pytest.mark.parametrize(
+    "ask",
+    [
+        lambda config, topic: Reader(config).begin_and_end(topic, 0),
+        lambda config, topic: list(BlockReader(config).read_once(topic, 0, start=0, end=1)),
+        lambda config, topic: Admin(config).configs(topic),
+        lambda config, topic: Admin(config).add_partitions(topic, 2),
+    ],
+    ids=["offsets", "read", "configs", "add_partitions"],
+)
+def test_a_missing_topic_is_an_error_but_no_outage(
+    ask: Callable[[KafkaConfig, str], object], kafka: str, unique: str
+) -> None:
+    with pytest.raises(Unavailable, match=f"no such topic.*{unique}") as raised:
+        ask(KafkaConfig(kafka, request_timeout_s=0.5), unique)
+    assert fault_of(raised.value) is None
     assert {} == Admin(KafkaConfig(kafka)).describe([unique])
