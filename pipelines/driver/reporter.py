@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import queue
+import sqlite3
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,7 +14,8 @@ from sqlalchemy import exc
 log = structlog.get_logger()
 _QUEUE_MAX = 1_000
 _RETRY_S = 1.0
-_OUTAGES = (exc.OperationalError, exc.InterfaceError, exc.TimeoutError)
+# PostgreSQL's class of errors for a value or a statement that exceeds one of its fixed limits.
+_LIMIT_EXCEEDED = "54"
 
 
 class ReportQueue:
@@ -50,11 +52,19 @@ class ReportQueue:
         self._closed.set()
 
     def _write(self, report: Callable[[], object]) -> None:
+        is_logged = False
         while not self._closed.is_set():
-            # The heartbeat logs the outage.
-            with suppress(*_OUTAGES):
+            try:
                 report()
                 return
+            except (exc.OperationalError, exc.InterfaceError, exc.TimeoutError) as error:
+                if _is_permanent(error):
+                    raise
+                if not is_logged:
+                    is_logged = True
+                    log.warning(
+                        "progress reports wait for the database", pipeline=self._pipeline, error=str(error)[:300]
+                    )
             self._closed.wait(_RETRY_S)
 
     def _run(self) -> None:
@@ -66,3 +76,11 @@ class ReportQueue:
                 log.warning(
                     "could not write a progress report to the database", pipeline=self._pipeline, error=str(error)[:300]
                 )
+
+
+def _is_permanent(error: exc.SQLAlchemyError) -> bool:
+    """Whether the statement itself is at fault. Database drivers give some such errors the class of an outage."""
+    cause = getattr(error, "orig", None)
+    if isinstance(cause, sqlite3.Error):
+        return getattr(cause, "sqlite_errorcode", sqlite3.SQLITE_ERROR) == sqlite3.SQLITE_ERROR
+    return (getattr(cause, "pgcode", None) or getattr(cause, "sqlstate", None) or "").startswith(_LIMIT_EXCEEDED)
