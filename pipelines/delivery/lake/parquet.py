@@ -29,6 +29,9 @@ _INDEXED_COLUMNS = 32
 _PREFIX_LENGTH = 32
 _LAST_CHARACTER = "\U0010ffff"
 _INFINITIES = {math.inf: "Infinity", -math.inf: "-Infinity"}
+# How Spark spells a null, and which characters it escapes, in the name of a partition's folder.
+_NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
+_ESCAPES = {code: f"%{code:02X}" for code in (*range(1, 32), *b"\"#%'*/:=?[\\]^{\x7f")}
 
 
 class NeedsSparkWriter(Exception):
@@ -44,6 +47,15 @@ class DataFile:
     rows: int
     size: int
     statistics: str
+
+    @property
+    def name(self) -> str:
+        """The file's place in the sink's folder, such as `day=2024-02-29/part-….parquet`."""
+        folders = [
+            f"{column.translate(_ESCAPES)}={(value or _NULL_PARTITION).translate(_ESCAPES)}"
+            for column, value in self.partition.items()
+        ]
+        return "/".join([*folders, self.path.name])
 
 
 class ParquetFiles:
@@ -64,13 +76,15 @@ class ParquetFiles:
         self._int96 = int96
         self._for_delta = for_delta
 
-    def write(self, batches: Iterable[pa.RecordBatch], folder: Path, task: int) -> list[DataFile]:
-        """Write the rows to new files in `folder`. Raises `NeedsSparkWriter`."""
-        return [
-            self._write(rows, partition, folder, task)
-            for buffered in _buffered(batches)
-            for partition, rows in self._partitions(buffered)
-        ]
+    def write(self, batches: Iterable[pa.RecordBatch], folder: Path, task: int) -> Iterator[DataFile]:
+        """Write the rows to new files in `folder`, and yield each as it closes. It needs no JVM.
+
+        Raises `NeedsSparkWriter`, possibly after some files.
+        """
+        for buffered in _buffered(batches):
+            yield from (self._write(rows, partition, folder, task) for partition, rows in self._partitions(buffered))
+            # Otherwise these rows would stay in memory while the next buffer fills.
+            del buffered
 
     def write_empty(self, folder: Path) -> DataFile:
         """Write a file without rows, from which readers learn the schema."""
@@ -165,7 +179,7 @@ def _partition_text(value: pa.Scalar) -> str | None:
         plain = value.as_py()
     except (OverflowError, ValueError):
         raise NeedsSparkWriter("a partition value is not UTF-8, or is a date beyond the years 1 to 9999") from None
-    if plain in (None, "__HIVE_DEFAULT_PARTITION__"):
+    if plain in (None, _NULL_PARTITION):
         return None
     return str(plain).lower() if isinstance(plain, bool) else str(plain)
 

@@ -2,22 +2,22 @@
 
     1 begin      skip the batch if the log holds it
     2 write      threads read the rows and write local files
-    3 upload     the files get their place in the sink's folder, under names that no other attempt has
+    3 upload     each file moves to the sink's folder as it closes, under a name that no other attempt has
     4 commit     one entry in the log lists them
 
-As with Spark's writer, a crash before step 4 can leave files that the log never lists. The log is the only record of
-what was written, so Spark's writer can take any batch instead.
+So the local disk holds one file per thread. An attempt that fails before step 4 deletes its uploads. As with Spark's
+writer, a crash can leave files that the log never lists. The log is the only record of what was written, so Spark's
+writer can take any batch instead.
 """
 
 from __future__ import annotations
 
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
-from functools import partial
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed, wait
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 import structlog
@@ -38,7 +38,6 @@ from statestore.failpoints import reach
 log = structlog.get_logger()
 # Each thread holds a buffer of rows.
 _THREADS_MAX = 8
-_Result = TypeVar("_Result")
 
 
 class LakeSink:
@@ -93,24 +92,33 @@ class LakeSink:
     def _write(self, delivery: Delivery) -> int:
         if (commit := self._appends.begin(delivery)) is None:
             return 0
-        with tempfile.TemporaryDirectory(
-            prefix="delivery-", dir=self._java.System.getProperty("java.io.tmpdir")
-        ) as work:
-            files = self._local_files(delivery, Path(work))
-            reach("lake.written")
-            named = {self._name(each): each for each in files}
-            self._in_threads([partial(self._upload, each, name) for name, each in named.items()])
+        uploaded: list[DataFile] = []
+        try:
+            with tempfile.TemporaryDirectory(
+                prefix="delivery-", dir=self._java.System.getProperty("java.io.tmpdir")
+            ) as work:
+                self._write_files(delivery, Path(work), uploaded)
+        except Exception:
+            self._delete(uploaded)
+            raise
         reach("lake.before-commit")
-        commit(named)
-        return sum(each.rows for each in files)
+        # A commit that raises may still have reached the log, so its files must stay.
+        commit({each.name: each for each in uploaded})
+        return sum(each.rows for each in uploaded)
 
-    def _local_files(self, delivery: Delivery, work: Path) -> list[DataFile]:
+    def _write_files(self, delivery: Delivery, work: Path, uploaded: list[DataFile]) -> None:
+        """Write and upload the batch's files, and add them to `uploaded`. No thread outlives the call."""
         parts = sorted((each for each in delivery.parts if each.size), key=lambda each: each.partition)
         shares = [self._rows(parts[task :: self._tasks]) for task in range(min(self._tasks, len(parts)))]
-        written = self._in_threads([partial(self._files.write, rows, work, task) for task, rows in enumerate(shares)])
-        if any(written) or self._is_delta or self._writer.partition_by:
-            return [each for files in written for each in files]
-        return [self._files.write_empty(work)]
+        writers = [self._files.write(rows, work, task) for task, rows in enumerate(shares)]
+        running = [self._threads.submit(self._upload, files, uploaded) for files in writers]
+        for each in as_completed(running):
+            if (error := each.exception()) is not None:
+                self._cancelled.set()
+                wait(running)
+                raise error
+        if not (uploaded or self._is_delta or self._writer.partition_by):
+            self._upload([self._files.write_empty(work)], uploaded)
 
     def _rows(self, parts: Sequence[SourcePart]) -> Iterator[pa.RecordBatch]:
         for part in parts:
@@ -118,21 +126,22 @@ class LakeSink:
                 self._require_wanted()
                 yield rows
 
-    def _name(self, file: DataFile) -> str:
-        escaped = self._java.org.apache.spark.sql.catalyst.catalog.ExternalCatalogUtils.getPartitionPathString
-        return "/".join([*(escaped(name, value) for name, value in file.partition.items()), file.path.name])
+    def _upload(self, files: Iterable[DataFile], uploaded: list[DataFile]) -> None:
+        for file in files:
+            reach("lake.written")
+            self._require_wanted()
+            self._folder.upload(file.path, file.name)
+            uploaded.append(file)
+            reach("lake.in-upload")
 
-    def _upload(self, file: DataFile, name: str) -> None:
-        self._require_wanted()
-        self._folder.upload(file.path, name)
-        reach("lake.in-upload")
+    def _delete(self, files: Sequence[DataFile]) -> None:
+        """Delete uncommitted files. It stops at the first failure, which must not hide why the batch failed."""
+        try:
+            for file in files:
+                self._folder.delete(file.name)
+        except Exception as error:
+            log.warning("could not delete uncommitted files", query=self._owner, error=type(error).__name__)
 
     def _require_wanted(self) -> None:
         if self._cancelled.is_set():
             raise SinkFailed("the write was cancelled")
-
-    def _in_threads(self, calls: Sequence[Callable[[], _Result]]) -> list[_Result]:
-        """Run the calls. None is still running when this returns or raises."""
-        running = [self._threads.submit(call) for call in calls]
-        wait(running)
-        return [each.result() for each in running]

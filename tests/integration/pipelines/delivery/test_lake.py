@@ -11,6 +11,8 @@ import pytest
 from pyspark.sql.types import StructType
 
 from pipelines.delivery.base import SinkFailed
+from pipelines.delivery.file_log import FileLog
+from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.lake import parquet
 from pipelines.delivery.lake.support import why_spark_writes
 from pipelines.delivery.sinks import sink_of
@@ -182,6 +184,60 @@ def test_a_required_field_of_a_null_struct_is_written_as_optional(session, tmp_p
     assert in_spark(session, "parquet", theirs) == in_spark(session, "parquet", ours)
     assert in_duckdb(theirs) == in_duckdb(ours)
     assert in_pyarrow(theirs).to_pylist() == in_pyarrow(ours).to_pylist()
+
+
+def test_each_character_of_a_partition_is_escaped_as_spark_does(session, tmp_path):
+    text = "".join(map(chr, range(300)))
+    folder = session._jvm.org.apache.spark.sql.catalyst.catalog.ExternalCatalogUtils.getPartitionPathString(text, text)
+    assert f"{folder}/file" == parquet.DataFile(tmp_path / "file", {text: text}, 0, 0, "").name
+
+
+def test_each_file_leaves_the_local_disk_as_it_closes_and_is_invisible_until_the_commit(session, tmp_path, monkeypatch):
+    writer = Writer("parquet", {"path": str(tmp_path)})
+    upload, seen = Folder.upload, []
+
+    def observed(folder, file, name):
+        upload(folder, file, name)
+        seen.append((list(file.parent.iterdir()), session.read.schema(NUMBERS).parquet(str(tmp_path)).inputFiles()))
+
+    monkeypatch.setattr(Folder, "upload", observed)
+    monkeypatch.setattr(parquet, "_BUFFER_BYTES", 300_000)
+    assert [100_000] == deliver(session, writer, delivery(0, range(100_000)))
+    assert [([], [])] * 2 == seen
+    assert 100_000 == session.read.parquet(str(tmp_path)).count()
+
+
+@pytest.mark.parametrize("kind", ["parquet", pytest.param("delta", marks=FULL)])
+def test_uploads_are_deleted_when_a_later_row_needs_sparks_writer(session, tmp_path, kind):
+    writer = Writer(kind, {"path": str(tmp_path)}, partition_by=("day",))
+    rows = pa.record_batch({"n": [0, 1, 2], "day": pa.array([0, 1, 3_000_000], pa.date32())})
+    with closing(sink_of(session, StructType.fromDDL("n long, day date"), writer, owner="p/q")) as sink:
+        sink.write(delivery(0, rows[:1], rows[1:]))
+    assert ["parquet-mr"] * 3 == [pq.read_metadata(each).created_by[:10] for each in data_files(tmp_path)]
+    assert [0, 1, 2] == stored(session, writer)
+
+
+def test_a_cancelled_write_deletes_its_uploads_and_a_commit_without_a_reply_keeps_them(session, tmp_path, monkeypatch):
+    writer = Writer("parquet", {"path": str(tmp_path / "out")})
+    add, batch = FileLog.add, delivery(0, range(100_000))
+
+    def unanswered(*arguments):
+        add(*arguments)
+        raise OSError("no reply")
+
+    monkeypatch.setattr(FileLog, "add", unanswered)
+    monkeypatch.setattr(parquet, "_BUFFER_BYTES", 300_000)
+    monkeypatch.setattr(failpoints, "FOLDER", str(tmp_path))
+    with closing(sink_of(session, NUMBERS, writer, owner="p/q")) as sink:
+        monkeypatch.setattr(failpoints, "die", lambda _by: sink.cancel())
+        failpoints.arm(tmp_path, "lake.in-upload", with_signal=signal.SIGSTOP.name)
+        with pytest.raises(SinkFailed, match="cancelled"):
+            sink.write(batch)
+        assert [] == data_files(tmp_path / "out")
+        with pytest.raises(SinkFailed, match="no reply"):
+            sink.write(batch)
+        assert 0 == sink.write(batch)
+    assert 100_000 == session.read.parquet(writer.options["path"]).count()
 
 
 @pytest.mark.parametrize("kind", KINDS)
