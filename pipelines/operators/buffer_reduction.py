@@ -18,6 +18,7 @@ from pipelines.operators.aggregate.groups import Groups, Ints
 from pipelines.operators.base import BatchTime, Undecided
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.expressions.evaluator import Evaluator
+from pipelines.operators.expressions.values import null_unless
 from statestore.columnar.jit import compiled, read_only
 
 # Takes the groups and one function's buffer columns, and returns those columns with one row per group.
@@ -78,6 +79,33 @@ def first_or_last(is_last: bool, groups: Groups, values: pa.Array, is_set: pa.Ar
     positions = np.where(is_set.to_numpy(zero_copy_only=False), np.arange(len(values)), nowhere)
     found = groups.reduce(np.maximum if is_last else np.minimum, positions, nowhere)
     return [values.take(pa.array(found, mask=found == nowhere)), pa.array(found != nowhere)]
+
+
+def extreme_by(function: str, groups: Groups, values: pa.Array, orderings: pa.Array) -> list[pa.Array]:
+    """Find each group's value at the `min` or `max` of its orderings that are not null, and that ordering."""
+    is_best = orderings.is_valid()
+    for key in _sort_keys(orderings):
+        best = groups.aggregate(function, null_unless(is_best, key))
+        is_best = pc.and_(is_best, pc.equal(key, best.take(groups.ids)).fill_null(True))
+    # In a tie Spark keeps the last value, but the first ordering, which may be the other zero.
+    return [first_or_last(True, groups, values, is_best)[0], first_or_last(False, groups, orderings, is_best)[0]]
+
+
+def _sort_keys(column: pa.Array) -> Iterator[pa.Array]:
+    """Flat columns that, compared in turn, order a column's values as Spark does: a null field first, and NaN last.
+
+    Among values that tie in the earlier keys, a key is null for all or for none.
+    """
+    if pa.types.is_struct(column.type):
+        for field in column.flatten():
+            if field.null_count:
+                yield field.is_valid()
+            yield from _sort_keys(field)
+    elif pa.types.is_floating(column.type) and (is_nan := pc.is_nan(column)).true_count:
+        yield is_nan
+        yield null_unless(pc.invert(is_nan), column)
+    else:
+        yield column
 
 
 def moments(are_records: bool, groups: Groups, *buffers: pa.Array) -> list[pa.Array]:

@@ -86,6 +86,14 @@ def _extreme(function: Expression, wanted: Term, arguments: list[Term], _types: 
     )
 
 
+def _extreme_by(function: Expression, wanted: Term, arguments: list[Term], _types: object) -> _Call:
+    ordering = function.orderingExpr()
+    # A field's collation is in its metadata, which `type_json` drops.
+    require(_is_row_or_flat(wire.type_json(ordering)) and "__COLLATIONS" not in ordering.dataType().json())
+    reducer = partial(buffer_reduction.extreme_by, "max" if jvm.kind(function) == "MaxBy" else "min")
+    return _Call(reducer, [arguments[0], call(null_unless, wanted, arguments[1])])
+
+
 def _by_order(function: Expression, wanted: Term, arguments: list[Term], _types: object) -> _Call:
     is_set = call(pc.and_, wanted, call(pc.is_valid, arguments[0])) if function.ignoreNulls() else wanted
     return _Call(partial(buffer_reduction.first_or_last, jvm.kind(function) == "Last"), [arguments[0], is_set])
@@ -129,6 +137,8 @@ _SINGLES: dict[str, _Single] = {
     "Average": _average,
     "Min": _extreme,
     "Max": _extreme,
+    "MinBy": _extreme_by,
+    "MaxBy": _extreme_by,
     "First": _by_order,
     "Last": _by_order,
     **dict.fromkeys(("StddevSamp", "StddevPop", "VarianceSamp", "VariancePop"), _variance),

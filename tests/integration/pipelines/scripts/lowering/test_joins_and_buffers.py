@@ -1,4 +1,4 @@
-"""Static joins, collections and variances give the same results in Arrow as in Spark, on boundary values of each type."""
+"""Static joins and aggregate functions give the same results in Arrow as in Spark, on boundary values of each type."""
 
 import json
 import random
@@ -187,6 +187,46 @@ def test_keys_with_a_collation_are_not_compared_as_bytes(script_spark):
     static = table(script_spark, "t", "'OSLO' COLLATE UTF8_LCASE")
     frame = parsed(script_spark).dropDuplicates().join(static, F.expr("shop COLLATE UTF8_LCASE = t_key"))
     assert why_on_spark(frame) or "in Spark" in evaluation(frame)
+
+
+@pytest.mark.parametrize("name", ["max_by", pytest.param("min_by", marks=pytest.mark.full)])
+def test_min_by_and_max_by_order_each_type_and_break_ties_as_spark_does(script_spark, fallbacks, name):
+    zeros = edge("double", values=["0.0", "-0.0"])
+    inner = f"if(big % 7 = 0, null, struct({edge('float', 'big div 100')}, {edge('string', 'big div 1000')}))"
+    orderings = [*map(edge, EDGES), zeros, edge("decimal(38,0)", values=["9" * 38, "-" + "9" * 38, 0])]
+    orderings += [edge("string", values=["\uffff", "😀", "z"]), f"if(big % 5 = 0, null, struct({zeros}, {inner}))"]
+    frame = aggregated(script_spark, [f"{name}(big, {each})" for each in orderings])
+    batches = [numbered([1] * 30 + [2, 3, 5, 60] * 5), numbered([1, 2] * 25, 1)]
+    assert ("all in Arrow", []) == (assert_same(script_spark, frame, "update", batches).evaluation, fallbacks)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("keys", [["coalesce(n, 0)"], []])
+def test_min_by_and_max_by_keep_values_of_any_type(script_spark, fallbacks, keys):
+    values = ["shop", "price", "at", "tags", "struct(ts, at, tags, weight)", "null", "1", edge("double")]
+    calls = [f"{('min', 'max')[at % 2]}_by({each}, big % 3)" for at, each in enumerate(values)]
+    calls += ["max_by(big, 1)", "max_by(big, int(null))", "min_by(shop, at) FILTER (WHERE paid)", "max_by(at, ts).y"]
+    calls += ["max_by(big, 1) FILTER (WHERE n = 1)"]
+    frame = aggregated(script_spark, calls, map(F.expr, keys))
+    batches = [records(random.Random(batch), batch, 40, 0) for batch in range(2)]
+    assert ("all in Arrow", []) == (assert_same(script_spark, frame, "update", batches).evaluation, fallbacks)
+
+
+@pytest.mark.full
+def test_max_by_takes_arguments_that_spark_computes(script_spark):
+    values = ["map('k', at)", "parse_json(string(big))", "make_dt_interval(n)", "struct(shop COLLATE UTF8_LCASE)"]
+    calls = [f"max_by({each}, if(n = 1, null, big))" for each in values]
+    frame = aggregated(script_spark, [*calls, "max_by(big, string(unhex(hex(big))))"])
+    query = assert_same(script_spark, frame, "update", [numbered([3, 3, 9], seed) for seed in range(2)])
+    assert "merge buffers" in query.evaluation.partition("in Spark")[0]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("rest", ["tags", "shop COLLATE UTF8_LCASE", "struct(shop COLLATE UTF8_LCASE)", "big, 2"])
+def test_other_forms_of_max_by_stay_in_spark(script_spark, rest):
+    if "," in rest and LINE < (4, 2):
+        pytest.skip("Spark 4.2 added the third argument")
+    assert "merge buffers" in evaluation(aggregated(script_spark, [f"max_by(big, {rest})"])).partition("in Spark")[2]
 
 
 def test_lists_have_spark_s_buffers_and_results(script_spark, fallbacks):

@@ -214,7 +214,9 @@ def test_a_spark_job_hands_odd_records_to_spark_in_order_and_survives_a_retry(
     [
         (
             lambda rows: (
-                rows.groupBy("n").agg(F.max_by(F.to_json("at"), "big").alias("j")).select(F.from_json("j", "x int"))
+                rows.groupBy("n")
+                .agg(F.max_by(F.to_json("at"), F.array("big")).alias("j"))
+                .select(F.from_json("j", "x int"))
             ),
             "max_by",
         ),

@@ -28,7 +28,7 @@ NAMES = [
     *("sessions_complete", "sliding_append", "sliding_uneven", "sql_aggregate", "statistics", "top_shops"),
     *("tumbling_append", "tumbling_to_kafka", "two_watermarks", "union_after_state", "watermark_after_state"),
     *("window_by_region", "window_of_record_time", "window_over_window", "window_without_watermark", "word_count"),
-    *("score_with_model", "table_function", "enrich_and_collect"),
+    *("score_with_model", "table_function", "enrich_and_collect", "latest_rows", "sessions_entry_and_exit"),
 ]
 IN_CI = {"deduplicate_then_window"}
 HEAD = "from pyspark.sql import functions as F\nfrom shop import orders, save\n"
