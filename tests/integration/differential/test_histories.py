@@ -194,6 +194,16 @@ def test_a_deleted_checkpoint_stops_the_query_until_it_is_continued_or_reset(wor
     assert "abc" == letters(job)
 
 
+def test_a_file_sink_can_have_the_checkpoint_in_its_own_folder(world):
+    job = world.job()
+    job.checkpoint = job.out
+    job.deploy(distinct)
+    for values in ("ab", "bc"):
+        world.send(*values)
+        job.run()
+    assert "abc" == letters(job)
+
+
 @pytest.mark.full
 def test_spark_repeats_a_failed_first_batch_that_began_at_the_latest_offsets(world):
     world.send("a")
