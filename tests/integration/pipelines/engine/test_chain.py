@@ -5,6 +5,7 @@ from dataclasses import replace
 import pyarrow as pa
 import pytest
 
+from pipelines.driver.query import QueryDriver, take_over
 from pipelines.engine.clock import Clock
 from pipelines.engine.job import StagedBatch
 from pipelines.engine.program import ArrowSegment
@@ -15,6 +16,7 @@ from pipelines.operators.base import PENDING
 from pipelines.plan.stage import StageInput, StageOutput
 from pipelines.spark.session import SparkStart
 from statestore.errors import Unrecoverable
+from statestore.log.batch_log import Recompute
 from tests.support.chains import ChainWorld, two_stages
 from tests.support.programs import RESULTS, WORDS, word_count, word_stage
 from tests.support.waiting import await_
@@ -134,6 +136,22 @@ def test_a_sink_gets_each_batch_once_it_is_available_and_its_error_stops_the_que
     sink.error = None
     world.run()
     assert [(2, [b"d"])] == sink.written[2:]
+
+
+def test_a_query_that_is_taken_over_resumes_and_gives_each_stage_its_own_corrections(world):
+    world.deploy(two_stages(world.name, world.sources, world.output))
+    world.send("a")
+    world.run_killed("chain.planned")
+    world.chains.append(chain := QueryDriver(world.stages, world.services))
+    take_over([chain])
+    assert ["a=1"] == world.results()
+    corrected = []
+
+    def correct(context):
+        corrected.append(([driver.batch for driver in chain.stages], context.task))
+
+    chain.lockstep.run_corrections(Recompute("r", 0, 1, ()), {(0, 1): correct, (1, 0): correct})
+    assert [([1, 0], 1), ([1, 1], 0)] == corrected
 
 
 def test_new_code_takes_an_unfinished_batch_only_if_no_task_committed_it(world):
