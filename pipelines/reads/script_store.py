@@ -30,7 +30,8 @@ from statestore.layouts.named import prefix_end, store_prefix
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
-# Functions whose result is the first field of their buffer.
+# Functions whose result is the first field of their buffer. With a third argument, `max_by` and `min_by` instead keep
+# a heap in three fields.
 _FIRST_FIELD = {"count", "sum", "min", "max", "first", "last", "any_value", "max_by", "min_by"}
 
 
@@ -119,7 +120,7 @@ class AggregateReader:
                 # A sum of decimals starts at zero, and has a flag for "no value yet".
                 pairs = zip(self._values(rows, start), self._values(rows, start + 1), strict=True)
                 results.append([None if is_empty else total for total, is_empty in pairs])
-            elif call["function"] in _FIRST_FIELD:
+            elif call["function"] in _FIRST_FIELD and call["fields"] <= 2:
                 results.append(self._values(rows, start))
             elif call["function"] == "avg" and call["type"].startswith(("double", "decimal")):
                 totals, counts = self._values(rows, start), self._values(rows, start + 1)

@@ -16,6 +16,7 @@ from pipelines.reads.plain_values import plain
 from pipelines.reads.script_store import AggregateReader
 from pipelines.scripts.compiler.catalyst import compile_query, jvm, kafka_sources, prepare, segments, wire
 from pipelines.scripts.compiler.query import QueryRequest, RunsOnSpark
+from pipelines.spark_compat import LINE
 from pipelines.testing.memory import MemoryQuery
 from statestore.errors import InvalidInput
 from tests.support.pyspark_jobs.oracle import JOBS, compiled, kafka_orders, order, shop_batches, started
@@ -199,6 +200,19 @@ def reader_of(spark, query, memory):
         yield pa.record_batch([pa.array(keys, pa.binary()), pa.array(map(stored.get, keys), pa.binary())], ["k", "v"])
 
     return AggregateReader(query.stages[-1][0].definition["aggregate"], len(stage.tasks), entries, lambda: spark)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("call", "expected"), [("max_by(10 * id, id)", 30), ("max_by(10 * id, id, 2)", [30, 20])])
+def test_the_state_of_max_by_reads_as_its_result(script_spark, orders, call, expected):
+    if isinstance(expected, list) and LINE < (4, 2):
+        pytest.skip("Spark 4.2 added the third argument")
+    query = compiled(orders.groupBy("ts").agg(F.expr(call).alias("top")), UPDATE)
+    memory = MemoryQuery(query.stages, lambda: script_spark)
+    for number in (2, 1, 3):
+        (message,) = memory.run([order(number, 0)]).messages
+    assert [expected] == pa.ipc.open_stream(message.value).read_all()["top"].to_pylist()
+    assert [{"top": expected}] == [row.value for row in reader_of(script_spark, query, memory).scan()]
 
 
 @pytest.mark.parametrize("name", ["count_by_shop", pytest.param("collections", marks=pytest.mark.full)])
