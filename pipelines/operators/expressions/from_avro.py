@@ -13,11 +13,12 @@ import pyarrow.compute as pc
 
 from pipelines.formats.avro import scanner
 from pipelines.formats.avro.reader import AvroCells, BlockReader
-from pipelines.formats.avro.schema import parsed
+from pipelines.formats.avro.schema import Parsed, parsed
 from pipelines.formats.cells import ROOT, Tree
 from pipelines.formats.json.scanner import PRESENT, SHORT_DECIMAL
 from pipelines.formats.layout import Layout
 from pipelines.operators.expressions.decoders import Decoder
+from pipelines.operators.expressions.java_maps import in_java_order
 from pipelines.operators.expressions.values import null_unless
 from pipelines.plan.types import SqlType
 from statestore.kafka.schema_registry import AVRO, Schema
@@ -40,10 +41,11 @@ class FromAvro(Decoder):
         count = len(records)
         if not count:
             return self.no_rows()
-        found, undecided = _reader(self.schema, self.root, threading.get_ident()).scan(records)
+        reader = _reader(self.schema, self.root, threading.get_ident())
+        found, undecided = reader.scan(records)
         if records.null_count:
             undecided |= records.is_null().to_numpy(zero_copy_only=False)
-        cells = _Cells(found.tree, found.data, found.table, found.values, found.states, undecided)
+        cells = _Cells(found.tree, found.data, found.table, found.values, found.states, undecided, reader.java_strings)
         if self.root.kind != "struct":
             values = cells.column(ROOT, self.type, count)
             return null_unless(pa.array(~undecided), values)
@@ -60,6 +62,16 @@ def _has_long(type_: SqlType) -> bool:
 
 
 class _Reader(BlockReader):
+    def __init__(self, schema: Parsed, tree: Tree) -> None:
+        # The nodes of the maps whose keys Spark reads as Java strings.
+        self.java_strings: set[int] = set()
+        super().__init__(schema, tree)
+
+    def _collection(self, part: dict[str, Any], node: int, open_: tuple[str, ...]) -> None:
+        if part.get("avro.java.string") == "String":
+            self.java_strings.add(node)
+        super()._collection(part, node, open_)
+
     def _scalar(self, kind: str, part: dict[str, Any], node: int, target: SqlType) -> None:
         if target.kind == "timestamp":
             limit = (2**63 - 1) // _MICROS_PER_MILLI
@@ -78,15 +90,23 @@ def _reader(schema: str, root: SqlType, _thread: int) -> _Reader:
 
 @dataclass(frozen=True)
 class _Cells(AvroCells):
-    """Converts values as Spark does, and marks in `undecided` the records with a decimal that is empty or too large."""
+    """Converts values as Spark does.
+
+    It marks in `undecided` the records with a decimal that is empty or too large, or a map whose order is unknown.
+    """
 
     undecided: np.ndarray
+    java_strings: set[int]
 
     def column(self, number: int, kind: pa.DataType, count: int) -> pa.Array:
         declared = self.tree.nodes[number].type
         if kind == pa.float32():
             return super().column(number, pa.float64(), count).cast(kind)
         values = super().column(number, kind, count)
+        if declared.kind == "map":
+            values, is_unknown = in_java_order(values, has_java_strings=number in self.java_strings)
+            self.undecided[self.rows_of(number, len(self.undecided))[is_unknown]] = True
+            return values
         if declared.kind == "timestamp":
             return pc.multiply(values, _MICROS_PER_MILLI)
         if declared.precision <= SHORT_DECIMAL:

@@ -1,12 +1,11 @@
-"""Translates `from_avro`.
-
-Maps stay in Spark, because their entries come out in the order of a Java hash table. So do unions of several types.
-"""
+"""Translates `from_avro`. Unions of several types stay in Spark."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
+
+from pyspark import SparkContext
 
 from pipelines.formats.avro.schema import DECIMAL, OURS, Parsed, parsed
 from pipelines.operators.expressions.from_avro import FromAvro
@@ -66,6 +65,9 @@ def _scanned(schema: Parsed, written: Any, declared: SqlType) -> SqlType:
         return replace(declared, inner=tuple(_scanned(schema, field["type"], each) for field, each in pairs))
     if kind == declared.kind == "array":
         return replace(declared, inner=(_scanned(schema, part["items"], declared.inner[0]),))
+    if kind == declared.kind == "map":
+        require("java-key-class" not in part and _has_known_map_order())
+        return replace(declared, inner=(declared.inner[0], _scanned(schema, part["values"], declared.inner[1])))
     if logical == DECIMAL:
         require(kind in ("bytes", "fixed") and declared.kind == "decimal" and declared.scale == part.get("scale", 0))
         return declared
@@ -74,3 +76,13 @@ def _scanned(schema: Parsed, written: Any, declared: SqlType) -> SqlType:
         return SqlType(_TIMESTAMPS[logical])
     require(isinstance(kind, str) and (kind, declared.kind) in _SCANNED)
     return SqlType(_SCANNED[kind, declared.kind])
+
+
+def _has_known_map_order() -> bool:
+    """Whether the JVM's Avro library orders a map as `java_maps` does, which is the default of Avro 1.12.1.
+
+    Without its fast reader, the order also depends on the records before.
+    """
+    java: Any = SparkContext._jvm
+    avro = java.org.apache.avro
+    return bool(avro.generic.GenericData.get().isFastReaderEnabled() and avro.util.Utf8("").hashCode() == 1)
