@@ -26,7 +26,7 @@ from pipelines.engine.memory import empty_context
 from pipelines.engine.program import SparkSegment
 from pipelines.engine.user_errors import MANY_ALIKE, NO_OTHER, Unconfirmed, exception_class
 from pipelines.operators.base import BatchTime, TaskContext, UserCodeFailed
-from pipelines.operators.blame import USER_CODE, is_at_fault, is_data_class
+from pipelines.operators.blame import USER_CODE, Survey, is_at_fault, suggests_outage
 from pipelines.operators.columns import KEY
 from pipelines.operators.failed_rows import Judge, failure_of, rows_json
 from statestore.errors import InvalidInput
@@ -97,7 +97,7 @@ class Evidence(Judge):
         name = exception_class(reason)
         row = position, hash(_last_as_json(rows))
         count = self._failures.add(FailedRow((key, name), self._time.processing_ms, self._failed_key, row))
-        if self._suggests_outage(code, arrivals, name, count):
+        if suggests_outage(name, count, partial(self._survey, code, arrivals, name), similar_max=self.similar_max):
             raise Unconfirmed.of(reason, MANY_ALIKE)
         if is_first:
             self._witnesses[key] = self._witness(code, arrivals, reason)
@@ -105,22 +105,14 @@ class Evidence(Judge):
             raise Unconfirmed.of(reason, "it does not always fail on the same records")
         self._require_no_regression(reason)
 
-    def _suggests_outage(self, code: object, arrivals: Sequence[SparkSegment], name: str, count: int) -> bool:
-        """Whether too many rows fail with the exception class `name`. `count` of them have been found lately."""
-        are_many = count > self.similar_max
-        if is_data_class(name):
-            # One bad value or key may occur many times.
-            return are_many and self._fails_on_half(code, arrivals, name, at_least=2)
-        # Other records can reveal an outage before it has cost a row.
-        return are_many or self._fails_on_half(code, arrivals, name, at_least=self.similar_max + 1)
-
-    def _fails_on_half(self, code: object, arrivals: Sequence[SparkSegment], name: str, *, at_least: float) -> bool:
+    def _survey(self, code: object, arrivals: Sequence[SparkSegment], name: str) -> Survey:
         if identity(code) not in self._surveys:
-            self._surveys[identity(code)] = list(islice(self._survey(code, arrivals), _SURVEYED_ROWS))
+            self._surveys[identity(code)] = list(islice(self._outcomes(code, arrivals), _SURVEYED_ROWS))
         outcomes = self._surveys[identity(code)]
-        return outcomes.count(name) >= max(at_least, len(outcomes) / 2)
+        failed = outcomes.count(name)
+        return Survey(tried=len(outcomes), failed=failed, distinct=failed)
 
-    def _survey(self, code: object, arrivals: Sequence[SparkSegment]) -> Iterator[str | None]:
+    def _outcomes(self, code: object, arrivals: Sequence[SparkSegment]) -> Iterator[str | None]:
         """Try distinct rows one by one, and yield the exception class, or None, of each that reaches the code.
 
         A processor gets one row of each key, which has failed only if it fails both with and without the key's state.

@@ -13,6 +13,7 @@ from __future__ import annotations
 import errno
 import re
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 # How the reason of a dead letter begins if user code has raised.
 USER_CODE = "user code failed: "
@@ -90,6 +91,30 @@ def _is_outage(error: BaseException) -> bool:
     return (isinstance(error, OSError) and error.errno in _NO_ROUTE) or (
         isinstance(status, int) and status in _HTTP_STATUSES
     )
+
+
+class Survey(NamedTuple):
+    """How many rows were tried, how many failed with one class of exception, and how many of those are distinct."""
+
+    tried: int
+    failed: int
+    distinct: int
+
+    def has_half_failed(self, *, distinct_min: float) -> bool:
+        return self.failed >= self.tried / 2 and self.distinct >= distinct_min
+
+
+def suggests_outage(name: str, count: int, survey: Callable[[], Survey], *, similar_max: float) -> bool:
+    """Whether too many rows fail with the exception class `name`. `count` of them have been found.
+
+    `survey` may cost Spark jobs, so it is called only if the count does not decide.
+    """
+    are_many = count > similar_max
+    if is_data_class(name):
+        # One bad value or key may occur many times.
+        return are_many and survey().has_half_failed(distinct_min=2)
+    # Other records can reveal an outage before it has cost a row.
+    return are_many or survey().has_half_failed(distinct_min=similar_max + 1)
 
 
 def is_at_fault(suspect_fails: Callable[[], bool], witness_passes: Callable[[], bool], *, is_first: bool) -> bool:

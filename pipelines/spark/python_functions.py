@@ -27,7 +27,7 @@ from pyspark.sql.functions import arrow_udf
 from pipelines import udf
 from pipelines.config.secrets import Secrets
 from pipelines.formats.arrow_types import arrow_type
-from pipelines.operators.blame import NO_WITNESS, OUTAGE, class_name, is_at_fault, is_data_class, is_outage
+from pipelines.operators.blame import NO_WITNESS, OUTAGE, Survey, class_name, is_at_fault, is_outage, suggests_outage
 from pipelines.plan.expressions import PythonCall
 from pipelines.spark_compat import from_arrow_type
 
@@ -157,12 +157,14 @@ class _Calls:
         alike: dict[str, list[int]] = {}
         for row in suspects:
             alike.setdefault(class_name(self._errors[row]), []).append(row)
-        for name, failed in alike.items():
-            # One bad value may occur many times.
-            are_half = len(failed) >= rows / 2 and len({repr(self._arguments(row)) for row in failed}) > 1
-            if len(failed) > similar_max and (are_half or not is_data_class(name)):
-                return True
-        return False
+
+        def survey(failed: Sequence[int]) -> Survey:
+            return Survey(tried=rows, failed=len(failed), distinct=len({repr(self._arguments(row)) for row in failed}))
+
+        return any(
+            suggests_outage(name, len(failed), partial(survey, failed), similar_max=similar_max)
+            for name, failed in alike.items()
+        )
 
     def _are_at_fault(self, suspects: Sequence[int]) -> bool:
         context = TaskContext.get()

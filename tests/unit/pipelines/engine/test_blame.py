@@ -11,7 +11,7 @@ import pytest
 
 from pipelines.driver.recent_failures import FailedRow, RecentFailures
 from pipelines.engine.user_errors import user_error
-from pipelines.operators.blame import is_at_fault, is_outage
+from pipelines.operators.blame import Survey, is_at_fault, is_outage, suggests_outage
 from pipelines.reads.dead_letters import kind_of
 
 
@@ -162,3 +162,20 @@ def test_rows_that_fail_alike_are_counted_once_each_over_the_batches_of_a_minute
     recent.forget_batch(60_000)
     assert 2 == recent.add(FailedRow("a", 60_000, None, 1))
     assert [1, 1, 3] == [recent.add(FailedRow("c", 60_000, key, row)) for row, key in enumerate([b"k", b"k", b"l"])]
+
+
+@pytest.mark.parametrize(
+    ("name", "found", "survey", "expected"),
+    [
+        ("KeyError", 3, None, False),
+        ("KeyError", 4, Survey(tried=8, failed=4, distinct=2), True),
+        ("KeyError", 4, Survey(tried=9, failed=4, distinct=4), False),
+        ("KeyError", 8, Survey(tried=9, failed=8, distinct=1), False),
+        ("RuntimeError", 4, None, True),
+        ("RuntimeError", 1, Survey(tried=8, failed=4, distinct=4), True),
+        ("RuntimeError", 3, Survey(tried=9, failed=4, distinct=4), False),
+        ("RuntimeError", 3, Survey(tried=4, failed=3, distinct=3), False),
+    ],
+)
+def test_how_many_rows_must_fail_alike_to_suggest_an_outage(name, found, survey, expected):
+    assert expected == suggests_outage(name, found, lambda: survey, similar_max=3)
