@@ -1,12 +1,10 @@
 """The manual's PySpark examples run as written, twice in a row. The second run finds the first one's output."""
 
-import re
-
 import pytest
 from deltalake import DeltaTable
 
 from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE
-from tests import ROOT
+from tests.support.manual import example
 from tests.support.scripts import ScriptWorld
 
 pytestmark = pytest.mark.full
@@ -28,13 +26,8 @@ def world(settings, unique, tmp_path):
     world.registry.close()
 
 
-def example(page, text):
-    (block,) = (each for each in re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.S) if text in each)
-    return block
-
-
 def test_the_delta_example_runs_twice_and_only_with_the_package_for_this_spark(world):
-    script = TO_DELTA.format(session=example("docs/reference/pyspark.md", "io.delta"))
+    script = TO_DELTA.format(session=example("docs/reference/pyspark.md", "python", "io.delta"))
     world.write("job.py", script.replace(DELTA_PACKAGE, "io.delta:delta-spark_4.0_2.13:4.4.1"))
     assert f"use {DELTA_PACKAGE}" in world.deploy(code=1).stderr
     world.write("job.py", script)
@@ -47,7 +40,7 @@ def test_the_delta_example_runs_twice_and_only_with_the_package_for_this_spark(w
 
 def test_the_readmes_job_runs_twice(world):
     totals = f"{world.name}-totals"
-    script = example("README.md", "# job.py")
+    script = example("README.md", "python", "# job.py")
     world.write("job.py", script.replace('"orders"', repr(world.name)).replace('"totals"', repr(totals)))
     world.deploy("--", world.settings.bootstrap_servers)
     # The job starts at the end of its topic.

@@ -26,21 +26,16 @@ from ops.demo.main import SQL
 from statestore.config import KafkaConfig
 from tests import ROOT
 from tests.support.feed import create_topic
+from tests.support.manual import example
 from tests.support.needs import require_program
 from tests.support.ops.default_stack import commands_in
 from tests.support.waiting import await_
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
-GUIDE = (ROOT / "docs" / "guides" / "own-project.md").read_text()
+GUIDE = "docs/guides/own-project.md"
 # The oldest Dagster of each of the client's extras.
 OLDEST = dict(re.findall(r'^(\w+) = \["dagster>=([\d.]+)"', (ROOT / "client" / "pyproject.toml").read_text(), re.M))
 JOB = ["flights", "job"]
-
-
-def in_guide(language, text):
-    """The guide's code block that has this text."""
-    (block,) = (each for each in re.findall(rf"```{language}\n(.*?)```", GUIDE, re.S) if text in each)
-    return block
 
 
 @pytest.fixture(scope="module")
@@ -138,13 +133,13 @@ def summary_of(run, home):
 
 def test_the_guides_project_shows_the_demo_and_backfills_and_recovers_by_clicks(user, service, tmp_path):
     require_program("chromium")
-    *setup, dev = in_guide("sh", "create-dagster").replace("http://127.0.0.1:8088", service.url).splitlines()
+    *setup, dev = example(GUIDE, "sh", "create-dagster").replace("http://127.0.0.1:8088", service.url).splitlines()
     user["ROLLFORWARD_API_TOKEN"] = service.token
     service.run("start", "flights")
     shell("\n".join(setup), tmp_path, user)
     project = tmp_path / "analytics"
     scaffolded = (project / "src/analytics/defs/streaming/defs.yaml").read_text().replace("'", '"').split()
-    assert in_guide("yaml", "type:").replace("http://127.0.0.1:8088", service.url).split() == scaffolded
+    assert example(GUIDE, "yaml", "type:").replace("http://127.0.0.1:8088", service.url).split() == scaffolded
     assert not list(project.glob(".venv/lib/*/site-packages/pyspark"))
 
     with serving(dev, project, user) as url, browser_page() as page:
@@ -239,7 +234,7 @@ def run_in_fresh_environment(requirements, program, arguments, folder, environme
 @pytest.mark.parametrize("dagster", [f"dagster=={OLDEST['component']}", "dagster"], ids=["oldest", "newest"])
 def test_the_component_works_with_every_dagster_that_it_allows(user, service, tmp_path, dagster, record_property):
     user["ROLLFORWARD_API_TOKEN"] = service.token
-    arguments = [service.url, in_guide("yaml", "translation:"), in_guide("python", "network_size")]
+    arguments = [service.url, example(GUIDE, "yaml", "translation:"), example(GUIDE, "python", "network_size")]
     found = run_in_fresh_environment(f'"$CHECKOUT/client[component]" {dagster}', EXERCISE, arguments, tmp_path, user)
     record_property("dagster", found.pop("dagster"))
     size = {"flights": len(service.flights), "destinations": service.flights["dest"].nunique()}
