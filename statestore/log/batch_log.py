@@ -28,6 +28,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field, replace
+from itertools import pairwise
 from typing import Any
 
 from statestore.errors import FormatUnsupported
@@ -458,9 +459,9 @@ class BatchesLog:
     def positions(self, task: int, *, start: int = 0) -> list[LoggedCommit]:
         """The task's commit records from offset `start` that compaction has kept, oldest first.
 
-        Each transaction takes two offsets, for its record and its marker. A gap between two commit records is harmless
-        if it consists of aborted records that are still in the log, and their markers. Any other gap may have held a
-        commit record.
+        Each transaction takes two offsets, for its record and its marker. So a gap between two commit records may
+        have held another only if it has two adjacent offsets that are not those of an aborted record and its marker. A
+        single one is the marker of a transaction that was aborted before its record arrived.
         """
         first = max(start, self._reader.begin_and_end(self.topic, task)[0])
         records = self._all(task, first)
@@ -472,7 +473,7 @@ class BatchesLog:
             if end < r.offset and aborted is None:
                 present = {record.offset for record in self._all(task, first, uncommitted=True)}
                 aborted = present | {offset + 1 for offset in present}
-            follows = end == r.offset or (aborted or set[int]()).issuperset(range(end, r.offset))
+            follows = not any(map((aborted or set[int]()).isdisjoint, pairwise(range(end, r.offset))))
             found.append(LoggedCommit(self._position(r), r.offset, r.timestamp_ms, follows))
             end = r.offset + OFFSETS_PER_COMMIT
         return found

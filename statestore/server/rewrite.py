@@ -139,10 +139,15 @@ class Rewrite:
     def entries(self, task: int, lower: bytes | None = None, upper: bytes | None = None) -> Iterator[Entry]:
         """The committed entries of a task's store between two keys, both inclusive. Call `own` first.
 
-        For a windowed store this includes windows that have expired but are not yet deleted.
+        For a windowed store this includes windows that have expired but are not yet deleted. A corrupt store raises
+        `Unavailable`, and is rebuilt when the command is repeated.
         """
         committed = TransactionView(self._tasks[task].store, Isolation.READ_COMMITTED)
-        return Placement(self.specs[task].store).scan(committed, lower=lower, upper=upper)
+        try:
+            with self._tasks[task].handling_corruption():
+                yield from Placement(self.specs[task].store).scan(committed, lower=lower, upper=upper)
+        except Unavailable as error:
+            raise Unavailable(error.message, **error.fields, hint="repeat the command") from error
 
     def position(self, task: int) -> CommitRecord | None:
         """A task's commit record, or None if it has never committed. Call `own` first."""

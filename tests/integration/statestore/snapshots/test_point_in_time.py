@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from statestore.checksums.checksum import digest_of
-from statestore.errors import InvalidInput
-from statestore.kafka.producer import TransactionalProducer
+from statestore.errors import InvalidInput, Unavailable
+from statestore.kafka.producer import TransactionAborted, TransactionalProducer
 from statestore.layouts.timestamped import pack
 from statestore.local.checkpoint import TaskDatabase
 from statestore.log.batch_log import POSITION, Planned
@@ -94,6 +94,37 @@ def test_aborted_attempts_hide_no_version(kafka: str, unique: str, tmp_path: Pat
     world.finish(2)
     for batch, model in enumerate(models[1:]):
         assert model == world.past(tmp_path / "past", batch=batch), batch
+
+
+def test_an_attempt_that_left_only_its_abort_marker_hides_no_version(world: TaskWorld, tmp_path: Path) -> None:
+    world.open()
+    world.commit(some(0))
+    with closing(TransactionalProducer(world.kafka, world.spec.transactional_id)) as producer:
+        producer.init()
+        producer.begin()
+        # A compacted topic rejects a record without a key.
+        producer.produce(world.batches.name, key=None, value=b"rejected", partition=0)
+        with pytest.raises(TransactionAborted):
+            producer.commit()
+    world.open()
+    world.commit(some(1))
+    world.commit(some(2))
+    world.finish(2)
+    assert [each.offset for each in world.log.positions(0)] == [0, 3, 5]
+    assert applied(some(0), some(1)) == world.past(tmp_path / "past", batch=1)
+
+
+def test_a_rewrite_that_meets_a_corrupt_store_succeeds_when_it_is_repeated(world: TaskWorld, tmp_path: Path) -> None:
+    models = history(world, 2, snapshots=())
+    world.close()
+    largest = max(world.spec.folder.glob("*.sst"), key=lambda file: file.stat().st_size)
+    with largest.open("r+b") as file:
+        file.write(b"damaged")
+    with pytest.raises(Unavailable, match="local store cannot be used"):
+        world.rewrite(0, tmp_path / "past")
+    world.rewrite(0, tmp_path / "past")
+    world.open()
+    assert models[0] == world.entries()
 
 
 def test_a_time_selects_the_newest_batch_committed_by_then(world: TaskWorld, tmp_path: Path) -> None:
