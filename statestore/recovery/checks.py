@@ -186,7 +186,7 @@ def why_not_local(spec: TaskSpec, facts: RecoveryFacts, committed: ChangelogPosi
     known = (*facts.positions, facts.position)
     local = checkpoint.stores[spec.store.name]
     version = StateVersion("local store", checkpoint.batch, local, checkpoint.written_at_ms, checkpoint.digest)
-    return why_not_version(version, facts, committed) or _why_diverged(version, spec, known)
+    return why_not_version(version, facts, committed) or _why_diverged(version, spec, known, facts.skipped)
 
 
 def why_not_snapshot(spec: TaskSpec, manifest: Manifest, facts: RecoveryFacts, committed: ChangelogPosition) -> str:
@@ -205,14 +205,14 @@ def why_not_snapshot(spec: TaskSpec, manifest: Manifest, facts: RecoveryFacts, c
     if spec.store.name not in manifest.stores:
         return f"snapshot has no store {spec.store.name}"
     version = _version_of(spec, manifest)
-    return why_not_version(version, facts, committed) or _why_diverged(version, spec, facts.positions)
+    return why_not_version(version, facts, committed) or _why_diverged(version, spec, facts.positions, facts.skipped)
 
 
 def why_snapshot_diverged(spec: TaskSpec, manifest: Manifest, facts: RecoveryFacts) -> str:
     """Why the snapshot contradicts the task's commit records in Kafka, or "" if none of them shows that it does."""
     if spec.store.name not in manifest.stores:
         return ""
-    return _why_diverged(_version_of(spec, manifest), spec, facts.positions)
+    return _why_diverged(_version_of(spec, manifest), spec, facts.positions, facts.skipped)
 
 
 def _version_of(spec: TaskSpec, manifest: Manifest) -> StateVersion:
@@ -220,7 +220,9 @@ def _version_of(spec: TaskSpec, manifest: Manifest) -> StateVersion:
     return StateVersion("snapshot", manifest.batch, at, manifest.version_at_ms, manifest.digest)
 
 
-def _why_diverged(version: StateVersion, spec: TaskSpec, known: Iterable[CommitRecord]) -> str:
+def _why_diverged(
+    version: StateVersion, spec: TaskSpec, known: Iterable[CommitRecord], skipped: Iterable[range]
+) -> str:
     """How a local store or snapshot (`version`) contradicts the task's `known` commit records, or "" if it does not.
 
     After Kafka was restored to an earlier state, or lost the end of a log, batch numbers are reused for different
@@ -244,6 +246,8 @@ def _why_diverged(version: StateVersion, spec: TaskSpec, known: Iterable[CommitR
                 f"{version.what} has diverged from the committed history: batch {one.batch} was committed up to "
                 f"offset {at}"
             )
+    if any(batch in batches for batches in skipped):
+        return f"{version.what} has diverged from the committed history: the task has not committed batch {batch}"
     return ""
 
 

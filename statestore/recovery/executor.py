@@ -144,8 +144,7 @@ class RecoveryExecutor:
         }
         if not manifests:
             return facts
-        recorded = self._batches.positions(self._spec.number)
-        facts = replace(facts, positions=tuple(one.position for one in recorded))
+        facts = facts.with_commits(self._batches.positions(self._spec.number))
         for key, manifest in manifests.items():
             if reason := checks.why_snapshot_diverged(self._spec, manifest, facts):
                 log.error("snapshot does not match the committed history", task=self._spec.name, key=key, error=reason)

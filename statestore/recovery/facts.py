@@ -8,7 +8,7 @@ transaction.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -19,7 +19,7 @@ from statestore.kafka.admin import NO_TOPIC_ID, Admin
 from statestore.kafka.reader import Reader
 from statestore.local.checkpoint import Checkpoint
 from statestore.local.directories import corruption_marker, staging_folder
-from statestore.log.batch_log import OFFSETS_PER_COMMIT, BatchesLog, CommitRecord
+from statestore.log.batch_log import OFFSETS_PER_COMMIT, BatchesLog, CommitRecord, LoggedCommit
 from statestore.recovery.rates import Rates, load_rates
 from statestore.runtime.clock import Moment
 from statestore.runtime.timeouts import call_with_timeout
@@ -57,6 +57,7 @@ class RecoveryFacts:
     ahead: by batch, the manifest keys of all snapshots that are ahead of the last commit.
     positions: the task's commit records that are still in the batches topic, oldest first. These are the ones since the
     local store's batch if it is behind, or all of them if snapshots are checked against them.
+    skipped: the batches between adjacent commit records, which the task has therefore not committed.
     done: the query's latest finished batch, or -1 if that was not read.
     record_after_commit: the offset of the first committed changelog record after the commit record's offset. It is
     looked for only if `done` is later than the commit record.
@@ -76,6 +77,7 @@ class RecoveryFacts:
     snapshots_problem: str = ""
     ahead: Mapping[int, str] = field(default_factory=dict)
     positions: tuple[CommitRecord, ...] = ()
+    skipped: tuple[range, ...] = ()
     done: int = -1
     record_after_commit: int | None = None
     rates: Rates = field(default_factory=Rates)
@@ -93,6 +95,18 @@ class RecoveryFacts:
         Either they had no rows for this task, or Kafka has lost its latest commit records.
         """
         return self.done > self.batch
+
+    def with_commits(self, recorded: Sequence[LoggedCommit]) -> RecoveryFacts:
+        """A copy with these commit records of the task, which are given oldest first."""
+        positions = tuple(one.position for one in recorded)
+        before = [-1, *(position.batch for position in positions)]
+        # Without transactions there are no checksums, and no markers by which a compacted record would show.
+        skipped = (
+            range(batch + 1, one.position.batch)
+            for batch, one in zip(before, recorded, strict=False)
+            if one.follows and one.position.digest is not None
+        )
+        return replace(self, positions=positions, skipped=tuple(filter(None, skipped)))
 
     def without(self, key: str, reason: str) -> RecoveryFacts:
         """A copy of these recovery planning inputs in which the snapshot `key` is marked as unusable for `reason`."""
@@ -157,22 +171,20 @@ def collect_facts(
         read_at.at_ms,
         batches_topic_id="" if batches is None else batches.topic_id if has_ids else NO_TOPIC_ID,
         leftovers=(str(new),) if new.exists() else (),
-        positions=_positions_since(spec, commits_reader or reader, checkpoint, position),
         rates=load_rates(spec.folder.parent),
         read_at=read_at,
-    )
+    ).with_commits(_positions_since(spec, commits_reader or reader, checkpoint, position))
 
 
 def _positions_since(
     spec: TaskSpec, reader: Reader, checkpoint: Checkpoint | None, position: CommitRecord | None
-) -> tuple[CommitRecord, ...]:
+) -> Sequence[LoggedCommit]:
     """The commit records since the batch of a local store that is behind. They show whether that store has diverged."""
     if checkpoint is None or position is None or checkpoint.batch >= position.batch:
         return ()
     _, end = reader.begin_and_end(spec.batches_topic, spec.number)
     start = end - (position.batch - checkpoint.batch + _ABORTED_COMMITS_MAX) * OFFSETS_PER_COMMIT
-    recorded = BatchesLog(reader, spec.batches_topic, tasks=spec.tasks).positions(spec.number, start=start)
-    return tuple(one.position for one in recorded)
+    return BatchesLog(reader, spec.batches_topic, tasks=spec.tasks).positions(spec.number, start=start)
 
 
 def with_finished_batch(

@@ -181,8 +181,7 @@ def _task_history(
             log.warning("snapshots cannot be read", task=spec.name, error=str(error))
     scheme = "" if repository is None else repository.objects.url.partition(":")[0]
     candidate = tuple(SnapshotCandidate("", scheme, manifest) for manifest in manifests)
-    positions = () if allow_diverged else tuple(one.position for one in recorded)
-    found = replace(found, snapshots=candidate, positions=positions)
+    found = replace(found, snapshots=candidate).with_commits(() if allow_diverged else recorded)
     chains = [manifest.steps for manifest in manifests if not _has_diverged(spec, manifest, found)]
     return TaskVersions(spec, reader, repository, found, build_history(recorded, spec.store.name, chains))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -183,10 +184,27 @@ def test_the_past_is_not_built_from_a_batch_that_kafka_has_lost(world: TaskWorld
     assert 0 < world.look_back(batch=1).tasks[0].history.steps[1].at_ms
 
 
+def test_a_store_and_a_snapshot_of_a_batch_that_the_task_has_skipped_are_refused(world: TaskWorld) -> None:
+    """They are from before Kafka was restored. When batch 1 ran again, it had no rows for this task."""
+    world.open()
+    world.commit({b"a": b"1"})
+    world.snapshot()
+    world.close()
+    with closing(other_owner(world, world.spec.folder.with_name("other"))) as task:
+        commit_batch(task, 2, {b"b": b"2"}, plan=PLAN, ends={"0": 2})
+    put(world, replace(world.repository.read(0), batch=1))
+    with closing(TaskDatabase(world.spec.folder, ["s"], ROCKS)) as database:
+        space, entries = database.entries(replace(database.checkpoint(), batch=1))
+        database.database.write({"s": [(b"lost", bytes(8) + b"1")], space: entries})
+    refused = refusals(world, 1)
+    assert {b"a": b"1", b"b": b"2"} == world.entries()
+    assert ["snapshot has diverged from the committed history: the task has not committed batch 1"] == refused
+
+
 def without_older_positions(monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulate compaction that has left only the newest commit record."""
     positions = BatchesLog.positions
-    monkeypatch.setattr(BatchesLog, "positions", lambda log, task: positions(log, task)[-1:])
+    monkeypatch.setattr(BatchesLog, "positions", lambda log, task: [replace(positions(log, task)[-1], follows=False)])
 
 
 def with_lost_snapshot_alone(world: TaskWorld, monkeypatch: pytest.MonkeyPatch) -> None:
