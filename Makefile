@@ -76,7 +76,7 @@ slow: setup ## run state machines of 10,000 steps and hundreds of random kills (
 crash: setup ## kill the job at every step of the protocol and at random moments
 	@$(BIN)/python -m pytest -m "" $(CRASH_TESTS) $(TESTS)
 
-simulate: setup ## run the commit protocol over a simulated Kafka with new seeds (SIMULATE="--seconds 1200", or "--seed 7 --count 1")
+simulate: setup ## run new seeds of the simulation, and list the failpoints that none reached (SIMULATE="--seconds 1200", or "--seed 7 --count 1")
 	@$(BIN)/python -m tests.support.simulation $(SIMULATE)
 
 crash-matrix: setup ## inject every fault into a running pipeline and compare it with a model (MATRIX="--small --joins --seed 7")

@@ -1,12 +1,15 @@
 """The simulation of the commit protocol, with fixed seeds. It needs a process of its own."""
 
+import ast
 import subprocess
 import sys
 
 import pytest
 
 from tests import ROOT
+from tests.support.simulation import mutations
 from tests.support.simulation.bugs import BUGS
+from tests.support.simulation.draw import draw
 
 
 def simulate(*arguments):
@@ -14,17 +17,34 @@ def simulate(*arguments):
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-def test_results_are_exact_through_faults():
-    done = simulate("--seed", 1, "--count", 3)
+def test_every_workload_is_exact_through_faults():
+    done = simulate("--seed", 1, "--count", 14)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "3 histories from seed 1 passed" in done.stdout
+    assert "14 histories from seed 1 passed" in done.stdout
+    missed = done.stdout.partition("no seed reached")[2].split()
+    assert "archive.put" in missed
+    assert {"commit.committed", "delivery.claimed", "trigger.continued"}.isdisjoint(missed)
+
+
+def test_a_mutation_is_found_and_the_failure_says_how_to_repeat_it():
+    file = "statestore/server/task.py"
+    lines = mutations.by_line(mutations.parse(file))
+    (line,) = (line for line, found in lines.items() if ast.unparse(found[0][0]) == "sender.changelog(staged)")
+    done = simulate("--seed", 1, "--count", 3, "--mutation", f"{file}:{line}:0")
+    assert done.returncode == 1
+    assert "the checksum of" in done.stdout
+    assert f"make simulate SIMULATE='--seed 1 --count 1 --mutation {file}:{line}:0'" in done.stdout
+
+
+def test_a_draw_of_mutations_depends_on_its_seed_alone():
+    assert list(draw(1, 40)) == list(draw(1, 40)) != list(draw(2, 40))
 
 
 @pytest.mark.full
 def test_one_seed_gives_one_history_whatever_ran_before_it():
-    first, second = (simulate("--seed", seed, "--count", 8 - seed, "--digests").stdout.splitlines() for seed in (1, 3))
-    assert first[2:7] == second[:5]
-    assert len({line.split()[1] for line in first[:7]}) == 7
+    first, second = (simulate("--seed", seed, "--count", 22 - seed, "--digests").stdout.splitlines() for seed in (1, 3))
+    assert first[2:21] == second[:19]
+    assert len({line.split()[1] for line in first[:21]}) == 21
 
 
 @pytest.mark.full
@@ -33,5 +53,5 @@ def test_one_seed_gives_one_history_whatever_ran_before_it():
 def test_a_planted_bug_is_found(bug):
     done = simulate("--seed", 1, "--count", 300, "--bug", bug)
     assert done.returncode == 1
-    assert "history.Violation" in done.stdout
+    assert "trace.Violation" in done.stdout
     assert f"--count 1 --bug {bug}" in done.stdout

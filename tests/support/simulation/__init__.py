@@ -1,9 +1,8 @@
-"""A deterministic simulation of the commit protocol. See docs/internals/simulation.md.
+"""A deterministic simulation of pipelines under faults. See docs/internals/simulation.md, and start at `history.py`.
 
-scheduler.py   threads, locks and the clock
-cluster.py     Kafka's logs and its transaction coordinator
-clients.py     librdkafka's producer, consumers and admin client, and the network between them and the cluster
-machines.py    drivers, store servers, the connections between them, and object storage
-history.py     one seed's workload, faults and checks
-bugs.py        planted bugs, which the simulation must find
+models    scheduler, cluster, clients, flight, spark, objects, file_sink, disks, metastore
+actors    programs, servers, supervisor, operations, workloads
+faults    faults, disasters, thresholds
+checks    ledger, results, fencing, audits, errors, trace
+its test  bugs, mutations, draw
 """

@@ -6,7 +6,6 @@ import time
 import zlib
 from bisect import bisect_left
 from collections import defaultdict
-from concurrent.futures import Future
 from functools import partial
 from types import SimpleNamespace
 
@@ -16,18 +15,10 @@ import pyarrow as pa
 from confluent_kafka import KafkaError, KafkaException
 
 from statestore.kafka import blocks, connection, librdkafka
-from tests.support.simulation.cluster import Cluster, Rejected
+from tests.support.simulation.cluster import Cluster, Partition, Rejected
 
 LOST_REQUEST, LOST_REPLY, LATE, REJECTED = "lost request", "lost reply", "late request", "rejected records"
 _RETRIED = (KafkaError.CONCURRENT_TRANSACTIONS, KafkaError.COORDINATOR_NOT_AVAILABLE)
-_DEFAULTS = {
-    "cleanup.policy": "delete",
-    "delete.retention.ms": "86400000",
-    "max.message.bytes": "1048588",
-    "retention.ms": "-1",
-    "retention.bytes": "-1",
-    "message.timestamp.type": "CreateTime",
-}
 
 
 class Network:
@@ -35,6 +26,12 @@ class Network:
 
     def __init__(self, cluster: Cluster):
         self.cluster = cluster
+
+    def caller(self):
+        """Identifies the process that is running."""
+
+    def quota(self, topic):
+        """The records per second that a producer may send to the topic; None if there is no limit."""
 
     def travel(self):
         """Let the time of one way pass."""
@@ -75,6 +72,8 @@ class Producer:
         self._id = settings["transactional.id"]
         self._timeout_s = settings["transaction.timeout.ms"] / 1000
         self._logger = settings["logger"]
+        self._on_throttle = settings["throttle_cb"]
+        self._throttled_until = 0.0
         self._epoch = None
         self._queued = defaultdict(list)
         self._sequence = 0
@@ -130,9 +129,13 @@ class Producer:
         if self._failure is not None and not self._failure().args[0].fatal():
             raise _error(KafkaError._STATE)
         self._require(begun=True)
+        if topic not in self._cluster.topics:
+            raise _error(KafkaError._UNKNOWN_TOPIC)
         if partition is None:
             partition = zlib.crc32(key or b"") % len(self._cluster.topics[topic].partitions)
-        self._queued[topic, partition].append(((key, value, timestamp or int(time.time() * 1000)), on_delivery))
+        self._queued[topic, partition].append(
+            ((key, value, timestamp or int(time.time() * 1000), headers), on_delivery)
+        )
 
     def flush(self, timeout):
         try:
@@ -147,14 +150,33 @@ class Producer:
             self._has_requests = True
             self._send("AddPartitionsToTxn", self._cluster.add_partitions, deadline, places)
             self._added.update(places)
-        for place, queued in list(self._queued.items()):
-            records = [record for record, _ in queued]
-            first = self._send("Produce", self._cluster.produce, deadline, self._sequence, place, records)
-            self._sequence += 1
+        for place in list(self._queued):
+            while place in self._queued:
+                self._await_quota(deadline)
+                self._deliver_batch(place, deadline)
+
+    def _await_quota(self, deadline):
+        if time.monotonic() < self._throttled_until:
+            time.sleep(max(0, min(self._throttled_until, deadline) - time.monotonic()))
+            if deadline < self._throttled_until:
+                raise _error(KafkaError._TIMED_OUT, retriable=True)
+
+    def _deliver_batch(self, place, deadline):
+        """Under a quota, a batch has a second's records. The broker takes it at once, and delays the next."""
+        quota = self._network.quota(place[0])
+        batch = self._queued[place][:quota]
+        records, writer = [record for record, _ in batch], self._network.caller()
+        first = self._send("Produce", self._cluster.produce, deadline, self._sequence, place, records, writer)
+        self._sequence += 1
+        del self._queued[place][: len(batch)]
+        if not self._queued[place]:
             del self._queued[place]
-            for offset, (_, on_delivery) in enumerate(queued, first):
-                if on_delivery is not None:
-                    on_delivery(None, Message(*place, offset))
+        for offset, (_, on_delivery) in enumerate(batch, first):
+            if on_delivery is not None:
+                on_delivery(None, Message(*place, offset))
+        if quota:
+            self._throttled_until = time.monotonic() + len(batch) / quota
+            self._on_throttle(SimpleNamespace(throttle_time=len(batch) / quota))
 
     def send_offsets_to_transaction(self, positions, group, timeout):
         self._require(begun=True)
@@ -255,6 +277,8 @@ class Consumer:
     def _fetch(self):
         found, committed = [], self._settings["isolation.level"] == "read_committed"
         for place, start in self._next.items():
+            if place[0] not in self._network.cluster.topics:
+                continue
             log = self._network.cluster.partition(*place)
             end = log.stable_end if committed else log.end
             if not log.start <= start <= log.end:
@@ -292,6 +316,21 @@ class ColumnConsumer:
         return [librdkafka.Records(*self._place, *columns), *events] if entries else events
 
 
+class _Answer:
+    """A future that is done."""
+
+    def __init__(self, found):
+        self._found = found
+
+    def exception(self):
+        return self._found if isinstance(self._found, KafkaException) else None
+
+    def result(self):
+        if isinstance(self._found, KafkaException):
+            raise self._found
+        return self._found
+
+
 class AdminClient:
     def __init__(self, network, _settings):
         self._network, self._cluster = network, network.cluster
@@ -301,17 +340,16 @@ class AdminClient:
             return self._network.call(api, "", request)
         except ConnectionError:
             raise _error(KafkaError._TRANSPORT) from None
+        except Rejected as rejected:
+            raise _error(rejected.code) from None
 
     def _each(self, api, items, answer):
         """One request with a future for each of its items."""
-        futures = {item: Future() for item in items}
         try:
-            for future, found in zip(futures.values(), self._ask(api, lambda: list(map(answer, items))), strict=True):
-                (future.set_exception if isinstance(found, KafkaException) else future.set_result)(found)
+            answers = self._ask(api, lambda: list(map(answer, items)))
         except KafkaException as error:
-            for future in futures.values():
-                future.set_exception(error)
-        return futures
+            answers = [error] * len(items)
+        return dict(zip(items, map(_Answer, answers), strict=True))
 
     def _topic(self, name):
         topic = self._cluster.topics.get(name)
@@ -321,6 +359,9 @@ class AdminClient:
         return SimpleNamespace(topic_id=topic.topic_id, partitions=leaders, error=None)
 
     def list_topics(self, topic=None, timeout=None):
+        if topic is not None and topic not in self._cluster.topics:
+            missing = SimpleNamespace(partitions={}, error=KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
+            return SimpleNamespace(topics={topic: missing})
         names = [name for name in self._cluster.topics if topic in (None, name)]
         return SimpleNamespace(topics={name: self._topic(name) for name in names})
 
@@ -332,7 +373,9 @@ class AdminClient:
 
     def describe_configs(self, resources, **_):
         def settings(resource):
-            found = _DEFAULTS | self._cluster.topics[resource.name].settings
+            if resource.name not in self._cluster.topics:
+                return _error(KafkaError.UNKNOWN_TOPIC_OR_PART)
+            found = self._cluster.defaults | self._cluster.topics[resource.name].settings
             return {name: SimpleNamespace(value=value) for name, value in found.items()}
 
         return self._each("DescribeConfigs", resources, settings)
@@ -340,6 +383,21 @@ class AdminClient:
     def create_topics(self, topics, **_):
         new = {topic.topic: (topic.num_partitions, topic.config) for topic in topics}
         return self._each("CreateTopics", new, lambda name: self._cluster.create(name, *new[name]))
+
+    def create_partitions(self, wanted, **_):
+        counts = {each.topic: each.new_total_count for each in wanted}
+
+        def add(name):
+            partitions = self._cluster.topics[name].partitions
+            partitions += [Partition() for _ in range(len(partitions), counts[name])]
+
+        return self._each("CreatePartitions", counts, add)
+
+    def delete_topics(self, names, **_):
+        return self._each("DeleteTopics", names, lambda name: self._cluster.topics.pop(name, None))
+
+    def list_consumer_groups(self, **_):
+        return _Answer(SimpleNamespace(valid=[]))
 
     def incremental_alter_configs(self, resources, **_):
         def alter(resource):
@@ -351,15 +409,16 @@ class AdminClient:
         def offset(place):
             log = self._cluster.partition(place.topic, place.partition)
             end = log.stable_end if isolation_level == ck.IsolationLevel.READ_COMMITTED else log.end
+            if (time_ms := getattr(wanted[place], "timestamp", None)) is not None:
+                later = (entry.offset for entry in log.entries if entry.time_ms >= time_ms and entry.offset < end)
+                return SimpleNamespace(offset=next(later, -1))
             return SimpleNamespace(offset={"EarliestSpec": log.start, "LatestSpec": end}[type(wanted[place]).__name__])
 
         return self._each("ListOffsets", wanted, offset)
 
     def delete_records(self, places, **_):
         def delete(place):
-            log = self._cluster.partition(place.topic, place.partition)
-            log.start = max(log.start, place.offset)
-            log.entries = [entry for entry in log.entries if entry.offset >= log.start]
+            self._cluster.partition(place.topic, place.partition).trim(place.offset)
 
         return self._each("DeleteRecords", places, delete)
 

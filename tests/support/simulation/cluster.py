@@ -6,11 +6,21 @@ Each method is one request, and takes effect at once. Only markers and timeouts 
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from confluent_kafka import KafkaError
+
+_DEFAULTS = {
+    "cleanup.policy": "delete",
+    "delete.retention.ms": "86400000",
+    "max.message.bytes": "1048588",
+    "retention.ms": "-1",
+    "retention.bytes": "-1",
+    "message.timestamp.type": "CreateTime",
+}
 
 
 class Rejected(Exception):
@@ -22,13 +32,18 @@ class Rejected(Exception):
 
 @dataclass(eq=False)
 class Transaction:
-    """`is_committed` is None until the coordinator has decided. `partitions` are those that still need a marker."""
+    """`is_committed` is None until the coordinator has decided. `partitions` are those that still need a marker.
+
+    `records` are its entries by topic and partition, and `writer` identifies the process that has sent them.
+    """
 
     expires_at: float
     partitions: list[Partition] = field(default_factory=list)
     offsets: dict = field(default_factory=dict)
     is_committed: bool | None = None
     marker_at: float = 0.0
+    records: dict[tuple[str, int], list[Entry]] = field(default_factory=dict)
+    writer: object = None
 
 
 @dataclass(frozen=True)
@@ -37,6 +52,7 @@ class Entry:
     key: bytes | None
     value: bytes | None
     time_ms: int
+    headers: list | None
     transaction: Transaction | None
 
     @property
@@ -52,6 +68,8 @@ class Partition:
     history: list[Entry] = field(default_factory=list)
     start: int = 0
     end: int = 0
+    # The number of transactions that have ended without a record here.
+    lone_markers: int = 0
     first_offsets: dict[Transaction, int] = field(default_factory=dict)
     # The first offset of each batch, by producer, epoch and sequence number.
     batches: dict[tuple, int] = field(default_factory=dict)
@@ -70,10 +88,28 @@ class Partition:
         self.end += len(added)
         return first
 
-    def compact(self):
-        stable = self.stable_end
+    def compact(self, tombstones_s):
+        """Keep each key's newest record, unless it is a tombstone that was committed more than `tombstones_s` ago."""
+        stable, horizon = self.stable_end, time.monotonic() - tombstones_s
         newest = {entry.key: entry for entry in self.entries if entry.offset < stable and entry.is_committed}
-        self.entries = [entry for entry in self.entries if entry.offset >= stable or newest.get(entry.key) is entry]
+        kept = {
+            each.offset for each in newest.values() if each.value is not None or each.transaction.marker_at > horizon
+        }
+        self.entries = [entry for entry in self.entries if entry.offset >= stable or entry.offset in kept]
+
+    def trim(self, before):
+        self.start = max(self.start, before)
+        self.entries = [entry for entry in self.entries if entry.offset >= self.start]
+
+    def truncate(self, end):
+        """Lose the records from this offset on. They stay in `history`."""
+        self.end = end
+        self.entries = [entry for entry in self.entries if entry.offset < end]
+
+    def table(self, end):
+        """The newest committed entry of each key that had a value at this offset."""
+        newest = {entry.key: entry for entry in self.history if entry.offset < end and entry.is_committed}
+        return {key: entry for key, entry in newest.items() if entry.value is not None}
 
 
 @dataclass
@@ -104,15 +140,32 @@ class Cluster:
         self.group_offsets = {}
         self.coordinator_down_until = 0.0
         self.timeouts = 0
+        self.on_commit: Callable[[Transaction], None] = lambda _: None
+        self.defaults = dict(_DEFAULTS)
+        self._topic_ids = itertools.count()
         self._ids: dict[str, _Id] = {}
         self._marker_delay = marker_delay
 
+    @property
+    def is_quiet(self):
+        """Whether every transaction has ended and has its markers."""
+        self.advance()
+        return not any(each.open or (each.transaction and each.transaction.partitions) for each in self._ids.values())
+
     def create(self, name, partitions, settings):
-        self.topics[name] = Topic(f"id-{len(self.topics)}", [Partition() for _ in range(partitions)], settings)
+        self.topics[name] = Topic(f"id-{next(self._topic_ids)}", [Partition() for _ in range(partitions)], settings)
 
     def partition(self, topic, number):
         self.advance()
+        if topic not in self.topics:
+            raise Rejected(KafkaError.UNKNOWN_TOPIC_OR_PART)
         return self.topics[topic].partitions[number]
+
+    def compact(self, name):
+        self.advance()
+        settings = self.defaults | self.topics[name].settings
+        for partition in self.topics[name].partitions if "compact" in settings["cleanup.policy"] else ():
+            partition.compact(int(settings["delete.retention.ms"]) / 1000)
 
     def advance(self):
         """Abort the transactions that have timed out, and write the markers that are due."""
@@ -120,6 +173,8 @@ class Cluster:
         if now < self.coordinator_down_until:
             return
         for state in self._ids.values():
+            if state.transaction is None or not (state.transaction.partitions or state.open):
+                continue
             if state.open and state.open.expires_at <= now:
                 self.timeouts += 1
                 state.epoch += 1
@@ -127,7 +182,7 @@ class Cluster:
             ending = None if state.open else state.transaction
             while ending is not None and ending.partitions and ending.marker_at <= now:
                 partition = ending.partitions.pop(0)
-                partition.first_offsets.pop(ending, None)
+                partition.lone_markers += partition.first_offsets.pop(ending, None) is None
                 partition.end += 1
                 ending.marker_at += self._marker_delay()
 
@@ -136,6 +191,7 @@ class Cluster:
         transaction.marker_at = time.monotonic() + self._marker_delay()
         if commit:
             self.group_offsets |= transaction.offsets
+            self.on_commit(transaction)
 
     def _state(self, name, epoch=None):
         """The state of a transactional id, for a request that the coordinator can serve now."""
@@ -167,7 +223,7 @@ class Cluster:
         partitions = state.transaction.partitions
         partitions += [each for place in places if (each := self.partition(*place)) not in partitions]
 
-    def produce(self, name, epoch, sequence, place, records):
+    def produce(self, name, epoch, sequence, place, records, writer):
         """Returns the first record's offset. A repeated batch is not written again."""
         partition, state = self.partition(*place), self._ids[name]
         if epoch != state.epoch:
@@ -176,6 +232,8 @@ class Cluster:
             if not state.open or partition not in state.open.partitions:
                 raise Rejected(KafkaError.INVALID_TXN_STATE)
             partition.batches[name, epoch, sequence] = partition.append(records, state.open)
+            state.open.records.setdefault(place, []).extend(partition.history[-len(records) :])
+            state.open.writer = writer
         return partition.batches[name, epoch, sequence]
 
     def commit_offsets(self, name, epoch, offsets):

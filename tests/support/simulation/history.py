@@ -1,282 +1,214 @@
-"""One seed's history: a query of two stages counts words while faults strike, and is checked once they have stopped."""
+"""One seed's history: a pipeline gets input and commands while faults strike, and must catch up once they have stopped."""
 
-from __future__ import annotations
-
-import gc
-import hashlib
-import itertools
+import math
 import random
-import shutil
+import secrets
 import time
-from collections import Counter, defaultdict
-from contextlib import suppress
-from pathlib import Path
+import traceback
+from functools import partial
 
 import structlog
 
-from pipelines.config.settings import Settings
-from pipelines.metastore.deploy import DeployedStage, KafkaResources
-from pipelines.plan.stage import stage_from_json
-from statestore.errors import Fenced, Unavailable
-from statestore.kafka.producer import ProducerFatal, TransactionAborted
-from statestore.layouts import timestamped
-from statestore.store import Isolation
-from tests.support.chains import two_stages
-from tests.support.simulation import clients, machines
-from tests.support.simulation.clients import LATE, LOST_REPLY, LOST_REQUEST, REJECTED
-from tests.support.simulation.cluster import Cluster, Rejected
+from pipelines.delivery.sql import parquet
+from pipelines.delivery.stage import DELIVERY
+from pipelines.metastore.statement import start_pipeline
+from statestore.snapshots import service as snapshot_service
+from tests.support.simulation import ambushes, clients, errors, servers, thresholds
+from tests.support.simulation.audits import Audits
+from tests.support.simulation.cluster import Cluster
+from tests.support.simulation.disasters import Disaster
+from tests.support.simulation.faults import BAD_SNAPSHOT, COMPACTION, COORDINATOR, Faults
+from tests.support.simulation.fencing import FencingChecks
+from tests.support.simulation.ledger import Ledger
+from tests.support.simulation.metastore import NAME, Metastore
+from tests.support.simulation.objects import Objects, damage_snapshot
+from tests.support.simulation.operations import Operator
+from tests.support.simulation.results import Results
 from tests.support.simulation.scheduler import SCHEDULER
+from tests.support.simulation.supervisor import Supervisor
+from tests.support.simulation.trace import Trace, Violation, require
+from tests.support.simulation.workloads.base import KEYS
+from tests.support.simulation.workloads.script import Script
+from tests.support.simulation.workloads.sql import Copies, Groups, Windows
 
-FAULTY_S = 40.0
-# How long the query gets to catch up after the last fault has begun.
-RECOVERY_S = 120.0
-KILL, PAUSE, STORAGE = "kill", "pause", "object storage error"
-RIVAL, COORDINATOR, COMPACTION = "second driver", "coordinator crash", "compaction"
-LOST_DISK, OLD_DISK = "lost disk", "disk loses writes"
-# The highest chance of each fault, at a request or a failpoint. The last five are per tenth of a second, or per start.
-_CHANCES = {
-    LOST_REQUEST: 0.03,
-    LOST_REPLY: 0.03,
-    LATE: 0.15,
-    REJECTED: 0.03,
-    STORAGE: 0.1,
-    KILL: 0.007,
-    PAUSE: 0.01,
-    RIVAL: 0.02,
-    COORDINATOR: 0.008,
-    COMPACTION: 0.05,
-    LOST_DISK: 0.5,
-    OLD_DISK: 0.5,
-}
-# A driver may exit with these, because a restart gets past them.
-_TEMPORARY = (Fenced, Unavailable, ProducerFatal, TransactionAborted)
+# Consecutive seeds take these in turn.
+WORKLOADS = (Script, Windows, Script, Groups, Script, Windows, Script, Copies)
+# How long the pipeline gets to catch up after the last fault has begun.
+RECOVERY_S = 180.0
+_ROUNDS = 4
+_TICK_S = 0.2
 
 
-class Violation(Exception):
-    """The history breaks a guarantee."""
+class History:
+    """Holds the simulated world. Its machines' disks are in `folder`."""
 
-
-class History(clients.Network):
-    """`faults` counts the injected faults by kind, and `trace` has what happened."""
-
-    def __init__(self, seed: int, folder: Path):
+    def __init__(self, seed, folder):
         SCHEDULER.reset(seed)
-        # For the jitter of retries.
+        # For the jitter of retries, and the names of leases.
         random.seed(seed)
-        self._random = SCHEDULER.random
-        super().__init__(Cluster(lambda: self._random.expovariate(200)))
-        self.faults, self.trace = Counter(), []
-        self._digest = hashlib.sha256()
-        self._folder = folder
-        # Each history has its own mix, so that frequent faults do not always hide rare ones.
-        self._chances = {kind: most * self._random.choice([0, 0.3, 1]) for kind, most in _CHANCES.items()}
-        self._is_faulty = False
-        self._held = []
-        self._sent = Counter()
-        self._drivers: dict[str, machines.Driver] = {}
-        self._starts = itertools.count()
-        self._tuning = {
-            "store_servers": self._random.choice([1, 2]),
-            "small_batch_records": self._random.choice([0, 1000]),
-            "max_records_per_batch": self._random.choice([4, 1000]),
-            "snapshot_interval_s": self._random.choice([3, 3600]),
-            "batch_interval_s": 1.0,
-            "request_timeout_s": 8.0,
-        }
+        secrets.token_hex = lambda size: random.randbytes(size).hex()
+        draw = self._random = SCHEDULER.random
+        settings = thresholds.draw(draw)
+        self._ending = None if seed % 3 else Disaster.KINDS[seed // 3 % len(Disaster.KINDS)]
+        if self._ending in ("backup", "stores", "changelog start"):
+            settings = thresholds.prefer_snapshots(settings)
+        self._is_throttled = seed % 11 == 1
+        if self._is_throttled:
+            settings = settings.model_copy(update={"max_records_per_batch": 1000, "tasks": draw.choice([1, 2])})
+        self.machines = [settings.model_copy(update={"home": folder / name}) for name in "abc"]
+        self.records_max = 4 if seed % 11 == 6 else math.inf
+        self.has_short_retention = draw.random() < 0.2 or self._ending == "tombstones"
+        self.had_rivals = False
+        self.trace = Trace()
+        self.cluster = Cluster(partial(draw.expovariate, draw.choice([50, 1000, 1000])))
+        self.faults = Faults(self.cluster, self.trace)
+        self.snapshots, self.lake = Objects(self.faults), Objects(self.faults)
+        self.workload = WORKLOADS[seed % len(WORKLOADS)](self)
+        self.results = Results(self.workload)
+        self.ledger = Ledger(self.cluster, self.results)
+        self.metastore = Metastore(self.machines[0], self.faults, _checking(self.ledger.on_definition))
+        self.supervisor = Supervisor(self)
+        self.operator = Operator(self)
+        self.audits = Audits(self)
+        self.disaster = Disaster(self)
+        self._fencing = FencingChecks(self.ledger)
+        self._connect(folder)
 
-    @property
-    def digest(self):
-        """A hash of the time and order of all requests to Kafka, failpoints and faults."""
-        return self._digest.hexdigest()[:16]
-
-    def _note(self, text):
-        self.trace.append(f"{SCHEDULER.now:9.4f} {SCHEDULER.process.name:6} {text}")
-        self._digest.update(self.trace[-1].encode())
-
-    def _log(self, _logger, level, fields):
-        about = " ".join(f"{name}={fields[name]}" for name in ("task", "query", "batch", "error") if name in fields)
-        self.trace.append(f"{SCHEDULER.now:9.4f} {SCHEDULER.process.name:6} {level}: {fields['event']} {about}"[:300])
-        raise structlog.DropEvent
-
-    # Faults.
-
-    def _strikes(self, kind, about="", boost=1.0):
-        if not self._is_faulty or self._random.random() >= self._chances[kind] * boost:
-            return False
-        self.faults[kind] += 1
-        self._note(f"FAULT {kind} {about}")
-        return True
-
-    def travel(self):
-        time.sleep(self._random.expovariate(1000))
-
-    def fate(self, api, sender):
-        if not sender:
-            return LOST_REQUEST if self._strikes(LOST_REQUEST, api) else None
-        self.reach(f"{api} of {sender}")
-        for held in [each for each in self._held if each[0] == sender and self._random.random() < 0.25]:
-            self._deliver(held)
-        kinds = (LOST_REQUEST, LOST_REPLY, LATE, *([REJECTED] if api == "Produce" else []))
-        return next((kind for kind in kinds if self._strikes(kind, api, 2 if api == "EndTxn" else 0.5)), None)
-
-    def hold(self, api, sender, request):
-        self._held.append((sender, api, request))
-
-    def _deliver(self, held):
-        sender, api, request = held
-        self._held.remove(held)
-        self._note(f"late {api} of {sender} arrives")
-        with suppress(Rejected):
-            request()
-        # A process that dies now cannot finish what the late request has begun.
-        if self._strikes(KILL, "after a late request", boost=10):
-            SCHEDULER.process.kill()
-            SCHEDULER.require_alive()
-
-    def reach(self, point):
-        """Every failpoint and transactional request lets other threads run, and may kill or pause its process."""
-        process = SCHEDULER.process
-        if process.code is not None:
-            # A killed process only closes its stores.
-            return
-        self._note(point)
-        if self._strikes(KILL, point):
-            process.kill()
-        elif self._strikes(PAUSE, point):
-            seconds = self._random.choice([2, 10, 25]) * self._random.random()
-            # Either one process is suspended, or its whole machine.
-            prefix = process.name if self._random.random() < 0.5 else process.name.partition(".")[0]
-            for each in SCHEDULER.processes:
-                if prefix in (each.name, each.name.partition(".")[0]):
-                    each.pause(seconds)
-        time.sleep(self._random.expovariate(5000))
-
-    def _disturb(self):
-        if self._strikes(COORDINATOR):
-            self.cluster.coordinator_down_until = SCHEDULER.now + self._random.uniform(0, 12)
-        if self._strikes(COMPACTION):
-            self.cluster.advance()
-            for topic in self.cluster.topics.values():
-                for partition in topic.partitions if "compact" in topic.settings.get("cleanup.policy", "") else ():
-                    partition.compact()
-
-    # Drivers.
-
-    def _settings(self, machine):
-        return Settings(home=self._folder / machine, bootstrap_servers="simulated:1", metastore_url="", **self._tuning)
-
-    def _supervise(self):
-        """Start a driver if none runs, as the watcher does, and sometimes a second one on the other machine."""
-        for machine, driver in list(self._drivers.items()):
-            if driver.has_exited:
-                self._note(f"{driver.process.name} has exited: {type(driver.error).__name__}")
-                del self._drivers[machine]
-                if driver.error is not None and not isinstance(driver.error, _TEMPORARY):
-                    raise Violation(f"a driver failed: {driver.error!r}") from driver.error
-        idle = [machine for machine in "ab" if machine not in self._drivers]
-        # A paused driver is the most likely to be replaced.
-        is_paused = any(driver.process.paused_until > SCHEDULER.now for driver in self._drivers.values())
-        if len(idle) == 2 or (idle and self._strikes(RIVAL, boost=5 if is_paused else 1)):
-            self._start(self._random.choice(idle))
-
-    def _start(self, machine):
-        settings = self._settings(machine)
-        states, earlier = settings.states, settings.home / "earlier"
-        if states.exists() and self._strikes(LOST_DISK, machine):
-            shutil.rmtree(states)
-        elif earlier.exists() and self._strikes(OLD_DISK, machine):
-            shutil.rmtree(states, ignore_errors=True)
-            earlier.rename(states)
-        elif states.exists() and not earlier.exists() and self._chances[OLD_DISK]:
-            shutil.copytree(states, earlier)
-        self._drivers[machine] = machines.Driver(f"{machine}{next(self._starts)}", settings, self._stages)
-
-    # The workload.
-
-    def _deploy(self):
-        self.cluster.create("in", 2, {})
-        self._stages = []
-        for stage, program in two_stages("p", ["in"], "out"):
-            made = KafkaResources(self._settings("a")).create_topics("p", stage)
-            self._stages.append((DeployedStage("p", stage_from_json(made.pop("plan")), **made), program))
-
-    def _send(self):
-        """Send words that repeat, and words that occur once. The second kind shows a lost result."""
-        for _ in range(self._random.choice([1, 2, 10])):
-            word = b"w%d" % self._random.randrange(5) if self._random.random() < 0.5 else b"u%d" % self._sent.total()
-            self._sent[word] += 1
-            self.cluster.partition("in", self._random.randrange(2)).append(
-                [(None, word, int(time.time() * 1000))], None
-            )
+    def _connect(self, folder):
+        structlog.configure(processors=[self.trace.log])
+        clients.connect(self.faults)
+        servers.connect(folder)
+        snapshot_service.open_objects = lambda _config: self.snapshots
+        parquet.open_objects = lambda _config: self.lake
+        self.cluster.on_commit = _checking(self.ledger.on_commit)
+        self.trace.on_log = partial(errors.check_log, self)
+        self.faults.start_rival = self._start_rival
+        self.faults.on_point = _checking(self._on_point)
 
     def run(self):
         """Raises `Violation`."""
-        structlog.configure(processors=[self._log])
-        clients.connect(self)
-        machines.install(machines.Objects(lambda: self._strikes(STORAGE)), self._folder)
         try:
             self._deploy()
-            self._is_faulty = True
-            while SCHEDULER.now < FAULTY_S:
-                if self._random.random() < 0.06:
-                    self._send()
-                self._disturb()
-                self._supervise()
-                time.sleep(0.1)
-            self._is_faulty = False
-            for held in list(self._held):
-                self._deliver(held)
-            self._send()
-            self._check(self._await_caught_up())
+            for number in range(_ROUNDS // 2 if self._ending else _ROUNDS):
+                self._round(number)
+            self.faults.end()
+            self.catch_up()
+            if self._ending and not self.disaster.has_stopped:
+                self.disaster.strike(self._ending)
+            else:
+                self.workload.send(range(KEYS))
+                self.catch_up()
+            self.wait(2, until=lambda: all(each.paused_until + 0.3 < SCHEDULER.now for each in SCHEDULER.processes))
         finally:
-            self.faults["transaction timeout"] = self.cluster.timeouts
-            self._end()
+            self.faults.struck["transaction timeout"] = self.cluster.timeouts
+            self.kill_all()
 
-    def _await_caught_up(self):
-        while SCHEDULER.now < FAULTY_S + RECOVERY_S:
-            self._supervise()
-            time.sleep(0.5)
-            driver, *others = self._drivers.values()
-            if driver.chain is not None and driver.chain.await_available(2):
-                # An idle driver does not notice that it was replaced.
-                with suppress(Fenced):
-                    driver.chain.require_newest()
-                    if len(self._tasks(driver)) == sum(each.stage.tasks for each, _ in self._stages):
-                        return driver
-            if others:
-                self._send()
-        raise Violation(f"the query has not caught up {RECOVERY_S:.0f} s after the last fault")
+    def _deploy(self):
+        if self.has_short_retention:
+            self.cluster.defaults["delete.retention.ms"] = "2000"
+        if self._is_throttled:
+            self.faults.records_per_s = self._random.choice([2, 4])
+            self.faults.count("throttled broker")
+        self.audits.topics()
+        self.metastore.execute(self.workload.deployment(1, self.machines[0].tasks))
+        self.metastore.execute(start_pipeline(NAME))
 
-    def _end(self):
+    def _round(self, number):
+        """Send some records, and maybe begin an operation. Most histories build some state before their first fault."""
+        draw = self._random
+        self.faults.is_on = number > 0 or draw.random() < 0.25
+        self.workload.send(draw.choices(range(KEYS), k=draw.choice([1, 3, 6, 10])))
+        has_operation = number and not self.operator.is_busy and draw.random() < 0.55
+        operation = draw.choice(self.workload.operations) if has_operation else None
+        if self.faults.is_on and not self.operator.is_busy:
+            self.faults.ambush = ambushes.draw(
+                draw, operation, has_sink=self.ledger.chain[-1].deployed.stage.kind == DELIVERY
+            )
+        if operation:
+            self.wait(draw.choice([0, 0.7]) * draw.random())
+            self.operator.begin(operation)
+        self.wait(draw.choice([2, 6]), until=self._is_caught_up)
+        self.wait(draw.choice([0, 0, 1.5]))
+
+    @property
+    def may_lack_past(self):
+        """Whether the product may be unable to prove what the stores held at an earlier batch."""
+        topics = (self.cluster.topics[log.deployed.batches_topic] for log in self.ledger.chain)
+        has_gaps = any(each.lone_markers > 1 for topic in topics for each in topic.partitions)
+        return has_gaps or self.has_short_retention or self.faults.struck[COMPACTION] > 0
+
+    def _is_caught_up(self):
+        return not self.operator.is_busy and self.ledger.is_settled and self.results.is_complete
+
+    def catch_up(self):
+        if not self.wait(RECOVERY_S, until=lambda: self.disaster.has_stopped or self._is_caught_up()):
+            raise Violation(f"the pipeline has not caught up {RECOVERY_S:.0f} s after the last fault")
+
+    def wait(self, seconds, until=lambda: False):
+        """Let the world run. Returns whether `until` has come true in time."""
+        deadline, is_true = SCHEDULER.now + seconds, False
+        while SCHEDULER.now < deadline and not is_true:
+            self._disturb()
+            self.supervisor.tick()
+            self.operator.tick()
+            time.sleep(min(_TICK_S, deadline - SCHEDULER.now))
+            self.audits.stores()
+            self.audits.snapshots()
+            self.audits.topics()
+            is_true = until()
+            if SCHEDULER.crashes:
+                raise Violation(SCHEDULER.crashes[0])
+        return is_true
+
+    def _disturb(self):
+        faults = self.faults
+        if faults.strikes(COORDINATOR):
+            self.cluster.coordinator_down_until = SCHEDULER.now + self._random.uniform(0, 7)
+        if faults.strikes(COMPACTION):
+            self.compact()
+        if self.snapshots.stored and faults.strikes(BAD_SNAPSHOT):
+            damage_snapshot(self.snapshots.stored)
+
+    def compact(self):
+        for name in self.cluster.topics:
+            if self._random.random() < 0.6:
+                self.cluster.compact(name)
+
+    def _start_rival(self):
+        """During a rescale, that may be a user who starts the pipeline."""
+        self.had_rivals = True
+        self.workload.send([self._random.randrange(KEYS)])
+        if self.metastore.row.next_queries and self._random.random() < 0.3:
+            self.supervisor.start_command(lambda settings: self.supervisor.start(settings, self.metastore, NAME))
+        else:
+            self.supervisor.start_driver()
+
+    def _on_point(self, point, sender):
+        self.had_rivals |= len(self.supervisor.drivers) > 1
+        if point.startswith(("driver.", "chain.", "delivery.")):
+            self.audits.stores()
+        self._fencing.on_point(point, sender)
+
+    def on_exit(self, program):
+        self.trace.note(f"{program.process.name} has exited: {program.process.code} {type(program.error).__name__}")
+        if program.error is not None:
+            self.trace.lines.append(f"{'':16} {program.error}")
+        errors.check_exit(self, program)
+
+    def kill_all(self):
         for process in SCHEDULER.processes:
             process.kill()
-            # A process without threads needs one, in which it can release what it holds.
-            SCHEDULER.spawn(lambda: None, process)
         while any(process.threads for process in SCHEDULER.processes):
             time.sleep(0.01)
-        gc.collect()
 
-    # Checks.
 
-    def _tasks(self, driver):
-        servers = [server for server in driver.servers if server.process.code is None]
-        return [task for server in servers for task in server.tasks if task.state.value == "running"]
+def _checking(check):
+    """Wrap a check that runs in one of the product's threads, so that the product cannot catch its errors."""
 
-    def _check(self, driver):
-        if SCHEDULER.crashes:
-            raise Violation(f"a thread crashed in {SCHEDULER.crashes[0]}")
-        results = defaultdict(list)
-        for partition in self.cluster.topics["out"].partitions:
-            for entry in partition.history:
-                if entry.is_committed:
-                    results[entry.key].append(int(entry.value))
-        for word in sorted({*self._sent, *results}):
-            counts = results[word]
-            if counts[-1:] != [self._sent[word]] or counts != sorted(set(counts)):
-                raise Violation(f"{word!r} was sent {self._sent[word]} times, and its results are {counts}")
-        for task in self._tasks(driver):
-            changelog = self.cluster.partition(task.spec.store.changelog_topic, task.spec.number)
-            logged = {entry.key: entry.value for entry in changelog.history if entry.is_committed}
-            entries = task.entries(None, None, Isolation.READ_COMMITTED)
-            if logged != {key: value[timestamped.SIZE :] for key, value in entries}:
-                raise Violation(f"the store of {task.spec.name} differs from its changelog")
+    def run(*arguments):
+        try:
+            check(*arguments)
+        except Exception:
+            require(False, traceback.format_exc())
+
+    return run

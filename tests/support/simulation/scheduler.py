@@ -32,8 +32,10 @@ class Killed(BaseException):
 class Process:
     """A group of threads that are paused and killed together. `on_exit` functions run when the last has ended."""
 
-    def __init__(self, name):
+    def __init__(self, name, program=None):
         self.name = name
+        # The driver or the command that it is, or belongs to.
+        self.program = program
         self.code = None
         self.has_exited = False
         self.paused_until = 0.0
@@ -46,6 +48,8 @@ class Process:
             self.paused_until = 0.0
             for thread in self.threads:
                 SCHEDULER.wake(thread)
+            # A process without threads needs one, in which it can release what it holds.
+            SCHEDULER.spawn(lambda: None, self)
 
     def pause(self, seconds):
         if self.code is None:
@@ -56,6 +60,7 @@ class _Thread:
     def __init__(self, process, body):
         self.process = process
         self.body = body
+        self.started_at = SCHEDULER.now if process.program else 0.0
         # Only the newest entry in the scheduler's queue counts.
         self.entry = None
         process.threads.append(self)
@@ -79,9 +84,9 @@ class Scheduler:
     def process(self):
         return self.current.process
 
-    def launch(self, name, work):
+    def launch(self, name, program, work):
         """Start a process. It lasts until it is killed."""
-        self.processes.append(Process(name))
+        self.processes.append(Process(name, program))
         self.spawn(work, self.processes[-1])
         return self.processes[-1]
 
@@ -126,8 +131,11 @@ class Scheduler:
             return thread
 
     def require_alive(self):
-        if self.process.code is not None:
-            raise Killed
+        if self.current.process.code is not None:
+            killed = Killed()
+            # Its traceback must not keep the process's files open.
+            self.process.on_exit.append(lambda: traceback.clear_frames(killed.__traceback__))
+            raise killed
 
     def sleep(self, seconds):
         """Let the other threads run for this long, or until one of them wakes this one."""
@@ -142,6 +150,11 @@ class Scheduler:
 
 
 SCHEDULER = Scheduler()
+
+
+def travel():
+    """Let the time of a message pass."""
+    SCHEDULER.sleep(SCHEDULER.random.expovariate(1500))
 
 
 class Lock:
@@ -270,7 +283,7 @@ class Executor:
     def map(self, work, items):
         return [future.result() for future in [self.submit(work, item) for item in items]]
 
-    def shutdown(self, wait=True):
+    def shutdown(self, wait=True, **_):
         while wait and self._running:
             SCHEDULER.sleep(0.01)
 

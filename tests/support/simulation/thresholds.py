@@ -1,0 +1,93 @@
+"""Draws a history's settings and the product's built-in limits, so that a few records take the paths of millions."""
+
+from functools import cache, partial
+
+from ops.drivers import driver_status, supervision
+from pipelines.admin import generation, rescale
+from pipelines.config.settings import Settings
+from pipelines.driver import query, shrink_batch
+from pipelines.driver.servers import local_servers
+from statestore.config import RocksConfig
+from statestore.kafka import blocks, reader
+from statestore.recovery import facts, full_replay, planner, rates
+from statestore.server import commit_time, key_filter, snapshotter, state_load, task_store
+from statestore.snapshots import collect
+from statestore.transactions import auto
+
+
+def _slow_replay(_folder):
+    return rates.Rates(replay_records_per_s=2, rebuild_records_per_s=2)
+
+
+# Each has the product's value in a third of the histories, and else one of these.
+_LIMITS = {
+    (blocks, "BLOCK_RECORDS"): [3, 20],
+    (reader, "TAIL_OFFSETS"): [4, 16],
+    (reader, "_REPLAY_CHUNK"): [3, 20],
+    (facts, "load_rates"): [_slow_replay],
+    (planner, "_SHORT_REPLAY_S"): [0, 20],
+    (full_replay, "LOAD_RECORDS_MIN"): [1, 20],
+    (task_store, "EXPIRED_PER_BATCH"): [1],
+    (key_filter, "ABSENT_MIN"): [2, 100],
+    (snapshotter, "_RETRY_DELAY_S"): [1],
+    (local_servers, "RocksConfig"): [
+        partial(RocksConfig, write_buffer_bytes=200),
+        partial(RocksConfig, entry_cache_bytes=0),
+    ],
+    (auto, "_CHUNK"): [2],
+    (collect, "_DELETE_BATCH_KEYS"): [2],
+    (query, "_UPKEEP_S"): [1, 4],
+    (rescale, "_ENTRIES_PER_READ"): [2, 5],
+    (rescale, "_PAGE_BYTES"): [100],
+    (generation, "StateLoad"): [partial(state_load.StateLoad, transaction_bytes=200)],
+}
+_PRODUCT = {place: getattr(*place) for place in _LIMITS}
+# These are always scaled to the size and length of a history.
+_SCALED = {
+    (commit_time, "_RECORDS_PER_S"): [4, 10, 100, 100],
+    (shrink_batch, "_STATES_THAT_FIT"): [2],
+    (shrink_batch, "_SHRINK_FACTOR"): [2, 3],
+    (supervision, "BACKOFF_FIRST_S"): [0.1],
+    (supervision, "BACKOFF_MAX_S"): [2],
+    (supervision, "STOP_GRACE_S"): [5],
+    (driver_status, "HEARTBEAT_STALE_S"): [2, 15],
+}
+_SETTINGS = {
+    "tasks": [1, 2, 2, 2, 3],
+    "store_servers": [1, 2],
+    "small_batch_records": [0, 0, 4, 1000],
+    "max_records_per_batch": [4, 6, 1000],
+    "batch_attempts": [2, 5, 5],
+    "poisoned_records_max": [1, 100],
+    "uncommitted_bytes_max": [400, 2**27, 2**27, 2**27],
+    "snapshot_interval_s": [0.5, 2, 3600],
+    "snapshot_on_stop": [False, True],
+    "snapshot_keep": [1, 2],
+    "snapshot_retention_s": [0, 3],
+    "snapshot_minimum_age_s": [2],
+    "snapshot_pin_life_s": [1],
+    "batch_interval_s": [0.7],
+    "request_timeout_s": [4.0],
+    "answer_timeout_s": [8.0],
+}
+
+
+@cache
+def _defaults():
+    return Settings.model_construct(bootstrap_servers="simulated:1", sinks={"lake": "parquet+s3://simulated/lake"})
+
+
+def draw(random):
+    """Set the limits, and return the settings."""
+    for place, values in _LIMITS.items():
+        setattr(*place, _PRODUCT[place] if random.random() < 1 / 3 else random.choice(values))
+    for place, values in _SCALED.items():
+        assert hasattr(*place), place
+        setattr(*place, random.choice(values))
+    return _defaults().model_copy(update={name: random.choice(values) for name, values in _SETTINGS.items()})
+
+
+def prefer_snapshots(settings):
+    """Have stores take snapshots often, and recover from them."""
+    facts.load_rates = _slow_replay
+    return settings.model_copy(update={"snapshot_interval_s": 0.5})
