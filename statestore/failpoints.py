@@ -229,10 +229,13 @@ LAKE_POINTS = ("lake.written", "lake.in-upload", "lake.before-commit")
 LAKE_CHECKPOINT_POINTS = ("lake.checkpoint-planned", "lake.checkpoint-delivered")
 # While such a query replaces the id in a checkpoint that it takes over.
 LAKE_METADATA_POINTS = ("lake.metadata-written", "lake.metadata-deleted")
+# Where Python workers write the files of a batch that Structured Streaming runs.
+ARROW_POINTS = ("arrow.uploaded", "arrow.before-commit", "arrow.committed")
 # In a write inside `foreachBatch`, or to a SQL pipeline's sink. "committed" is for JDBC, and "in-publish" for files.
 WRITE_POINTS = ("write.before-commit", "write.committed", "write.in-publish", "write.done")
 ALL_POINTS = (
     *DELIVERY_POINTS,
+    *ARROW_POINTS,
     *LAKE_POINTS,
     *LAKE_CHECKPOINT_POINTS,
     *LAKE_METADATA_POINTS,

@@ -137,7 +137,7 @@ def status(json: Json = False) -> None:
         show_event_time({name: verdict.lag for name, verdict in verdicts.items()}, letters)
         if queries := [(pipeline.pipeline, *query.values()) for pipeline in pipelines for query in pipeline.queries]:
             say()
-            table(("pipeline", "query", "runs on", "state", "sink", "guarantee", "repeated writes"), queries)
+            table(("pipeline", "query", "runs on", "state", "sink", "guarantee", "steps", "repeated writes"), queries)
         for name, reasons in letters.items():
             if reasons:
                 say(f"\n{name}: {letters_text(name, sum(reasons.values()), reasons)}")

@@ -94,7 +94,7 @@ def status(registry: Registry, name: str) -> PipelineStatus:
 def _query_status(query: Mapping[str, Any]) -> dict[str, Any]:
     shown = {field: query[field] for field in ("engine", "state", "sink", "guarantee")}
     repeated = sum(count for _, _, count in query.get("repeated_writes", ()))
-    return {"query": query["name"], **shown, "repeated_writes": repeated}
+    return {"query": query["name"], **shown, "steps": query.get("steps") or None, "repeated_writes": repeated}
 
 
 def statuses(

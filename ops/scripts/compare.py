@@ -90,9 +90,9 @@ def compare_script(request: Request, selection: Selection, settings: Settings, o
             for case in second.cases:
                 on_progress(case.name, "comparing the rows")
                 results[case.number] = _traced(judge(case), source)
-        # Without Arrow, Spark would run a query that writes files and has no state, and would write the files of any.
+        # Without Arrow, Spark would be alone in the batches of a stateless query, and would write the files of any.
         differing = [each.case for each in results.values() if each.verdict == DIFFERENT]
-        differing = [replace(case, writes_files=False) for case in differing if case.has_state or not case.writes_files]
+        differing = [replace(case, writes_files=False) for case in differing if not case.has_arrow_batches]
         if differing and settings.script_arrow:
             assignment = replace(assignment, source=source.model_copy(update={"script_arrow": False}))
             # The differences stand even if this run fails.

@@ -48,7 +48,7 @@ _SUBMIT_ARGS = "PYSPARK_SUBMIT_ARGS"
 class Deployment:
     """The pipeline after a deploy. `notices` tell the user what was overridden or needs attention.
 
-    `evaluation` says, for each query on the engine, which steps run in Arrow and which in Spark. `imported` are the
+    `evaluation` says, for each query, which steps run in Arrow and which in Spark. `imported` are the
     queries that this deploy has given their state from Spark.
     """
 

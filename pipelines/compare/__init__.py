@@ -3,7 +3,7 @@
     offsets      chooses the records, and cuts them into triggers
     side         runs the script up to its first wait; `read_only` rejects its writes, but for `set_up`
     spark_side   runs its queries on Structured Streaming (`stock`)
-    engine_side  runs them on the engine (`engine`), and reads back the `files` that it writes
+    engine_side  runs them on the engine (`engine`) or with `arrow_batches`, and reads back the `files` that they write
     checkpoint   copies the job's checkpoint
     lineage      finds from the plan how each column is compared (`expressions`)
     candidates   makes Spark list the values among which it may choose

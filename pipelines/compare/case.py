@@ -126,7 +126,8 @@ class Case:
     bounds: the offsets before its first trigger, and after each trigger with input.
     doubt: why its rows may differ without either side being wrong.
     steps: says which of its steps run in Arrow.
-    writes_files: whether the engine's own Parquet and Delta writer would take its rows.
+    has_arrow_batches: whether Structured Streaming would run it, with Arrow within its batches.
+    writes_files: whether our own Parquet and Delta writer would take its rows.
     """
 
     number: int
@@ -138,6 +139,7 @@ class Case:
     steps: str = ""
     has_state: bool = False
     is_left_to_spark: bool = False
+    has_arrow_batches: bool = False
     writes_files: bool = False
     spark: Run | None = None
     here: Run | None = None

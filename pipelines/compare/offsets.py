@@ -6,8 +6,10 @@ and the sides of a join cover the same time. Among equal timestamps each partiti
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Callable, Iterable
+import re
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 
@@ -32,6 +34,15 @@ class Selection:
     records: int | None = None
     from_ms: int | None = None
     to_ms: int | None = None
+
+
+def source_topics(admin: Admin, options: Mapping[str, str]) -> list[str]:
+    """The topics that a Kafka source with these options reads now."""
+    if "subscribepattern" in options:
+        return [each for each in admin.topics() if re.fullmatch(options["subscribepattern"], each) and each[:2] != "__"]
+    return list(
+        json.loads(options["assign"]) if "assign" in options else map(str.strip, options["subscribe"].split(","))
+    )
 
 
 def trigger_bounds(

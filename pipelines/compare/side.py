@@ -151,13 +151,13 @@ class Side(Inspector):
         location = own_checkpoint(session, writer)
         session.conf.unset("spark.sql.streaming.checkpointLocation")
         frame = self._prepared(case, frame, location)
-        # The options of other sinks do not decide where a query runs. On a cluster, Spark writes all files.
-        is_ours = writer.format.lower() == "kafka" or (is_lake(writer) and not self._assignment.on_cluster)
+        # The options of other sinks do not decide where a query runs.
+        is_ours = writer.format.lower() == "kafka" or is_lake(writer)
         kept = writer.options if is_ours else {}
         options = {name: value for name, value in kept.items() if name != "checkpointlocation"}
         if self._request.start_from == STATE and location is not None:
             options["checkpointlocation"] = f"file:{self._checkpoint(case)}"
-        live = super()._plan(frame, replace(writer, options=options, table=None, replaced_checkpoint=location or ""))
+        live = super()._plan(frame, replace(writer, options=options, table=None))
         self._started.append(StartedQuery(case, frame, self._planned[-1]))
         return live
 

@@ -15,15 +15,19 @@ from pipelines.compare.checkpoint import copy_checkpoint
 from pipelines.compare.expressions import derived
 from pipelines.compare.files import as_stored
 from pipelines.compare.lineage import Lineage
-from pipelines.compare.offsets import trigger_bounds
+from pipelines.compare.offsets import source_topics, trigger_bounds
 from pipelines.compare.row_files import read_batches
 from pipelines.compare.side import Outcome, Side, StartedQuery
 from pipelines.compare.stock import kafka_records, run_on_spark
+from pipelines.plan.stage import StageInput
 from pipelines.script_runtime.hosting.failures import summary
+from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles
+from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.lake import why_spark_writes_now
 from pipelines.scripts.compiler.offsets import read_checkpoint
-from pipelines.scripts.compiler.planner import has_state
+from pipelines.scripts.compiler.planner import PlannedQuery, has_state
+from pipelines.scripts.compiler.stateless import why_workers_cannot_write
 from pipelines.scripts.deployment.definition import CHECKPOINT, STATE
 from pipelines.scripts.spark_state.sources import checked_starts
 from statestore.kafka.admin import Admin
@@ -52,14 +56,17 @@ class SparkSide(Side):
     def _run(self, query: StartedQuery) -> Case:
         case = query.case
         planned = query.planned
-        if planned is None or planned.compiled is None:
+        if planned is None or not (planned.compiled or planned.record.has_arrow_batches):
             reason = "it reads a source other than Kafka" if planned is None else planned.record.reason
             return replace(
                 case, obstacle=f"Rollforward would leave it to Spark, because {reason}", is_left_to_spark=True
             )
         compiled = planned.compiled
         admin = Admin(self._settings.kafka_config())
-        inputs = compiled.stages[0][0].inputs
+        source = kafka_sources(query.frame)[0]
+        if not self._settings.is_service_kafka(source.get(SERVERS, "")):
+            return replace(case, obstacle="it reads a Kafka cluster other than the service's")
+        inputs = compiled.stages[0][0].inputs if compiled else [StageInput(t) for t in source_topics(admin, source)]
         starts: Offsets = {}
         if checkpoint := read_checkpoint(query.frame.sparkSession, f"file:{self._checkpoint(case)}", lambda: -1):
             pairs = zip(inputs, checked_starts(case.name, inputs, checkpoint.sources, admin), strict=True)
@@ -71,24 +78,31 @@ class SparkSide(Side):
             where = "after its checkpoint" if starts else "in the chosen range"
             return replace(case, obstacle=f"its topics have no records {where}")
 
-        may_write = self._settings.script_arrow and compiled.delivered is not None
-        case = replace(case, writes_files=may_write and not why_spark_writes_now(query.frame, planned.writer))
+        case = replace(case, has_arrow_batches=compiled is None, writes_files=self._writes_files(query.frame, planned))
         frame = self._result(case)
         lineage = Lineage(frame)
         case = replace(case, bounds=bounds, columns=lineage.columns, doubt=lineage.doubt)
-        case = replace(case, has_state=has_state(compiled), steps=self._steps[planned.record.name])
-        if self._request.start_from == STATE:
+        case = replace(
+            case, has_state=compiled is not None and has_state(compiled), steps=self._steps[planned.record.name]
+        )
+        if self._request.start_from == STATE and compiled is not None:
             shutil.copytree(self._checkpoint(case), self._folder(case) / "checkpoint")
         work = partial(run_on_spark, frame, planned.writer.output_mode, bounds, self._folder(case))
         run = self._measured(case, "on Spark", work)
         case = replace(case, spark=run)
-        return case if compiled.delivered is not None else _with_chosen_partitions(case, run)
+        return _with_chosen_partitions(case, run) if _produces(planned) else case
+
+    def _writes_files(self, frame: DataFrame, planned: PlannedQuery) -> bool:
+        if planned.compiled is None:
+            return not why_workers_cannot_write(frame, planned.writer)
+        may_write = self._settings.script_arrow and not self._assignment.on_cluster
+        return may_write and not why_spark_writes_now(frame, planned.writer)
 
     def _result(self, case: Case) -> DataFrame:
         """The query, with its rows as a reader of its sink would get them."""
         query = self._started[case.number]
-        assert query.planned is not None and query.planned.compiled is not None
-        if query.planned.compiled.delivered is None:
+        assert query.planned is not None
+        if _produces(query.planned):
             return kafka_records(query.frame, query.planned.writer)
         return as_stored(query.frame, query.planned.writer) if case.writes_files else query.frame
 
@@ -120,6 +134,11 @@ class SparkSide(Side):
             log.warning("could not list the possible values", query=case.name, error=run.error)
             return None
         return Candidates(folder, listed)
+
+
+def _produces(planned: PlannedQuery) -> bool:
+    """Whether the engine would write the query's rows to Kafka."""
+    return planned.compiled is not None and planned.compiled.delivered is None
 
 
 def _with_chosen_partitions(case: Case, run: Run) -> Case:

@@ -61,15 +61,25 @@ def starting_at(frame: DataFrame, offsets: Offsets) -> DataFrame:
     def starts(options: dict[str, str]) -> str:
         return _as_json(offsets, options["subscribe"].split(","))
 
+    def topics(options: dict[str, str]) -> str | None:
+        return None if "subscribe" in options else ",".join(sorted({topic for topic, _ in offsets}))
+
+    frame = with_source_option(frame, "subscribe", topics, without=("subscribepattern", "assign"))
     return with_source_option(frame, "startingOffsets", starts, without=_DROPPED)
 
 
 def run_on_spark(
-    frame: DataFrame, output_mode: str, bounds: Sequence[Offsets], folder: Path, on_trigger: Callable[[int], None]
+    frame: DataFrame,
+    output_mode: str,
+    bounds: Sequence[Offsets],
+    folder: Path,
+    on_trigger: Callable[[int], None],
+    unwritten: Callable[[DataFrame, int], DataFrame] = lambda rows, _trigger: rows,
 ) -> list[Trigger]:
     """Run a trigger up to each of `bounds` after the first, and one without input if Spark has work for it.
 
-    The rows go to `folder`, which may hold a `checkpoint` to continue from. Saving them is not timed.
+    The rows go to `folder`, which may hold a `checkpoint` to continue from. Saving them is not timed. `unwritten` may write
+    a trigger's rows elsewhere, and returns those that are left to save.
     """
     checkpoint = folder / "checkpoint"
     manager = frame.sparkSession._jsparkSession.streams()
@@ -88,7 +98,7 @@ def run_on_spark(
         if set(read) != set(ends.items()):
             raise InvariantBroken("Spark chose other offsets for a trigger than it was given", trigger=trigger + 1)
         on_trigger(trigger)
-        rows = computed(rows)
+        rows = computed(unwritten(rows, trigger))
         seconds = time.monotonic() - started
         save_frame(folder, trigger, rows)
         triggers.append(Trigger(watermark_ms, seconds))

@@ -572,6 +572,10 @@ class Settings(BaseSettings):
         """The transaction timeout that Kafka is asked for."""
         return max(_TRANSACTION_MS_MIN, math.ceil((self.transaction_timeout_s or self.request_timeout_s) * 1000))
 
+    def is_service_kafka(self, servers: str) -> bool:
+        """Whether a list of bootstrap servers names the service's cluster."""
+        return urls.share_a_broker(servers, [self.bootstrap_servers, *self.kafka_aliases])
+
     def kafka_config(self) -> KafkaConfig:
         """The configuration of Rollforward's own Kafka clients. Raises `InvalidConfig` if no broker is set."""
         if not self.bootstrap_servers:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -94,6 +95,12 @@ class Folder:
     def delete(self, name: str) -> None:
         """Delete a file, or a folder with all that is in it, if it exists."""
         self._fs.delete(self._path(name), True)
+
+    def delete_matching(self, pattern: str) -> None:
+        """Delete the files whose names match a glob pattern."""
+        root = re.sub(r"[][{}*?\\]", r"\\\g<0>", self._root)
+        for status in self._fs.globStatus(self._path_class(f"{root}/{pattern}")) or ():
+            self._fs.delete(status.getPath(), False)
 
 
 def describe_table(session: SparkSession, table: str) -> dict[str, str]:

@@ -12,7 +12,7 @@ from pipelines.delivery.base import Delivery, Sink, sink_failed
 from pipelines.delivery.callback import GuardedCallback, OnWrite
 from pipelines.delivery.guarantees import is_callback
 from pipelines.delivery.lake.sink import LakeSink
-from pipelines.delivery.lake.support import FORMATS, why_spark_writes
+from pipelines.delivery.lake.support import FORMATS, why_driver_cannot_write
 from pipelines.delivery.rows import DeliveredRows
 from pipelines.delivery.stock_query import StockQuerySink, cloned
 from pipelines.delivery.writer import Writer
@@ -41,7 +41,7 @@ def sink_of(
     """
     if not is_callback(writer):
         stock = StockQuerySink(session, schema, writer, owner)
-        reason = why_spark_writes(session, schema, writer) if uses_arrow else "script_arrow is off"
+        reason = why_driver_cannot_write(session, schema, writer) if uses_arrow else "script_arrow is off"
         if not reason:
             return LakeSink(session, schema, writer, owner, stock)
         if writer.format.lower() in FORMATS:

@@ -14,7 +14,7 @@ class Writer:
     format: a data source name, or `foreachBatch` or `foreach`, whose function or writer object is `function`.
     trigger: the keyword arguments of `trigger`.
     table: the argument of `toTable`.
-    replaced_checkpoint: in a clone or a comparison, the script's `checkpointLocation`, which is not opened.
+    replaced_checkpoint: in a clone, the script's `checkpointLocation`, which is not opened.
     """
 
     format: str

@@ -2,9 +2,10 @@
 
     no undecided rows      `all_decided`
     some undecided rows    `split` ─► Spark evaluates those ─► `rejoined`
+    Spark takes the rows   `aligned` ─► Spark evaluates the undecided ones, and unpacks the others
 
 Between `split` and `rejoined`, each block's decided results pass through Spark as one opaque row that follows the block's
-undecided rows. Both forms yield the rows in Spark's order.
+undecided rows. All forms yield the rows in Spark's order.
 """
 
 from __future__ import annotations
@@ -169,6 +170,30 @@ class RowSteps:
                 raise Undecided("some rows need Spark")
             if len(results):
                 yield results.drop_columns(POSITION.name)
+
+    @property
+    def aligned_schema(self) -> pa.Schema:
+        """The schema of the rows that `aligned` yields."""
+        return pa.schema([*self.input, POSITION, DECIDED.with_type(pa.struct(self.schema))])
+
+    def aligned(self, batches: Iterable[pa.RecordBatch], time: BatchTime) -> Iterator[pa.RecordBatch]:
+        """Yield one row for each input row, if no step multiplies rows.
+
+        It has the input and its position if it is undecided, the result if it has one, and otherwise only nulls.
+        """
+        schema = self.aligned_schema
+        for rows in batches:
+            every = pa.array(np.arange(len(rows), dtype=np.int32))
+            try:
+                results, undecided = self.evaluate(rows, time)
+            except Undecided:
+                yield pa.record_batch([*rows.columns, every, pa.nulls(len(rows), schema.types[-1])], schema=schema)
+                continue
+            decided = results.drop_columns(POSITION.name).to_struct_array()
+            if len(results) < len(rows):
+                decided = decided.take(pc.index_in(every, results.column(POSITION.name)))
+            positions = pc.if_else(pc.is_in(every, undecided), every, None)
+            yield pa.record_batch([*rows.take(positions).columns, positions, decided], schema=schema)
 
     @property
     def split_schema(self) -> pa.Schema:

@@ -3,6 +3,7 @@
 A script runs in three kinds of process: the `inspection` of a deploy, the pipeline's `driver`, and a `finisher` for
 each of the `earlier_versions` that left a batch unfinished. All use these packages:
 
-    hosting  runs the script's code in the process and on Spark's workers, and intercepts its calls of PySpark
-    queries  starts the script's queries, and gives it their `StreamingQuery` objects
+    hosting        runs the script's code in the process and on Spark's workers, and intercepts its calls of PySpark
+    queries        starts the script's queries, and gives it their `StreamingQuery` objects
+    arrow_batches  runs Arrow within the batches of a query that has no state
 """

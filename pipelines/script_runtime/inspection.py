@@ -23,7 +23,6 @@ from pyspark.sql.streaming import DataStreamWriter
 from pipelines.backfill.scripts.analysis import ScriptQuery, require_used, with_backfill
 from pipelines.config.names import spark_folder
 from pipelines.config.settings import Settings
-from pipelines.delivery.lake.support import FORMATS, why_spark_writes
 from pipelines.delivery.writer import Writer
 from pipelines.metastore.jobs import require_same_code
 from pipelines.plan.stage import Stage
@@ -36,6 +35,7 @@ from pipelines.script_runtime.queries.locations import check_batch_writes, requi
 from pipelines.script_runtime.queries.redirects import redirect_writes, redirected
 from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.kafka_options import SERVERS
+from pipelines.scripts.compiler.lake import engine_steps
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner
 from pipelines.scripts.deployment import variables
 from pipelines.scripts.deployment.bundle import Bundle, collect
@@ -249,10 +249,9 @@ class Inspector:
         self._import.add(script, frame, planned)
         self._planned.append(planned)
         if planned.compiled is not None:
-            steps = planned.compiled.evaluation
-            if writer.format.lower() in FORMATS and (why := why_spark_writes(frame.sparkSession, frame.schema, writer)):
-                steps += f"; Spark writes its files, because {why}"
-            self._steps[planned.record.name] = steps
+            self._steps[planned.record.name] = engine_steps(planned.compiled, frame, writer)
+        elif planned.record.steps:
+            self._steps[planned.record.name] = planned.record.steps
         self._notices += planned.notices
         servers = [options.get(SERVERS, "") for options in (*kafka_sources(frame), writer.options)]
         self._notices += map(self._secrets.masked, unreachable_notices(planned.record.name, servers, self._settings))

@@ -11,7 +11,7 @@ from pipelines.spark.conf_folder import configured_names
 _PREFIX = "spark.hadoop.fs.s3a"
 _BUCKET = re.compile(r"(?:\w+\+)?s3a?://([^/]+)", re.IGNORECASE)
 # Hadoop's default list lacks the last one, and ends with the node's role instead.
-_WEB_IDENTITY_PROVIDERS = (
+WEB_IDENTITY_PROVIDERS = (
     "org.apache.hadoop.fs.s3a.TemporaryAWSCredentialsProvider",
     "org.apache.hadoop.fs.s3a.SimpleAWSCredentialsProvider",
     "software.amazon.awssdk.auth.credentials.EnvironmentVariableCredentialsProvider",
@@ -29,7 +29,7 @@ def options(settings: Settings) -> dict[str, str]:
     if os.environ.get("HADOOP_CONF_DIR"):
         return found
     if os.environ.get("AWS_WEB_IDENTITY_TOKEN_FILE"):
-        found[f"{_PREFIX}.aws.credentials.provider"] = ",".join(_WEB_IDENTITY_PROVIDERS)
+        found[f"{_PREFIX}.aws.credentials.provider"] = ",".join(WEB_IDENTITY_PROVIDERS)
     for url in (settings.snapshot_url, settings.archive_url, settings.checkpoint_url, *settings.sinks.values()):
         if settings.s3_endpoint_url and (named := _BUCKET.match(url)):
             bucket = f"{_PREFIX}.bucket.{named[1]}"

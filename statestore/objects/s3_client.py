@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import os
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -20,14 +21,15 @@ _PROFILE = "default"
 _CHECKSUM_OPTIONS = ("request_checksum_calculation", "response_checksum_validation")
 
 
-def new_client(config: ObjectsConfig) -> Any:
+def new_client(config: ObjectsConfig, keys: Sequence[str | None] = ()) -> Any:
     """Create a boto3 S3 client.
 
-    Credentials come from boto3's own chain, or from the profile `default` of `config.credentials_file`.
+    `keys` are an access key, its secret and a session token. Without them, credentials come from boto3's own chain, or
+    from the profile `default` of `config.credentials_file`.
     """
     # Many other servers reject the CRC32 checksums that boto3 adds by default. The AWS_ variables still decide if set.
     checksums = [name for name in _CHECKSUM_OPTIONS if config.endpoint_url and f"AWS_{name.upper()}" not in os.environ]
-    client = boto3.Session(botocore_session=_session(config.credentials_file)).client(
+    client = boto3.Session(*keys, botocore_session=_session(config.credentials_file)).client(
         "s3",
         endpoint_url=config.endpoint_url or None,
         region_name=config.region or None,

@@ -1,6 +1,6 @@
 """`make bench`: Rollforward beside its peers on one machine.
 
-    make bench                                                     the groups `scripts` and `sql`, one round
+    make bench                                                     all groups of workloads, one round
     make bench BENCH='--workload scripts --rounds 3 --data /tmp/backlogs --resume'
     make bench BENCH='--workload script-window --system rollforward-script --run-seconds 20 --docs /tmp/trial'
     make bench BENCH='--workload tumbling --system rollforward --set tasks=8'

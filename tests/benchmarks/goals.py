@@ -94,8 +94,10 @@ GOALS = (
         "built-in operators: steady rate ÷ Spark's, geometric mean", BUILT_IN_SCRIPTS, SPARK, _STEADY, 3, geometric_mean
     ),
     ahead("built-in operators: steady rate ÷ Spark's, lowest", BUILT_IN_SCRIPTS, SPARK, _STEADY, 1.5),
-    ahead("parsing to Parquet: steady rate ÷ Spark's", ("script-parquet",), SPARK, _STEADY, 3),
-    ahead("parsing to Delta: steady rate ÷ Spark's", ("script-delta",), SPARK, _STEADY, 3),
+    ahead("parsing to Parquet: steady rate ÷ Spark's", ("script-parquet",), SPARK, _STEADY, 4),
+    ahead("parsing to Delta: steady rate ÷ Spark's", ("script-delta",), SPARK, _STEADY, 4),
+    ahead("parsing to `foreachBatch`: steady rate ÷ Spark's", ("script-foreach-batch",), SPARK, _STEADY, 2),
+    ahead("batches left to Spark: steady rate ÷ Spark's, lowest", GROUPS["left-to-spark"], SPARK, _STEADY, 1),
     ahead("deduplication to Parquet: steady rate ÷ Spark's", ("script-deduplicate",), SPARK, _STEADY, 3),
     ahead("static join and `stddev`: steady rate ÷ Spark's", ("script-enrich",), SPARK, _STEADY, 3.5),
     ahead("`transformWithState`: steady rate ÷ Spark's", ("script-processor",), SPARK, _STEADY, 8),

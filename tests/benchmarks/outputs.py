@@ -72,6 +72,11 @@ def parquet_rows(folder: Path) -> Parts:
     return [_file_rows(folder / name) for name in {Path(json.loads(entry)["path"]).name for entry in entries}]
 
 
+def folder_rows(folder: Path) -> Parts:
+    """The rows of the Parquet files that batch writes have appended to a folder."""
+    return list(map(_file_rows, folder.glob("part-*.parquet")))
+
+
 def delta_rows(folder: Path) -> Parts:
     """The rows of a Delta table that is partitioned by the date `day`, and has only been appended to."""
 

@@ -177,6 +177,13 @@ def _flights_sql() -> str:
 _WINDOWS = partial(RunningTotals, window_ms=600_000)
 _ENRICHED_WINDOWS = partial(EnrichedTotals, window_ms=600_000)
 _DEDUPLICATE = of_script("deduplicate", "deduplication, to Parquet", order_results.first_deliveries, sink="parquet")
+_DELTA = of_script(
+    "delta",
+    "parsing, to Delta, partitioned by day",
+    partial(order_results.parsed, has_day=True),
+    file="to_delta",
+    sink="delta",
+)
 SCRIPTS: dict[str, Workload] = {
     workload.name: workload
     for workload in (
@@ -184,12 +191,28 @@ SCRIPTS: dict[str, Workload] = {
         _DEDUPLICATE,
         replace(_DEDUPLICATE, name="script-deduplicate-long", what="the same for five minutes", run_s=300),
         of_script("parquet", "parsing, to Parquet", order_results.parsed, file="to_parquet", sink="parquet"),
+        # Long enough for Spark to reach the table's first checkpoint, at its eleventh trigger.
+        replace(_DELTA, run_s=150),
         of_script(
-            "delta",
-            "parsing, to Delta, partitioned by day",
-            partial(order_results.parsed, has_day=True),
-            file="to_delta",
-            sink="delta",
+            "foreach-batch",
+            "parsing, then Parquet files in `foreachBatch`",
+            order_results.parsed,
+            file="to_function",
+            sink="folder",
+        ),
+        of_script(
+            "small-batches",
+            "parsing, to Parquet, 10,000 records a trigger",
+            order_results.parsed,
+            file="small_batches",
+            sink="parquet",
+        ),
+        of_script(
+            "all-in-spark",
+            "parsing and Parquet files, both in `foreachBatch`",
+            order_results.parsed,
+            file="in_function",
+            sink="folder",
         ),
         of_script("join", "join of two streams, to Kafka", order_results.paid_orders, orders.ORDERS, orders.PAYMENTS),
         of_script("enrich", "join with a static table, then a window with `stddev`, to Kafka", _ENRICHED_WINDOWS),
@@ -296,7 +319,15 @@ ALL = SCRIPTS | WORKLOADS
 BUILT_IN_SCRIPTS = tuple(f"script-{name}" for name in ("window", "deduplicate", "join", "stateless", "jdbc"))
 # The workloads that are compared with a peer. `make bench` runs them, and the targets are over them.
 GROUPS = {
-    "scripts": (*BUILT_IN_SCRIPTS, "script-parquet", "script-delta", "script-enrich", "script-processor"),
+    "scripts": (
+        *BUILT_IN_SCRIPTS,
+        "script-parquet",
+        "script-delta",
+        "script-foreach-batch",
+        "script-enrich",
+        "script-processor",
+    ),
+    "left-to-spark": ("script-small-batches", "script-all-in-spark"),
     "sql": (
         "key-totals-10000",
         "key-totals-100000",

@@ -15,7 +15,6 @@ from pipelines.backfill.scripts.keyed import Keyed, keyed_of
 from pipelines.backfill.scripts.time_column import TimeColumn
 from pipelines.backfill.scripts.trace import NotInPlace, Trace, require_repeatable
 from pipelines.config.settings import Settings
-from pipelines.config.urls import share_a_broker
 from pipelines.engine.program import ArrowSegment
 from pipelines.plan.backfills import DESTINATION, KEYS, NONE, RANGE, BackfillPlan
 from pipelines.plan.flow_periods import NoBackfill
@@ -80,7 +79,7 @@ class ScriptQuery:
             *(self.pipeline, self.name, self.frame, self.planned.writer, self.script.code),
             tasks=planned_tasks(self.planned.stages, self.script.tasks),
             partitions=lambda _topic: 1,
-            is_service_kafka=lambda given: share_a_broker(given, [settings.bootstrap_servers, *settings.kafka_aliases]),
+            is_service_kafka=settings.is_service_kafka,
             deterministic=self.script.deterministic,
             uses_spark_sink=True,
             uses_arrow=uses_arrow and settings.script_arrow,

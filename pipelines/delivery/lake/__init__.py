@@ -3,6 +3,7 @@
 support      says which sinks this is for; all others keep Spark's writer
 parquet      writes rows as the files that Spark would write
 logs         commits those files to `_spark_metadata` or to a Delta log
-sink         takes a batch through these steps
-checkpoint   keeps Spark's checkpoint of a stateless query up to date
+uploads      moves files into the sink's folder from Spark's Python workers
+sink         takes a batch of the engine through these steps
+checkpoint   keeps Spark's checkpoint of a stateless query on the engine up to date
 """

@@ -16,9 +16,11 @@ import orjson
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
+from pyspark.sql import SparkSession
 from pyspark.sql.types import StructType
 
-from pipelines.delivery.lake.support import CODECS
+from pipelines.delivery.lake.support import CODECS, DELTA, codec_of, uses_int96
+from pipelines.delivery.writer import Writer
 from pipelines.spark_compat import to_arrow_schema
 
 # Rows are collected up to this size in memory, and then become one file in each of their partitions.
@@ -76,19 +78,32 @@ class ParquetFiles:
         self._int96 = int96
         self._for_delta = for_delta
 
-    def write(self, batches: Iterable[pa.RecordBatch], folder: Path, task: int) -> Iterator[DataFile]:
+    @classmethod
+    def of_sink(cls, session: SparkSession, schema: StructType, writer: Writer) -> ParquetFiles:
+        """The files of a script's sink, with the session's settings."""
+        return cls(
+            schema,
+            writer.partition_by,
+            codec=codec_of(session, writer),
+            int96=uses_int96(session, schema),
+            version=session.version,
+            for_delta=writer.format.lower() == DELTA,
+        )
+
+    def write(self, batches: Iterable[pa.RecordBatch], folder: Path, task: int, tag: str = "") -> Iterator[DataFile]:
         """Write the rows to new files in `folder`, and yield each as it closes. It needs no JVM.
 
-        Raises `NeedsSparkWriter`, possibly after some files.
+        Their names hold the `tag`. Raises `NeedsSparkWriter`, possibly after some files.
         """
+        prefix = f"part-{task:05}-{tag}"
         for buffered in _buffered(batches):
-            yield from (self._write(rows, partition, folder, task) for partition, rows in self._partitions(buffered))
+            yield from (self._write(rows, partition, folder, prefix) for partition, rows in self._partitions(buffered))
             # Otherwise these rows would stay in memory while the next buffer fills.
             del buffered
 
     def write_empty(self, folder: Path) -> DataFile:
         """Write a file without rows, from which readers learn the schema."""
-        return self._write(self._stored.empty_table(), {}, folder, 0)
+        return self._write(self._stored.empty_table(), {}, folder, "part-00000-")
 
     def _partitions(self, rows: pa.Table) -> Iterator[tuple[dict[str, str | None], pa.Table]]:
         if not self._partition_by:
@@ -110,7 +125,7 @@ class ParquetFiles:
             }
             yield values, rows if len(groups) == 1 else rows.take(positions.values)
 
-    def _write(self, rows: pa.Table, partition: dict[str, str | None], folder: Path, task: int) -> DataFile:
+    def _write(self, rows: pa.Table, partition: dict[str, str | None], folder: Path, prefix: str) -> DataFile:
         try:
             rows = rows.select(self._stored.names).cast(self._stored)
         except ValueError:
@@ -120,7 +135,7 @@ class ParquetFiles:
         has_nan = any(map(_has_nan, (column for _, column in leaves)))
         # Spark skips a row group whose dictionary lacks the wanted value, and there tells -0.0 from 0.0.
         plain = {".".join(names) for names, column in leaves if _has_zero_float(column)}
-        path = folder / f"part-{task:05}-{uuid.uuid4()}-c000{_EXTENSIONS[self._codec]}.parquet"
+        path = folder / f"{prefix}{uuid.uuid4()}-c000{_EXTENSIONS[self._codec]}.parquet"
         with pq.ParquetWriter(
             path,
             self._stored,

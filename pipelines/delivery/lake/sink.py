@@ -28,7 +28,7 @@ from pipelines.delivery.base import Delivery, Sink, SinkFailed, secret_values, s
 from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.lake.logs import DeltaAppends, FileAppends
 from pipelines.delivery.lake.parquet import DataFile, NeedsSparkWriter, ParquetFiles
-from pipelines.delivery.lake.support import DELTA, codec_of, uses_int96
+from pipelines.delivery.lake.support import DELTA
 from pipelines.delivery.rows import result_rows
 from pipelines.delivery.writer import Writer
 from pipelines.sources.parts import SourcePart
@@ -51,14 +51,7 @@ class LakeSink:
         self._arrow = arrow_schema(schema)
         self._folder = Folder(session, writer.options["path"])
         self._is_delta = writer.format.lower() == DELTA
-        self._files = ParquetFiles(
-            schema,
-            writer.partition_by,
-            codec=codec_of(session, writer),
-            int96=uses_int96(session, schema),
-            version=session.version,
-            for_delta=self._is_delta,
-        )
+        self._files = ParquetFiles.of_sink(session, schema, writer)
         self._appends = DeltaAppends(session, schema, writer) if self._is_delta else FileAppends(session, writer, owner)
         self._tasks = min(session.sparkContext.defaultParallelism, _THREADS_MAX)
         self._threads = ThreadPoolExecutor(self._tasks, thread_name_prefix="lake")

@@ -66,6 +66,12 @@ def why_spark_writes(session: SparkSession, schema: T.StructType, writer: Writer
     return next(_obstacles(session, schema, writer), "")
 
 
+def why_driver_cannot_write(session: SparkSession, schema: T.StructType, writer: Writer) -> str:
+    """`why_spark_writes` for a query on the engine. On a cluster one machine would write what many have computed."""
+    is_local = str(session.sparkContext.master).startswith("local")
+    return why_spark_writes(session, schema, writer) if is_local else "Spark runs on a cluster"
+
+
 def is_lake(writer: Writer) -> bool:
     """Whether the sink is Parquet or Delta at a path."""
     return writer.format.lower() in FORMATS and writer.table is None and bool(writer.options.get("path"))
@@ -81,7 +87,7 @@ def uses_int96(session: SparkSession, schema: T.StructType) -> bool:
     return session.conf.get(_TIMESTAMPS) == "INT96" and T.TimestampType() in _nested_types(schema)
 
 
-def is_tested_file_system(session: SparkSession, path: str) -> bool:
+def _is_tested_file_system(session: SparkSession, path: str) -> bool:
     """Whether the path is on a local disk or in S3."""
     default = session._jsparkSession.sessionState().newHadoopConf().get("fs.defaultFS")
     return (urlsplit(path).scheme or urlsplit(default).scheme) in _FILE_SYSTEMS
@@ -93,9 +99,6 @@ def _obstacles(session: SparkSession, schema: T.StructType, writer: Writer) -> I
         yield "it is not Parquet or Delta at a path"
     if writer.output_mode.lower() != "append" or writer.cluster_by:
         yield "it does more than append rows"
-    # One machine would have to write what many have computed.
-    if not str(session.sparkContext.master).startswith("local"):
-        yield "Spark runs on a cluster"
     java: Any = session._jvm
     # The commit uses Delta's private API.
     if kind == DELTA and not java.io.delta.package.VERSION().startswith(_DELTA_RELEASE):
@@ -117,7 +120,7 @@ def _obstacles(session: SparkSession, schema: T.StructType, writer: Writer) -> I
     partitioning = {each.name for each in schema if each.dataType in _PARTITION_TYPES} & set(writer.partition_by)
     if not len(writer.partition_by) == len(partitioning) < len(schema):
         yield "of its partition columns"
-    if not is_tested_file_system(session, writer.options["path"]):
+    if not _is_tested_file_system(session, writer.options["path"]):
         yield "of its file system"
 
 

@@ -26,10 +26,10 @@ from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.hosting.context import ScriptContext
 from pipelines.script_runtime.hosting.failures import log_errors_once
 from pipelines.script_runtime.queries.live import Queries
+from pipelines.scripts.compiler.kafka_options import ISOLATION
 
 # Gets the frame, what the script said, and Spark's own writer with all of that applied except a `foreachBatch` function.
 Start = Callable[[DataFrame, Writer, DataStreamWriter], StreamingQuery]
-_ISOLATION = "kafka.isolation.level"
 
 
 class ScriptWriter(DataStreamWriter):
@@ -140,7 +140,7 @@ class ScriptReader(DataStreamReader):
     def option(self, key: str, value: Any) -> Self:
         super().option(key, value)
         self._learn({key: value})
-        self._has_isolation |= key.lower() == _ISOLATION
+        self._has_isolation |= key.lower() == ISOLATION
         return self
 
     def options(self, **options: Any) -> Self:
@@ -153,7 +153,7 @@ class ScriptReader(DataStreamReader):
         if format is not None:
             self.format(format)
         if self._is_kafka and not self._has_isolation:
-            super().option(_ISOLATION, "read_committed")
+            super().option(ISOLATION, "read_committed")
         return super().load(path, schema=schema)
 
 

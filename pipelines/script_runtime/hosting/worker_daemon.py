@@ -22,6 +22,7 @@ from pyspark.util import handle_worker_exception
 from pyspark.worker_util import setup_spark_files
 
 import pipelines.delivery.rows
+import pipelines.script_runtime.arrow_batches.workers
 import pipelines.scripts.compiler.catalyst  # noqa: F401
 from pipelines.config.secrets import Secrets
 from pipelines.engine import jit_warmup, worker_daemon

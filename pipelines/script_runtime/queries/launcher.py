@@ -34,6 +34,7 @@ from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages
 from pipelines.metastore.statement import Job, add_query
 from pipelines.metastore.validate import deployed_body, find_body
+from pipelines.script_runtime.arrow_batches.query import ArrowBatches
 from pipelines.script_runtime.queries.deleted_checkpoint import require_checkpoint
 from pipelines.script_runtime.queries.delivery import query_sink
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
@@ -262,12 +263,13 @@ class Launcher:
             native.foreachBatch(callback)
         if self._ignores_intervals and "processingTime" in writer.trigger:
             native.trigger(processingTime="0 seconds")
-        if writer.table is None:
-            started = native.start()
-        else:
-            started = native.toTable(
-                writer.table, **{key: writer.options[key] for key in writer.options.keys() & {"path"}}
-            )
+        with ArrowBatches(name, frame, writer, self._settings, self._secrets.masked).starting():
+            if writer.table is None:
+                started = native.start()
+            else:
+                started = native.toTable(
+                    writer.table, **{key: writer.options[key] for key in writer.options.keys() & {"path"}}
+                )
         query = SparkQuery(self._queries, planned.record, started, session.sparkContext, self._secrets)
         query.run(self._on_batch, callback.close if callback else lambda: None)
         self.backfills.on_spark(frame, planned, started, lambda: query.isActive)

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 
 Options = Mapping[str, str]
 SERVERS = "kafka.bootstrap.servers"
+ISOLATION = "kafka.isolation.level"
 _SECURITY = ("kafka.security.", "kafka.sasl.", "kafka.ssl.")
 # Options that change which records are read or written, or where they go, with the values that match the engine.
 _OF_SINK = {
@@ -13,7 +14,7 @@ _OF_SINK = {
     "kafka.partitioner.ignore.keys": ("false",),
     "kafka.interceptor.classes": ("",),
 }
-_OF_SOURCE = {"kafka.isolation.level": ("read_committed",)}
+_OF_SOURCE = {ISOLATION: ("read_committed",)}
 
 
 def java_sink_options(options: Options) -> str:

@@ -17,7 +17,6 @@ from pyspark.errors import IllegalArgumentException, ParseException
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.config.settings import Settings
-from pipelines.config.urls import share_a_broker
 from pipelines.delivery.file_log import last_written
 from pipelines.delivery.guarantees import describe_sink, guarantee_of
 from pipelines.delivery.hadoop import table_format
@@ -28,12 +27,13 @@ from pipelines.plan.migration import stage_slots
 from pipelines.plan.stage import FIRST_TRIGGER, Stage
 from pipelines.scripts.compiler.catalyst import compile_query, kafka_sources, reads_socket
 from pipelines.scripts.compiler.kafka_options import SERVERS, ignored_notices, java_sink_options, java_source_options
-from pipelines.scripts.compiler.lake import compile_for_lake
+from pipelines.scripts.compiler.lake import engine_steps, keeps_checkpoint, stays_on_engine
 from pipelines.scripts.compiler.latest import LatestOffsets
 from pipelines.scripts.compiler.offsets import continuation, read_checkpoint, reset_arguments, with_starts
 from pipelines.scripts.compiler.query import NO_STATE, STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.compiler.query_names import QueryNames
 from pipelines.scripts.compiler.start_report import StartReport
+from pipelines.scripts.compiler.stateless import describe_steps
 from pipelines.scripts.compiler.task_slots import TaskSlots
 from pipelines.scripts.deployment.definition import (
     CHECKPOINT,
@@ -105,7 +105,7 @@ class Planner:
         self._records = {record.name: record for record in script.queries}
         self._stages = {name: tuple(stages) for name, stages in stored.items()}
         self._admin = Admin(settings.kafka_config())
-        self.latest = LatestOffsets(self._admin, self._is_service_kafka)
+        self.latest = LatestOffsets(self._admin, self._settings.is_service_kafka)
         self._slots = TaskSlots(settings.spark_master, self.latest.partitions)
         self.names = QueryNames(self._records, script.first_checkpoints)
         self.lock = threading.RLock()
@@ -140,7 +140,7 @@ class Planner:
             self._script.code,
             self._script.tasks,
             (lambda _topic: stored[0].tasks) if stored else self._partitions,
-            self._is_service_kafka,
+            self._settings.is_service_kafka,
             self._script.deterministic,
             stored,
             uses_arrow=self._settings.script_arrow,
@@ -150,22 +150,24 @@ class Planner:
             self._require_guarantee(name, known.guarantee, known.guarantee_reason)
         # A query stays on Spark, where its checkpoint is, even if a later release could run it.
         if known is not None and known.engine == SPARK:
-            record = self._record(request, _why_still_on_spark(known, request), ()) if self._replaces else known
+            record = (
+                self._record(request, RunsOnSpark(_why_still_on_spark(known, request)), ()) if self._replaces else known
+            )
             return PlannedQuery(record, writer, None, (), is_new=False)
         compiled = _compile(request)
-        if compiled == STATELESS:
-            compiled = _compile_stateless(request)
+        if compiled == STATELESS and stays_on_engine(request):
+            compiled = compile_query(request, stateless_too=True)
         if known is not None and not self._replaces:
             compiled = _require_same(name, compiled, stored)
             notices = (*self._kept_state(request, compiled), *_notices(request, compiled, is_new=False))
             return PlannedQuery(known, writer, compiled, stored, False, notices)
         if isinstance(compiled, RunsOnSpark):
             start = () if known or stored else self._start_report(request, is_restart=is_restart).on_spark()
-            return PlannedQuery(self._record(request, compiled.reason, ()), writer, None, (), True, start)
+            return PlannedQuery(self._record(request, compiled, ()), writer, None, (), True, start)
         stages, start = self._new_stages(request, compiled, is_restart=is_restart)
         start = self._kept_state(request, compiled) if known or stored else start
         notices = (*start, *_notices(request, compiled, is_new=known is None))
-        return PlannedQuery(self._record(request, "", stages), writer, compiled, stages, True, notices)
+        return PlannedQuery(self._record(request, compiled, stages), writer, compiled, stages, True, notices)
 
     def _name(self, session: SparkSession, writer: Writer, queries: StartedQueries) -> tuple[str, bool]:
         """The query's name, and whether the script has run such a query before, perhaps with another checkpoint."""
@@ -242,7 +244,9 @@ class Planner:
             notices += (f"{request.name} first repeats batch {first_batch}, which Spark has not committed",)
         return tuple(stages), notices
 
-    def _record(self, request: QueryRequest, reason: str, stages: Sequence[Stage]) -> QueryRecord:
+    def _record(
+        self, request: QueryRequest, compiled: CompiledQuery | RunsOnSpark, stages: Sequence[Stage]
+    ) -> QueryRecord:
         writer, masked = request.writer, self._secrets.masked
         iceberg = IcebergTable.of_sink(request.frame.sparkSession, writer)
         guarantee = guarantee_of(
@@ -255,11 +259,15 @@ class Planner:
             leaves_main_branch=iceberg is not None and iceberg.leaves_main_branch,
         )
         self._require_guarantee(request.name, guarantee.level, guarantee.reason)
-        ours = [each for each in kafka_sources(request.frame) if self._is_service_kafka(each.get(SERVERS, ""))]
+        ours = [each for each in kafka_sources(request.frame) if self._settings.is_service_kafka(each.get(SERVERS, ""))]
         topics = (topic.strip() for each in ours for topic in each.get("subscribe", "").split(","))
-        to_kafka = writer.format.lower() == "kafka" and self._is_service_kafka(writer.options.get(SERVERS, ""))
+        to_kafka = writer.format.lower() == "kafka" and self._settings.is_service_kafka(writer.options.get(SERVERS, ""))
         known = self._records.get(request.name)
         latest = tuple(self.latest.resolve(request.frame, ours).items()) if known is None else known.latest_offsets
+        if isinstance(compiled, RunsOnSpark):
+            reason, steps = compiled.reason, describe_steps(request)
+        else:
+            reason, steps = "", engine_steps(compiled, request.frame, writer)
         return QueryRecord(
             name=request.name,
             engine=ROLLFORWARD if stages else SPARK,
@@ -276,6 +284,7 @@ class Planner:
             stages=tuple(stage.name for stage in stages),
             is_bounded=bool(writer.trigger.keys() & {"once", "availableNow"}),
             latest_offsets=latest,
+            steps=masked(steps),
         )
 
     def _require_guarantee(self, query: str, level: str, reason: str) -> None:
@@ -304,9 +313,6 @@ class Planner:
             )
         return found.partitions
 
-    def _is_service_kafka(self, servers: str) -> bool:
-        return share_a_broker(servers, [self._settings.bootstrap_servers, *self._settings.kafka_aliases])
-
 
 def _compile(request: QueryRequest) -> CompiledQuery | RunsOnSpark:
     """Compile a script's streaming query, leaving it or its sink to Spark if its Kafka options need the Java client.
@@ -327,11 +333,6 @@ def _compile(request: QueryRequest) -> CompiledQuery | RunsOnSpark:
     return compiled
 
 
-def _compile_stateless(request: QueryRequest) -> CompiledQuery | RunsOnSpark:
-    writer = request.writer
-    return compile_for_lake(request, writer.replaced_checkpoint or own_checkpoint(request.frame.sparkSession, writer))
-
-
 def _java_sink_options(request: QueryRequest) -> str:
     return java_sink_options(request.writer.options) if request.writer.format.lower() == "kafka" else ""
 
@@ -342,6 +343,11 @@ def _notices(request: QueryRequest, compiled: CompiledQuery, *, is_new: bool) ->
     notices = ignored_notices(request.name, compiled.source_options, sink, is_new=is_new)
     if is_new and is_delivered and (needed := _java_sink_options(request)):
         notices.append(f"{request.name} sets {needed}, so Spark's Kafka sink writes its results, at least once")
+    if keeps_checkpoint(compiled) and own_checkpoint(request.frame.sparkSession, request.writer):
+        notices.append(
+            f"{request.name} has no state, and stays on the engine to keep its dead letters, rewind and reset; it would "
+            "be faster on its Spark checkpoint, from which it continues if you give it a new queryName"
+        )
     return tuple(notices)
 
 
@@ -350,11 +356,7 @@ def _why_still_on_spark(known: QueryRecord, request: QueryRequest) -> str:
 
     Raises `InvalidInput` if the query has gained state, or now writes to Rollforward's Kafka cluster.
     """
-    stays = "its checkpoint is there; give it a new queryName to move it"
     compiled = _compile(request)
-    if compiled == STATELESS:
-        compiled = _compile_stateless(request)
-        return compiled.reason if isinstance(compiled, RunsOnSpark) else NO_STATE + stays
     if isinstance(compiled, RunsOnSpark):
         return compiled.reason
     if known.reason.startswith(NO_STATE):
@@ -363,7 +365,7 @@ def _why_still_on_spark(known: QueryRecord, request: QueryRequest) -> str:
             query=known.name,
             hint="give it a new queryName; if it sets checkpointLocation, it continues from the offsets there",
         )
-    return stays
+    return "its checkpoint is there; give it a new queryName to move it"
 
 
 def _require_same(name: str, compiled: CompiledQuery | RunsOnSpark, stored: Sequence[Stage]) -> CompiledQuery:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 ROLLFORWARD, SPARK = "rollforward", "spark"
 EXACTLY_ONCE = "exactly-once"
+ALL_IN_SPARK = "all in Spark"
 # Where a stateful query starts if Spark has left a checkpoint for it.
 STATE, CHECKPOINT, EARLIEST, LATEST = "state", "checkpoint", "earliest", "latest"
 # Sinks that write nothing outside the driver.
@@ -51,6 +52,7 @@ class QueryRecord:
     latest_offsets: the topics that it reads from `latest`, each with its end offsets when the query was registered.
         None if an earlier release registered it.
     backfill: the fields of its `BackfillPlan`. Empty if an earlier release registered it.
+    steps: which of its steps run in Arrow, in words, as found when it was registered. Empty if by an earlier release.
     """
 
     name: str
@@ -71,11 +73,18 @@ class QueryRecord:
     repeated_writes: tuple[tuple[str, str, int], ...] = ()
     latest_offsets: tuple[tuple[str, tuple[int, ...]], ...] | None = None
     backfill: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    steps: str = ""
+
+    @property
+    def has_arrow_batches(self) -> bool:
+        """Whether Structured Streaming runs the query, with Arrow within its large batches."""
+        return self.engine == SPARK and bool(self.steps) and not self.steps.startswith(ALL_IN_SPARK)
 
     @property
     def runs_on(self) -> str:
         """The engine's name for display, with the reason if the query runs on Spark."""
-        return "Rollforward" if self.engine == ROLLFORWARD else f"Spark, as written, because {self.reason}"
+        how = "with Arrow in large batches" if self.has_arrow_batches else "as written"
+        return "Rollforward" if self.engine == ROLLFORWARD else f"Spark, {how}, because {self.reason}"
 
     @property
     def guarantees(self) -> str:

@@ -11,11 +11,11 @@ from ops.scripts.deploy import deploy_script
 from pipelines.engine.clock import is_unfinished
 from pipelines.metastore.deploy import DeployedStage, deployed_stages, source_positions
 from pipelines.metastore.registry import BatchRow, Registry
-from pipelines.scripts.deployment.definition import ROLLFORWARD, Request
+from pipelines.scripts.deployment.definition import Request
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import BatchesLog
 from tests.benchmarks.backlogs import Ends, Numbers
-from tests.benchmarks.systems.base import NotPossible, System
+from tests.benchmarks.systems.base import System
 from tests.benchmarks.systems.rollforward import Rollforward
 from tests.benchmarks.systems.spark import ScriptSystem
 from tests.benchmarks.topics import PARTITIONS
@@ -38,13 +38,11 @@ class RollforwardScript(ScriptSystem, Rollforward):
         variables = {"PYSPARK_SUBMIT_ARGS": f"--jars {','.join(map(str, needed))}"} if needed else {}
         request = Request(self.run, script, tuple(arguments), variables=variables, directory=self.folder)
         with closing(Registry(settings.metastore)) as registry:
-            (query,) = deploy_script(request, settings, registry).script.queries
-        if query.engine != ROLLFORWARD:
-            raise NotPossible(f"it would run on Spark, because {query.reason}")
+            deploy_script(request, settings, registry)
         return PipelineUnderTest(settings, self.run, None)
 
     def prepare(self) -> None:
-        assert self._logs
+        assert self.pipeline
 
     def key_text(self, key: bytes) -> str:
         return key.decode()
@@ -53,6 +51,8 @@ class RollforwardScript(ScriptSystem, Rollforward):
         return System.key_numbers(self, keys)
 
     def offsets(self) -> dict[str, Ends]:
+        if not self._stages:
+            return super().offsets()
         self._find_completed()
         if self._completed is None:
             return {}

@@ -6,7 +6,6 @@ import json
 import os
 import shlex
 import sys
-from abc import abstractmethod
 from collections.abc import Callable
 from importlib.metadata import version
 from pathlib import Path
@@ -22,7 +21,7 @@ from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.sinks import DELTA
 
 HEAP = "2g"
-_FILE_READERS = {"parquet": outputs.parquet_rows, "delta": outputs.delta_rows}
+_FILE_READERS = {"parquet": outputs.parquet_rows, "delta": outputs.delta_rows, "folder": outputs.folder_rows}
 
 
 class ScriptSystem(System):
@@ -31,9 +30,22 @@ class ScriptSystem(System):
     can_stop = True
     _database: Postgres | None = None
 
-    @abstractmethod
+    def _committed_batches(self) -> list[int]:
+        commits = (self.folder / "checkpoint" / "commits").glob("[0-9]*")
+        return [int(path.name) for path in commits if path.name.isdigit()]
+
     def offsets(self) -> dict[str, Ends]:
         """The end offsets of the newest completed trigger, by source topic. Empty before the first."""
+        checkpoint, done = self.folder / "checkpoint", self._committed_batches()
+        if not done:
+            return {}
+        # The version and the batch's metadata precede one line for each source.
+        sources = (checkpoint / "offsets" / str(max(done))).read_text().splitlines()[2:]
+        return {
+            topic: [ends[str(partition)] for partition in range(PARTITIONS)]
+            for line in sources
+            for topic, ends in json.loads(line).items()
+        }
 
     def prepare_script(self) -> tuple[Path, list[str], list[Path]]:
         """Create the script's target. Returns the script, its arguments and the jars that its sink needs."""
@@ -121,19 +133,3 @@ class Spark(ScriptSystem):
             return max((int(each.stem.partition("_")[0]) for each in store.glob("[0-9]*.zip")), default=0)
 
         return lambda: min(map(newest, stores)) >= version
-
-    def _committed_batches(self) -> list[int]:
-        commits = (self.folder / "checkpoint" / "commits").glob("[0-9]*")
-        return [int(path.name) for path in commits if path.name.isdigit()]
-
-    def offsets(self) -> dict[str, Ends]:
-        checkpoint, done = self.folder / "checkpoint", self._committed_batches()
-        if not done:
-            return {}
-        # The version and the batch's metadata precede one line for each source.
-        sources = (checkpoint / "offsets" / str(max(done))).read_text().splitlines()[2:]
-        return {
-            topic: [ends[str(partition)] for partition in range(PARTITIONS)]
-            for line in sources
-            for topic, ends in json.loads(line).items()
-        }

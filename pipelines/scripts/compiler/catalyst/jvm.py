@@ -61,6 +61,13 @@ def expression(name: str, *arguments: Any) -> Expression:
     return sql_class(f"catalyst.expressions.{name}")(*arguments)
 
 
+def copied(node: Any, **changes: Any) -> Any:
+    """A copy of a plan or expression with other values for these fields."""
+    names = [node.productElementName(at) for at in range(node.productArity())]
+    assert changes.keys() <= set(names)
+    return node.copy(*(changes[name] if name in changes else node.productElement(at) for at, name in enumerate(names)))
+
+
 def frame_of(session: SparkSession, plan: Plan) -> DataFrame:
     """The DataFrame of a logical plan, in this session."""
     return DataFrame(sql_object("classic.Dataset").ofRows(session._jsparkSession, plan), session)

@@ -44,9 +44,8 @@ def with_source_option(
         if (options := kafka_options(leaf)) is not None and (value := value_of(options)) is not None:
             given = leaf.extraOptions().asCaseSensitiveMap()
             kept = {key: text for key, text in given.items() if key.lower() not in (name.lower(), *without)}
-            fields = {leaf.productElementName(at): leaf.productElement(at) for at in range(leaf.productArity())}
-            fields["extraOptions"] = jvm.sql_class("util.CaseInsensitiveStringMap")({**kept, name: value})
-            changed[leaf] = leaf.copy(*fields.values())
+            extra = jvm.sql_class("util.CaseInsensitiveStringMap")({**kept, name: value})
+            changed[leaf] = jvm.copied(leaf, extraOptions=extra)
     if not changed:
         return frame
     return jvm.frame_of(frame.sparkSession, plan.transformUp(jvm.substitution(changed)))

@@ -60,14 +60,14 @@ def _dataset(session: SparkSession, plan: Plan) -> Plan:
     return jvm.sql_object("classic.Dataset").ofRows(session._jsparkSession, plan)
 
 
-def _as_dataset(session: SparkSession, physical: Plan) -> Plan:
+def as_dataset(session: SparkSession, physical: Plan) -> Plan:
     columns = jvm.logical("Project", physical.output(), jvm.logical("OneRowRelation"))
     return _dataset(session, jvm.sql_class("execution.adaptive.LogicalQueryStage")(columns, physical))
 
 
 def collected(session: SparkSession, plan: Plan, build: Physical) -> pa.Table:
     """Run a resolved logical plan, with `build` on top of its physical plan, and return the rows."""
-    return table_of(DataFrame(_as_dataset(session, build(planned(session, plan))), session))
+    return table_of(DataFrame(as_dataset(session, build(planned(session, plan))), session))
 
 
 def physical_segment(session: SparkSession, build: Physical, label: str, code: UserCode | None = None) -> SparkSegment:
@@ -117,7 +117,7 @@ def applied(session: SparkSession, frame: DataFrame, build: Physical) -> DataFra
     """The DataFrame whose physical plan is `build` of the frame's."""
     with jvm.active(session):
         below = planned(session, frame._jdf.queryExecution().analyzed())
-        return DataFrame(_as_dataset(session, build(below)), session)
+        return DataFrame(as_dataset(session, build(below)), session)
 
 
 @dataclass(frozen=True)
@@ -143,7 +143,7 @@ class Replay:
         `row_wise` means that the input may be split, and the outputs concatenated, to isolate a failing row.
         """
         physical, _ = self._template
-        executed = _as_dataset(self.session, physical).queryExecution().executedPlan()
+        executed = as_dataset(self.session, physical).queryExecution().executedPlan()
         path = path_to(executed, self.leaf)
         moving = [name for name in map(jvm.kind, path) if any(part in name for part in _REPARTITIONING)]
         if moving:

@@ -5,6 +5,7 @@
     aggregates   partial and merging aggregates
     static_joins reads the static sides of joins
     segments     the equivalents of a whole Spark segment
+    micro_batches the first steps of a batch that Structured Streaming runs
 
 To add an expression, write a function under `@lowers`, import its module here, and compare it with Spark through
 `tests/support/lowering.py`.

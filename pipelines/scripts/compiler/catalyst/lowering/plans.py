@@ -86,7 +86,7 @@ def row_steps(plan: Plan, schema: pa.Schema, names: Sequence[str]) -> RowSteps:
         if kind == "Project":
             builder.bind(output, builder.terms(jvm.items(node.projectList())))
         elif kind == "Filter":
-            builder.filter(reduce(partial(jvm.expression, "And"), _conjuncts(node)))
+            builder.filter(reduce(partial(jvm.expression, "And"), conjuncts(node)))
         elif kind in ("Expand", "Generate"):
             expressions, multiply = _expanded(node) if kind == "Expand" else _exploded(node)
             runs.append(builder.run(builder.terms(expressions), wire.schema_of(output), multiply))
@@ -185,7 +185,7 @@ def guarded(plan: Plan, below: Plan) -> Plan:
         if kind == "Project":
             found = wire.projected([*map(of_rows, jvm.items(node.projectList())), position, decided], found)
         elif kind == "Filter":
-            for condition in _conjuncts(node):
+            for condition in conjuncts(node):
                 kept = jvm.expression("If", is_row, condition, jvm.literal(True, is_row.dataType()))
                 found = jvm.sql_class("execution.FilterExec")(kept, found)
         elif kind == "Expand":
@@ -201,7 +201,7 @@ def guarded(plan: Plan, below: Plan) -> Plan:
     return found
 
 
-def _conjuncts(node: Plan) -> list[Expression]:
+def conjuncts(node: Plan) -> list[Expression]:
     """A filter's conditions in the order of Spark's generated code, which stops at the first that is not true.
 
     That code checks a column for null just before the first condition that reads it, and makes other null checks last.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -30,7 +30,7 @@ from pipelines.scripts.compiler.catalyst.segments import (
 )
 
 # The functions that parse a record. They are most of the cost of a typical first segment.
-_DECODERS = ("JsonToStructs", "AvroDataToCatalyst")
+DECODERS = ("JsonToStructs", "AvroDataToCatalyst")
 # Physical nodes whose output has all columns of their streaming child.
 _PASSING = ("Filter", "BatchEvalPython", "ArrowEvalPython", "BroadcastHashJoin")
 
@@ -72,7 +72,7 @@ def _in_arrow(
     head = ends.head or RowHead(replay.head)
     given = head.steps[-1].schema if head.steps else given
     joins = StaticJoins(replay)
-    physical, below = planned(session, joins.plan), _leaf(session, given)
+    physical, below = planned(session, joins.plan), leaf_of(session, given)
     scan, output = path_to(physical, replay.leaf)[-1], jvm.items(physical.output())
     whole = physical.transformUp(jvm.substitution({scan: head.projection(below)}))
     steps = row_steps(whole, given, result.names if replay.tail is None else wire.schema_of(output).names)
@@ -95,7 +95,7 @@ def _in_arrow(
     return (*head.steps, pure, *tail), (*head.steps, *_mixed(session, whole, steps), *tail)
 
 
-def _leaf(session: SparkSession, schema: pa.Schema) -> Plan:
+def leaf_of(session: SparkSession, schema: pa.Schema) -> Plan:
     """A physical plan without rows that has columns of the schema."""
     return planned(session, placeholder(session, [wire.attribute_of(field) for field in schema]))
 
@@ -106,7 +106,7 @@ def _mixed(session: SparkSession, whole: Plan, steps: RowSteps) -> tuple[Segment
 
     @cache
     def template() -> tuple[Plan, Plan]:
-        leaf = _leaf(session, steps.split_schema)
+        leaf = leaf_of(session, steps.split_schema)
         return wire.sent(guarded(whole, leaf), [*steps.schema.names, *steps.split_schema.names[-2:]]), leaf
 
     def build(time: BatchTime, below: Plan) -> Plan:
@@ -139,7 +139,7 @@ def _decoding_in_arrow(segment: SparkSegment, replay: Replay, given: pa.Schema) 
     calls = _decoders(_first_projection(physical, replay.leaf), scan)
     if not calls:
         return ()
-    leaf = _leaf(replay.session, given)
+    leaf = leaf_of(replay.session, given)
     steps = decoding_steps(wire.projected([jvm.alias(each, "parsed") for each in calls], replay.head(leaf)), given)
     parsed = [jvm.alias(each, "parsed").toAttribute().withNullability(True) for each in calls]
     either = {call: jvm.expression("Coalesce", jvm.seq([own, call])) for call, own in zip(calls, parsed, strict=True)}
@@ -182,16 +182,22 @@ def _first_projection(plan: Plan, leaf: Plan) -> Plan | None:
 def _decoders(top: Plan | None, scan: Plan) -> list[Expression]:
     """The calls that parse the scan's own columns, in the nodes from `top` down."""
     plans, found = [] if top is None else [top], list[Expression]()
-    pending: list[Expression] = []
     while plans:
         node = plans.pop()
         plans += jvm.items(node.children())
-        pending += jvm.items(node.expressions())
+        found += calls_over(node, scan, DECODERS)
+    return list(dict.fromkeys(found))
+
+
+def calls_over(node: Plan, below: Plan, classes: Collection[str]) -> list[Expression]:
+    """The node's outermost expressions of these classes whose operands come from the columns of `below`."""
+    found = []
+    pending = jvm.items(node.expressions())
     while pending:
         each = pending.pop()
-        is_own = class_of(each) in _DECODERS and each.references().subsetOf(scan.outputSet())
+        is_own = class_of(each) in classes and each.references().subsetOf(below.outputSet())
         if is_own and not each.references().isEmpty():
             found.append(each)
         else:
             pending += jvm.items(each.children())
-    return list(dict.fromkeys(found))
+    return found

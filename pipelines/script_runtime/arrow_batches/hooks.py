@@ -1,0 +1,130 @@
+"""Calls Python at two points of each micro-batch: after the optimizer, and before a sink gets the rows.
+
+Py4J cannot extend a JVM class, so the Java compiler that Spark uses for its generated code compiles two small ones.
+They exist only in the driver. The second replaces a private field of the query.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+from pyspark.java_gateway import ensure_callback_server_started
+from pyspark.sql import SparkSession
+
+from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.catalyst.jvm import Plan
+
+_SOURCE = """
+import java.util.function.BiFunction;
+import org.apache.spark.sql.Dataset;
+import org.apache.spark.sql.catalyst.rules.Rule;
+import org.apache.spark.sql.catalyst.trees.TreeNode;
+import org.apache.spark.sql.execution.datasources.v2.StreamingDataSourceV2ScanRelation;
+import org.apache.spark.sql.execution.streaming.Sink;
+import org.apache.spark.sql.execution.streaming.runtime.StreamExecution;
+
+public class ArrowRule extends Rule {
+    private final BiFunction python;
+    private Thread owner;
+
+    public ArrowRule(BiFunction python) { this.python = python; }
+
+    public TreeNode apply(TreeNode plan) {
+        scala.collection.Iterator leaves = ((scala.collection.IterableOnce) plan.collectLeaves()).iterator();
+        while (leaves.hasNext()) {
+            Object leaf = leaves.next();
+            if (leaf instanceof StreamingDataSourceV2ScanRelation) {
+                // A query that is started from a batch's session inherits the rule.
+                if (owner == null) owner = Thread.currentThread();
+                return owner == Thread.currentThread() ? (TreeNode) python.apply(plan, leaf) : plan;
+            }
+        }
+        return plan;
+    }
+}
+
+public class ArrowSink implements Sink {
+    private final StreamExecution query;
+    private final Sink sink;
+    private final BiFunction python;
+
+    public ArrowSink(StreamExecution query, BiFunction python) {
+        this.query = query;
+        this.sink = (Sink) query.sink();
+        this.python = python;
+    }
+
+    public void addBatch(long batchId, Dataset rows) {
+        if (Boolean.TRUE.equals(python.apply(Long.valueOf(batchId), rows))) return;
+        // Python may have caught the interrupt with which the query was stopped.
+        if (!query.isActive()) throw new java.io.UncheckedIOException(new java.io.InterruptedIOException());
+        sink.addBatch(batchId, rows);
+    }
+
+    public String name() { return sink.name(); }
+    public org.apache.spark.sql.types.StructType schema() { return sink.schema(); }
+    public java.util.Set capabilities() { return sink.capabilities(); }
+    public String toString() { return ((Object) sink).toString(); }
+}
+"""
+
+
+class _Callback:
+    """A Python function of two arguments, for the JVM."""
+
+    def __init__(self, function: Callable[[Any, Any], object]) -> None:
+        self._function = function
+
+    def apply(self, first: Any, second: Any) -> object:
+        # Py4J releases a JVM object as soon as Python has no reference to it.
+        self._result = self._function(first, second)
+        return self._result
+
+    class Java:
+        implements = ("java.util.function.BiFunction",)
+
+
+@contextmanager
+def rewriting_plans(session: SparkSession, rewrite: Callable[[Plan, Plan], Plan]) -> Iterator[None]:
+    """The query that the block starts calls `rewrite` with each batch's plan and its source, and runs the result.
+
+    In that plan the batch's time is not yet a literal, and random functions do not yet have the batch's seeds.
+    """
+    experimental = session._jsparkSession.experimental()
+    before = experimental.extraOptimizations()
+    set_rules = getattr(experimental, "extraOptimizations_$eq")
+    # A query copies its session when it starts.
+    set_rules(jvm.seq([*jvm.items(before), _new(session, "ArrowRule", _Callback(rewrite))]))
+    try:
+        yield
+    finally:
+        set_rules(before)
+
+
+def precede_sink(session: SparkSession, query: Any, write: Callable[[int, Any], bool]) -> None:
+    """Give each batch's id and rows to `write`, and to the sink only if that returns False. Call it from `rewrite`."""
+    field = jvm.sql_class("execution.streaming.runtime.StreamExecution")._java_lang_class.getDeclaredField("sink")
+    field.setAccessible(True)
+    field.set(query, _new(session, "ArrowSink", query, _Callback(write)))
+
+
+def count_input(rows: Any, records: int) -> None:
+    """Report the records of a batch whose `rows` Spark has not computed, as the progress report's `numInputRows`."""
+    rows.queryExecution().executedPlan().collectLeaves().head().metrics().apply("numOutputRows").add(records)
+
+
+def _new(session: SparkSession, name: str, *arguments: object) -> Any:
+    gateway: Any = session.sparkContext._gateway
+    ensure_callback_server_started(gateway)  # type: ignore[no-untyped-call]
+    listed = gateway.jvm.java.util.ArrayList(list(arguments))
+    return _classes(gateway).loadClass(name).getConstructors()[0].newInstance(listed.toArray())
+
+
+@cache
+def _classes(gateway: Any) -> Any:
+    compiler = gateway.jvm.org.codehaus.janino.SimpleCompiler()
+    compiler.cook(_SOURCE)
+    return compiler.getClassLoader()

@@ -1,0 +1,118 @@
+"""What Spark's Python workers do with their share of a batch. These objects are pickled."""
+
+from __future__ import annotations
+
+import pickle
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+import pyarrow as pa
+import structlog
+from pyspark import SparkFiles, TaskContext
+
+from pipelines.delivery.lake.parquet import DataFile, NeedsSparkWriter, ParquetFiles
+from pipelines.delivery.lake.uploads import Upload
+from pipelines.engine.program import ReadContext
+from pipelines.operators.base import BatchTime, Undecided
+from pipelines.operators.lowered import POSITION, RowSteps
+from pipelines.scripts.compiler.catalyst.wire import Typed
+from pipelines.scripts.compiler.kafka_columns import SourceColumns
+from statestore.config import KafkaConfig
+from statestore.failpoints import reach
+from statestore.kafka.blocks import Block, BlockReader
+from statestore.kafka.offsets import OffsetsGone
+
+log = structlog.get_logger()
+WRITTEN = pa.schema([("written", pa.binary())])
+
+
+class OffsetRange(NamedTuple):
+    """The records of one Spark partition."""
+
+    topic: str
+    partition: int
+    start: int
+    end: int
+
+
+@dataclass(frozen=True)
+class RangeReader:
+    """Reads the `ranges` whose positions a task gets as its rows. `accepts_loss` is `failOnDataLoss=false`."""
+
+    kafka: KafkaConfig
+    ranges: Sequence[OffsetRange]
+    columns: SourceColumns
+    accepts_loss: bool
+
+    def __call__(self, positions: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for wanted in [self.ranges[at] for rows in positions for at in rows.column(0).to_pylist()]:
+            yield from self.columns(self._blocks(*wanted), ReadContext(wanted.topic, lambda *_: None, BatchTime()))
+
+    def _blocks(self, topic: str, partition: int, start: int, end: int) -> Iterator[Block]:
+        reader = BlockReader(self.kafka)
+        while start < end:
+            try:
+                yield from reader.read(topic, partition, start=start, end=end, headers="headers" in self.columns.names)
+                return
+            except OffsetsGone as gone:
+                # Kafka has deleted them since the batch began.
+                if not self.accepts_loss:
+                    raise
+                log.warning("skipping deleted records, because failOnDataLoss is false", **gone.fields)
+                start = int(str(gone.fields["first"]))
+
+
+@dataclass
+class Written:
+    """A task's uploaded files, and the records that it has left to Spark. `failure` says why it gave up, if it did."""
+
+    records: int = 0
+    files: list[DataFile] = field(default_factory=list)
+    undecided: list[pa.RecordBatch] = field(default_factory=list)
+    failure: str = ""
+
+
+@dataclass(frozen=True)
+class FileWriter:
+    """Turns a task's records into files whose names hold the `attempt`, and yields one row with its `Written`."""
+
+    steps: RowSteps
+    time: BatchTime
+    typed: Typed
+    files: ParquetFiles
+    upload: Upload
+    attempt: str
+    undecided_bytes_max: int
+
+    def __call__(self, records: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        written = Written()
+        try:
+            self.write(self._decided(records, written), written.files)
+        except (NeedsSparkWriter, Undecided) as error:
+            written = Written(files=written.files, failure=str(error))
+        yield pa.record_batch([[pickle.dumps(written)]], schema=WRITTEN)
+
+    def write(self, results: Iterable[pa.RecordBatch], uploaded: list[DataFile]) -> None:
+        """Write results of the steps, and add each file to `uploaded` once it is in the sink's folder."""
+        context = TaskContext.get()
+        task = context.partitionId() if context else 0
+        with tempfile.TemporaryDirectory(dir=SparkFiles.getRootDirectory()) as work:
+            for file in self.files.write(self.typed(results, self.time), Path(work), task, self.attempt):
+                self.upload(file)
+                uploaded.append(file)
+                reach("arrow.uploaded")
+
+    def _decided(self, records: Iterable[pa.RecordBatch], written: Written) -> Iterator[pa.RecordBatch]:
+        room = self.undecided_bytes_max
+        for rows in records:
+            results, positions = self.steps.evaluate(rows, self.time)
+            written.records += len(rows)
+            if len(positions):
+                written.undecided.append(rows.take(positions))
+                room -= written.undecided[-1].nbytes
+            if room < 0:
+                raise Undecided("many records need Spark")
+            yield results.drop_columns(POSITION.name)

@@ -1,0 +1,34 @@
+"""Parses orders and appends them to Parquet files in `foreachBatch`."""
+
+import sys
+
+from pyspark.sql import SparkSession
+from pyspark.sql import functions as F
+
+ORDER = """id STRING, customer BIGINT, country STRING, amount DECIMAL(12, 2), weight DOUBLE,
+    shipping STRUCT<method: STRING, zip: STRING>, tags ARRAY<STRING>, note STRING, placed BIGINT"""
+
+bootstrap, source, target, checkpoint = sys.argv[1:]
+spark = SparkSession.builder.appName("parquet").config("spark.sql.session.timeZone", "UTC").getOrCreate()
+orders = (
+    spark.readStream.format("kafka")
+    .option("kafka.bootstrap.servers", bootstrap)
+    .option("kafka.max.poll.records", 20_000)
+    .option("kafka.max.partition.fetch.bytes", 4 * 1024 * 1024)
+    .option("subscribe", source)
+    .option("startingOffsets", "earliest")
+    .option("maxOffsetsPerTrigger", 1_000_000)
+    .load()
+    .select(F.from_json(F.col("value").cast("string"), ORDER).alias("order"))
+    .select("order.*")
+    .withColumn("placed", F.timestamp_millis("placed"))
+)
+
+
+def save(batch, _batch_id):
+    if not batch.isEmpty():
+        batch.write.mode("append").parquet(target)
+
+
+query = orders.writeStream.foreachBatch(save).option("checkpointLocation", checkpoint).start()
+query.awaitTermination()
