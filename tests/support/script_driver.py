@@ -1,9 +1,11 @@
 """Starts a script's queries with the driver's own launcher, in the test's process and on its JVM."""
 
 from contextlib import ExitStack, closing, contextmanager
+from unittest.mock import patch
 
 from confluent_kafka import Producer
 
+from pipelines.delivery.lake.support import is_lake
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, deploy_job
@@ -14,6 +16,11 @@ from pipelines.scripts.deployment.definition import Script
 from pipelines.scripts.deployment.variables import Secrets
 from statestore.kafka.admin import Admin
 from tests.support.chains import services_of
+
+
+def placed_as_in_0_4():
+    """Within the block, a new stateless query to Parquet or Delta goes on the engine, where release 0.4 put it."""
+    return patch("pipelines.scripts.compiler.planner.stays_on_engine", lambda request: is_lake(request.writer))
 
 
 class ScriptPipeline:

@@ -13,14 +13,17 @@ from pprint import pprint
 import pytest
 from confluent_kafka import Producer
 from pyspark.errors import StreamingQueryException
+from structlog.testing import capture_logs
 
 from ops.actions.reset import reset_all
 from ops.machine.environment import script_jars
 from pipelines.admin.reset import Target
+from pipelines.script_runtime.arrow_batches.query import ArrowBatches, Thresholds
 from statestore.errors import InvalidInput
+from statestore.failpoints import LAKE_CHECKPOINT_POINTS
 from statestore.kafka.admin import Admin
 from tests.support.differential.histories import DELETIONS, GROWS, RECREATED, SINK_FAILS, history_of
-from tests.support.differential.operated import OnRollforward, OnSpark
+from tests.support.differential.operated import AFTER_WRITE, OnRollforward, OnSpark
 from tests.support.differential.session import seeds, start_comparison_session
 
 USUAL = "2,23,83"
@@ -214,3 +217,33 @@ def test_spark_repeats_a_failed_first_batch_that_began_at_the_latest_offsets(wor
     run_into_broken_sink(ours)
     spark.run()
     assert "bc" == letters(spark)
+
+
+def test_spark_repeats_such_a_batch_that_arrow_could_not_write(world, monkeypatch):
+    monkeypatch.setattr(ArrowBatches, "thresholds", Thresholds(0, 0, 0))
+    world.send("a")
+    ours, spark = world.job(start="latest"), world.job(OnSpark, start="latest")
+    ours.deploy(copied, on_engine=False)
+    spark.deploy(copied)
+    world.send("b", "c")
+    with ours.broken_sink(), capture_logs() as events, pytest.raises(StreamingQueryException):
+        ours.run()
+    assert "could not use Arrow; Spark writes the batch" in [each["event"] for each in events]
+    spark.run()
+    assert "bc" == letters(spark)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("point", ["delivery.before-write", *LAKE_CHECKPOINT_POINTS, AFTER_WRITE])
+def test_a_new_name_moves_a_stateless_query_with_an_undelivered_batch_off_the_engine(world, point):
+    job = world.job()
+    job.deploy(copied)
+    world.send("a")
+    job.run()
+    world.send("b")
+    job.run_killed(point)
+    world.send("c")
+    job.query_name = "moved"
+    job.deploy(copied, on_engine=False)
+    job.run()
+    assert "abc" == letters(job)

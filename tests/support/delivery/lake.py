@@ -1,7 +1,7 @@
 """Rows that one stock streaming query writes to Parquet or Delta, and that Arrow's writer then writes beside it."""
 
 import json
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import replace
 
 import pyarrow as pa
@@ -65,6 +65,17 @@ class NoStockWriter:
 
     def close(self):
         pass
+
+
+@contextmanager
+def settings_of(session, settings):
+    for name, value in settings.items():
+        session.conf.set(name, value)
+    try:
+        yield
+    finally:
+        for name in settings:
+            session.conf.unset(name)
 
 
 def arrow_sink(session, schema, writer):

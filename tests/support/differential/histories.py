@@ -78,7 +78,7 @@ def history_of(seed):
     query = list(QUERIES)[seed % len(QUERIES)]
     mode = chance.choice(QUERIES[query][0])
     sinks = ["callback", "callback", "kafka"] + ["parquet", "parquet", "json"] * (mode == "append")
-    # With another sink, Spark itself would run a query without state.
+    # Release 0.4 put a query without state on the engine only with such a sink.
     sink = "parquet" if query == "copy" else chance.choice(sinks)
     results = [_RESULTS[0], *chance.sample(_RESULTS[1:], 2)]
     rounds = []

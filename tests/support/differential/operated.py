@@ -8,7 +8,7 @@ import json
 import shutil
 import uuid
 from collections import Counter
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from urllib.parse import unquote, urlparse
@@ -36,6 +36,7 @@ from statestore import failpoints
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from tests.support.chains import Killed, services_of
+from tests.support.script_driver import placed_as_in_0_4
 
 AFTER_WRITE = "delivery.written"
 _WAIT_S = 120
@@ -49,7 +50,7 @@ class OnSpark:
         self.sink, self.mode, self.start = sink, mode, start
         self.name = f"{topic}_{folder.name}"
         self.out, self.checkpoint = folder / "out", folder / "checkpoint"
-        self.version = None
+        self.version, self.query_name = None, "q"
         self._kafka = {"kafka.bootstrap.servers": settings.bootstrap_servers}
         if sink == "kafka":
             Admin(settings.kafka_config()).create(self.name, partitions=1, settings={})
@@ -68,7 +69,7 @@ class OnSpark:
             writer = writer.options(**self._kafka, topic=self.name)
         else:
             writer = result.writeStream.format(self.sink).option("path", str(self.out)).partitionBy("part")
-        writer = writer.queryName("q").outputMode(self.mode)
+        writer = writer.queryName(self.query_name).outputMode(self.mode)
         return writer.option("checkpointLocation", str(self.checkpoint))
 
     def _save(self, frame, batch_id):
@@ -150,7 +151,8 @@ class OnRollforward(OnSpark):
     def _definition(self):
         return self.registry.pipeline(self.name), current_body(self.settings, self.registry, self.name)
 
-    def deploy(self, version):
+    def deploy(self, version, *, on_engine=True):
+        """A new query without state gets `on_engine` as it did in release 0.4."""
         script = Script("job.py", uuid.uuid4().hex * 2, tasks=2)
         stored, keep, replaces = {}, frozenset(), self.version is not None
         if replaces:
@@ -159,9 +161,12 @@ class OnRollforward(OnSpark):
             stored, keep = by_query(stages_of(row.queries)), frozenset(codes_in_use(row, body, self.settings))
             require_recomputable(row, body, script.code, self.settings, is_running=False)
         planner = Planner(self.name, script, stored, self.settings, Secrets(), replaces=replaces)
-        with intercept_queries(Queries(), lambda frame, writer, _: planner.plan(frame, writer, Queries()), id):
+        with (
+            placed_as_in_0_4() if on_engine and not replaces else nullcontext(),
+            intercept_queries(Queries(), lambda frame, writer, _: planner.plan(frame, writer, Queries()), id),
+        ):
             planned = self._writer(version).start()
-        assert planned.stages, planned.record.reason
+        assert on_engine == bool(planned.stages), planned.record.reason
         job = Job(replace(script, queries=(planned.record,)).to_json(), planned.stages, "", keep)
         execute(deploy_job(self.name, job, replaces=replaces), self.settings)
         self.version = version
@@ -184,7 +189,7 @@ class OnRollforward(OnSpark):
             with intercept_queries(queries, launcher.start, id):
                 assert self._writer(self.version).trigger(availableNow=True).start().awaitTermination(_WAIT_S)
         except StreamingQueryException:
-            if isinstance(queries.all()["q"].failure, Killed):
+            if isinstance(queries.all()[self.query_name].failure, Killed):
                 raise Killed from None
             raise
         finally:

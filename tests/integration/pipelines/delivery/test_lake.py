@@ -2,7 +2,7 @@
 
 import json
 import signal
-from contextlib import closing, contextmanager
+from contextlib import closing
 from decimal import Decimal
 
 import pyarrow as pa
@@ -28,6 +28,7 @@ from tests.support.delivery.lake import (
     footer,
     in_pyarrow,
     in_spark,
+    settings_of,
     write_both,
 )
 from tests.support.sinks import NUMBERS, delivery, numbers
@@ -41,17 +42,6 @@ PARTITIONS = {
     "flag": cycled("boolean", "true", "false"),
     "number": cycled("bigint", -1),
 }
-
-
-@contextmanager
-def settings_of(session, settings):
-    for name, value in settings.items():
-        session.conf.set(name, value)
-    try:
-        yield
-    finally:
-        for name in settings:
-            session.conf.unset(name)
 
 
 def deliver(session, writer, *batches):

@@ -1,6 +1,7 @@
-"""A query without state that writes Parquet or Delta: where it runs, and its way from Spark and back."""
+"""Where a stateless query to Parquet or Delta runs, and how one that release 0.4 put on the engine returns to Spark."""
 
 import json
+import re
 from contextlib import closing
 
 import pyarrow as pa
@@ -18,8 +19,8 @@ from pipelines.scripts.deployment.definition import Script
 from pipelines.scripts.deployment.variables import Secrets
 from statestore.failpoints import LAKE_CHECKPOINT_POINTS, LAKE_METADATA_POINTS
 from statestore.log.batch_log import Planned, Range
-from tests.support.delivery.lake import arrow_sink, data_files
-from tests.support.script_driver import ScriptPipeline
+from tests.support.delivery.lake import arrow_sink, data_files, settings_of
+from tests.support.script_driver import ScriptPipeline, placed_as_in_0_4
 from tests.support.sinks import delivery
 
 KINDS = ["parquet", pytest.param("delta", marks=pytest.mark.full)]
@@ -57,9 +58,10 @@ def test_a_job_moves_from_spark_and_back_without_a_lost_or_repeated_row(job, kin
     for file in job.checkpoint.glob("commits/*1*"):
         file.unlink()
     first_id = json.loads((job.checkpoint / "metadata").read_text())["id"]
-    for values in ("cd", "e"):
-        with job.driver():
-            job.run(kind, *values)
+    with placed_as_in_0_4(), job.driver():
+        job.run(kind, "c", "d")
+    with job.driver():
+        job.run(kind, "e")
     by_arrow = [pq.read_table(each) for each in data_files(job.out) if "arrow" in pq.read_metadata(each).created_by]
     assert ["c", "d", "e"] == sorted(pa.concat_tables(by_arrow)["id"].to_pylist())
     assert [first_id] == query_ids(Folder(job.session, str(job.checkpoint)))[1:]
@@ -112,7 +114,7 @@ def test_a_kill_during_the_takeover_keeps_the_id_of_sparks_query(session, tmp_pa
     assert {"id": batch.identity, "earlierIds": ["of-spark"]} == json.loads(checkpoint.read("metadata"))
 
 
-def test_only_a_new_query_that_is_all_in_arrow_leaves_spark(job, session):
+def test_a_new_query_runs_on_spark_and_a_deployed_one_stays_on_the_engine(job, session):
     def plan(frame, *earlier, replaces=False, script_arrow=True, kind="parquet", **options):
         script = Script("job.py", "code", queries=tuple(each.record for each in earlier))
         settings = job.settings.model_copy(update={"script_arrow": script_arrow})
@@ -122,33 +124,32 @@ def test_only_a_new_query_that_is_all_in_arrow_leaves_spark(job, session):
 
     ids = job.read(session)
     missing = session.readStream.format("kafka").option("kafka.bootstrap.servers", job.settings.bootstrap_servers)
+    parsed = ids.selectExpr("from_json(id, 'n long').n AS n")
     on_spark = [
-        plan(ids, script_arrow=False),
-        plan(ids, kind="json"),
-        plan(ids, maxrecordsperfile="5"),
-        plan(ids.selectExpr("soundex(id) AS id")),
-        plan(ids.coalesce(1)),
-        plan(ids.union(ids)),
-        plan(missing.load(subscribe=f"{job.name}-missing").select("value")),
+        (plan(ids), "all in Arrow"),
+        (plan(missing.load(subscribe=f"{job.name}-missing").select("value")), "all in Arrow"),
+        (plan(parsed, kind="json"), "all in Arrow"),
+        (plan(parsed, maxrecordsperfile="5"), "all in Arrow; Spark writes its files.*maxrecordsperfile"),
+        (plan(parsed.coalesce(1)), "in Arrow: pars.*coalesce"),
+        (plan(ids, script_arrow=False), "all in Spark.*script_arrow"),
+        (plan(ids, kind="json"), "all in Spark.*neither JSON nor Avro"),
+        (plan(ids, maxrecordsperfile="5"), "all in Spark.*maxrecordsperfile"),
+        (plan(ids.selectExpr("soundex(id) AS id")), "all in Spark.*soundex"),
+        (plan(ids.union(ids)), "all in Spark.*more than one source"),
+        (plan(ids, plan(ids, script_arrow=False), replaces=True), "all in Arrow"),
     ]
-    on_spark += [plan(ids, on_spark[0]), plan(ids, on_spark[0], replaces=True)]
-    causes = [
-        "script_arrow",
-        "Kafka",
-        "maxrecordsperfile",
-        "soundex",
-        "coalesce",
-        "more than one source",
-        "does not exist",
-    ]
-    for each, cause in zip(on_spark, [*causes, "script_arrow", "new queryName"], strict=True):
-        assert (each.record.engine, each.record.reason.startswith(NO_STATE)) == ("spark", True)
-        assert cause in each.record.reason
-    new = plan(ids)
+    assert {("spark", True)} == {(each.record.engine, each.record.reason.startswith(NO_STATE)) for each, _ in on_spark}
+    assert [] == [(each.record.steps, steps) for each, steps in on_spark if not re.match(steps, each.record.steps)]
+    with placed_as_in_0_4():
+        old = plan(ids)
     on_engine = [
-        new,
-        plan(ids, new, script_arrow=False),
-        plan(ids.selectExpr("soundex(id) AS id"), new, replaces=True, maxrecordsperfile="5"),
+        plan(ids, old, checkpointlocation=str(job.checkpoint)),
+        plan(ids, old, script_arrow=False),
+        plan(ids.selectExpr("soundex(id) AS id"), old, replaces=True, maxrecordsperfile="5"),
     ]
     assert {("rollforward", "exactly-once")} == {(each.record.engine, each.record.guarantee) for each in on_engine}
+    # A new name would give the last of these another checkpoint.
+    with settings_of(session, {"spark.sql.streaming.checkpointLocation": str(job.checkpoint)}):
+        on_engine.append(plan(ids, old))
+    assert [True, False, False, False] == ["new queryName" in " ".join(each.notices) for each in on_engine]
     assert not job.out.exists()

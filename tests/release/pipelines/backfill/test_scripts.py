@@ -56,8 +56,7 @@ writers = {{
     "hourly_saved": sums.withColumnRenamed("hour", "ts").writeStream.foreachBatch(save),
     "listed": flights.writeStream.format("delta"),
     "keyed": records.writeStream.format("kafka").outputMode("update").options(**kafka, topic=topic + "-out"),
-    # The second option keeps the query on Spark.
-    "files": flights.withColumn("loaded", F.now()).writeStream.options(path="files", maxRecordsPerFile=10**6),
+    "files": flights.withColumn("loaded", F.now()).writeStream.options(path="files"),
     "saved": flights.writeStream.foreachBatch(save),
     "custom": flights.writeStream.foreachBatch(custom),
 }}
