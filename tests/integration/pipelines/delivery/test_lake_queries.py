@@ -11,12 +11,15 @@ from pyspark.errors import StreamingQueryException
 
 from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.lake.checkpoint import CheckpointedSink, query_ids
+from pipelines.delivery.lake.parquet import NeedsSparkWriter
+from pipelines.delivery.lake.uploads import uploader_of
 from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.queries.live import Queries
 from pipelines.scripts.compiler.planner import Planner
 from pipelines.scripts.compiler.query import NO_STATE
 from pipelines.scripts.deployment.definition import Script
 from pipelines.scripts.deployment.variables import Secrets
+from statestore.config import ObjectsConfig
 from statestore.failpoints import LAKE_CHECKPOINT_POINTS, LAKE_METADATA_POINTS
 from statestore.log.batch_log import Planned, Range
 from tests.support.delivery.lake import arrow_sink, data_files, settings_of
@@ -153,3 +156,35 @@ def test_a_new_query_runs_on_spark_and_a_deployed_one_stays_on_the_engine(job, s
         on_engine.append(plan(ids, old))
     assert [True, False, False, False] == ["new queryName" in " ".join(each.notices) for each in on_engine]
     assert not job.out.exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("fs.s3a.encryption.algorithm", "SSE-KMS"),
+        ("fs.s3a.bucket.lake.acl.default", "BucketOwnerFullControl"),
+        ("fs.s3a.aws.credentials.provider", "org.apache.hadoop.fs.s3a.auth.AssumedRoleCredentialProvider"),
+        ("hadoop.security.credential.provider.path", "jceks://file/keys"),
+    ],
+)
+def test_an_s3a_setting_that_workers_cannot_apply_keeps_sparks_writer(session, name, value):
+    reason = f"^{name.replace('bucket.lake.', '')} is set"
+    with settings_of(session, {name: value}), pytest.raises(NeedsSparkWriter, match=reason):
+        uploader_of(session, "s3a://lake/out")
+
+
+def test_workers_get_the_s3a_settings_of_their_bucket(session):
+    given = {
+        "endpoint": "https://all.invalid",
+        "bucket.lake.endpoint": "lake.invalid:9000",
+        "bucket.other.encryption.algorithm": "SSE-KMS",
+        "connection.ssl.enabled": "false",
+        "path.style.access": "true",
+        "threads.max": "3",
+        "access.key": "key",
+        "bucket.lake.secret.key": "secret",
+    }
+    with settings_of(session, {f"fs.s3a.{name}": value for name, value in given.items()}):
+        config, keys, *place = uploader_of(session, "s3a://lake//a/b/").args
+    assert ObjectsConfig("s3://lake", "http://lake.invalid:9000", "", "path") == config
+    assert (("key", "secret", None), ["lake", ["a", "b"]]) == (keys, place)
