@@ -36,16 +36,23 @@ class DeltaSink:
     owner: "pipeline/query", by which the backfill signs its commits.
     applications: texts of which the `txnAppId` of each live batch has one. Without any the table is a destination, which
         is created if it is missing.
+    earlier_owners: by which it signed them before the query was renamed.
     """
 
     # A cast to the table's type may round a number into the next hour.
     margin_s = 1
 
     def __init__(
-        self, session: SparkSession, path: str, owner: str, applications: Sequence[str], options: Mapping[str, str]
+        self,
+        session: SparkSession,
+        path: str,
+        owner: str,
+        applications: Sequence[str],
+        options: Mapping[str, str],
+        earlier_owners: Sequence[str] = (),
     ) -> None:
         self._session, self._path, self._applications = session, path, applications
-        self._note = f"Rollforward backfill of {owner}"
+        self._notes = [f"Rollforward backfill of {each}" for each in (owner, *earlier_owners)]
         self._options = {name: value for name, value in options.items() if name.lower() in _KEPT_OPTIONS}
         self._log = jvm.sql_object("delta.DeltaLog").forTable(session._jsparkSession, path)
         self._commits: dict[int, Commit] = {}
@@ -103,7 +110,7 @@ class DeltaSink:
         arguments = self._log, mode, self._delta_options(options), jvm.seq(), jvm.substitution({}), rows._jdf
         command = _called(jvm.sql_object("delta.commands.WriteIntoDelta"), "apply", *arguments)
         actions = _called(command, "write", transaction, java)
-        about = mode, jvm.option(), jvm.option(condition), jvm.option(self._note)
+        about = mode, jvm.option(), jvm.option(condition), jvm.option(self._notes[0])
         operation = _called(jvm.sql_object("delta.DeltaOperations$Write"), "apply", *about)
         part.fence()
         reach("reload.before-commit")
@@ -123,7 +130,7 @@ class DeltaSink:
         foreign: set[str] = set()
         commits = self._recent(version)
         for commit in commits:
-            is_ours = commit.note == self._note or any(map(self._is_ours, commit.applications))
+            is_ours = commit.note in self._notes or any(map(self._is_ours, commit.applications))
             # A deletion and a compaction only copy rows to new files.
             if commit.removed & foreign or (commit.changes_rows and commit.operation != "DELETE" and not is_ours):
                 foreign |= commit.added

@@ -69,6 +69,7 @@ class Surroundings:
     fence: raises `Fenced` if another driver has taken over.
     on_earliest: gets the time of the earliest result that was recomputed, in epoch seconds, also outside the range.
     appenders: lists the database tables that deployed queries write.
+    earlier_owners: "pipeline/query" of each removed query whose checkpoint this one continues.
     """
 
     time_columns: Sequence[str]
@@ -79,6 +80,7 @@ class Surroundings:
     masked: Callable[[str], str] = str
     on_earliest: Callable[[int], None] = lambda _time_s: None
     appenders: Callable[[], Sequence[Appender]] = tuple
+    earlier_owners: Sequence[str] = ()
 
 
 def script_backfill(query: ScriptQuery, around: Surroundings, request: Request, live: LiveQuery) -> Steps:
@@ -230,7 +232,9 @@ class _Backfill:
         require_shared(session, path, self._query.settings)
         if append.format == DELTA:
             own = filter(None, [append.option("txnappid")])
-            return DeltaSink(session, path, self._owner, [*identities, *own], append.options)
+            return DeltaSink(
+                session, path, self._owner, [*identities, *own], append.options, self._around.earlier_owners
+            )
         compiled = self._query.planned.compiled
         return FileSink(session, path, append, keeps_ids=compiled is None or keeps_checkpoint(compiled))
 

@@ -32,9 +32,12 @@ from pipelines.delivery.lake.checkpoint import query_ids
 from pipelines.delivery.stage import identity_of
 from pipelines.engine.data_errors import cause_of
 from pipelines.metastore.data_starts import DataStarts, record_start
-from pipelines.metastore.deploy import DeployedStage
+from pipelines.metastore.deploy import DeployedStage, deployed_chains
+from pipelines.metastore.pipeline_body import all_entries
+from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.validate import deployed_body
 from pipelines.plan.backfills import backfill_plans
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
@@ -85,8 +88,7 @@ class ScriptBackfills:
         self, frame: DataFrame, planned: PlannedQuery, last: DeployedStage, fence: Callable[[], None]
     ) -> Backfill:
         """The backfill function of a query on our engine, whose `last` stage is given. Its thread calls it between batches."""
-        identity = identity_of(names.batches_topic(last.pipeline, last.stage.name), last.identity)
-        return partial(self._backfill, self._query(frame, planned), [identity], nullcontext, fence)
+        return partial(self._backfill, self._query(frame, planned), [_sink_identity(last)], nullcontext, fence)
 
     def on_spark(
         self, frame: DataFrame, planned: PlannedQuery, started: StreamingQuery, is_active: Callable[[], bool]
@@ -159,8 +161,16 @@ class ScriptBackfills:
             self._secrets.masked,
             self._record_start,
             lambda: list(appenders_of(self._registry.pipelines())),
+            self._owners_of(identities),
         )
         return script_backfill(query, around, request, live)
+
+    def _owners_of(self, identities: Sequence[str]) -> list[str]:
+        """The queries on the engine, removed ones included, that have written under one of these ids."""
+        with self._registry.engine.connect() as connection:
+            body = deployed_body(Snapshot(connection), self._row.name)
+        chains = deployed_chains(replace(self._row, queries=all_entries(body)))
+        return [f"{self._row.name}/{name}" for name, chain in chains.items() if _sink_identity(chain[-1]) in identities]
 
     def _time_columns(self) -> tuple[str, ...]:
         return tuple((self._registry.pipeline(self._row.name).script or {}).get("time_columns", ()))
@@ -174,3 +184,7 @@ class ScriptBackfills:
         row = self._registry.driver(self._row.name)
         if row is not None and (row.pid, row.host) != (os.getpid(), socket.gethostname()):
             raise Fenced("a newer driver has taken over the pipeline", pipeline=self._row.name)
+
+
+def _sink_identity(last: DeployedStage) -> str:
+    return identity_of(names.batches_topic(last.pipeline, last.stage.name), last.identity)
