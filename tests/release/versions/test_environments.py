@@ -23,7 +23,7 @@ _LIBRARIES = (
 _COMPARISONS = (
     *(f"{_PIPELINES}/scripts/{name}" for name in ("test_oracle.py", "spark_state")),
     *(
-        *(f"{_PIPELINES}/delivery/test_{name}.py" for name in ("sinks", "lake", "lake_queries")),
+        *(f"{_PIPELINES}/delivery/test_{name}.py" for name in ("sinks", "lake", "lake_queries", "arrow_batches")),
         f"{_PIPELINES}/testing/test_cases.py",
         "tests/integration/differential",
     ),

@@ -61,7 +61,10 @@ class Job(ScriptWorld):
     def on_rollforward(self):
         """Deploys the script. Gives the arguments of `running`."""
         self.deploy()
-        return [sys.executable, "-m", "ops.cli.main", "run", self.name], driver_environment(self.settings)
+        return self.driver()
+
+    def driver(self, **variables):
+        return [sys.executable, "-m", "ops.cli.main", "run", self.name], driver_environment(self.settings) | variables
 
     def on_stock_spark(self):
         jars = ",".join(map(str, script_jars(PACKAGES)))

@@ -153,7 +153,7 @@ routed = records.selectExpr("key", "value", "concat('to-', offset % 2) AS topic"
 routed.writeStream.queryName("routed").format("kafka").options(**kafka).start()
 to_kafka(records.select("value").where("offset < 0"), "empty").start()
 to_kafka(orders.selectExpr("string(1 / (customer - customer)) AS value"), "failing").start()
-orders.writeStream.queryName("stateless").foreach(lambda row: open("called", "w")).start()
+records.writeStream.queryName("stateless").foreach(lambda row: open("called", "w")).start()
 spark.readStream.format("rate").load().writeStream.queryName("rate").format("console").start()
 spark.streams.awaitAnyTermination(60)
 to_kafka(records.select("value"), "later").start()

@@ -75,9 +75,11 @@ spark.sql(f"CREATE TABLE IF NOT EXISTS ids (id string) USING delta LOCATION '{la
 spark._jvm.io.delta.tables.DeltaTable.createIfNotExists(spark._jsparkSession).location(lake).addColumn("id", "string").execute()
 """
 PLACED = """
-ids = orders.select("id")
-ids.writeStream.queryName("feed").start(os.path.abspath("lake"), "delta")
-orders.writeStream.queryName("function").foreachBatch(print).start()
+orders.select("id").writeStream.queryName("feed").start(os.path.abspath("lake"), "delta")
+orders.writeStream.queryName("files").start("files", partitionBy="country")
+matching = spark.readStream.format("kafka").load(**kafka, subscribePattern=topic + "x?")
+matching.select(F.from_json(F.col("value").cast("string"), ORDER)).writeStream.queryName("function").foreachBatch(print).start()
+ids = records.selectExpr("string(value) AS id")
 ids.select(F.initcap("id").alias("id")).writeStream.queryName("initcap").start("a")
 ids.coalesce(1).writeStream.queryName("coalesce").start("b")
 ids.writeStream.queryName("truncate").start("c", truncate=False)
@@ -85,14 +87,15 @@ ids.writeStream.queryName("console").format("console").start()
 """
 
 
-def test_compare_and_a_dry_run_leave_the_same_queries_to_spark_and_say_why(project):
+def test_compare_and_a_dry_run_agree_on_the_steps_of_stateless_queries(project):
+    project.send(np.arange(400))
     write_deltalake(
         project.folder / "lake", pa.table({"id": ["a"]}), configuration={"delta.enableChangeDataFeed": "true"}
     )
     before = files_of(project.folder / "lake")
     arguments = ("--", project.kafka, project.topic)
 
-    compared = project.queries(project.script(SET_UP + PLACED, DELTA_HEAD), *arguments, code=0)
+    compared = project.queries(project.script(SET_UP + PLACED, SHORT + DELTA_HEAD), *arguments, code=0)
     script = project.script(PLACED + "to_kafka(records.select('value'), 'copy').start()", DELTA_HEAD)
     command = [sys.executable, "-m", "ops.cli.main", "deploy", script, "-p", project.topic, "--dry-run", "--json"]
     environment = project.environment | {
@@ -103,10 +106,13 @@ def test_compare_and_a_dry_run_leave_the_same_queries_to_spark_and_say_why(proje
 
     planned = {each["query"]: each for each in report["queries"]}
     assert planned.pop("copy")["steps"] == "all in Arrow"
-    assert planned.keys() == compared.keys() >= {"console", "function"}
-    for name, each in compared.items():
-        assert (each["left_to_spark"], planned[name]["engine"]) == (True, "spark")
-        assert each["reason"].endswith(planned[name]["reason"])
-    assert "the table's features" in planned["feed"]["reason"]
-    assert all(name in planned[name]["reason"] for name in ("initcap", "coalesce", "truncate"))
+    assert {each["engine"] for each in planned.values()} == {"spark"}
+    steps = {name: each["steps"] for name, each in planned.items()}
+    assert steps == {name: each["steps"] for name, each in compared.items()}
+    assert steps["files"] == steps["function"] == "all in Arrow" and "the table's features" in steps["feed"]
+    for name in ("feed", "files", "function"):
+        assert (compared[name]["verdict"], compared[name]["same_rows"]) == ("same", 400)
+    for name in ("initcap", "coalesce", "truncate"):
+        assert compared[name]["left_to_spark"] and name in compared[name]["reason"]
+    assert compared["console"]["left_to_spark"] and not (project.folder / "files").exists()
     assert files_of(project.folder / "lake") == before

@@ -16,9 +16,12 @@ from pipelines.delivery.lake.checkpoint import CheckpointedSink
 from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import identity_of
 from pipelines.delivery.writer import Writer
+from pipelines.script_runtime.arrow_batches.query import ArrowBatches, Thresholds
 from pipelines.scripts.compiler.offsets import read_checkpoint
 from statestore.log.batch_log import Planned, Range
-from tests.support.delivery.lake import arrow_sink
+from tests.support.delivery.lake import arrow_sink, data_files
+from tests.support.delivery.lake_jobs import by_arrow
+from tests.support.script_driver import ScriptPipeline
 from tests.support.script_session import start_script_session
 from tests.support.sinks import DELTA, DELTA_OPTIONS, NUMBERS, delivery, numbers
 
@@ -85,3 +88,23 @@ def test_partitions_from_arrow_and_their_checkpoint_outlast_kills(session, kill_
     found = session.read.format(kind).load(writer.options["path"]).collect()
     assert Counter((n, text) for n in range(2) for text in texts) == Counter(map(tuple, found))
     assert ({"topic": {"0": 2}},) == read_checkpoint(session, location, lambda: -1).sources
+
+
+@pytest.mark.parametrize("kind", ["parquet", "delta"])
+def test_workers_upload_the_files_of_a_stateless_query_and_spark_continues(
+    session, settings, s3proxy, unique, monkeypatch, kind
+):
+    def run(*values):
+        job.send(*values)
+        writer = job.read(session).selectExpr("id", "1 AS n").writeStream.partitionBy("id").trigger(availableNow=True)
+        assert writer.start(f"{url}/out", kind, checkpointLocation=f"{url}/checkpoint").awaitTermination(300)
+
+    monkeypatch.setattr(ArrowBatches, "thresholds", Thresholds(0, 0, 0))
+    url = f"s3a://{BUCKET}/{unique}"
+    with closing(ScriptPipeline(settings, unique)) as job:
+        with job.driver():
+            run("a/b c%+é", "b")
+        run("c")
+    assert ["a/b c%+é", "b", "c"] == sorted(row.id for row in session.read.load(f"{url}/out", kind).collect())
+    files = data_files(s3proxy.bucket_folder / unique)
+    assert (3, 2) == (len(files), len(by_arrow(files)))
