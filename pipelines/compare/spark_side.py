@@ -27,6 +27,7 @@ from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.lake import why_spark_writes_now
 from pipelines.scripts.compiler.offsets import read_checkpoint
 from pipelines.scripts.compiler.planner import PlannedQuery, has_state
+from pipelines.scripts.compiler.query import NO_STATE
 from pipelines.scripts.compiler.stateless import why_workers_cannot_write
 from pipelines.scripts.deployment.definition import CHECKPOINT, STATE
 from pipelines.scripts.spark_state.sources import checked_starts
@@ -58,6 +59,9 @@ class SparkSide(Side):
         planned = query.planned
         if planned is None or not (planned.compiled or planned.record.has_arrow_batches):
             reason = "it reads a source other than Kafka" if planned is None else planned.record.reason
+            if planned is not None and reason.startswith(NO_STATE):
+                case = replace(case, steps=planned.record.steps)
+                reason += f"; its steps are {case.steps}"
             return replace(
                 case, obstacle=f"Rollforward would leave it to Spark, because {reason}", is_left_to_spark=True
             )

@@ -343,7 +343,8 @@ def _notices(request: QueryRequest, compiled: CompiledQuery, *, is_new: bool) ->
     notices = ignored_notices(request.name, compiled.source_options, sink, is_new=is_new)
     if is_new and is_delivered and (needed := _java_sink_options(request)):
         notices.append(f"{request.name} sets {needed}, so Spark's Kafka sink writes its results, at least once")
-    if keeps_checkpoint(compiled) and own_checkpoint(request.frame.sparkSession, request.writer):
+    # A location that comes from the session would change with the name.
+    if keeps_checkpoint(compiled) and request.writer.options.get("checkpointlocation"):
         notices.append(
             f"{request.name} has no state, and stays on the engine to keep its dead letters, rewind and reset; it would "
             "be faster on its Spark checkpoint, from which it continues if you give it a new queryName"

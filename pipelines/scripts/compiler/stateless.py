@@ -64,17 +64,17 @@ def describe_steps(request: QueryRequest) -> str:
     if reason := (why_all_in_spark(frame, request.writer) if request.uses_arrow else "script_arrow is off"):
         return f"{ALL_IN_SPARK}, because {reason}"
     unwritable = why_workers_cannot_write(frame, request.writer)
+    is_unwritable_lake = unwritable and request.writer.format.lower() in FORMATS
+    writing = [f"Spark writes its files, because {unwritable}"] if is_unwritable_lake else []
     try:
         needs_spark = _first_step_in_spark(frame, writes_files=not unwritable)
     except StaysInSpark as error:
         cause = f"of {error}" if str(error) else "it parses neither JSON nor Avro"
-        return f"{ALL_IN_SPARK}, because {cause}"
+        return "; ".join([f"{ALL_IN_SPARK}, because {cause}", *writing])
     parts = [f"in Arrow: parsing; in Spark, because of {needs_spark}: the rest" if needs_spark else ALL_IN_ARROW]
     if reason := why_spark_reads(frame, request.is_service_kafka):
         parts.append(f"Spark reads its records, because {reason}")
-    if unwritable and request.writer.format.lower() in FORMATS:
-        parts.append(f"Spark writes its files, because {unwritable}")
-    return "; ".join(parts)
+    return "; ".join([*parts, *writing])
 
 
 def _first_step_in_spark(frame: DataFrame, *, writes_files: bool) -> str:

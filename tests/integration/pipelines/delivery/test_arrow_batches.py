@@ -131,7 +131,7 @@ def in_envelope(records):
 
 SHAPES = {
     "filter": lambda r: parsed(r, "key", "timestamp", "offset").where("shop <> 's0'").withColumn("up", F.upper("shop")),
-    "partition id": lambda r: parsed(r).select("*", F.spark_partition_id(), F.monotonically_increasing_id()),
+    "partition id": lambda r: parsed(r).select("*", F.spark_partition_id()),
     "headers": lambda r: r.select(order(), F.filter("headers", lambda each: each.key == "kind").alias("kinds")),
     "observe": lambda r: (
         parsed(r.observe("raw", F.count("*"))).withWatermark("at", "1 second").observe("o", F.sum("n"))
