@@ -25,6 +25,8 @@ Client = TypeVar("Client")
 # three seconds (offsets) or half a second (transaction coordinator). A second request waits for the lasting connection.
 _CONNECT_REQUESTS = 2
 _CONNECT_S = 2.0
+# Clients that reject a certificate keep reconnecting, and their handshakes make the broker slow to answer.
+_TLS_CONNECT_S = 10.0
 # By cluster and user: a topic that the user may describe.
 _visible_topic: dict[tuple[str, str | None], str | None] = {}
 _CREDENTIALS = re.compile(r"\S*@")
@@ -133,7 +135,7 @@ def _reaches_broker(admin: AdminClient) -> bool:
 
 
 def diagnose(config: KafkaConfig) -> tuple[Fault, str] | None:
-    """Why a new client cannot connect; None if it can, or if the brokers are silent for two seconds.
+    """Why a new client cannot connect; None if it can, or if the brokers stay silent.
 
     librdkafka retries a rejected password or certificate in the background, so a request only sees a timeout.
     """
@@ -144,7 +146,8 @@ def diagnose(config: KafkaConfig) -> tuple[Fault, str] | None:
     except InvalidConfig:
         # The settings made a client before. Since then, a certificate file or the OAuth token function has failed.
         return None
-    deadline = Deadline(_CONNECT_S)
+    has_tls = "ssl" in str(config.client.get("security.protocol", "")).lower()
+    deadline = Deadline(_TLS_CONNECT_S if has_tls else _CONNECT_S)
     cluster = None
     while not (cluster or failures.are_all_down or deadline.has_passed):
         with suppress(ck.KafkaException):

@@ -173,7 +173,8 @@ def test_a_closed_port_is_unreachable_and_an_unknown_certificate_is_a_fault_of_t
         fault, text = diagnose(config)
         assert "unreachable" == fault and "Connection refused" in text
         server.listen()
-        threading.Thread(target=shake_hands, daemon=True).start()
+        # A busy broker answers late.
+        threading.Timer(3, shake_hands).start()
         fault, text = diagnose(config)
         assert "tls" == fault and "certificate verify failed" in text
 
