@@ -98,9 +98,13 @@ class Folder:
 
     def delete_matching(self, pattern: str) -> None:
         """Delete the files whose names match a glob pattern."""
-        root = re.sub(r"[][{}*?\\]", r"\\\g<0>", self._root)
-        for status in self._fs.globStatus(self._path_class(f"{root}/{pattern}")) or ():
+        for status in self._fs.globStatus(self._path_class(f"{glob_escaped(self._root)}/{pattern}")) or ():
             self._fs.delete(status.getPath(), False)
+
+
+def glob_escaped(path: str) -> str:
+    """The Hadoop glob pattern that matches only this path."""
+    return re.sub(r"[][{}*?\\]", r"\\\g<0>", path)
 
 
 def describe_table(session: SparkSession, table: str) -> dict[str, str]:

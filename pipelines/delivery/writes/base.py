@@ -44,6 +44,11 @@ class Write:
     is_insert: bool = False
     plain: Callable[..., None] = field(default=lambda _frame=None, **_options: None, repr=False)
 
+    @property
+    def form(self) -> str:
+        """The format and the layout, as text."""
+        return f"{self.format} {[(method, *map(str, arguments)) for method, arguments in self.layout]}"
+
     def option(self, name: str) -> str:
         """The value of the option with this lower-case name; empty if it is not set."""
         return next((value for key, value in reversed(self.options.items()) if key.lower() == name), "")
@@ -221,6 +226,11 @@ class Target(ABC):
         """Release any resources, such as connections, that were opened for this append."""
 
 
+def append_fingerprint(form: str, rows: MaterializedRows) -> str:
+    """The fingerprint of an append of these rows, given its `Write.form`."""
+    return hashlib.sha256(f"{form} {rows.fingerprint}".encode()).hexdigest()[:32]
+
+
 class FrameTarget(Target):
     """An exactly-once append of a DataFrame, whose rows are computed when they are first needed."""
 
@@ -238,8 +248,7 @@ class FrameTarget(Target):
 
     @cached_property
     def fingerprint(self) -> str:
-        layout = [(method, *map(str, arguments)) for method, arguments in self.write.layout]
-        return hashlib.sha256(f"{self.write.format} {layout} {self.rows.fingerprint}".encode()).hexdigest()[:32]
+        return append_fingerprint(self.write.form, self.rows)
 
     def random_generators(self) -> set[str]:
         return random_generators(self.write.frame, self.call.stamps)

@@ -1,6 +1,6 @@
 """Appends files once, so that a plain listing of the folder never shows a partial or duplicate file.
 
-Below `<folder>/_rollforward/<identity>-<write>/`, in version 2 of this layout:
+Below `<folder>/_rollforward/<identity>-<write>/`, in version 3 of this layout:
 
     1 create the empty file `<batch>.<attempt>.open`, and delete those of other attempts, which can then not commit
     2 let Spark write to the folder `<batch>.<attempt>`
@@ -9,20 +9,33 @@ Below `<folder>/_rollforward/<identity>-<write>/`, in version 2 of this layout:
     5 move the files to their places one by one, and delete what earlier batches and attempts left
 
 A replay that skips the append repeats step 5. On S3 a move is a copy and a delete, and either is atomic.
-Version 1 has no manifest.
+
+Storing and hashing the rows costs almost as much as writing them. So if the files give back exactly their rows, the
+manifest has their schema instead, and only a replay computes the fingerprint. Version 2 always has the fingerprint,
+and version 1 has no manifest.
 """
 
 from __future__ import annotations
 
 import json
 import re
+from contextlib import closing
+from dataclasses import replace
 from functools import cached_property
+from typing import Any
+
+from pyspark.sql import functions as F
+from pyspark.sql.types import StringType, StructType
 
 from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
-from pipelines.delivery.hadoop import OWN_FOLDER, Folder
+from pipelines.delivery.hadoop import OWN_FOLDER, Folder, glob_escaped
+from pipelines.delivery.lake.support import why_spark_writes
 from pipelines.delivery.ledger import holds_batch
-from pipelines.delivery.writes.base import Committed, FrameTarget
+from pipelines.delivery.writer import Writer
+from pipelines.delivery.writes.base import Committed, FrameTarget, append_fingerprint
+from pipelines.delivery.writes.rows import MaterializedRows
+from pipelines.delivery.writes.stamps import with_stamp_inputs
 from statestore.failpoints import reach
 
 _COMMITTED = re.compile(r"(\d+)\.(\w+)\.committed")
@@ -47,7 +60,42 @@ class FilesTarget(FrameTarget):
         if token is None:
             return None
         manifest = json.loads(self._folder.read(f"{self._staged(write_id, token)}.manifest") or "{}")
-        return Committed(write_id, manifest.get("rows"), token, manifest.get("files"))
+        found = Committed(write_id, manifest.get("rows"), token, manifest.get("files"))
+        return replace(found, fingerprint=self._read_fingerprint(found, manifest)) if "schema" in manifest else found
+
+    def _read_fingerprint(self, committed: Committed, manifest: dict[str, Any]) -> str:
+        """The fingerprint of an append, from its files. It is empty, and so matches no other, if they have changed."""
+        if not self.is_unchanged(committed):
+            return ""
+        session = self.write.frame.sparkSession
+        schema = StructType.fromJson(manifest["schema"]).toNullable()
+        moved = set(filter(self._folder.exists, committed.evidence))
+        staged = self._folder.url(self._staged(committed.write_id, committed.token))
+        stored = session.range(0).select(*(F.lit(None).cast(each.dataType).alias(each.name) for each in schema))
+        for base, names in ((self._folder.url(), moved), (staged, committed.evidence.keys() - moved)):
+            if names:
+                reader = session.read.schema(schema).option("basePath", base)
+                stored = stored.unionByName(reader.parquet(*(glob_escaped(f"{base}/{name}") for name in names)))
+        with closing(MaterializedRows(stored)) as rows:
+            return append_fingerprint(manifest["form"], rows)
+
+    def _keeps_rows_exactly(self) -> bool:
+        """Whether a replay could compute the fingerprint from the written files."""
+        write, frame = self.write, self.write.frame
+        if (
+            write.format != "parquet"
+            or not self.looks_for_rows
+            or any(call != "partitionBy" for call, _ in write.layout)
+        ):
+            return False
+        partition_by = tuple(names.apply(at) for _, (names,) in write.layout for at in range(names.size()))
+        options = {name.lower(): value for name, value in write.options.items()}
+        # These are the types and settings whose files are known.
+        if why_spark_writes(frame.sparkSession, frame.schema, Writer("parquet", options, partition_by=partition_by)):
+            return False
+        # A folder's name does not tell an empty string from null.
+        has_text_folders = any(frame.schema[name].dataType == StringType() for name in partition_by)
+        return not has_text_folders and not with_stamp_inputs(frame, self.call.stamps)[1]
 
     def is_unchanged(self, committed: Committed) -> bool:
         if committed.evidence is None:
@@ -66,19 +114,25 @@ class FilesTarget(FrameTarget):
 
     def append(self, write_id: str, token: str) -> bool:
         folder, work, staged = self._folder, self._work(write_id), self._staged(write_id, token)
-        fingerprint = self.fingerprint
+        about: dict[str, Any]
+        if self._rows is None and self._keeps_rows_exactly():
+            frame = self.write.frame
+            about = {"schema": frame.schema.jsonValue(), "form": self.write.form}
+        else:
+            frame = self.rows.frame
+            about = {"rows": self.fingerprint}
         folder.write(f"{staged}.open")
         for name in folder.names(work):
             if name.endswith(".open") and f"{work}/{name}" != f"{staged}.open":
                 folder.delete(f"{work}/{name}")
         if self._committed_token(folder.names(work)) is not None:
             raise SinkFailed("another process wrote to the target at the same time", folder=folder.url(work))
-        self.write.writer(self.rows.frame, without=("path",)).save(folder.url(staged))
+        self.write.writer(frame, without=("path",)).save(folder.url(staged))
         files = {name: folder.size_and_time(f"{staged}/{name}") for name in folder.files(staged) if name != _SUCCESS}
-        folder.write(f"{staged}.manifest", json.dumps({"version": 2, "rows": fingerprint, "files": files}).encode())
+        folder.write(f"{staged}.manifest", json.dumps({"version": 3, **about, "files": files}).encode())
         reach("write.before-commit")
         folder.move(f"{staged}.open", f"{staged}.committed")
-        self.finish(Committed(write_id, fingerprint, token))
+        self.finish(Committed(write_id, None, token))
         return True
 
     def finish(self, committed: Committed) -> None:

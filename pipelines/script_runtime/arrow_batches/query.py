@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 import structlog
+from pyspark.errors import PythonException
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.config.settings import Settings
@@ -172,7 +173,9 @@ class ArrowBatches:
     def failed(self, consequence: str, error: Exception) -> None:
         """Report an error after which Spark takes over, unless the query was stopped."""
         if self._query is None or self._query.isActive():
-            self._log.warning(f"could not use Arrow; {consequence}", error=self._masked(cause_of(error)))
+            # A worker's traceback ends with its cause.
+            cause = str(error).strip().splitlines()[-1] if isinstance(error, PythonException) else cause_of(error)
+            self._log.warning(f"could not use Arrow; {consequence}", error=self._masked(cause))
 
     def _log_once(self, message: str, **fields: str) -> None:
         if (key := (message, *fields.values())) not in self._logged:

@@ -6,6 +6,7 @@ import threading
 from contextlib import contextmanager
 from functools import partial
 
+import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import functions as F
 from sqlalchemy import create_engine
@@ -18,6 +19,7 @@ from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from tests.support.databases import PASSWORD
+from tests.support.delivery.lake import COLUMNS, data_files
 from tests.support.sinks import numbers
 
 KILLS = [("write.before-commit", 0), ("write.done", 0), ("write.before-commit", 1), ("write.done", 1)]
@@ -381,3 +383,24 @@ def test_a_stateful_query_that_spark_runs_replays_without_duplicates(session, tm
         run_query()
     run_query()
     assert ([0, 0], [0, 1, 2]) == (calls, numbers(session.read.parquet(out)))
+
+
+@pytest.mark.parametrize(
+    ("partition_by", "is_hashed_at_once"),
+    [(("old_day", "flag"), False), pytest.param(("text",), True, marks=pytest.mark.full)],
+)
+def test_a_replay_recognizes_half_published_parquet_files_of_every_type(
+    run, kill_at, tmp_path, partition_by, is_hashed_at_once
+):
+    folder = tmp_path / "out[1]"
+    columns = COLUMNS | {"text": "if(value = 0, '', 'a')"} if is_hashed_at_once else COLUMNS
+
+    def save(frame, _batch_id):
+        rows = frame.toDF("value").selectExpr(*(f"{sql} AS `{name}`" for name, sql in columns.items()))
+        rows.write.mode("append").partitionBy(*partition_by).parquet(str(folder))
+
+    kill_at("write.in-publish", lambda: run(save, 0))
+    run(save, 0)
+    assert (4, 0) == (sum(pq.read_metadata(each).num_rows for each in data_files(folder)), run.repeats)
+    (manifest,) = folder.rglob("*.manifest")
+    assert is_hashed_at_once == ('"rows"' in manifest.read_text())
