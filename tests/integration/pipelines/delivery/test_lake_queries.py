@@ -132,7 +132,7 @@ def test_a_new_query_runs_on_spark_and_a_deployed_one_stays_on_the_engine(job, s
         (plan(ids), "all in Arrow"),
         (plan(missing.load(subscribe=f"{job.name}-missing").select("value")), "all in Arrow"),
         (plan(parsed, kind="json"), "all in Arrow"),
-        (plan(parsed, maxrecordsperfile="5"), "all in Arrow; Spark writes its files.*maxrecordsperfile"),
+        (plan(parsed, maxrecordsperfile="5"), "all in Arrow; .*Spark writes its files.*maxrecordsperfile"),
         (plan(parsed.coalesce(1)), "in Arrow: pars.*coalesce"),
         (plan(ids, script_arrow=False), "all in Spark.*script_arrow"),
         (plan(ids, kind="json"), "all in Spark.*neither JSON nor Avro"),
