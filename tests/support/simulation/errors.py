@@ -7,7 +7,7 @@ from statestore.errors import Fenced, InvalidConfig, InvariantBroken, TaskCorrup
 from statestore.kafka.producer import ProducerFatal, TransactionAborted
 from statestore.rocks.errors import LockHeld
 from statestore.timetravel.task_version import OutOfReach
-from tests.support.simulation.faults import BAD_DISK, BAD_SNAPSHOT, DISK_ERROR
+from tests.support.simulation.faults import DISK_ERROR, QUOTA
 from tests.support.simulation.programs import Driver
 from tests.support.simulation.trace import require
 from tests.support.simulation.workloads.script import KEPT_ROWS
@@ -25,6 +25,8 @@ def check_exit(history, program):
 
 
 def _is_explained(history, program, error):
+    if not history.has_begun_faults and history.faults.struck.keys() <= {QUOTA}:
+        return False
     is_outdated = isinstance(program, Driver) and program.row.generation != history.metastore.row.generation
     if isinstance(error, Fenced):
         return is_outdated or any(log.owner is not program for log in history.ledger.logs)
@@ -53,10 +55,10 @@ def check_log(history, level, fields):
         return
     text = " ".join(str(fields.get(name, "")) for name in ("event", "reason", "error"))
     text = text.replace("marked as corrupt, or was not verified", "")
-    if not (
-        history.disaster.has_struck or any(history.faults.struck[kind] for kind in (BAD_DISK, BAD_SNAPSHOT, DISK_ERROR))
-    ):
+    if not (history.disaster.has_struck or history.faults.has_damaged):
         require(not any(word in text for word in _DAMAGE), f"damage is reported without a cause: {text}")
+    if not history.has_begun_faults and not history.faults.struck and "error" in fields:
+        require("poison" in text, f"something has failed without a fault: {text}")
     if fields["event"] == "recovery planned":
         _check_rejections(history, " ".join(fields["ways"]))
     if fields["event"] == KEPT_ROWS:
@@ -76,9 +78,7 @@ def _check_rejections(history, ways):
         "tombstone retention": history.has_short_retention,
         "changelog starts after|were deleted|diverged": is_disaster,
         "is ahead": is_disaster or history.had_rivals,
-        "does not match|checksum after replay": is_disaster
-        or history.faults.struck[BAD_SNAPSHOT]
-        or history.faults.struck[BAD_DISK],
+        "does not match|checksum after replay": is_disaster or history.faults.has_damaged,
     }
     for reason, may_hold in is_possible.items():
         require(may_hold or not re.search(reason, ways), f"a recovery has a wrong reason: {ways}")

@@ -14,6 +14,7 @@ KILL, PAUSE, RIVAL = "kill", "pause", "rival driver"
 KILL_SERVER, ZOMBIE = "kill of a store server", "zombie driver"
 ABORT = "aborted batch"
 DISK_ERROR, LONG_PAUSE = "failed write to a store", "pause beyond the tombstones' retention"
+QUOTA = "throttled broker"
 CUT_OFF = "no replies until the timeout"
 STORAGE, STORAGE_REPLY = "storage error", "lost reply from storage"
 RETRIED_TASK, FAILED_JOB, OUTAGE = "retried Spark task", "failed Spark job", "outage in user code"
@@ -67,6 +68,10 @@ class Faults(clients.Network):
         self._held = []
         self._doomed = set()
         self._cut_off_until = {}
+
+    @property
+    def has_damaged(self):
+        return any(self.struck[kind] for kind in (BAD_DISK, BAD_SNAPSHOT, DISK_ERROR))
 
     def strikes(self, kind, about="", boost=1.0):
         if not self.is_on or self._random.random() >= self.chances[kind] * boost:

@@ -26,7 +26,8 @@ class _Folder:
         return [each.key.rpartition("/")[2] for each in self._objects.list(folder)]
 
     def exists(self, name):
-        return any(self._objects.list(name))
+        """An empty folder may or may not exist."""
+        return any(self._objects.list(name)) or SCHEDULER.random.random() < 0.5
 
     def read(self, name):
         try:

@@ -13,11 +13,11 @@ from pipelines.delivery.sql import parquet
 from pipelines.delivery.stage import DELIVERY
 from pipelines.metastore.statement import start_pipeline
 from statestore.snapshots import service as snapshot_service
-from tests.support.simulation import ambushes, clients, errors, servers, thresholds
+from tests.support.simulation import ambushes, clients, epilogues, errors, servers, thresholds
 from tests.support.simulation.audits import Audits
 from tests.support.simulation.cluster import Cluster
 from tests.support.simulation.disasters import Disaster
-from tests.support.simulation.faults import BAD_SNAPSHOT, COMPACTION, COORDINATOR, Faults
+from tests.support.simulation.faults import BAD_SNAPSHOT, COMPACTION, COORDINATOR, QUOTA, Faults
 from tests.support.simulation.fencing import FencingChecks
 from tests.support.simulation.ledger import Ledger
 from tests.support.simulation.metastore import NAME, Metastore
@@ -35,6 +35,8 @@ from tests.support.simulation.workloads.sql import Copies, Groups, Windows
 WORKLOADS = (Script, Windows, Script, Groups, Script, Windows, Script, Copies)
 # How long the pipeline gets to catch up after the last fault has begun.
 RECOVERY_S = 180.0
+# So many failpoints and transactional requests without a fault or a finished batch are a livelock.
+_STALLED_STEPS = 2500
 _ROUNDS = 4
 _TICK_S = 0.2
 
@@ -54,11 +56,13 @@ class History:
             settings = thresholds.prefer_snapshots(settings)
         self._is_throttled = seed % 11 == 1
         if self._is_throttled:
-            settings = settings.model_copy(update={"max_records_per_batch": 1000, "tasks": draw.choice([1, 2])})
+            settings = thresholds.underestimate_commits(settings)
         self.machines = [settings.model_copy(update={"home": folder / name}) for name in "abc"]
         self.records_max = 4 if seed % 11 == 6 else math.inf
         self.has_short_retention = draw.random() < 0.2 or self._ending == "tombstones"
-        self.had_rivals = False
+        self.had_rivals = self.has_begun_faults = False
+        # The finished batches of all stages, and the steps that had been taken when the last one was.
+        self._progress = 0, 0
         self.trace = Trace()
         self.cluster = Cluster(partial(draw.expovariate, draw.choice([50, 1000, 1000])))
         self.faults = Faults(self.cluster, self.trace)
@@ -89,7 +93,7 @@ class History:
         """Raises `Violation`."""
         try:
             self._deploy()
-            for number in range(_ROUNDS // 2 if self._ending else _ROUNDS):
+            for number in range(_ROUNDS // 2 if self._ending or self._is_throttled else _ROUNDS):
                 self._round(number)
             self.faults.end()
             self.catch_up()
@@ -99,6 +103,10 @@ class History:
                 self.workload.send(range(KEYS))
                 self.catch_up()
             self.wait(2, until=lambda: all(each.paused_until + 0.3 < SCHEDULER.now for each in SCHEDULER.processes))
+            epilogue = self._random.choice(self.workload.epilogues)
+            if epilogue and not (self._ending or self.disaster.has_stopped):
+                getattr(epilogues, epilogue)(self)
+            self._require_no_violation()
         finally:
             self.faults.struck["transaction timeout"] = self.cluster.timeouts
             self.kill_all()
@@ -108,15 +116,18 @@ class History:
             self.cluster.defaults["delete.retention.ms"] = "2000"
         if self._is_throttled:
             self.faults.records_per_s = self._random.choice([2, 4])
-            self.faults.count("throttled broker")
+            self.faults.count(QUOTA)
         self.audits.topics()
         self.metastore.execute(self.workload.deployment(1, self.machines[0].tasks))
         self.metastore.execute(start_pipeline(NAME))
+        if self._is_throttled:
+            self.workload.send([*range(KEYS)] * 2)
+            self.catch_up()
 
     def _round(self, number):
         """Send some records, and maybe begin an operation. Most histories build some state before their first fault."""
         draw = self._random
-        self.faults.is_on = number > 0 or draw.random() < 0.25
+        self.faults.is_on = self.has_begun_faults = number > 0 or draw.random() < 0.25
         self.workload.send(draw.choices(range(KEYS), k=draw.choice([1, 3, 6, 10])))
         has_operation = number and not self.operator.is_busy and draw.random() < 0.55
         operation = draw.choice(self.workload.operations) if has_operation else None
@@ -156,9 +167,16 @@ class History:
             self.audits.snapshots()
             self.audits.topics()
             is_true = until()
-            if SCHEDULER.crashes:
-                raise Violation(SCHEDULER.crashes[0])
+            self._require_no_violation()
         return is_true
+
+    def _require_no_violation(self):
+        steps = self.faults.reached.total()
+        if self.faults.is_on or self.ledger.batches_done > self._progress[0]:
+            self._progress = self.ledger.batches_done, steps
+        require(steps < self._progress[1] + _STALLED_STEPS, "the pipeline is busy, but finishes no batch")
+        if SCHEDULER.crashes:
+            raise Violation(SCHEDULER.crashes[0])
 
     def _disturb(self):
         faults = self.faults
@@ -187,6 +205,8 @@ class History:
         self.had_rivals |= len(self.supervisor.drivers) > 1
         if point.startswith(("driver.", "chain.", "delivery.")):
             self.audits.stores()
+        if point == "undelivered.rolled-back":
+            require(SCHEDULER.process.program in self.ledger.rewriters, "a rollback has ended without committing")
         self._fencing.on_point(point, sender)
 
     def on_exit(self, program):

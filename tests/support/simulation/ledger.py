@@ -49,6 +49,8 @@ class Ledger:
     def __init__(self, cluster, results):
         self.logs, self.chain = [], []
         self._cluster, self._results = cluster, results
+        self.batches_done = 0
+        self.rewriters = set()
         self._by_topic = {}
 
     @property
@@ -126,6 +128,7 @@ class Ledger:
 
     def _done(self, log, done, transaction):
         last, log.done = log.done, done
+        self.batches_done += done["batch"] > last["batch"]
         require_equal(done["batch"], log.planned["batch"], "the finished batch")
         self._require_group_offsets(log, transaction)
         if done["batch"] > last["batch"] and log is self.chain[0]:
@@ -148,6 +151,7 @@ class Ledger:
             self._results.on_corrections(transaction)
         if log is self.chain[0]:
             require(self.is_settled, "a rewrite has left the stages at different batches")
+            self.rewriters.add(transaction.writer)
             self._results.on_rewritten(planned)
 
     def _committed(self, log, task, commit, transaction):

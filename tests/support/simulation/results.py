@@ -33,7 +33,9 @@ class Results:
 
     @property
     def is_complete(self):
-        return sum(map(len, self.triggers)) == len(self._workload.sent) and self._workload.is_complete(self.triggers)
+        return sum(map(len, self.triggers)) + len(self._workload.lost) == len(
+            self._workload.sent
+        ) and self._workload.is_complete(self.triggers)
 
     def on_planned(self, planned):
         if "trigger" in planned["marks"]:

@@ -10,7 +10,7 @@ from pipelines.driver.servers import local_servers
 from statestore.config import RocksConfig
 from statestore.kafka import blocks, reader
 from statestore.recovery import facts, full_replay, planner, rates
-from statestore.server import commit_time, key_filter, snapshotter, state_load, task_store
+from statestore.server import commit_records, commit_time, key_filter, snapshotter, state_load, task_store
 from statestore.snapshots import collect
 from statestore.transactions import auto
 
@@ -34,6 +34,7 @@ _LIMITS = {
         partial(RocksConfig, write_buffer_bytes=200),
         partial(RocksConfig, entry_cache_bytes=0),
     ],
+    (commit_records, "_SAFE_RECORD_BYTES"): [1],
     (auto, "_CHUNK"): [2],
     (collect, "_DELETE_BATCH_KEYS"): [2],
     (query, "_UPKEEP_S"): [1, 4],
@@ -85,6 +86,14 @@ def draw(random):
         assert hasattr(*place), place
         setattr(*place, random.choice(values))
     return _defaults().model_copy(update={name: random.choice(values) for name, values in _SETTINGS.items()})
+
+
+def underestimate_commits(settings):
+    """Have the first large batch fail under a quota, so that the driver must learn from that."""
+    commit_time._RECORDS_PER_S = 100
+    return settings.model_copy(
+        update={"max_records_per_batch": 1000, "batch_attempts": 5, "tasks": min(2, settings.tasks)}
+    )
 
 
 def prefer_snapshots(settings):

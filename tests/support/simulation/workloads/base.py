@@ -31,10 +31,12 @@ class Workload:
     """`sent` are the source's records, and `table` has the newest committed value of each key of the topic `out`."""
 
     operations = ("restart", "replace", "rescale", "rescale", "rewind", "reset", "collect")
+    epilogues = ("changed_store", None)
     dead_letter_topic = names.dead_letter_topic(NAME)
 
     def __init__(self, history):
         self.sent, self.table = [], {}
+        self.lost = set()
         self._history, self._random = history, SCHEDULER.random
         self._partitions = self._random.choice([1, 2, 2])
         self._bad_share = self._random.choice([0, 0, 0.08])
@@ -58,7 +60,9 @@ class Workload:
 
     def between(self, starts, ends):
         return [
-            each for each in self.sent if starts.get(each.partition, 0) <= each.offset < ends.get(each.partition, 0)
+            each
+            for each in self.sent
+            if each not in self.lost and starts.get(each.partition, 0) <= each.offset < ends.get(each.partition, 0)
         ]
 
     def state_of(self, log):

@@ -45,6 +45,7 @@ class Script(Workload):
         self._has_two_stages, self._has_files = self._random.choice(
             [(False, False), (False, True), (False, True), (False, True), (True, False), (True, True)]
         )
+        self.epilogues = ("foreign_claim", None) if self._has_files else ("changed_store", "accepted_loss", None)
         self._evicted_max = self._random.choice([2, 100, 100])
         self._interval_s = self._random.choice([None, None, 0.5])
         self._trigger_records = self._random.choice([0, 0, 7])

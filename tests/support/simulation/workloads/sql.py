@@ -97,6 +97,7 @@ class Copies(_Sql):
     """A query without state copies a stream, and a second query delivers the copy to Parquet files."""
 
     operations = ("restart", "replace", "rewind", "reset")
+    epilogues = ("accepted_loss",)
     sql = f"""{_STREAM}
         CREATE STREAM q WITH (kafka_topic='out', sink='lake', sink_interval='1 second')
         AS SELECT k, n AS total, {{version}} AS version FROM s;"""
