@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import json
 import math
-import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
+from typing import Any
 
 from pipelines.compare.case import Offsets
 from statestore.kafka.admin import Admin
@@ -36,10 +36,14 @@ class Selection:
     to_ms: int | None = None
 
 
-def source_topics(admin: Admin, options: Mapping[str, str]) -> list[str]:
+def source_topics(admin: Admin, options: Mapping[str, str], java: Any) -> list[str]:
     """The topics that a Kafka source with these options reads now."""
     if "subscribepattern" in options:
-        return [each for each in admin.topics() if re.fullmatch(options["subscribepattern"], each) and each[:2] != "__"]
+        return [
+            each
+            for each in admin.topics()
+            if java.java.util.regex.Pattern.matches(options["subscribepattern"], each) and each[:2] != "__"
+        ]
     return list(
         json.loads(options["assign"]) if "assign" in options else map(str.strip, options["subscribe"].split(","))
     )

@@ -70,9 +70,13 @@ class SparkSide(Side):
         source = kafka_sources(query.frame)[0]
         if not self._settings.is_service_kafka(source.get(SERVERS, "")):
             return replace(case, obstacle="it reads a Kafka cluster other than the service's")
-        inputs = compiled.stages[0][0].inputs if compiled else [StageInput(t) for t in source_topics(admin, source)]
+        topics = source_topics(admin, source, query.frame.sparkSession._jvm)
+        inputs = compiled.stages[0][0].inputs if compiled else list(map(StageInput, topics))
         starts: Offsets = {}
         if checkpoint := read_checkpoint(query.frame.sparkSession, f"file:{self._checkpoint(case)}", lambda: -1):
+            if compiled is None:
+                # A pattern may match other topics by now.
+                inputs = [StageInput(topic) for topic in checkpoint.sources[0]]
             pairs = zip(inputs, checked_starts(case.name, inputs, checkpoint.sources, admin), strict=True)
             starts = {(each.topic, int(partition)): at for each, start in pairs for partition, at in start.items()}
         elif self._assignment.request.start_from in (STATE, CHECKPOINT):

@@ -39,7 +39,9 @@ public class ArrowRule extends Rule {
             if (leaf instanceof StreamingDataSourceV2ScanRelation) {
                 // A query that is started from a batch's session inherits the rule.
                 if (owner == null) owner = Thread.currentThread();
-                return owner == Thread.currentThread() ? (TreeNode) python.apply(plan, leaf) : plan;
+                Object result = owner == Thread.currentThread() ? python.apply(plan, leaf) : (Object) plan;
+                if (result == null) throw new java.io.UncheckedIOException(new java.io.InterruptedIOException());
+                return (TreeNode) result;
             }
         }
         return plan;
@@ -88,10 +90,11 @@ class _Callback:
 
 
 @contextmanager
-def rewriting_plans(session: SparkSession, rewrite: Callable[[Plan, Plan], Plan]) -> Iterator[None]:
+def rewriting_plans(session: SparkSession, rewrite: Callable[[Plan, Plan], Plan | None]) -> Iterator[None]:
     """The query that the block starts calls `rewrite` with each batch's plan and its source, and runs the result.
 
-    In that plan the batch's time is not yet a literal, and random functions do not yet have the batch's seeds.
+    In that plan the batch's time is not yet a literal, and random functions do not yet have the batch's seeds. A
+    result of None passes on the interrupt with which the query was stopped.
     """
     experimental = session._jsparkSession.experimental()
     before = experimental.extraOptimizations()

@@ -21,11 +21,13 @@ from pipelines.operators.base import BatchTime
 from pipelines.script_runtime.arrow_batches import hooks
 from pipelines.script_runtime.arrow_batches.files import BatchFiles
 from pipelines.script_runtime.arrow_batches.source import BatchSource, OwnClient, offsets_in
+from pipelines.script_runtime.arrow_batches.workers import can_connect
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Plan
 from pipelines.scripts.compiler.catalyst.lowering.micro_batches import BatchPlan, Translation
 from pipelines.scripts.compiler.catalyst.lowering.scope import StaysInSpark
 from pipelines.scripts.compiler.stateless import why_all_in_spark, why_spark_reads, why_workers_cannot_write
+from pipelines.spark.cluster import is_cluster
 from pipelines.spark.streams import active_query
 
 log = structlog.get_logger()
@@ -66,6 +68,7 @@ class ArrowBatches:
         self._logged: set[object] = set()
         self._offsets = 0
         self._query: Any = None
+        self._is_open = False
         self._client: OwnClient | None = None
         self._files: BatchFiles | None = None
         self._translated: _Translated | None = None
@@ -79,14 +82,17 @@ class ArrowBatches:
             return nullcontext()
         return hooks.rewriting_plans(self._frame.sparkSession, self._rewrite)
 
-    def _rewrite(self, plan: Plan, relation: Plan) -> Plan:
+    def _rewrite(self, plan: Plan, relation: Plan) -> Plan | None:
+        if self._query is None:
+            session = self._frame.sparkSession
+            self._query = active_query(session, str(session.sparkContext.getLocalProperty("sql.streaming.queryId")))
         try:
             source = self._large_source(relation)
             return plan if source is None else self._with_arrow(plan, source)
         except Exception as error:
             # If the cause is the source's, Spark raises its own error next.
             self.failed("Spark computes the batch", error)
-            return plan
+            return plan if self._query.isActive() else None
 
     def _large_source(self, relation: Plan) -> BatchSource | None:
         """The batch's source, or None if Arrow would gain nothing."""
@@ -98,23 +104,28 @@ class ArrowBatches:
         self._offsets += size
         if self._offsets < self.thresholds.start:
             return None
-        if self._query is None:
+        if not self._is_open:
             self._open()
         source = BatchSource(self._frame.sparkSession, relation)
         return source if source.ranges and size >= self.thresholds.task * len(source.ranges) else None
 
     def _open(self) -> None:
         context = self._frame.sparkSession.sparkContext
-        query = active_query(self._frame.sparkSession, str(context.getLocalProperty("sql.streaming.queryId")))
         # The query's own session has the settings that the script's had at the start.
-        session = SparkSession(context, query.sparkSessionForStream())
+        session = SparkSession(context, self._query.sparkSessionForStream())
         self._frame = frame = DataFrame(self._frame._jdf, session)
         if not why_spark_reads(frame, self._settings.is_service_kafka):
-            self._client = OwnClient(self._settings.kafka_config())
+            kafka = self._settings.kafka_config()
+            # Executors may reach the cluster only at the script's address.
+            if (
+                not is_cluster(self._settings)
+                or context.range(1, numSlices=1).map(lambda _: can_connect(kafka)).first()
+            ):
+                self._client = OwnClient(kafka)
         if not why_workers_cannot_write(frame, self._writer):
             self._files = BatchFiles(session, frame.schema, self._writer)
-            self.precede_sink(query)
-        self._query = query
+            self.precede_sink(self._query)
+        self._is_open = True
 
     def precede_sink(self, query: Any) -> None:
         """Have the JVM's query offer each batch to `write` before its sink."""
@@ -172,7 +183,7 @@ class ArrowBatches:
 
     def failed(self, consequence: str, error: Exception) -> None:
         """Report an error after which Spark takes over, unless the query was stopped."""
-        if self._query is None or self._query.isActive():
+        if self._query.isActive():
             # A worker's traceback ends with its cause.
             cause = str(error).strip().splitlines()[-1] if isinstance(error, PythonException) else cause_of(error)
             self._log.warning(f"could not use Arrow; {consequence}", error=self._masked(cause))

@@ -21,7 +21,9 @@ from pipelines.operators.lowered import POSITION, RowSteps
 from pipelines.scripts.compiler.catalyst.wire import Typed
 from pipelines.scripts.compiler.kafka_columns import SourceColumns
 from statestore.config import KafkaConfig
+from statestore.errors import RollforwardError
 from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import Block, BlockReader
 from statestore.kafka.offsets import OffsetsGone
 
@@ -36,6 +38,15 @@ class OffsetRange(NamedTuple):
     partition: int
     start: int
     end: int
+
+
+def can_connect(kafka: KafkaConfig) -> bool:
+    """Whether the service's addresses and certificate files work on this machine."""
+    try:
+        Admin(kafka).check()
+    except RollforwardError:
+        return False
+    return True
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
 
 from pipelines.delivery.lake.parquet import NeedsSparkWriter
@@ -49,12 +51,15 @@ def why_spark_reads(frame: DataFrame, is_service_kafka: Callable[[str], bool]) -
 
 def why_workers_cannot_write(frame: DataFrame, writer: Writer) -> str:
     """Why the sink needs Spark's writer; empty if Python workers can write its files."""
-    if reason := why_spark_writes_now(frame, writer):
-        return reason
     try:
+        if reason := why_spark_writes_now(frame, writer):
+            return reason
         uploader_of(frame.sparkSession, writer.options["path"])
     except NeedsSparkWriter as error:
         return str(error)
+    except (Py4JJavaError, PySparkException):
+        # A deploy may run where the lake is out of reach.
+        return "its table cannot be read from this machine"
     return ""
 
 

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import threading
 from collections import Counter
 from contextlib import closing
 
@@ -333,3 +334,19 @@ def test_small_batches_are_left_to_spark_and_no_topic_is_created(job, monkeypatc
     assert "Arrow" not in last_plan(job.here(to_parquet))
     assert (20, {"Spark"}, "all in Arrow") == (job.stored().total(), job.writers(), job.steps)
     assert [] == [each for each in job.admin.topics() if each.startswith(f"{job.name}-query")]
+
+
+@pytest.mark.parametrize("step", [(ArrowBatches, "_translate"), (files.BatchFiles, "write")], ids=["plan", "write"])
+def test_a_stop_does_not_hand_the_batch_to_spark(job, monkeypatch, step):
+    def wait_in_the_jvm(*_):
+        entered.set()
+        job.session._jvm.Thread.sleep(120_000)
+
+    entered = threading.Event()
+    monkeypatch.setattr(*step, wait_in_the_jvm)
+    job.send_orders(2)
+    with job.driver():
+        query = to_parquet(job.records()).start(str(job.folder / "here"))
+        assert entered.wait(120)
+        query.stop()
+    assert (None, set()) == (query.exception(), job.writers())

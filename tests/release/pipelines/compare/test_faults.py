@@ -10,10 +10,11 @@ from tests.support.pyspark_jobs.comparing import DELTA_HEAD, SHORT
 pytestmark = pytest.mark.slow
 
 # Small batches are computed in the script's own process, so it can break the engine for itself.
-# Each fault reaches only the query of its name.
+# Each fault reaches only the queries of its name.
 FAULTS = """
 import json
 from dataclasses import replace
+from functools import partial
 import pyarrow as pa, pyarrow.compute as pc
 from pipelines.delivery.lake.logs import DeltaAppends
 from pipelines.delivery.lake.parquet import ParquetFiles
@@ -55,16 +56,21 @@ def early_watermark(right, *arguments):
 def repeated_pair(right, *arguments):
     return (each for rows in right(*arguments) for each in (rows, rows.slice(0, 1)))
 
-@planted(ParquetFiles, "write")
-def truncated_time(right, self, batches, *arguments):
+def truncated_time(right, batches, *arguments):
     def truncated(rows):
         columns = [pc.floor_temporal(each, unit="second") if pa.types.is_timestamp(each.type) else each for each in rows.columns]
         return pa.record_batch(columns, schema=rows.schema)
-    return right(self, map(truncated, batches), *arguments)
+    return right(map(truncated, batches), *arguments)
 
-@planted(ParquetFiles, "write")
 def wrong_folder(right, *arguments):
     return [replace(each, partition={"country": "us"}) if each.partition == {"country": "Us"} else each for each in right(*arguments)]
+
+# Spark's workers import the class afresh, so these two travel with the object.
+@planted(ParquetFiles, "of_sink")
+def faulty_files(right, *arguments):
+    files = right(*arguments)
+    files.write = partial(wrong_folder, partial(truncated_time, right(*arguments).write))
+    return files
 
 @planted(DeltaAppends, "_added")
 def narrow_bounds(right, self, name, file):
@@ -90,6 +96,9 @@ to_files(orders, "truncated_time", "parquet")
 countries = orders.selectExpr("CASE country WHEN 'de' THEN '' WHEN 'fr' THEN '0/7' ELSE country END AS country", "id")
 to_files(countries, "wrong_folder", "parquet", partitionBy="country")
 to_files(orders.select("customer"), "narrow_bounds", "delta")
+matching = spark.readStream.format("kafka").load(**kafka, subscribePattern=topic + "x?")
+letters = matching.select(F.upper(F.from_json(F.col("value").cast("string"), ORDER).country).alias("country"))
+letters.writeStream.queryName("wrong_letter_in_function").foreachBatch(print).start()
 spark.streams.awaitAnyTermination()
 """
 
@@ -101,14 +110,14 @@ def compared(project, body, code):
     return found
 
 
-def test_without_faults_the_ten_queries_are_the_same(project):
-    assert [each["verdict"] for each in compared(project, QUERIES, 0).values()] == ["same"] * 10
+def test_without_faults_the_queries_are_the_same(project):
+    assert [each["verdict"] for each in compared(project, QUERIES, 0).values()] == ["same"] * 11
 
 
 def test_each_of_ten_faults_is_found(project):
     found = compared(project, FAULTS + QUERIES, 1)
 
-    assert [each["verdict"] for each in found.values()] == ["different"] * 10
+    assert [each["verdict"] for each in found.values()] == ["different"] * 11
     assert "a filter for the largest customer finds 0 of" in found.pop("narrow_bounds")["reason"]
     first = {name: each["differences"][0] for name, each in found.items()}
     columns = {"wrong_letter": ["value.country"], "truncated_time": ["placed"], "wrong_folder": ["country"]}
