@@ -195,7 +195,7 @@ class PipelineDriver:
             raise Unavailable("driver was stopped before the end of its input", pipeline=self.name, hint=hint)
 
     def _prepare(self) -> None:
-        self._servers.launch()
+        self._servers.launch(expects_tasks=bool(self._row.queries))
         warm_up_in_background("JIT compilation", jit_warmup.ready)
         admin = Admin(self._settings.kafka_config())
         admin.check()

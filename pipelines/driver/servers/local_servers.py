@@ -67,6 +67,10 @@ class LocalServers:
         """Keep one pre-started process ready to replace a dead server."""
         self._warm_pool.keep(1)
 
+    def release_idle(self) -> None:
+        """End the pre-started processes. A server that is needed later starts then."""
+        self._warm_pool.close()
+
     def has_dead(self) -> bool:
         """Whether a server has exited and is not replaced yet."""
         return any(server is not None and server.exit_code() is not None for server in self.servers)

@@ -145,9 +145,12 @@ class StoreServers:
 
     # Keeping tasks open.
 
-    def launch(self) -> None:
+    def launch(self, *, expects_tasks: bool = True) -> None:
         """Pre-start the local server processes, or start pinging the pool, so that opening tasks need not wait."""
-        self._local.launch()
+        if expects_tasks:
+            self._local.launch()
+        else:
+            self._local.release_idle()
         self._pool.launch()
 
     def sweep(self) -> None:
