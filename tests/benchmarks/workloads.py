@@ -192,7 +192,7 @@ SCRIPTS: dict[str, Workload] = {
         replace(_DEDUPLICATE, name="script-deduplicate-long", what="the same for five minutes", run_s=300),
         of_script("parquet", "parsing, to Parquet", order_results.parsed, file="to_parquet", sink="parquet"),
         # Long enough for Spark to reach the table's first checkpoint, at its eleventh trigger.
-        replace(_DELTA, run_s=150),
+        replace(_DELTA, run_s=240),
         of_script(
             "foreach-batch",
             "parsing, then Parquet files in `foreachBatch`",

@@ -150,7 +150,7 @@ SHAPES = {
 @pytest.mark.parametrize(
     ("shape", "source", "scan"),
     [
-        *(pytest.param(name, {}, READS, marks=full if at > 4 else (), id=name) for at, name in enumerate(SHAPES)),
+        *(pytest.param(name, {}, READS, marks=full if at > 3 else (), id=name) for at, name in enumerate(SHAPES)),
         pytest.param("headers", {"kafka.isolation.level": "read_uncommitted"}, SPARK_READS, id="Spark reads"),
         pytest.param("partition id", {"minPartitions": 5}, READS, marks=full, id="minPartitions"),
     ],
@@ -194,7 +194,7 @@ def test_a_sink_without_add_batch_gets_the_rows_of_a_topic_pattern(job):
         ("parquet", "filter", {"partitionBy": "shop"}, {}, "Arrow"),
         ("delta", "filter", {"partitionBy": "shop"}, {}, "Arrow" if LINE < (4, 3) else "Spark"),
         ("parquet", "explode", {}, {"kafka.isolation.level": "read_uncommitted"}, "Arrow"),
-        ("parquet", "filter", {"maxRecordsPerFile": 5}, {}, "Spark"),
+        pytest.param("parquet", "filter", {"maxRecordsPerFile": 5}, {}, "Spark", marks=full),
         pytest.param("parquet", "observe", {}, {}, "Spark", marks=full),
         pytest.param("delta", "filter", {"delta.appendOnly": True}, {}, "Spark", marks=full),
         pytest.param("json", "filter", {}, {}, "", marks=full),
