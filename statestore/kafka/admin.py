@@ -216,7 +216,7 @@ class Admin(AdminRequester):
         return refused
 
     def _failure(self, request: str, error: ck.KafkaError, topic: str) -> RollforwardError:
-        if error.code() not in REJECTED:
+        if error.code() not in REJECTED - {ck.KafkaError.UNSUPPORTED_VERSION}:
             return unavailable(request, error, self._config, topic=topic)
         hint = "check the cluster's limits on topic settings and partitions; fewer tasks need fewer partitions"
         return InvalidConfig("kafka rejected a request", request=request, topic=topic, error=error.str(), hint=hint)

@@ -147,7 +147,7 @@ def diagnose(config: KafkaConfig) -> tuple[Fault, str] | None:
         # The settings made a client before. Since then, a certificate file or the OAuth token function has failed.
         return None
     has_tls = "ssl" in str(config.client.get("security.protocol", "")).lower()
-    deadline = Deadline(_TLS_CONNECT_S if has_tls else _CONNECT_S)
+    deadline = Deadline(max(_CONNECT_S, min(_TLS_CONNECT_S, config.request_timeout_s)) if has_tls else _CONNECT_S)
     cluster = None
     while not (cluster or failures.are_all_down or deadline.has_passed):
         with suppress(ck.KafkaException):
