@@ -17,6 +17,7 @@ _INSTALLED = "tests/integration/installed"
 # These need Spark 4.1, so a test of the part `spark-4.1` runs them in its environment.
 ICEBERG = "tests/release/iceberg"
 _FAILPOINTS = "tests/integration/crash/test_failpoints.py"
+_RESCALE_KILLS = "tests/integration/pipelines/admin/test_rescale_kills.py"
 _VERSIONS = "tests/release/versions"
 _RUN_IN_ENVIRONMENTS = ("tests/integration", "tests/unit/pipelines/formats")
 _PYTEST = (sys.executable, "-m", "pytest", "-m", "full or slow", "--timeout", "3600")
@@ -89,6 +90,14 @@ def _named_tests():
             f"{_FAILPOINTS}::test_a_kill_while_the_driver_computes_a_batch_changes_nothing",
             f"{_FAILPOINTS}::test_a_small_batch_that_crashed_two_drivers_runs_in_spark",
             "tests/integration/crash/test_join_kills.py",
+            f"{_RESCALE_KILLS}::test_a_rescale_that_was_killed_before_its_switch_finishes_when_repeated",
+        ),
+        _tests(
+            "scripts",
+            "tests/integration/pipelines/scripts/test_oracle.py",
+            "tests/integration/differential/test_generated_scripts.py",
+            "tests/integration/differential/test_backlogs.py",
+            "tests/integration/pipelines/compare/test_command.py",
         ),
         _tests("simulation", "tests/unit/test_simulation.py"),
         _tests("upgrade", "tests/integration/upgrade", "tests/release/upgrade"),

@@ -4,6 +4,7 @@ import json
 from contextlib import closing
 
 import pyarrow.dataset as ds
+import pytest
 from confluent_kafka import Producer
 
 from ops.drivers import control
@@ -45,6 +46,7 @@ ids.selectExpr("bigint(string(value)) AS id").writeStream.foreachBatch(save).que
 START_MS, DAY_MS, EACH = 1_767_225_600_000, 86_400_000, 150_000
 
 
+@pytest.mark.full
 def test_a_backlog_a_long_trigger_and_a_conditional_append_give_the_rows_of_spark(settings, machine, unique, tmp_path):
     defaults = settings.model_copy(update={"batch_interval_s": machine.batch_interval_s})
     with closing(ScriptWorld(defaults, unique, tmp_path / "project")) as world:

@@ -16,10 +16,17 @@ _OPTIONS = {
 }
 
 
-def seeds(usual):
-    """The seeds in ROLLFORWARD_SEEDS, or else in `usual`. Both are written like "0-9,39"."""
-    spans = [span.split("-") for span in os.environ.get("ROLLFORWARD_SEEDS", usual).split(",")]
-    return [seed for span in spans for seed in range(int(span[0]), int(span[-1]) + 1)]
+def seeds(usual, full=None):
+    """The seeds in ROLLFORWARD_SEEDS, or else `usual` and, outside CI, `full`. All are written like "0-9,39"."""
+    if chosen := os.environ.get("ROLLFORWARD_SEEDS"):
+        return _numbers(chosen)
+    others = _numbers(full) if full else []
+    return [*_numbers(usual), *(pytest.param(seed, marks=pytest.mark.full) for seed in others)]
+
+
+def _numbers(text):
+    spans = [span.split("-") for span in text.split(",")]
+    return [number for span in spans for number in range(int(span[0]), int(span[-1]) + 1)]
 
 
 def mostly_full(names, *usual):

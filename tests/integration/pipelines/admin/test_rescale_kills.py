@@ -40,6 +40,7 @@ def elsewhere(shop, tmp_path):
         each.close()
 
 
+@pytest.mark.full
 def test_a_rescale_that_was_killed_before_its_switch_finishes_when_repeated(shop):
     shop.send_round(waits=False)
     shop.start()

@@ -1,11 +1,13 @@
 """One whole comparison. tests/release/pipelines/compare has the others."""
 
 import numpy as np
+import pytest
 
 from tests.benchmarks.workloads import SCRIPT_FOLDER
 from tests.support.pyspark_jobs.comparing import Project
 
 
+@pytest.mark.full
 def test_the_window_benchmark_is_the_same(tmp_path, kafka, unique, machine):
     project = Project(tmp_path, kafka, unique, machine)
     project.send(np.arange(0, 1_200_000, 200))

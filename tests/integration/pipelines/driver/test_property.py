@@ -19,8 +19,7 @@ from tests.support.pipeline import PipelineUnderTest, settings_for
 
 RECORDS = 2500
 POINTS = ("driver.done", "driver.planned", "driver.some-committed", "driver.all-committed")
-QUICK_SEEDS = (1, 7)
-SEEDS = [seed if seed in QUICK_SEEDS else pytest.param(seed, marks=pytest.mark.full) for seed in range(16)]
+SEEDS = [seed if seed == 7 else pytest.param(seed, marks=pytest.mark.full) for seed in range(16)]
 DELAYED_SEEDS = [seed if seed == 6 else pytest.param(seed, marks=pytest.mark.full) for seed in range(9)]
 
 
@@ -40,7 +39,7 @@ def test_a_pipeline_agrees_with_the_test_runner_and_the_model(tmp_path, kafka, u
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("is_live", [False, True], ids=["backlog", "live"])
+@pytest.mark.parametrize("is_live", [False, pytest.param(True, marks=pytest.mark.full)], ids=["backlog", "live"])
 @pytest.mark.parametrize("seed", DELAYED_SEEDS)
 def test_results_that_were_held_back_are_not_late(tmp_path, kafka, unique, points, seed, is_live):
     _check(settings_for(tmp_path / "home", kafka), kafka, unique, points, seed, is_live=is_live, kind=DelayedFile)

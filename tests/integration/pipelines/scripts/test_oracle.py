@@ -3,14 +3,30 @@
 import pytest
 from pyspark.sql import functions as F
 
+from tests.support.differential.session import mostly_full
 from tests.support.pyspark_jobs.oracle import JOBS, crowded_batches, on_our_engine, on_spark, order, shop_batches
 
 # A processor is called once per key and batch, so its rows can depend on how a trigger is split.
 UNSPLIT = {"group_state", "processor_rows", "processor_timers"}
 NAMES = sorted(path.stem for path in JOBS.glob("*.py") if path.stem != "shop")
+# One script for each kind of operator.
+USUAL = (
+    "deduplicate_within_watermark",
+    "enrich_static",
+    "group_state",
+    "join_full_outer",
+    "join_then_window",
+    "processor_timers",
+    "python_udfs",
+    "sessions_append",
+    "sliding_append",
+    "statistics",
+    "top_shops",
+    "union_topics",
+)
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", mostly_full(NAMES, *USUAL))
 def test_results_agree_with_structured_streaming(script_spark, tmp_path, name):
     script = JOBS / f"{name}.py"
     batches = crowded_batches() if name.startswith(("join_", "sessions_")) else shop_batches()
