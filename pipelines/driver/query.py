@@ -302,6 +302,8 @@ class QueryDriver:
         first = self._first
         tracker = self._first.offset_tracker
         fires = not self.is_in_trigger and not loop.schedule.wait_s
+        # Not `started`, which may still be in the previous interval.
+        fired_at = time.monotonic()
         if (fires and self._replay()) or (loop.goal is None and self._misses_partitions(ends, due_ms, fires=fires)):
             return _Outcome.LOOK_AGAIN
         if fires:
@@ -313,7 +315,7 @@ class QueryDriver:
         self._report(runs, started)
         loop.has_run = bool(runs)
         if fires:
-            loop.schedule.fired(time.monotonic() - started, ran=loop.has_run)
+            loop.schedule.fired(time.monotonic() - fired_at, ran=loop.has_run)
         if fires and not runs:
             self._listener.trigger_idle(ends)
         loop.is_behind = loop.has_run and (tracker.left(limit.ends) > 0 or self.lockstep.has_pending)
