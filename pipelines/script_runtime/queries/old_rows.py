@@ -71,7 +71,13 @@ def discard_old_rows(row: PipelineDefinition, body: PipelineBody, settings: Sett
                 log.info("the new version will compute the undelivered rows again", query=name)
             except OutOfReach as error:
                 if is_interrupted(logs):
-                    raise
+                    raise OutOfReach(
+                        "an interrupted rollback of undelivered rows cannot be finished",
+                        query=name,
+                        reason=_reason(error),
+                        hint="if the snapshots were unreachable, start the pipeline again; otherwise process the input "
+                        "again with `rollforward reset`",
+                    ) from error
                 log.warning("keeping the undelivered rows of the previous version", query=name, reason=_reason(error))
 
 

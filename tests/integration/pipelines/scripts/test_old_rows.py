@@ -85,6 +85,12 @@ class Counting(ChainWorld):
         self.release_stores()
         discard_old_rows(*self.definition(), self.settings)
 
+    def lose_changelog_start(self):
+        changelog = self.stages[1][0].changelog_topic
+        allow_deletion(self.admin, changelog)
+        for partition, end in self.admin.ends(changelog, partitions=2).items():
+            self.admin.trim(changelog, partition, before=min(1, end))
+
     def fail_second_trigger(self, text, point="delivery.before-write", passes=0):
         self.deploy_without("nothing")
         self.send("a b")
@@ -137,10 +143,7 @@ def test_a_replacement_is_rejected_if_that_is_impossible_and_keeping_the_rows_lo
     if lost == "source":
         world.admin.trim(world.sources[0], 0, before=2)
     else:
-        changelog = world.stages[1][0].changelog_topic
-        allow_deletion(world.admin, changelog)
-        for partition, end in world.admin.ends(changelog, partitions=2).items():
-            world.admin.trim(changelog, partition, before=min(1, end))
+        world.lose_changelog_start()
     with pytest.raises(InvalidInput, match=f"cannot compute them again.*{lost}.*--keep-undelivered"):
         world.check()
     # A live driver may be about to deliver them, unless one has failed before.
@@ -153,6 +156,18 @@ def test_a_replacement_is_rejected_if_that_is_impossible_and_keeping_the_rows_lo
     world.send("a b")
     world.run()
     assert [(1, {"a": 2, "b": 2}), (2, {"a": 3})] == world.sink.batches[1:]
+
+
+@pytest.mark.full
+def test_an_interrupted_rollback_that_has_lost_its_history_stops_and_names_the_remedy(world):
+    world.fail_second_trigger("a b")
+    world.deploy_without("b")
+    failpoints.arm(world.points, "rewrite.between-stages")
+    with pytest.raises(Killed):
+        world.discard()
+    world.lose_changelog_start()
+    with pytest.raises(InvalidInput, match=r"interrupted rollback.*changelog.*rollforward reset"):
+        world.discard()
 
 
 @pytest.mark.full
