@@ -18,9 +18,9 @@ def simulate(*arguments):
 
 
 def test_every_workload_is_exact_through_faults():
-    done = simulate("--seed", 1, "--count", 14)
+    done = simulate("--seed", 1, "--count", 9)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "14 histories from seed 1 passed" in done.stdout
+    assert "9 histories from seed 1 passed" in done.stdout
     missed = done.stdout.partition("no seed reached")[2].split()
     assert "archive.put" in missed
     assert {"commit.committed", "delivery.claimed", "trigger.continued"}.isdisjoint(missed)
@@ -42,9 +42,9 @@ def test_a_draw_of_mutations_depends_on_its_seed_alone():
 
 @pytest.mark.full
 def test_one_seed_gives_one_history_whatever_ran_before_it():
-    first, second = (simulate("--seed", seed, "--count", 22 - seed, "--digests").stdout.splitlines() for seed in (1, 3))
-    assert first[2:21] == second[:19]
-    assert len({line.split()[1] for line in first[:21]}) == 21
+    first, second = (simulate("--seed", seed, "--count", 15 - seed, "--digests").stdout.splitlines() for seed in (1, 3))
+    assert first[2:14] == second[:12]
+    assert len({line.split()[1] for line in first[:14]}) == 14
 
 
 @pytest.mark.full

@@ -12,6 +12,7 @@ import textwrap
 import time
 import traceback
 from collections import Counter
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 
@@ -21,8 +22,6 @@ from statestore import failpoints
 from statestore.runtime.no_pandas import keep_pandas_out
 from tests.support.simulation import mutations, scheduler
 
-# Ends a loop that never waits. It leaves the first history time to compile the product's Numba functions.
-_HISTORY_CPU_S = 180
 # The history to which failpoints report.
 _running = []
 
@@ -32,6 +31,8 @@ def _arguments():
     parser.add_argument("--seed", type=int, default=secrets.randbelow(10**9), help="the first seed; default: a new one")
     parser.add_argument("--count", type=int, default=sys.maxsize, help="stop after this many histories")
     parser.add_argument("--seconds", type=float, default=60, help="begin no history after this much CPU time")
+    # The default leaves the first history time to compile the product's Numba functions.
+    parser.add_argument("--timeout", type=float, default=180, help="fail a history that takes this much CPU time")
     parser.add_argument("--bug", help="plant this bug of bugs.py")
     parser.add_argument("--mutation", help="plant this mutation, as draw.py names it")
     parser.add_argument("--trace", type=int, default=60, help="the number of lines of a failed history to print")
@@ -40,23 +41,24 @@ def _arguments():
 
 
 def _install():
-    """Replace what the product binds when it is imported, and import it."""
+    """Replace what the product binds when it is imported, and import it. Returns what a seed runs."""
     scheduler.install()
     failpoints.reach = lambda point: _running[-1].faults.reach(point)
     flight.FlightServerBase = type("FlightServerBase", (), {"__init__": lambda *_, **__: None})
     keep_pandas_out()
-    from tests.support.simulation import disks, history, spark
+    from tests.support.simulation import disks, history, scenarios, spark
+    from tests.support.simulation.scenarios.world import World
 
     disks.install()
     spark.install()
     # Finalizers must not run at moments that depend on earlier histories.
     gc.disable()
     gc.freeze()
-    return history.History
+    return lambda seed: [history.History, *(partial(World, each) for each in scenarios.of_seed(seed))]
 
 
 def _run(history_of, seed, arguments):
-    """Run one history. Returns it, or None if it has failed."""
+    """Run one history or scenario. Returns it, or None if it has failed."""
     folder = Path(tempfile.mkdtemp(prefix="simulation-", dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None))
     history = history_of(seed, folder)
     _running[:] = [history]
@@ -66,17 +68,14 @@ def _run(history_of, seed, arguments):
         os._exit(1)
 
     signal.signal(signal.SIGVTALRM, give_up)
-    signal.setitimer(signal.ITIMER_VIRTUAL, _HISTORY_CPU_S)
+    signal.setitimer(signal.ITIMER_VIRTUAL, arguments.timeout)
     try:
         history.run()
     except Exception:
         _report_failure(history, seed, arguments, traceback.format_exc())
         return None
     finally:
-        gc.collect()
         shutil.rmtree(folder)
-    if arguments.digests:
-        print(seed, history.trace.digest)
     return history
 
 
@@ -102,7 +101,7 @@ def main():
     arguments = _arguments()
     if arguments.mutation:
         mutations.plant(arguments.mutation)
-    history_of = _install()
+    runs_of = _install()
     if arguments.bug:
         from tests.support.simulation.bugs import BUGS
 
@@ -110,12 +109,19 @@ def main():
     faults, operations, reached = Counter(), Counter(), Counter()
     count = 0
     while count < arguments.count and time.process_time() < arguments.seconds:
-        if (history := _run(history_of, arguments.seed + count, arguments)) is None:
-            return 1
+        seed, finished = arguments.seed + count, []
+        for each in runs_of(seed):
+            finished.append(_run(each, seed, arguments))
+            if finished[-1] is None:
+                return 1
+            reached += finished[-1].faults.reached
+        if arguments.digests:
+            print(seed, *(each.trace.digest for each in finished))
+        history = finished[0]
         faults += history.faults.struck
         operations += history.operator.done
-        reached += history.faults.reached
         count += 1
+        gc.collect()
     print(f"{count} histories from seed {arguments.seed} passed in {time.process_time():.0f} s of CPU time")
     _report(faults, operations, reached)
     return 0

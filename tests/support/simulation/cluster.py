@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable
+from copy import copy
 from dataclasses import dataclass, field
 
 from confluent_kafka import KafkaError
@@ -249,3 +250,20 @@ class Cluster:
             self._decide(state.open, commit=commit)
         elif state.transaction is None or state.transaction.is_committed != commit:
             raise Rejected(KafkaError.INVALID_TXN_STATE)
+
+
+def backup(cluster, *others):
+    """Returns a function that takes the partitions, and the lists, dicts and integers of the `others`, back to now."""
+    cluster.advance()
+    partitions = [each for topic in cluster.topics.values() for each in topic.partitions]
+    saved = [
+        (each, {name: copy(value) for name, value in vars(each).items() if isinstance(value, list | dict | int)})
+        for each in (*partitions, *others)
+    ]
+
+    def restore():
+        cluster.advance()
+        for each, fields in saved:
+            vars(each).update(fields)
+
+    return restore

@@ -1,8 +1,8 @@
 """Endings in which committed data is lost. The pipeline must go on exactly, or stop with `Unrecoverable`."""
 
 import shutil
-from copy import copy
 
+from tests.support.simulation.cluster import backup
 from tests.support.simulation.faults import LONG_PAUSE
 from tests.support.simulation.objects import damage_snapshot
 from tests.support.simulation.scheduler import SCHEDULER
@@ -56,17 +56,12 @@ class Disaster:
         """Stores and snapshots are first ahead of Kafka, and then from a history that has not happened."""
         history = self._history
         self._await_quiet()
-        partitions = [each for topic in history.cluster.topics.values() for each in topic.partitions]
-        saved = [
-            (each, {name: copy(value) for name, value in vars(each).items() if isinstance(value, list | dict | int)})
-            for each in (*partitions, *history.ledger.logs, history.results, history.workload, history.lake)
-        ]
+        restore = backup(history.cluster, *history.ledger.logs, history.results, history.workload, history.lake)
         self._go_on()
         history.wait(1.5)
         self._await_quiet()
         self._crash(lost_disks=0.3)
-        for each, fields in saved:
-            vars(each).update(fields)
+        restore()
         # A task without rows in the last batch cannot tell this from the loss of its commit records.
         self.may_stop = lambda: any(
             log.batch_of(task) < log.done["batch"]

@@ -61,7 +61,7 @@ def draw(seed, count):
 
 def _verdict(name, seed):
     before = os.times()
-    options = ["--mutation", name, "--seed", str(seed), "--seconds", str(LIMIT_S)]
+    options = ["--mutation", name, "--seed", str(seed), "--seconds", str(LIMIT_S), "--timeout", str(LIMIT_S / 3)]
     done = subprocess.run(
         [sys.executable, "-m", __package__, *options], cwd=ROOT, capture_output=True, text=True, check=False
     )
@@ -71,7 +71,8 @@ def _verdict(name, seed):
         return "SURVIVED"
     if "Repeat it with" not in done.stdout:
         raise RuntimeError(done.stderr)
-    return f"found in {seconds:.0f} s: {done.stdout.splitlines()[-1].partition('.')[0]}"
+    finder = "scenario" if "in the scenario" in done.stdout else "history"
+    return f"found by a {finder} in {seconds:.0f} s: {done.stdout.splitlines()[-1].partition('.')[0]}"
 
 
 def main():

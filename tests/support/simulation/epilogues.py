@@ -34,7 +34,7 @@ def changed_store(history):
     history.kill_all()
     settings = log.owner.settings
     spec = SCHEDULER.random.choice(log.deployed.task_specs(settings.states))
-    if history.faults.has_damaged or not _delete_an_entry(spec, log.batch_of(spec.number)):
+    if history.faults.has_damaged or not delete_an_entry(spec, log.batch_of(spec.number)):
         return
     history.faults.count("silently changed store")
     stages = [each.deployed.stage for each in history.ledger.chain]
@@ -45,7 +45,7 @@ def changed_store(history):
     require(command.error is not None, "a store that differs from its checksum was rescaled")
 
 
-def _delete_an_entry(spec, batch):
+def delete_an_entry(spec, batch):
     placement = Placement(spec.store)
     with closing(TaskDatabase(spec.folder, [spec.store.name], RocksConfig())) as store:
         keys, checkpoint = [key for key, _ in placement.scan(store.database)], store.checkpoint()

@@ -7,7 +7,7 @@ from statestore.errors import Fenced, InvalidConfig, InvariantBroken, TaskCorrup
 from statestore.kafka.producer import ProducerFatal, TransactionAborted
 from statestore.rocks.errors import LockHeld
 from statestore.timetravel.task_version import OutOfReach
-from tests.support.simulation.faults import DISK_ERROR, QUOTA
+from tests.support.simulation.faults import COMPACTION, DISK_ERROR, QUOTA
 from tests.support.simulation.programs import Driver
 from tests.support.simulation.trace import require
 from tests.support.simulation.workloads.script import KEPT_ROWS
@@ -37,7 +37,7 @@ def _is_explained(history, program, error):
         return True
     if isinstance(error, Unrecoverable):
         return is_outdated or ("must be finished by the version" in error.message and history.had_rivals)
-    if isinstance(error, OutOfReach) and history.ledger.is_half_rewritten and history.may_lack_past:
+    if isinstance(error, OutOfReach) and history.ledger.is_half_rewritten and history.faults.struck[COMPACTION]:
         # Only a reset gets past this.
         history.faults.count("interrupted rollback whose history is gone")
         history.disaster.has_stopped = True

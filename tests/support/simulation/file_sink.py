@@ -30,6 +30,7 @@ class _Folder:
         return any(self._objects.list(name)) or SCHEDULER.random.random() < 0.5
 
     def read(self, name):
+        self._faults.reach("delivery.reading")
         try:
             return self._objects.get(name)
         except ObjectMissing:
@@ -49,8 +50,8 @@ class _Folder:
 class _Java:
     """What `FileLog` uses of a Spark session and its JVM. Every package and class in there is this object."""
 
-    def __init__(self, objects):
-        self._objects = objects
+    def __init__(self, objects, faults):
+        self._objects, self._faults = objects, faults
 
     def __getattr__(self, _name):
         return self
@@ -69,15 +70,20 @@ class _Java:
         return SimpleNamespace(isDefined=lambda: bool(ids), get=lambda: max(ids))
 
     def add(self, log_id, names):
+        self._faults.reach("delivery.adding")
         return self._objects.put_if_absent(f"{_LOG}{log_id}", json.dumps(names).encode())
+
+
+def appends(objects, faults, owner):
+    file_log.Folder = lambda *_: _Folder(objects, faults)
+    return FileAppends(_Java(objects, faults), SimpleNamespace(options={"path": ""}), owner)
 
 
 class FileSink:
     """Writes each batch as one file of JSON. `on_rows` sees the rows first."""
 
     def __init__(self, objects, faults, schema, on_rows):
-        file_log.Folder = lambda *_: _Folder(objects, faults)
-        self._appends = FileAppends(_Java(objects), SimpleNamespace(options={"path": ""}), "p/q")
+        self._appends = appends(objects, faults, "p/q")
         self._objects, self._faults, self._schema, self._on_rows = objects, faults, schema, on_rows
 
     def write(self, delivery):

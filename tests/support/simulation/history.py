@@ -45,10 +45,7 @@ class History:
     """Holds the simulated world. Its machines' disks are in `folder`."""
 
     def __init__(self, seed, folder):
-        SCHEDULER.reset(seed)
-        # For the jitter of retries, and the names of leases.
-        random.seed(seed)
-        secrets.token_hex = lambda size: random.randbytes(size).hex()
+        reset(seed)
         draw = self._random = SCHEDULER.random
         settings = thresholds.draw(draw)
         self._ending = None if seed % 3 else Disaster.KINDS[seed // 3 % len(Disaster.KINDS)]
@@ -57,8 +54,11 @@ class History:
         self._is_throttled = seed % 11 == 1
         if self._is_throttled:
             settings = thresholds.underestimate_commits(settings)
-        self.machines = [settings.model_copy(update={"home": folder / name}) for name in "abc"]
         self.records_max = 4 if seed % 11 == 6 else math.inf
+        if self.records_max < settings.small_batch_records:
+            # A batch that the driver has partly committed cannot shrink, so it must fit into a Spark job too.
+            settings = settings.model_copy(update={"small_batch_records": self.records_max})
+        self.machines = [settings.model_copy(update={"home": folder / name}) for name in "abc"]
         self.has_short_retention = draw.random() < 0.2 or self._ending == "tombstones"
         self.had_rivals = self.has_begun_faults = False
         # The finished batches of all stages, and the steps that had been taken when the last one was.
@@ -79,11 +79,7 @@ class History:
         self._connect(folder)
 
     def _connect(self, folder):
-        structlog.configure(processors=[self.trace.log])
-        clients.connect(self.faults)
-        servers.connect(folder)
-        snapshot_service.open_objects = lambda _config: self.snapshots
-        parquet.open_objects = lambda _config: self.lake
+        connect(self, folder)
         self.cluster.on_commit = _checking(self.ledger.on_commit)
         self.trace.on_log = partial(errors.check_log, self)
         self.faults.start_rival = self._start_rival
@@ -216,10 +212,23 @@ class History:
         errors.check_exit(self, program)
 
     def kill_all(self):
-        for process in SCHEDULER.processes:
-            process.kill()
-        while any(process.threads for process in SCHEDULER.processes):
-            time.sleep(0.01)
+        SCHEDULER.kill_all()
+
+
+def reset(seed):
+    SCHEDULER.reset(seed)
+    # For the jitter of retries, and the names of leases.
+    random.seed(seed)
+    secrets.token_hex = lambda size: random.randbytes(size).hex()
+
+
+def connect(world, folder):
+    """Have the product use this world's log, network and object storage."""
+    structlog.configure(processors=[world.trace.log])
+    clients.connect(world.faults)
+    servers.connect(folder)
+    snapshot_service.open_objects = lambda _config: world.snapshots
+    parquet.open_objects = lambda _config: world.lake
 
 
 def _checking(check):

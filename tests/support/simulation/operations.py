@@ -24,6 +24,14 @@ from tests.support.simulation.workloads.base import KEYS
 _WITHIN_BATCH = ("commit.committed", "chain.planned", "chain.between-stages", "trigger.continued")
 
 
+def connect_commands(metastore, control):
+    """Have commands use this metastore, and start and end drivers through `control`."""
+    generation.execute = metastore.execute
+    generation.metastore = lambda _settings: nullcontext(metastore)
+    generation_steps.require_current = lambda _settings: None
+    generation_steps.control = control
+
+
 class Operator:
     """Runs one operation at a time. `done` counts them by name."""
 
@@ -31,10 +39,7 @@ class Operator:
         self.done = Counter()
         self._history, self._metastore, self._supervisor = history, history.metastore, history.supervisor
         self._name = self._work = self._command = None
-        generation.execute = self._metastore.execute
-        generation.metastore = lambda _settings: nullcontext(self._metastore)
-        generation_steps.require_current = lambda _settings: None
-        generation_steps.control = self._supervisor
+        connect_commands(self._metastore, self._supervisor)
 
     @property
     def is_busy(self):

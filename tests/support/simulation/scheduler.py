@@ -90,6 +90,12 @@ class Scheduler:
         self.spawn(work, self.processes[-1])
         return self.processes[-1]
 
+    def kill_all(self):
+        for process in self.processes:
+            process.kill()
+        while any(process.threads for process in self.processes):
+            self.sleep(0.01)
+
     def spawn(self, work, process=None):
         thread = _Thread(process or self.process, greenlet(lambda *_: self._run(thread, work), self._main))
         self.wake(thread, self.random.uniform(0, 0.001))

@@ -32,13 +32,14 @@ class Workload:
 
     operations = ("restart", "replace", "rescale", "rescale", "rewind", "reset", "collect")
     epilogues = ("changed_store", None)
+    partition_counts = (1, 2, 2)
     dead_letter_topic = names.dead_letter_topic(NAME)
 
     def __init__(self, history):
         self.sent, self.table = [], {}
         self.lost = set()
         self._history, self._random = history, SCHEDULER.random
-        self._partitions = self._random.choice([1, 2, 2])
+        self._partitions = self._random.choice(self.partition_counts)
         self._bad_share = self._random.choice([0, 0, 0.08])
         self._time_ms = 1_700_000_000_000
         history.cluster.create("in", self._partitions, {})

@@ -39,6 +39,7 @@ KEPT_ROWS = "keeping the undelivered rows of the previous version"
 
 class Script(Workload):
     operations = (*Workload.operations, "replace", "replace", "replace")
+    has_processor = False
 
     def __init__(self, history):
         super().__init__(history)
@@ -91,9 +92,8 @@ class Script(Workload):
             steps.append(ArrowSegment(address, ROWS))
         branch = internal_branch(ROWS) if stage.upstream else Branch((0,), decode, ROWS)
         clock = WatermarkClock({NEWEST: _DELAY_MS}, tuple(timed))
-        return ProgramRunner(
-            stage, Program((branch,), Routing.KEY, tuple(steps), bool(timed), stage.output.internal, clock)
-        )
+        program = Program((branch,), Routing.KEY, tuple(steps), bool(timed), stage.output.internal, clock)
+        return ProgramRunner(stage, replace(program, runs_user_code=self.has_processor))
 
     def _check_version(self, rows):
         """A new version delivers no row of an earlier one, unless it has warned of that or the two have overlapped."""

@@ -1,0 +1,170 @@
+"""Two writers meet in a sink's folder, and a script is replaced before its rows are delivered."""
+
+import json
+from functools import partial
+from threading import Event
+from types import SimpleNamespace
+from unittest.mock import patch
+
+from py4j.protocol import Py4JJavaError
+
+from pipelines.admin.reset import Target, reset
+from pipelines.delivery.base import Delivery, SinkFailed
+from pipelines.delivery.stage import identity_of
+from pipelines.driver.batch_log import BatchLogWriter
+from pipelines.engine.sink_runner import RetryLater
+from pipelines.script_runtime.queries.old_rows import require_recomputable
+from statestore.errors import Fenced, InvalidInput
+from statestore.timetravel.task_version import OutOfReach
+from tests.support.simulation.cluster import backup
+from tests.support.simulation.file_sink import FileSink, appends, delivered
+from tests.support.simulation.scenarios.world import raises, scenario, throw
+
+
+def _begin(world, batch, identity="first", owner="p/q"):
+    return appends(world.lake, world.faults, owner).begin(Delivery(identity, batch, ()))
+
+
+@scenario()
+def two_writers(world):
+    first, second = _begin(world, 5), _begin(world, 5)
+    first([])
+    with raises(SinkFailed):
+        second([])
+    assert _begin(world, 5) is None
+    first, second = _begin(world, 6), _begin(world, 6)
+    world.at("delivery.adding", first, ["file"])
+    with raises(SinkFailed):
+        second([])
+    world.at("delivery.reading", lambda: _begin(world, 7)([]))
+    for batch, owner in ((6, "p/q"), (6, "p/q"), (8, "another")):
+        with raises(SinkFailed):
+            _begin(world, batch, owner=owner)
+    _begin(world, 0, "redeployed")([])
+    assert sorted(key.rpartition("/")[2] for key in world.lake.stored) == ["0", "1", "2", "3", "3.json"]
+
+
+@scenario()
+def unreadable_claim(world):
+    def failing(name):
+        java = SimpleNamespace(_target_id="", getClass=lambda: SimpleNamespace(getName=lambda: name))
+        world.at("delivery.reading", throw, Py4JJavaError("", java))
+
+    _begin(world, 0)
+    failing("ChecksumException")
+    _begin(world, 0)([])
+    failing("IOException")
+    with patch.object(Py4JJavaError, "__str__", lambda _: ""), raises(Py4JJavaError):
+        _begin(world, 0)
+
+
+@scenario()
+def replaced_while_the_sink_is_down(world):
+    def fail():
+        BatchLogWriter(world.chain[-1], world.settings.kafka_config(), attempts=1).own()
+        raise RetryLater("the sink is down")
+
+    world.deploy(files=True)
+    world.send(1)
+    world.at("delivery.before-write", fail)
+    with raises(Fenced):
+        world.drive()
+    assert not world.rows
+
+
+@scenario()
+def abort_ends_a_write_that_hangs(world):
+    cancelled = Event()
+
+    def hang():
+        world.driver.abort()
+        cancelled.wait()
+        raise OSError("cancelled")
+
+    world.deploy(files=True)
+    world.send(1)
+    world.at("delivery.uploaded", hang)
+    with patch.object(FileSink, "cancel", cancelled.set), patch.object(FileSink, "close") as close:
+        world.drive()
+    assert close.called and not world.rows
+
+
+def _leave_rows(world, *, is_first=False, point="delivery.before-write", **settings):
+    world.deploy(files=True)
+    if not is_first:
+        world.send(2)
+        world.drive()
+    world.send(4)
+    world.crash(point, **settings)
+
+
+def _check(world, **settings):
+    settings = world.settings.model_copy(update=settings)
+    require_recomputable(world.metastore.row, world.metastore.body, "2", settings, is_running=False)
+
+
+@scenario("first trigger", "split trigger", "earlier release", "first of an earlier release", "interrupted")
+def rollback(case, world):
+    _leave_rows(world, is_first="first" in case, max_records_per_batch=2 if case == "split trigger" else 100)
+    if "earlier release" in case:
+        world.edit_plans(rollback=None)
+    before, old = world.plans[-1], len(world.rows)
+    world.source.trim(old)
+    _check(world)
+    world.send(1)
+    world.replace()
+    if case == "interrupted":
+        world.crash("rewrite.between-stages")
+    world.catch_up()
+    assert [row["version"] for row in world.rows] == [1] * old + [2] * 5
+    assert [(batch, len(rows)) for batch, rows in delivered(world.lake)][-2] == (100 + before["marks"]["trigger"], 4)
+    assert world.plans[-2]["processing_ms"] == before["processing_ms"]
+    (claim,) = (json.loads(body) for key, (body, _) in world.lake.stored.items() if key.endswith(".json"))
+    assert claim["identity"] == identity_of(world.chain[-1].batches_topic, world.chain[-1].batches_topic_id)
+    assert not world.cluster.partition(world.chain[0].stage.output.topic, 0).entries
+
+
+@scenario()
+def impossible_rollback(world):
+    _leave_rows(world, max_records_per_batch=2)
+    with raises(InvalidInput, "cannot compute them again"):
+        _check(world, transactions=False)
+    for harm in (
+        partial(world.source.trim, 3),
+        partial(world.source.truncate, 5),
+        partial(world.cluster.compact, world.chain[0].changelog_topic),
+        partial(world.edit_plans, floor=1),
+        partial(world.edit_plans, rollback=None),
+        partial(setattr, world.cluster.topics["in"], "topic_id", "recreated"),
+    ):
+        restore = backup(world.cluster)
+        harm()
+        with raises(InvalidInput, "cannot compute them again"):
+            _check(world)
+        restore()
+
+
+@scenario()
+def check_of_a_rollback_behind_an_open_transaction(world):
+    _leave_rows(world, point="driver.before-done-commit")
+    world.at("driver.before-done-commit", world.at, "EndTxn", lambda: world.driver.process.kill())
+    world.drive()
+    _check(world)
+    assert not world.cluster.timeouts
+    world.source.trim(3)
+    with raises(InvalidInput, "cannot compute them again"):
+        _check(world)
+
+
+@scenario()
+def interrupted_rollback_loses_its_history(world):
+    _leave_rows(world)
+    world.replace()
+    world.crash("rewrite.between-stages")
+    world.cluster.compact(world.chain[0].changelog_topic)
+    with raises(OutOfReach, "rollforward reset"):
+        world.drive()
+    assert len(world.rows) == 2
+    reset(world.chain[0], world.settings, world.metastore, Target("earliest"), dry_run=False)
+    world.drive()
+    assert sorted(row["number"] for row in world.rows[2:]) == list(range(6))

@@ -1,0 +1,128 @@
+"""A driver or a task loses its transactional id, or must not take it."""
+
+from dataclasses import replace
+
+from pipelines.driver.batch_log import BatchLogWriter
+from pipelines.metastore.statement import SPARK_CHECKPOINT
+from statestore.errors import Fenced, InvalidConfig, Unavailable
+from statestore.kafka.producer import ProducerFatal, TransactionAborted
+from statestore.log.batch_log import Planned
+from statestore.rocks.errors import LockHeld
+from tests.support.simulation.clients import LOST_REPLY, REJECTED
+from tests.support.simulation.cluster import backup
+from tests.support.simulation.scenarios.single_task import SingleTask, changes
+from tests.support.simulation.scenarios.world import raises, scenario, throw
+
+_PLAN = Planned(0, "", ())
+
+
+def _writer(world, **fields):
+    return BatchLogWriter(replace(world.chain[0], **fields), world.settings.kafka_config(), attempts=3)
+
+
+@scenario()
+def driver_outlives_a_restore_of_kafka(world):
+    one = SingleTask(world)
+    restore = backup(world.cluster)
+    one.own()
+    restore()
+    for call in (one.log.require_newest, one.reopen):
+        with raises(Fenced):
+            call()
+    world.at("driver.owned", backup(world.cluster))
+    with raises(Unavailable):
+        one.own()
+
+
+@scenario()
+def incomplete_copy(world):
+    world.deploy()
+    with raises(InvalidConfig):
+        _writer(world, origin=SPARK_CHECKPOINT).own()
+    assert not world.faults.reached["InitProducerId"]
+    with raises(InvalidConfig):
+        _writer(world, origin="original").own()
+
+
+@scenario()
+def rejected_driver_records(world):
+    world.deploy()
+    log = _writer(world)
+    for write, error in ((log.own, TransactionAborted), (lambda: log.plan(_PLAN), Unavailable)):
+        world.faults.fates = {"Produce": [REJECTED] * 3}
+        with raises(error):
+            write()
+        world.faults.fates = {"Produce": [REJECTED] * 2}
+        write()
+    assert len(world.plans) == 1
+
+
+@scenario()
+def rival_drivers(world):
+    world.deploy()
+    for point, error in (("Produce", ProducerFatal), ("driver.owned", Fenced)):
+        rival = _writer(world)
+        world.at(point, rival.own)
+        with raises(error):
+            _writer(world).own()
+        rival.plan(_PLAN)
+    _writer(world).own()
+    with raises(Fenced):
+        rival.plan(_PLAN)
+    assert len(world.plans) == 2
+
+
+@scenario()
+def rival_of_a_task(world):
+    one = SingleTask(world)
+    world.at("own.before-init", one.own)
+    with raises(Fenced):
+        one.reopen()
+    one.open()
+    world.faults.fates = {"EndTxn": [LOST_REPLY]}
+    world.at("commit.committed", one.own)
+    with raises(Fenced):
+        one.run("a")
+    one.reopen()
+    one.run("")
+    one.stage(changes("b"))
+    old = one.task
+    one.own()
+    one.open("b")
+    with raises(Fenced):
+        old.commit(batch=1, attempt=0, plan="")
+    assert old.metrics()["state"] != "running"
+    with raises(Fenced):
+        old.open()
+    one.run("c")
+
+
+@scenario()
+def task_moves_under_one_driver(world):
+    """The old server pauses before it takes a new epoch, and must not go on with its outdated store."""
+    one = SingleTask(world)
+    old = one.task
+
+    def move():
+        one.open("b")
+        one.run("", "b")
+
+    world.faults.fates = {"EndTxn": [LOST_REPLY]}
+    world.at("apply.written", move)
+    one.run("a")
+    assert old.metrics()["state"] == "broken"
+    one.run("c")
+
+
+@scenario()
+def locked_folder(world):
+    one = SingleTask(world)
+    one.run("a")
+    holder = one.task
+    with raises(LockHeld):
+        one.open()
+    holder.close()
+    world.at("secondary.discarded", throw, Unavailable("the disk is full"))
+    with raises(Unavailable):
+        one.open()
+    assert one.open() == "nothing"
