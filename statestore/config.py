@@ -114,6 +114,7 @@ class ServerConfig:
     transactions: whether to use Kafka transactions. Turn them off only for comparison.
     states: a standalone server's root directory for stores. If None, the server uses the paths that the driver sends.
     memory_bytes: the budget for the caches and buffers of all tasks together. If None, only each task's limits apply.
+    core_share: the part of a core that the server gets while all of its driver's servers are busy.
     """
 
     name: str
@@ -125,6 +126,7 @@ class ServerConfig:
     states: Path | None = None
     uncommitted: UncommittedConfig = field(default_factory=UncommittedConfig)
     memory_bytes: int | None = None
+    core_share: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -172,6 +174,8 @@ class SnapshotConfig:
     pin_life_s: the time limit of a snapshot, restore or garbage collection. It must be at most half of `minimum_age_s`.
     A file is reused only while it is younger than the other half, so it cannot be deleted before the manifest is
     written.
+    recovery_time_s: snapshots are also taken to keep the recovery from a lost disk within this time. 0 disables that,
+    and so does disabling both `interval_s` and `changelog_records`.
     """
 
     objects: ObjectsConfig
@@ -181,6 +185,7 @@ class SnapshotConfig:
     retention_s: float = 7 * 86_400.0
     minimum_age_s: float = 86_400.0
     pin_life_s: float = 6 * 3_600.0
+    recovery_time_s: float = 30.0
 
     def __post_init__(self) -> None:
         if self.pin_life_s > self.minimum_age_s / 2:

@@ -25,8 +25,9 @@ from statestore.kafka.reader import Reader, StableReader
 from statestore.local.checkpoint import Checkpoint
 from statestore.log.batch_log import BatchesLog, CommitRecord
 from statestore.recovery.checks import has_state_ahead, require_no_lost_commits
-from statestore.recovery.facts import RecoveryFacts, collect_facts, with_finished_batch, with_snapshots
-from statestore.recovery.planner import StrategyOption, all_rejected, all_strategies, plan_recovery
+from statestore.recovery.facts import RecoveryFacts, collect_facts, with_finished_batch, with_samples, with_snapshots
+from statestore.recovery.planner import StrategyOption, all_rejected, all_strategies, may_take_long, plan_recovery
+from statestore.recovery.rates import core_share_of, shared_s
 from statestore.recovery.replay import require_no_records
 from statestore.runtime.clock import Moment
 from statestore.server.folders import stored_version
@@ -63,7 +64,21 @@ def plans_of(row: PipelineDefinition, settings: Settings, on_progress: Progress)
             stored = _stored(spec, server, remote)
             plan = _plan(spec, reader, stable, admin, snapshots, transactions=settings.transactions, stored=stored)
             plans.append({**plan, "server": server} if server else plan)
+    _share_servers(plans, settings)
     return plans
+
+
+def _share_servers(plans: list[dict[str, Any]], settings: Settings) -> None:
+    """Lengthen each plan's estimate by the time that the other tasks of its store server take from it."""
+    core_share = 1.0 if settings.store_server_addresses else core_share_of(settings.store_servers)
+    by_server: dict[object, list[dict[str, Any]]] = {}
+    for number, plan in enumerate(plans):
+        if plan["estimated_seconds"]:
+            by_server.setdefault(plan.get("server", number % settings.store_servers), []).append(plan)
+    for together in by_server.values():
+        all_s = [plan["estimated_seconds"] for plan in together]
+        for plan in together:
+            plan["estimated_seconds"] = round(shared_s(plan["estimated_seconds"], all_s, core_share), 3)
 
 
 def _stored(spec: TaskSpec, server: str, remote: RemoteStores) -> tuple[Checkpoint | None, str]:
@@ -107,6 +122,8 @@ def _plan(
         else:
             found = with_snapshots(found, snapshots.repository(spec, found.batches_topic_id))
         _require_positions(spec, log, found)
+        if may_take_long(spec, found):
+            found = with_samples(found, spec, reader.config, None if snapshots is None else snapshots.config.objects)
     except Unrecoverable as error:
         return _unrecoverable(spec, error, all_rejected(error), position, local_batch)
     try:

@@ -17,7 +17,7 @@ group = typer.Typer(no_args_is_help=True, rich_markup_mode="rich", help="List sn
 def register(app: typer.Typer) -> None:
     """Add the `snapshot` command and the `snapshots` group to the CLI."""
     app.command(
-        epilog="[bold]rollforward snapshot flights[/]\n\nSnapshots are also taken automatically: every "
+        epilog="[bold]rollforward snapshot flights[/]\n\nSnapshots are also taken automatically: to meet recovery_time_s, every "
         "snapshot_interval_s seconds, after snapshot_changelog_records changelog records, and before a planned stop."
     )(snapshot)
     group.command("list", epilog="[bold]rollforward snapshots list flights --json[/]")(list_)

@@ -101,8 +101,8 @@ def status(json: Json = False) -> None:
     The records column is the number of input records read, summed over the pipeline's queries. The lag is the age of
     the oldest unread record. If a pipeline needs attention, its note gives the cause.
 
-    Notes below the tables count dead letters by reason, name an unfinished rescale or import, and suggest more tasks
-    where too few limit throughput.
+    Notes below the tables estimate the recovery from a lost disk, count dead letters by reason, name an unfinished
+    rescale or import, and suggest more tasks where too few limit throughput.
     """
     settings = settings_of_here()
     stack = stack_of(settings).status()
@@ -114,12 +114,14 @@ def status(json: Json = False) -> None:
     if json:
         kafka = stack.bootstrap_servers or settings.bootstrap_servers or None
         shown = [{**each.to_json(), **rescales.get(each.pipeline, {})} for each in pipelines]
+        recoveries = _recoveries(settings, verdicts)
         for fields in shown:
             reasons = letters.get(fields["pipeline"])
             fields["dead_letters"] = None if reasons is None else sum(reasons.values())
             fields["dead_letter_reasons"] = reasons or {}
             verdict = verdicts[fields["pipeline"]]
             fields |= {**verdict.lag.to_json(), "verdict": verdict.to_json()}
+            fields["recovery"] = recoveries[verdict.pipeline]
         found = {"version": __version__, "stack": stack.to_json(), "bootstrap_servers": kafka, "pipelines": shown}
         answer({**found, "agent": agent} if agent else found)
         return
@@ -138,6 +140,8 @@ def status(json: Json = False) -> None:
         if queries := [(pipeline.pipeline, *query.values()) for pipeline in pipelines for query in pipeline.queries]:
             say()
             table(("pipeline", "query", "runs on", "state", "sink", "guarantee", "steps", "repeated writes"), queries)
+        if estimates := [f"{name}: {verdict.recovery}" for name, verdict in verdicts.items() if verdict.recovery]:
+            say("\n" + "\n".join(estimates))
         for name, reasons in letters.items():
             if reasons:
                 say(f"\n{name}: {letters_text(name, sum(reasons.values()), reasons)}")
@@ -168,6 +172,19 @@ def _verdicts(settings: Settings) -> dict[str, Verdict]:
 
     with closing(Registry(settings.metastore)) as registry:
         return verdicts(settings, registry)
+
+
+def _recoveries(settings: Settings, verdicts: dict[str, Verdict]) -> dict[str, dict[str, Any]]:
+    if not verdicts:
+        return {}
+    from contextlib import closing
+
+    from ops.drivers.recovery_status import recovery_json
+    from pipelines.metastore.registry import Registry
+
+    wanted_s = settings.recovery_time_s
+    with closing(Registry(settings.metastore)) as registry:
+        return {name: recovery_json(registry, each.driver, wanted_s=wanted_s) for name, each in verdicts.items()}
 
 
 def _rescales(settings: Settings) -> dict[str, dict[str, Any]]:

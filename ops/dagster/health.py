@@ -1,4 +1,4 @@
-"""The health checks of every table: output, lag, driver, snapshots and dead letters, and their schedules.
+"""The health checks of every table: output, lag, driver, snapshots, recovery time and dead letters, and their schedules.
 
 Each result names its runbook. The checks change nothing. One that cannot be evaluated fails the run after the others
 have been evaluated.
@@ -33,6 +33,10 @@ CHECKS = {
     "snapshot_age": (
         "Every batch is in a snapshot within `check_snapshot_age_s_max` seconds.",
         "RollforwardSnapshotOld",
+    ),
+    "recovery_time": (
+        "Recovery from a lost disk would take at most `recovery_time_s` seconds.",
+        "RollforwardRecoverySlow",
     ),
     "dead_letters": ("The last 24 hours had at most `check_dead_letters_max` dead letters.", "RollforwardDeadLetters"),
 }

@@ -29,7 +29,7 @@ from statestore.runtime.clock import Deadline
 
 LAUNCH_OP, STOP_OP, RECOVER_OP = "launch", "stop", "recover"
 _TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": "3600"}
-START_TIMEOUT = "Seconds to wait until the driver is running, including the recovery of its stores."
+START_TIMEOUT = "Seconds to wait until the driver is running. A restore of its stores that advances extends the wait."
 _POLL_S = 2.0
 _LINKED = "The pipeline's job asset links here with the configuration filled in."
 

@@ -56,6 +56,7 @@ def job_metadata(pipeline: Deployed, verdict: Verdict) -> dict[str, Any]:
     metadata = {
         STATUS: dg.MetadataValue.md(status),
         "behind": lag.text,
+        "recovery": verdict.recovery or None,
         **{f"query {query.query}": _event_time(query) for query in lag.queries},
         STATE: verdict.state,
         DETAIL: verdict.cause,

@@ -40,6 +40,7 @@ from ops.drivers.driver_status import (
     status,
     statuses,
 )
+from ops.drivers.recovery_status import running_restore
 from ops.machine.environment import Progress, driver_environment, with_jars, with_spark
 from ops.mailbox import client, group
 from ops.mailbox.tables import END, LAUNCH
@@ -245,7 +246,8 @@ def _await_running(
 ) -> int:
     """Wait until the driver runs, and return its pid.
 
-    The `earlier` driver's row is ignored: in a container it may have the same pid.
+    The `earlier` driver's row is ignored: in a container it may have the same pid. The timeout does not run while a
+    restore advances.
     """
     before = None if earlier is None else earlier.started_at
     deadline = Deadline(timeout_s)
@@ -259,6 +261,8 @@ def _await_running(
             on_progress("driver", driver_text(driver))
             if driver.state in ("running", FINISHED):
                 return process.pid
+            if (restore := running_restore(driver)) is not None and not restore.is_stuck:
+                deadline.restart()
             if code is None and time.time() - driver.heartbeat_at > _HANGS_S:
                 raise Unavailable("driver stopped sending heartbeats while it started", pipeline=name, log=log)
         if code is not None:

@@ -190,6 +190,6 @@ def driver_text(driver: DriverRow) -> str:
 def restoring_text(progress: dict[str, Any]) -> str:
     """Format one task's `RestoreMeter` metrics: `counts-0 40 %, 12,000 records, 3,000/s, 6.0 s left`."""
     text = f"{progress['task']} {progress['percent']} %, {progress['amount']:,} {progress['unit']}"
-    if progress["left_s"] is None:
+    if progress["left_s"] is None or progress["per_second"] is None:
         return text
     return f"{text}, {progress['per_second']:,}/s, {progress['left_s']} s left"

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from ops.actions.handled_letters import handled_letters
 from ops.actions.snapshots import repositories
 from ops.drivers import control
+from ops.drivers.recovery_status import estimate_text, estimated_s, is_too_slow
 from ops.observability.backlog import BacklogReader
 from ops.observability.verdict import is_retrying
 from pipelines.config.settings import Settings
@@ -68,6 +69,7 @@ def table_findings(
         *_guarded(waiting, "fresh", "lag"),
         *_guarded(lambda: [_driver(registry, pipeline, desired=desired)], "driver"),
         *_guarded(lambda: [_snapshots(settings, registry, row, name, desired=desired)], "snapshot_age"),
+        *_guarded(lambda: [_recovery_time(settings, registry, pipeline)], "recovery_time"),
         *_guarded(lambda: [_dead_letters(settings, registry, pipeline, name)], "dead_letters"),
     ]
 
@@ -103,6 +105,16 @@ def _driver(registry: Registry, pipeline: str, *, desired: bool) -> Finding:
     heartbeat = "" if status.heartbeat_age_s is None else f", last heartbeat {age:.0f} s ago"
     text = status.needs_recovery or status.error or f"{status.state}, desired {status.desired}{heartbeat}"
     return Finding("driver", well or not desired, text, age)
+
+
+def _recovery_time(settings: Settings, registry: Registry, pipeline: str) -> Finding:
+    driver = registry.driver(pipeline)
+    seconds = estimated_s(driver) if driver is not None and control.is_alive(driver) else None
+    if seconds is None:
+        return Finding("recovery_time", True, "there is no estimate until the pipeline's stores are running", None)
+    wanted_s = settings.recovery_time_s
+    passed = not is_too_slow(seconds, wanted_s=wanted_s)
+    return Finding("recovery_time", passed, estimate_text(seconds, wanted_s=wanted_s), seconds)
 
 
 def _snapshots(

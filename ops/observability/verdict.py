@@ -15,6 +15,7 @@ from typing import Any
 
 from infra.stack import Stack
 from ops.drivers.driver_status import STOPPING, PipelineStatus, is_up, statuses
+from ops.drivers.recovery_status import STALLED_S_MAX, estimate_text, estimated_s, running_restore
 from ops.drivers.restarts import STEADY_S, RestartRow, Restarts
 from ops.mailbox.group import read_group
 from ops.observability.lag import PipelineLag, measure_lags, readable_definitions
@@ -60,7 +61,8 @@ class Verdict:
     """A pipeline's state and health. `headline` sums them up in a few words, and `cause` is one line of plain text.
 
     `dead_letters` counts those of the last 24 hours that still need action, by reason; None if they cannot be read.
-    `driver` is the live driver's row. `fault` is set if the cause lies with a dependency.
+    `driver` is the live driver's row. `fault` is set if the cause lies with a dependency. `recovery` says how long a
+    recovery would take, if that is known.
     """
 
     pipeline: str
@@ -72,6 +74,7 @@ class Verdict:
     dead_letters: Mapping[str, int] | None
     driver: DriverRow | None = None
     fault: Fault | None = None
+    recovery: str = ""
 
     @property
     def behind(self) -> str:
@@ -126,17 +129,21 @@ def verdicts(
         lag = lags[row.name]
         reasons = letters.get(row.name)
         kafka = _kafka_problem(seen, lag, is_kafka_down=is_kafka_down)
+        live = driver if seen.alive else None
         health, headline, cause = (
             _not_wanted(seen, state, cause, kafka)
-            or _failure(seen, state, cause, restart, kafka)
+            or _with_restore(_failure(seen, state, cause, restart, kafka), seen, live)
             or _unproven_restart(registry, seen, restart, lag)
             or _stuck_start(registry, row, state, seen, driver, restarts.get(row.name))
             or _warning(settings, seen, state, cause, lag, reasons)
             or (Health.OK, state.capitalize(), cause)
         )
-        live = driver if seen.alive else None
+        estimate_s = estimated_s(live)
+        recovery = "" if estimate_s is None else estimate_text(estimate_s, wanted_s=settings.recovery_time_s)
         line = " ".join(FAULT_FIELD.sub("", cause).split())
-        found[row.name] = Verdict(row.name, state, health, headline, line, lag, reasons, live, fault_in(cause))
+        found[row.name] = Verdict(
+            row.name, state, health, headline, line, lag, reasons, live, fault_in(cause), recovery
+        )
     return dict(sorted(found.items()))
 
 
@@ -213,6 +220,22 @@ def _not_wanted(seen: PipelineStatus, state: str, cause: str, kafka: str) -> _Ou
     return Health.STOPPED, state.capitalize(), f"{cause} {kafka}"
 
 
+def _with_restore(failure: _Outcome, seen: PipelineStatus, driver: DriverRow | None) -> _Outcome:
+    """Add a running restore to the failure, if there is either. A restore may take any time, as long as it advances."""
+    restore = running_restore(driver)
+    if restore is None or not is_up(seen):
+        return failure
+    progress = f"The driver is restoring its stores: {restore.text}."
+    if restore.is_stuck:
+        progress = (
+            f"The restore of its stores has been stuck at {restore.percent} % for over {duration(STALLED_S_MAX)}. "
+            "See `rollforward runbook RollforwardRecoverySlow`."
+        )
+    elif failure is None:
+        return Health.WARNING, "Recovering", progress
+    return Health.FAILING, "Failing", progress if failure is None else f"{failure[2].rstrip('.')}. {progress}"
+
+
 def _failure(seen: PipelineStatus, state: str, cause: str, restart: RestartRow | None, kafka: str) -> _Outcome:
     if state == FINISHED:
         return None
@@ -255,7 +278,7 @@ def _stuck_start(
     driver: DriverRow | None,
     attempt: RestartRow | None,
 ) -> _Outcome:
-    """A start that has failed before it had a driver, or that takes too long. Restoring stores has no time limit."""
+    """A start that has failed before it had a driver, or that takes too long."""
     if state not in (STARTING, RECOVERING):
         return None
     if driver is not None and is_up(seen):

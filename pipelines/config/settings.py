@@ -421,6 +421,11 @@ class Settings(BaseSettings):
         description="Where snapshots are stored: `s3://bucket/prefix`, `file:///folder` or `off`. Default: "
         "`<home>/snapshots`.",
     )
+    recovery_time_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = Field(
+        30.0,
+        description="The wanted time to restore a pipeline's stores after a lost disk. Snapshots are taken to meet it, "
+        "and a check fails if the estimate exceeds it. 0 is off.",
+    )
     snapshot_interval_s: Annotated[float, Field(ge=0)] = Field(
         600.0, description="Time between snapshots of a task that has new batches. 0 turns timed snapshots off."
     )
@@ -537,6 +542,7 @@ class Settings(BaseSettings):
             retention_s=self.snapshot_retention_s,
             minimum_age_s=self.snapshot_minimum_age_s,
             pin_life_s=self.snapshot_pin_life_s,
+            recovery_time_s=self.recovery_time_s,
         )
 
     def archive_config(self) -> ObjectsConfig | None:

@@ -164,7 +164,8 @@ class DriverMetrics:
         for driver in list(self._drivers):
             stages = {each.stage.name for each in driver.stages}
             times = [task.get("progress_at", 0) for task in tasks if _of_task(task["task"])[0] in stages]
-            self._set(names.COMMIT_PROGRESS, max(times, default=0), driver.name)
+            # Commits wait for a restore. The alert on stalled commits would restart the driver, and with it the restore.
+            self._set(names.COMMIT_PROGRESS, max([*times, self._servers.recoveries.advanced_at]), driver.name)
         for query, loss in list(self._losses.items()):
             ratio = loss.ratio()
             if ratio is not None:

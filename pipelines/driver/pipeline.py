@@ -501,7 +501,7 @@ class PipelineDriver:
 
     def _state_and_servers(self) -> tuple[str, list[dict[str, Any]]]:
         state = self._reported_state()
-        return state, self._servers.describe(restoring=state == "recovering")
+        return state, self._servers.describe(restoring=state != "stopping")
 
     def _trouble(self) -> str:
         upstreams = [] if self._layers is None else self._layers.trouble()

@@ -66,7 +66,7 @@ LAST_COMMIT = _gauge(
 )
 COMMIT_PROGRESS = _gauge(
     "commit_progress_timestamp_seconds",
-    "Unix time at which a slow commit last delivered records; 0 if none has.",
+    "Unix time at which a slow commit last delivered records, or a restore last advanced; 0 if none has.",
     "query",
 )
 BATCH = _gauge("newest_batch", "Number of the last batch that this driver committed; absent before its first.", "query")

@@ -13,6 +13,7 @@ before step 4.
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -29,6 +30,7 @@ from statestore.local.directories import create_staging_folder, sync
 from statestore.rocks.database import Database
 
 ToEntries = Callable[[Columns], Mapping[str, Entries]]
+_COMPACTION_POLL_S = 0.05
 
 
 @contextmanager
@@ -78,10 +80,17 @@ def load(
         for piece in concatenated(map(columns_of, blocks), piece_bytes):
             for space, entries in placed(piece).items():
                 database.load(space, entries)
+                _await_compaction(database, space)
             records += len(piece)
             reach("load.in-build")
             on_batch(piece.end, len(piece))
     return records
+
+
+def _await_compaction(database: Database, space: str) -> None:
+    """Wait while RocksDB has stopped writes. A write would wait holding the GIL, and the process would look hung."""
+    while database.property(space, "is-write-stopped") and database.property(space, "num-running-compactions"):
+        time.sleep(_COMPACTION_POLL_S)
 
 
 def columns_of(block: Block) -> Columns:

@@ -41,9 +41,12 @@ from statestore.objects.base import ObjectMissing
 from statestore.recovery import checks
 from statestore.recovery.facts import RecoveryFacts
 from statestore.recovery.full_replay import rebuild, should_bulk_load
+from statestore.recovery.meter import RecoveryMeter
 from statestore.recovery.planner import RecoveryPlan, Strategy, all_strategies, plan_recovery
-from statestore.recovery.rates import save_rates
+from statestore.recovery.rates import LOAD_TAIL_MIN, save_rates
 from statestore.recovery.replay import replay, require_no_records
+from statestore.recovery.sampling import UNSAMPLED
+from statestore.rocks.database import Database
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
@@ -92,6 +95,7 @@ class RecoveryExecutor:
         self._open = open_database
         self._rocks = rocks
         self._listener = listener
+        self._meter = listener if isinstance(listener, RecoveryMeter) else RecoveryMeter(spec)
         self.pin_life_s = 3_600.0
         self._database: TaskDatabase | None = None
 
@@ -104,7 +108,7 @@ class RecoveryExecutor:
         """
         recovered = self._run(facts, database)
         corruption_marker(self._spec.folder).unlink(missing_ok=True)
-        return recovered
+        return replace(recovered, plan=replace(recovered.plan, seconds=recovered.plan.seconds * self._meter.slowdown))
 
     def _run(self, facts: RecoveryFacts, database: TaskDatabase | None) -> RecoveredStore:
         self._database = database
@@ -160,6 +164,8 @@ class RecoveryExecutor:
             raise
         ways = [way.text() for way in plan.ways]
         log.info("recovery planned", task=self._spec.name, way=plan.way.value, reason=plan.reason, ways=ways)
+        tail_s = facts.rates.replay_s(plan.end - plan.start, facts.tail_weight)
+        self._meter.expect(seconds=plan.seconds, download_s=plan.seconds - tail_s if plan.snapshot else 0.0)
         return plan
 
     def _without(self, facts: RecoveryFacts, key: str, error: RollforwardError) -> RecoveryFacts:
@@ -190,27 +196,40 @@ class RecoveryExecutor:
         checkpoint = self._database.checkpoint()
         if checkpoint is not None and checkpoint.batch == facts.position.batch:
             return RecoveredStore(self._database, plan, 0)
+        if plan.end - plan.start >= LOAD_TAIL_MIN:
+            return self._rebuild(plan, facts, copied=self._database.database)
         started = time.monotonic()
         records = replay(
             plan, self._spec, self._reader, self._database, facts.position, self._listener, at_ms=facts.now_ms
         )
         self._require_within_retention(facts, _version_at_ms(plan, facts), self._spec.folder)
-        save_rates(self._spec.folder.parent, facts.rates.with_replay(records, time.monotonic() - started))
+        save_rates(self._spec.folder.parent, facts.rates.with_replay(_work(plan, facts), self._alone_s(started)))
         return RecoveredStore(self._database, plan, records)
 
-    def _rebuild(self, plan: RecoveryPlan, facts: RecoveryFacts) -> RecoveredStore:
-        """Bulk-load the whole changelog into a new directory, and swap it in for the local store."""
+    def _rebuild(self, plan: RecoveryPlan, facts: RecoveryFacts, copied: Database | None = None) -> RecoveredStore:
+        """Bulk-load the changelog into a new directory, empty or a copy of `copied`, and swap it in for the local store."""
         assert facts.position is not None
         started = time.monotonic()
         records = rebuild(
-            plan, self._spec, self._reader, self._rocks, facts.position, self._listener, at_ms=facts.now_ms
+            plan,
+            self._spec,
+            self._reader,
+            self._rocks,
+            facts.position,
+            self._listener,
+            at_ms=facts.now_ms,
+            copied=copied,
         )
-        self._require_within_retention(facts, facts.now_ms, staging_folder(self._spec.folder))
+        self._require_within_retention(facts, _version_at_ms(plan, facts), staging_folder(self._spec.folder))
         self._close()
         swap_in(self._spec.folder, points="load")
         self._database = self._open()
-        save_rates(self._spec.folder.parent, facts.rates.with_rebuild(records, time.monotonic() - started))
+        save_rates(self._spec.folder.parent, facts.rates.with_rebuild(_work(plan, facts), self._alone_s(started)))
         return RecoveredStore(self._database, plan, records)
+
+    def _alone_s(self, started: float) -> float:
+        """How long the work since `started` would have taken on a core of its own."""
+        return (time.monotonic() - started) / self._meter.slowdown
 
     def _require_within_retention(self, facts: RecoveryFacts, version_at_ms: int, folder: Path) -> None:
         """Delete the store in `folder` and raise `Unavailable` if the changelog replay may have missed a tombstone.
@@ -252,7 +271,7 @@ class RecoveryExecutor:
             self._close()
             wipe(self._spec.folder)
             raise DataCorrupted("restored store does not match its manifest", error=error) from error
-        rates = facts.rates.with_restore(restored.bytes, restored.seconds, candidate.scheme)
+        rates = facts.rates.with_restore(restored.bytes, restored.seconds / self._meter.slowdown, candidate.scheme)
         save_rates(self._spec.folder.parent, rates)
         return replace(facts, rates=rates)
 
@@ -285,7 +304,7 @@ class RecoveryExecutor:
         assert self._database is not None and facts.position is not None
         if not self._needs_scan(manifest, facts):
             return
-        digest, _ = digest_of(Placement(self._spec.store).scan(self._database.database))
+        digest, _ = digest_of(self._meter.scanning(Placement(self._spec.store).scan(self._database.database)))
         committed = facts.position.digest
         if self._is_comparable(facts) and digest != committed:
             raise DataCorrupted(
@@ -358,6 +377,12 @@ class RecoveryExecutor:
 
 def _batch(position: CommitRecord | None) -> int:
     return -1 if position is None else position.batch
+
+
+def _work(plan: RecoveryPlan, facts: RecoveryFacts) -> float:
+    """The size of the plan's replay, in empty records. It is 0 without samples, so that no rate is learnt from it."""
+    weight = facts.whole_weight if plan.way is Strategy.FULL_REPLAY else facts.tail_weight
+    return 0.0 if weight == UNSAMPLED else (plan.end - plan.start) * weight
 
 
 def _manifest(plan: RecoveryPlan, facts: RecoveryFacts) -> Manifest:

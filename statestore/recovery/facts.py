@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from statestore.config import TaskSpec
+from statestore.config import KafkaConfig, ObjectsConfig, TaskSpec
 from statestore.errors import FormatUnsupported, RollforwardError, TaskCorrupted, Unrecoverable
 from statestore.kafka.admin import NO_TOPIC_ID, Admin
 from statestore.kafka.reader import Reader
@@ -21,6 +21,7 @@ from statestore.local.checkpoint import Checkpoint
 from statestore.local.directories import corruption_marker, staging_folder
 from statestore.log.batch_log import OFFSETS_PER_COMMIT, BatchesLog, CommitRecord, LoggedCommit
 from statestore.recovery.rates import Rates, load_rates
+from statestore.recovery.sampling import UNSAMPLED, machine_speed, offset_weight
 from statestore.runtime.clock import Moment
 from statestore.runtime.timeouts import call_with_timeout
 from statestore.snapshots.manifest import Manifest
@@ -61,6 +62,7 @@ class RecoveryFacts:
     done: the query's latest finished batch, or -1 if that was not read.
     record_after_commit: the offset of the first committed changelog record after the commit record's offset. It is
     looked for only if `done` is later than the commit record.
+    tail_weight, whole_weight: the cost of replaying one offset after the newest copy of the state, and one of all.
     """
 
     checkpoint: Checkpoint | None
@@ -82,6 +84,8 @@ class RecoveryFacts:
     record_after_commit: int | None = None
     rates: Rates = field(default_factory=Rates)
     read_at: Moment = field(default_factory=Moment)
+    tail_weight: float = UNSAMPLED
+    whole_weight: float = UNSAMPLED
 
     @property
     def batch(self) -> int:
@@ -236,6 +240,25 @@ def with_snapshots(facts: RecoveryFacts, repository: Repository, *, timeout_s: f
     )
     problem = "" if snapshots else "there is no snapshot"
     return replace(facts, snapshots=snapshots, snapshots_problem=problem, ahead=ahead)
+
+
+def with_samples(
+    facts: RecoveryFacts, spec: TaskSpec, kafka: KafkaConfig, objects: ObjectsConfig | None
+) -> RecoveryFacts:
+    """Add samples of the changelog and the machine's speed, for better estimates. Call it after `with_snapshots`."""
+    if facts.position is None:
+        return facts
+    name = spec.store.name
+    first = facts.changelog_first
+    end = min(facts.changelog_end, facts.position.stores[name].offset)
+    copies = [facts.checkpoint, *(candidate.manifest for candidate in facts.snapshots)]
+    offsets = [copy.stores[name].offset for copy in copies if copy is not None and name in copy.stores]
+    start = max((offset for offset in offsets if first <= offset <= end), default=first)
+    whole = offset_weight(spec, kafka, start=first, end=end)
+    tail = whole if start == first else offset_weight(spec, kafka, start=start, end=end)
+    # Samples of the whole changelog may all miss its tail, which compaction has not reached.
+    whole = max(whole, tail * (end - start) / max(1, end - first))
+    return replace(facts, tail_weight=tail, whole_weight=whole, rates=facts.rates.on_machine(machine_speed(), objects))
 
 
 def _listed(repository: Repository, committed: int) -> tuple[list[int], list[Manifest | UnreadableManifest]]:

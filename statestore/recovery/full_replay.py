@@ -1,4 +1,4 @@
-"""Rebuilds a pipeline task's store by bulk-loading its whole changelog. `bulk_load` describes the steps."""
+"""Rebuilds a pipeline task's store by bulk-loading its changelog, or a long tail of it. `bulk_load` describes the steps."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from statestore.log.batch_log import CommitRecord
 from statestore.recovery.bulk_load import load, replacement_database
 from statestore.recovery.planner import RecoveryPlan, Strategy
 from statestore.recovery.rates import LOAD_RECORDS_MIN
+from statestore.rocks.database import Database
 
 
 def should_bulk_load(plan: RecoveryPlan) -> bool:
@@ -30,11 +31,12 @@ def rebuild(
     listener: RestoreListener,
     *,
     at_ms: int,
+    copied: Database | None = None,
 ) -> int:
     """Bulk-load a task's changelog into a new RocksDB next to its directory. Returns the number of records applied.
 
     The caller swaps it in with `directories.swap_in`. The clock time `at_ms` must have been taken before the
-    task's commit record, `position`, was read.
+    task's commit record, `position`, was read. For a tail, `copied` is the store that it follows.
     """
     placement = Placement(spec.store)
     restoring = Restoring(spec.store.name, spec.store.changelog_topic, spec.number, plan.start, plan.end)
@@ -42,7 +44,7 @@ def rebuild(
     def placed(records: Columns) -> Mapping[str, Entries]:
         return placement.placed_columns(stored_entries(records))
 
-    with replacement_database(spec.folder, rocks) as database:
+    with replacement_database(spec.folder, rocks, copied=copied) as database:
         applied = load(database, reader, restoring, placed, listener, piece_bytes=rocks.write_buffer_bytes)
         space, entries = checkpoint_entries(position.checkpoint(spec.tasks, at_ms))
         database.write({space: entries}, sync=True)

@@ -145,12 +145,13 @@ def snapshot_listing_timeout_s(spec: TaskSpec, facts: RecoveryFacts) -> float:
     is no timeout. If snapshots could only show that Kafka has lost data, the timeout is short, so that unreachable
     storage does not block a recovery that does not need it.
     """
-    if _may_need_snapshots(spec, facts):
+    if may_take_long(spec, facts):
         return math.inf
     return _EVIDENCE_TIMEOUT_S if facts.may_lack_commit_records else 0.0
 
 
-def _may_need_snapshots(spec: TaskSpec, facts: RecoveryFacts) -> bool:
+def may_take_long(spec: TaskSpec, facts: RecoveryFacts) -> bool:
+    """Whether the local store is unusable or far behind, so that it pays to compare the strategies."""
     if facts.position is None:
         return False
     committed = facts.position.stores[spec.store.name]
@@ -211,9 +212,8 @@ def _local(spec: TaskSpec, facts: RecoveryFacts, committed: ChangelogPosition) -
     if batch < facts.position.batch:
         behind = f"store is at batch {batch}, and the last committed batch is {facts.position.batch}"
         records = end - local.offset
-        forward = StrategyOption(
-            Strategy.ROLL_FORWARD, "", behind, facts.rates.replay_s(records), records=records, start=local.offset
-        )
+        seconds = facts.rates.replay_s(records, facts.tail_weight)
+        forward = StrategyOption(Strategy.ROLL_FORWARD, "", behind, seconds, records=records, start=local.offset)
         return [StrategyOption(Strategy.NOTHING, behind), StrategyOption(Strategy.ROLL_BACK, behind), forward]
     up_to_date = "store is at the committed batch"
     back = StrategyOption(Strategy.ROLL_BACK, "" if facts.leftovers else "there is nothing to roll back", start=end)
@@ -262,7 +262,8 @@ def _snapshot(
         Strategy.SNAPSHOT,
         "",
         f"snapshot of batch {manifest.batch}" + (f" and {records} offsets after it" if records else ""),
-        facts.rates.restore_s(manifest.total_bytes, candidate.scheme) + facts.rates.replay_s(records),
+        facts.rates.restore_s(manifest.total_bytes, candidate.scheme)
+        + facts.rates.replay_s(records, facts.tail_weight),
         bytes=manifest.total_bytes,
         records=records,
         start=start,
@@ -276,7 +277,7 @@ def _full(facts: RecoveryFacts, committed: ChangelogPosition) -> StrategyOption:
         Strategy.FULL_REPLAY,
         checks.why_not_full_replay(facts),
         "the whole changelog",
-        facts.rates.full_replay_s(records),
+        facts.rates.full_replay_s(records, facts.whole_weight),
         records=records,
         start=facts.changelog_first,
     )

@@ -2,38 +2,44 @@
 
     {"replay_records_per_s": 140000.0, "rebuild_records_per_s": 310000.0, "restore_bytes_per_s": {"file": 4.1e8, "s3": 9.0e7}}
 
-The initial values are conservative: they come from two cores shared with a broker. The file is only a cache, and is
-recreated if it is unreadable.
+They are those of a task that has a core to itself, and of empty records; `sampling` gives the weight of real ones. Until
+a rate is measured, its initial value is scaled by the machine's speed. The file is only a cache, and is recreated if it
+is unreadable.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import os
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
+
+from statestore.config import ObjectsConfig
 
 FILE = "rates.json"
 # A changelog with fewer records is replayed with ordinary writes, which is faster than opening a second database.
 LOAD_RECORDS_MIN = 10_000
+# The same for a tail, whose bulk load also has to copy and reopen the store.
+LOAD_TAIL_MIN = 100_000
 # Smaller recoveries are not used as samples, because fixed costs dominate them.
-_RECORDS_MIN = 20_000
-_BYTES_MIN = 4 * 1024 * 1024
+_RECORDS_MIN = 100_000
+_BYTES_MIN = 32 * 1024 * 1024
 # The weight of a new sample in the moving average. The first sample replaces the initial value.
 _SAMPLE_WEIGHT = 0.7
-_REPLAY_GUESS = 200_000.0
-_REBUILD_GUESS = 400_000.0
-_RESTORE_GUESS = {"file": 200e6, "s3": 60e6}
+_REPLAY_GUESS = 150_000.0
+_REBUILD_GUESS = 300_000.0
+_RESTORE_GUESS = {"file": 100e6, "s3": 45e6}
 
 
 @dataclass(frozen=True)
 class Rates:
-    """The speeds of one task's recovery while other tasks recover too, and the fixed costs in seconds.
+    """The speeds of one task's recovery, and the fixed costs in seconds.
 
-    "Replay" applies the changelog's tail to an existing store, "rebuild" bulk-loads the whole changelog into a new one,
-    and "restore" downloads a snapshot.
+    "Replay" writes a short part of the changelog to a store, "rebuild" bulk-loads a long one, and "restore" downloads a
+    snapshot. A `weight` is the cost of one offset, in empty records.
     """
 
     replay_records_per_s: float = _REPLAY_GUESS
@@ -41,22 +47,37 @@ class Rates:
     begin_replay_s: float = 0.2
     begin_restore_s: float = 0.2
     rebuild_records_per_s: float = _REBUILD_GUESS
+    speed: float = 1.0
+    bandwidth_bytes_per_s: float = math.inf
 
-    def replay_s(self, records: int) -> float:
+    def on_machine(self, speed: float, objects: ObjectsConfig | None) -> Rates:
+        """A copy for a machine of this speed, with the bandwidth limit of its snapshot storage."""
+        limit = 0 if objects is None else objects.bandwidth_bytes_per_s
+        return replace(self, speed=speed, bandwidth_bytes_per_s=limit or math.inf)
+
+    def _scaled(self, rate: float, guess: float) -> float:
+        return rate * self.speed if rate == guess else rate
+
+    def replay_s(self, records: int, weight: float = 1.0) -> float:
         """The estimated time to replay this many records; 0 for none."""
-        return self.begin_replay_s + records / self.replay_records_per_s if records else 0.0
+        if records >= LOAD_TAIL_MIN:
+            return self.full_replay_s(records, weight)
+        rate = self._scaled(self.replay_records_per_s, _REPLAY_GUESS)
+        return self.begin_replay_s + records * weight / rate if records else 0.0
 
-    def full_replay_s(self, records: int) -> float:
+    def full_replay_s(self, records: int, weight: float = 1.0) -> float:
         """The estimated time to build a store from a changelog of this many records, including creating the database."""
         if records < LOAD_RECORDS_MIN:
-            return self.begin_replay_s + self.replay_s(records)
-        return 2 * self.begin_replay_s + records / self.rebuild_records_per_s
+            return self.begin_replay_s + self.replay_s(records, weight)
+        return 2 * self.begin_replay_s + records * weight / self._scaled(self.rebuild_records_per_s, _REBUILD_GUESS)
 
     def restore_s(self, size: int, scheme: str) -> float:
         """The estimated time to download and verify `size` bytes. `scheme` is "file" or "s3"."""
-        return self.begin_restore_s + size / self.restore_bytes_per_s.get(scheme, 60e6)
+        guess = _RESTORE_GUESS.get(scheme, _RESTORE_GUESS["s3"])
+        rate = self._scaled(self.restore_bytes_per_s.get(scheme, guess), guess)
+        return self.begin_restore_s + size / min(rate, self.bandwidth_bytes_per_s)
 
-    def with_replay(self, records: int, seconds: float) -> Rates:
+    def with_replay(self, records: float, seconds: float) -> Rates:
         """A copy of the recovery speed estimates, updated with a measured changelog replay."""
         if records < _RECORDS_MIN or seconds <= 0:
             return self
@@ -64,7 +85,7 @@ class Rates:
             self, replay_records_per_s=_moving_average(self.replay_records_per_s, _REPLAY_GUESS, records / seconds)
         )
 
-    def with_rebuild(self, records: int, seconds: float) -> Rates:
+    def with_rebuild(self, records: float, seconds: float) -> Rates:
         """A copy of the recovery speed estimates, updated with a measured bulk load."""
         if records < _RECORDS_MIN or seconds <= 0:
             return self
@@ -81,6 +102,16 @@ class Rates:
             self,
             restore_bytes_per_s={**self.restore_bytes_per_s, scheme: _moving_average(before, guess, size / seconds)},
         )
+
+
+def core_share_of(servers: int) -> float:
+    """The part of a core that each of this many store servers gets on this machine. One cannot use more than a core."""
+    return min(1.0, len(os.sched_getaffinity(0)) / max(1, servers))
+
+
+def shared_s(alone_s: float, all_s: Iterable[float], core_share: float) -> float:
+    """When a recovery of `alone_s` ends, if those of `all_s`, which include it, start together in one store server."""
+    return sum(min(alone_s, each) for each in all_s) / core_share
 
 
 def _moving_average(before: float, guess: float, now: float) -> float:

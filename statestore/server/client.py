@@ -79,6 +79,10 @@ class StoreClient:
         """
         return self.act("open", task=protocol.task_to_fields(spec), epoch=epoch)
 
+    def download(self, spec: TaskSpec, batches_topic_id: str) -> None:
+        """Have the server download the snapshot of a task that it may soon open, if it has no store. Fences nobody."""
+        self.act("download", task=protocol.task_to_fields(spec), batches_topic_id=batches_topic_id)
+
     def close_task(self, spec: TaskSpec, epoch: int, *, copied_batch: int | None = None) -> bool:
         """Close the task on the server, unless a newer driver has opened it. Returns whether it was closed.
 
@@ -100,9 +104,13 @@ class StoreClient:
 
     def restoring(self) -> list[dict[str, Any]]:
         """The progress of each task that is being restored: `RestoreMeter`'s metrics and the `task` name."""
-        # The heartbeat calls this, and must not block on a server that hangs.
-        found: list[dict[str, Any]] = self.query_status("restoring", timeout_s=_PROGRESS_TIMEOUT_S)["restoring"]
+        found: list[dict[str, Any]] = self.recovery()["restoring"]
         return found
+
+    def recovery(self) -> dict[str, Any]:
+        """The list `restoring`, and `recovery_s`: how long the pipeline's tasks here would take after a lost disk."""
+        # The heartbeat calls this, and must not block on a server that hangs.
+        return self.query_status("restoring", timeout_s=_PROGRESS_TIMEOUT_S)
 
     def commit(
         self, task: str, *, epoch: int, batch: int, attempt: int, plan: str, ends: Mapping[str, int]

@@ -16,10 +16,11 @@ import structlog
 from statestore.config import ServerConfig, TaskSpec
 from statestore.errors import InvalidInput, Unavailable
 from statestore.kafka.reader import Reader
-from statestore.listener import RestoreMeter
 from statestore.local.directories import discard_store
 from statestore.log.batch_log import BatchesLog
+from statestore.recovery.meter import RecoveryMeter
 from statestore.server import folders, memory
+from statestore.server.early_download import EarlyDownload
 from statestore.server.fencing import require_newest
 from statestore.server.task import Task
 from statestore.snapshots.service import Snapshots
@@ -51,7 +52,8 @@ class HostedTasks:
         self._snapshots = snapshots
         self._clock = clock
         self._tasks: dict[_Key, Task] = {}
-        self._restoring: dict[_Key, RestoreMeter] = {}
+        self._restoring: dict[_Key, RecoveryMeter] = {}
+        self._downloads: dict[_Key, EarlyDownload] = {}
         self._locks: dict[_Key, threading.Lock] = {}
         # When each pipeline's driver last pinged this server or opened a task on it.
         self._seen_s: dict[str, float] = {}
@@ -76,6 +78,9 @@ class HostedTasks:
         meters = [(name, meter) for (owner, name), meter in list(self._restoring.items()) if pipeline in ("", owner)]
         return [{"task": name, **progress} for name, meter in meters if (progress := meter.progress()) is not None]
 
+    def _meters(self) -> list[RecoveryMeter]:
+        return list(self._restoring.values())
+
     def localized(self, spec: TaskSpec) -> TaskSpec:
         """The task's spec with its directory on this machine, in place of the driver's own path."""
         if self._config.states is None:
@@ -89,11 +94,26 @@ class HostedTasks:
         """
         return self._locks.setdefault(key, threading.Lock())
 
+    def download(self, spec: TaskSpec, batches_topic_id: str) -> None:
+        """If the task has no store here, download its snapshot until that is done or the task is opened."""
+        key = _key(spec)
+        if self._snapshots is None or not self._lock(key).acquire(blocking=False):
+            return
+        download = self._downloads[key] = EarlyDownload(spec)
+        meter = self._restoring[key] = RecoveryMeter(spec)
+        try:
+            download.run(self._snapshots.repository(spec, batches_topic_id), meter)
+        finally:
+            del self._restoring[key]
+            self._lock(key).release()
+
     def open(self, spec: TaskSpec, epoch: int) -> dict[str, Any]:
         """Take over the task in Kafka and recover its store, replacing the task if it is open. Returns a report."""
         key = _key(spec)
         config = self._config
         self.driver_seen(spec.pipeline)
+        download = self._downloads.pop(key, EarlyDownload(spec))
+        download.is_cancelled = True
         with self._lock(key):
             old = self._tasks.get(key)
             if old is not None:
@@ -113,14 +133,15 @@ class HostedTasks:
                 uncommitted=config.uncommitted,
                 clock=self._clock,
             )
-            meter = self._restoring[key] = RestoreMeter(task=spec.name)
+            meter = self._restoring[key] = RecoveryMeter(spec, self._meters, config.core_share)
+            meter.head_start_s = download.seconds
             try:
                 self._share_memory([task])
                 opened = task.open(meter)
                 self._tasks[key] = task
             finally:
                 del self._restoring[key]
-            return opened.to_json()
+            return replace(opened, seconds=download.seconds + opened.seconds).to_json()
 
     def _require_may_reopen(self, old: Task, spec: TaskSpec, epoch: int) -> None:
         """Raise `Fenced` unless the calling driver opened the task itself or is the latest driver.

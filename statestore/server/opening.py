@@ -22,9 +22,10 @@ from statestore.recovery.facts import (
     unusable,
     why_not_opened,
     with_finished_batch,
+    with_samples,
     with_snapshots,
 )
-from statestore.recovery.planner import RecoveryPlan, snapshot_listing_timeout_s
+from statestore.recovery.planner import RecoveryPlan, may_take_long, snapshot_listing_timeout_s
 from statestore.rocks.errors import LockHeld
 from statestore.runtime.clock import Moment
 from statestore.snapshots.repository import Repository
@@ -82,6 +83,9 @@ class TaskRecovery:
                 repository = self.snapshots.repository(self.spec, facts.batches_topic_id)
                 if timeout_s := snapshot_listing_timeout_s(self.spec, facts):
                     facts = with_snapshots(facts, repository, timeout_s=timeout_s)
+            if may_take_long(self.spec, facts):
+                objects = None if self.snapshots is None else self.snapshots.config.objects
+                facts = with_samples(facts, self.spec, self.reader.config, objects)
             executor = RecoveryExecutor(
                 self.spec, self.reader, repository, self._open, self.rocks, listener, epoch=self.epoch
             )

@@ -4,7 +4,7 @@
                  scan    key ranges in, their committed entries out
                  write   rows in (`staging.SCHEMA`), one acknowledgement when the attempt is complete
     do_action    open, close, commit-tasks, commit, commit-load, snapshot, figures, restoring, requests, ping, stored,
-                 drain; describe-, verify- and delete-folder; delete-old
+                 download, drain; describe-, verify- and delete-folder; delete-old
     do_get       entries of a store, for queries
 
 There is one process per core, because tasks in one process compete for the GIL. See `server/transport.py` for addresses
@@ -55,6 +55,7 @@ from statestore.runtime.clock import Deadline
 from statestore.runtime.no_pandas import keep_pandas_out
 from statestore.runtime.open_files import raise_open_files_limit
 from statestore.server import folders, key_filter, protocol, transport
+from statestore.server.estimates import OPEN_S, RecoveryEstimates
 from statestore.server.health import serve_health
 from statestore.server.hosted import HostedTasks
 from statestore.server.snapshotter import Snapshotter
@@ -100,9 +101,10 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         if config.states is not None or config.memory_bytes is not None:
             threading.Thread(target=self._keep_up, name="upkeep", daemon=True).start()
         threading.Thread(target=self._connect, name="connect", daemon=True).start()
+        self._estimates = RecoveryEstimates(config.kafka, config.snapshots, config.core_share)
         self._snapshotter: Snapshotter | None = None
         if config.snapshots is not None:
-            self._snapshotter = Snapshotter(config.snapshots, self._tasks.all)
+            self._snapshotter = Snapshotter(config.snapshots, self._tasks.all, estimates=self._estimates)
             self._snapshotter.start()
 
     def _connect(self) -> None:
@@ -225,6 +227,9 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         match name:
             case "open":
                 return self._tasks.open(self._spec(command), command["epoch"])
+            case "download":
+                self._tasks.download(self._spec(command), command["batches_topic_id"])
+                return {}
             case "close":
                 guards = {name: command.get(name) for name in ("changelog_id", "copied_batch")}
                 return {"closed": self._tasks.close((pipeline, command["task"]), command["epoch"], **guards)}
@@ -248,7 +253,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             case "ping":
                 return self._ping(pipeline)
             case "restoring":
-                return {"restoring": self._tasks.restoring(pipeline)}
+                return {"restoring": self._tasks.restoring(pipeline), "recovery_s": self._recovery_s(pipeline)}
             case "stored":
                 return {"tasks": folders.stored_tasks(self._states() / pipeline)}
             case "drain":
@@ -310,6 +315,12 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 "snapshots are turned off", hint="set snapshot_url, or leave it empty to use a local folder"
             )
         return self._snapshotter.take(task)
+
+    def _recovery_s(self, pipeline: str) -> float | None:
+        """How long the pipeline's tasks here would take to recover from a lost disk; None if that is not known yet."""
+        estimate = self._estimates.replay_s if self._snapshotter is None else self._snapshotter.recovery_s
+        parts = [estimate(task) for task in self._tasks.all(pipeline)]
+        return None if None in parts else round(OPEN_S + sum(filter(None, parts)), 1)
 
     def _task_metrics(self, task: Task, until: Deadline | None) -> dict[str, Any]:
         metrics = task.metrics(until=until)
@@ -398,6 +409,7 @@ def config_from_fields(fields: dict[str, Any]) -> ServerConfig:
         snapshots=snapshots,
         uncommitted=UncommittedConfig(**fields.get("uncommitted", {})),
         memory_bytes=fields.get("memory_bytes"),
+        core_share=fields.get("core_share", 1.0),
     )
 
 

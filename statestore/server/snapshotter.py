@@ -1,4 +1,4 @@
-"""Schedules the snapshots of a server's tasks: by time, by changelog growth, or on request.
+"""Schedules the snapshots of a server's tasks: by time, by changelog growth, for the recovery time, or on request.
 
 One thread per server takes the scheduled snapshots one at a time, so they use at most one core. A failed snapshot is
 retried later and blocks nothing. A missing snapshot only slows the next recovery; it never loses data.
@@ -12,6 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,10 @@ import structlog
 from statestore.config import SnapshotConfig
 from statestore.errors import RollforwardError, Unavailable
 from statestore.failpoints import reach
+from statestore.recovery.rates import LOAD_RECORDS_MIN
 from statestore.runtime.clock import now_ms
+from statestore.server.estimates import RecoveryEstimates
+from statestore.server.snapshot_budget import SnapshotBudget
 from statestore.server.task import Task, TaskState
 from statestore.snapshots.hashes import FileHashes
 from statestore.snapshots.repository import Repository
@@ -59,14 +63,24 @@ def why_due(config: SnapshotConfig, *, batches: int, grown: int, since_s: float)
 
 
 class Snapshotter:
-    """Takes snapshots of the tasks that `tasks()` returns. `clock` must be monotonic, in seconds."""
+    """Takes snapshots of the tasks that `tasks()` returns. `clock` must be monotonic, in seconds.
+
+    Without `estimates`, it takes none for the recovery time.
+    """
 
     def __init__(
-        self, config: SnapshotConfig, tasks: Callable[[], list[Task]], *, clock: Callable[[], float] = time.monotonic
+        self,
+        config: SnapshotConfig,
+        tasks: Callable[[], list[Task]],
+        *,
+        clock: Callable[[], float] = time.monotonic,
+        estimates: RecoveryEstimates | None = None,
     ) -> None:
         self._config = config
         self._tasks = tasks
         self._clock = clock
+        self._estimates = estimates
+        self._budget = SnapshotBudget(config, clock)
         self._latest: dict[Task, _LatestSnapshot] = {}
         # When each task was first seen running with a committed batch, and when a failed snapshot may be retried.
         self._seen_s: dict[Task, float] = {}
@@ -110,6 +124,15 @@ class Snapshotter:
             return {} if seen_s is None else {"age_s": self._age(seen_s)}
         return {**latest.last, "age_s": 0.0 if task.committed_batch <= latest.batch else self._age(latest.at_s)}
 
+    def recovery_s(self, task: Task) -> float | None:
+        """The task's part of the time to recover from a lost disk; None until its snapshots have been looked for."""
+        assert self._estimates is not None
+        latest = self._latest.get(task)
+        if latest is not None and latest.last:
+            return self._estimates.recovery_s(task, offset=latest.offset, size=latest.last["referenced_bytes"])
+        is_known = latest is not None or task in self._not_before_s or task.changelog_offset() < LOAD_RECORDS_MIN
+        return self._estimates.replay_s(task) if is_known else None
+
     def _age(self, at_s: float) -> float:
         return round(max(0.0, self._clock() - at_s), 1)
 
@@ -120,9 +143,10 @@ class Snapshotter:
     def take_due(self) -> None:
         """Check every task once, and take the snapshots that are due. A failed one is retried after a delay."""
         tasks = self._tasks()
+        slowest = cache(self._slowest_replay)
         for task in tasks:
             try:
-                self._take_if_due(task)
+                self._take_if_due(task, is_slowest=task is slowest())
             except RollforwardError as error:
                 _log_of(task).warning("snapshot failed and will be retried", error=str(error))
                 self._retry_later(task)
@@ -134,10 +158,25 @@ class Snapshotter:
             for gone in set(latest) - set(tasks):
                 latest.pop(gone, None)
 
+    def _slowest_replay(self) -> Task | None:
+        """The task whose snapshot would save the most time, among the pipelines whose replay here takes too long."""
+        if self._estimates is None:
+            return None
+        known = [(task, latest) for task, latest in list(self._latest.items()) if task.state is TaskState.RUNNING]
+        limit_s = self._budget.replay_limit_s(sum(task.changelog_offset() for task, _ in known))
+        replay_s: dict[Task, float] = {}
+        totals: defaultdict[str, float] = defaultdict(float)
+        for task, latest in known:
+            if self._clock() >= self._not_before_s.get(task, 0.0):
+                replay_s[task] = self._estimates.replay_s(task, latest.offset if latest.last else 0)
+                totals[task.spec.pipeline] += replay_s[task]
+        due = [task for task in replay_s if totals[task.spec.pipeline] > limit_s]
+        return max(due, key=replay_s.__getitem__, default=None)
+
     def _retry_later(self, task: Task) -> None:
         self._not_before_s[task] = self._clock() + _RETRY_DELAY_S
 
-    def _take_if_due(self, task: Task) -> None:
+    def _take_if_due(self, task: Task, *, is_slowest: bool) -> None:
         if task.state is not TaskState.RUNNING or task.committed_batch < 0:
             return
         now_s = self._clock()
@@ -151,11 +190,14 @@ class Snapshotter:
             grown=task.changelog_offset() - latest.offset,
             since_s=now_s - latest.at_s,
         )
+        if is_slowest and task.committed_batch > latest.batch:
+            cause = cause or "recovery time"
         if not cause or self._end.is_set():
             return
         with latest.busy:
             _log_of(task).info("snapshot is due", cause=cause)
             self._take(task, latest)
+        self._budget.spend(self._clock() - now_s)
 
     def _look_up(self, task: Task) -> _LatestSnapshot:
         """Return the batch, changelog offset and time of the task's latest snapshot.

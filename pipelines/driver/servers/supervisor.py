@@ -29,11 +29,13 @@ from pipelines.driver.servers.handle import Answer, RemoteServer, Server, in_par
 from pipelines.driver.servers.local_servers import LocalServers
 from pipelines.driver.servers.pool import ServerPool
 from pipelines.driver.servers.rebalancer import Rebalancer
+from pipelines.driver.servers.recovery_reports import RecoveryReports
 from pipelines.driver.servers.warm_pool import servers_log
-from pipelines.spark.background import run_in_background
+from pipelines.spark.background import run_in_background, warm_up_in_background
 from statestore.config import KafkaConfig, SnapshotConfig, TaskSpec, UncommittedConfig
 from statestore.errors import EXIT_FENCED, Fault, Fenced, RollforwardError, Unavailable
 from statestore.objects.open import modules_of
+from statestore.recovery.rates import core_share_of
 from statestore.runtime.clock import Deadline
 
 log = structlog.get_logger()
@@ -84,6 +86,7 @@ class StoreServers:
         Spark workers that wait for a lost server of the pool get no error, so `on_lost` has to cancel their jobs.
         """
         self.pipeline = pipeline
+        self.recoveries = RecoveryReports()
         self._on_opened = on_opened
         config = {
             "kafka": asdict(kafka),
@@ -91,6 +94,7 @@ class StoreServers:
             "transactions": transactions,
             "snapshots": None if snapshots is None else asdict(snapshots),
             "memory_bytes": memory_bytes,
+            "core_share": core_share_of(count),
         }
         # One of the two has no servers.
         self._local = LocalServers(
@@ -113,7 +117,8 @@ class StoreServers:
             workers=ThreadPoolExecutor(max_workers=16, thread_name_prefix="moves"),
             on_opened=on_opened,
         )
-        self._round_robin = itertools.count()
+        # The number of the local server of each task, by name.
+        self._local_numbers: dict[str, int] = {}
         self._spare_from = math.inf
         self._replacing: Future[None] | None = None
         self._closing = False
@@ -168,8 +173,28 @@ class StoreServers:
                 if (before := self._assignments.get(spec.name)) is not None:
                     server = before.server
                 else:
-                    server = None if self._pool.addresses else next(self._round_robin) % len(self._local.servers)
+                    server = None if self._pool.addresses else self._local_number(spec)
                 self._assignments.put(Assignment(spec, epoch, server))
+
+    def _local_number(self, spec: TaskSpec) -> int:
+        return self._local_numbers.setdefault(spec.name, len(self._local_numbers) % len(self._local.servers))
+
+    def download_early(self, specs: list[TaskSpec], batches_topic_id: str) -> None:
+        """Start downloading the snapshots of a stage's lost stores, on the servers that would get its tasks."""
+        if self._pool.addresses:
+            self._pool.await_verdicts()
+            placed = placement.place(specs, self._pool.usable(), {}, self._pool.stored())
+            numbers = {spec: self._pool.addresses.index(placed[spec.name]) for spec in specs}
+        else:
+            with self._lock:
+                if self._closing or all(spec.folder.exists() for spec in specs):
+                    return
+                self._local.refresh()
+                numbers = {spec: self._local_number(spec) for spec in specs}
+        for spec, number in numbers.items():
+            if (server := self._servers[number]) is not None:
+                download = partial(server.client.download, spec, batches_topic_id)
+                warm_up_in_background(f"download of {spec.name}", download)
 
     def ensure(self, cause: str, *, only: str | None = None) -> None:
         """Start any missing servers and open every task that is not running, or only those of the stage `only`.
@@ -401,17 +426,20 @@ class StoreServers:
     def describe(self, *, restoring: bool = False) -> list[dict[str, Any]]:
         """Each server's address and tasks, so that a reader can find a task.
 
-        With `restoring`, also its restore progress.
+        With `restoring`, also its restore progress and its estimate of a recovery.
         """
         servers = {number: server for number, server in enumerate(self._servers) if server is not None}
-        progress = in_parallel([partial(_restoring, server) for server in servers.values()] if restoring else [])
+        progress = in_parallel(
+            [partial(self.recoveries.of, server) for server in servers.values()] if restoring else []
+        )
         return [
             {
                 "name": server.name,
                 "pid": server.pid,
                 "socket": server.address,
                 "tasks": sorted(task.spec.name for task in self._assigned_to(number)),
-                "restoring": progress[at] if restoring else [],
+                "restoring": [],
+                **(progress[at] if restoring else {}),
             }
             for at, (number, server) in enumerate(servers.items())
         ]
@@ -445,12 +473,3 @@ def _only(tasks: list[Assignment], metrics: list[dict[str, Any]]) -> list[dict[s
     """Keep the metrics of these tasks. A server of a pool may also report tasks that moved away while it was lost."""
     names = {task.spec.name for task in tasks}
     return [each for each in metrics if each["task"] in names]
-
-
-def _restoring(server: Server) -> list[dict[str, Any]]:
-    try:
-        return server.client.restoring()
-    except RollforwardError as error:
-        # Progress is informational, and the thread that opens the tasks detects a dead server itself.
-        log.info("could not get restore progress from the store server", server=server.name, error=str(error))
-        return []

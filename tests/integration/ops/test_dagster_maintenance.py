@@ -98,7 +98,7 @@ def test_every_schedule_and_check_is_loaded(world: World) -> None:
     checked = ("check_health", "verify_sample", "compare_with_the_world")
     assert {f"{job}_by_the_clock" for job in (*jobs, *checked)} == names
     checks = {key.name for key in repository.asset_graph.asset_check_keys}
-    of_tables = {"fresh", "lag", "driver", "snapshot_age", "dead_letters", "verification", "drift"}
+    of_tables = {"fresh", "lag", "driver", "snapshot_age", "recovery_time", "dead_letters", "verification", "drift"}
     assert {*of_tables, "running", "none_recent"} == checks
 
 

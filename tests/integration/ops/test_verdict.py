@@ -254,3 +254,42 @@ def test_after_several_failures_a_running_driver_is_green_only_once_it_commits(w
     assert ("failing", "Failing", "Driver 7 died (no batch has finished since restart 2)") == judged(world)
     world.registry.add_batch(batch_row("sales", "cities", 0, finished_at=time.time()))
     assert "ok" == judged(world)[0]
+
+
+@pytest.mark.parametrize("state", ["starting", "recovering", "running"])
+def test_a_restore_shows_its_progress_and_is_failing_once_it_is_stuck(world, living_driver, state):
+    world.deploy("sales")
+
+    def restoring(stalled_s):
+        tasks = [{"percent": 40, "left_s": 11.2, "stalled_s": stalled_s}, {"percent": 90, "left_s": 1, "stalled_s": 0}]
+        world.driver_row("sales", living_driver, state=state, servers=[{"restoring": tasks}])
+        return judged(world)
+
+    assert ("warning", "Recovering", "The driver is restoring its stores: 40 % done, about 12 s left.") == restoring(
+        120
+    )
+    health, _, cause = restoring(121)
+    assert ("failing", True) == (health, "stuck at 40 %" in cause)
+
+
+def test_status_and_dagster_show_the_recovery_time_of_the_slowest_server(
+    world, instance, living_driver, kafka, monkeypatch
+):
+    monkeypatch.setenv("ROLLFORWARD_BOOTSTRAP_SERVERS", kafka)
+    monkeypatch.setenv("ROLLFORWARD_SNAPSHOT_URL", "off")
+    create_topic(kafka, world.service)
+    world.deploy("sales", topic=world.service)
+    servers = [{"tasks": ["q-0"], "recovery_s": 3.0}, {"tasks": ["q-1"], "recovery_s": 41.5}, {"tasks": []}]
+    world.driver_row("sales", living_driver, servers=servers)
+    world.registry.add_recovery(
+        "sales", "start", {"task": "q-0", "way": "snapshot", "estimated_seconds": 4, "seconds": 5}
+    )
+    text = "recovery would take about 42 s, more than recovery_time_s (30 s)"
+    assert f"sales: {text}" in CliRunner().invoke(app, ["status"]).stdout
+    [shown] = json.loads(CliRunner().invoke(app, ["status", "--json"]).stdout)["pipelines"]
+    last = {"estimated_s": 4, "seconds": 5, "ways": {"snapshot": 1}}
+    assert {"estimated_s": 41.5, "wanted_s": 30, "restoring": None, "last": last} == shown["recovery"]
+    assert text == page(instance, deployed(world.registry.pipeline("sales")).outline.keys.job)["recovery"]
+    run = build_definitions(settings_now()).resolve_job_def("check_health").execute_in_process(instance=instance)
+    [check] = [each for each in run.get_asset_check_evaluations() if each.check_name == "recovery_time"]
+    assert (False, 41.5) == (check.passed, check.metadata["figure"].value)

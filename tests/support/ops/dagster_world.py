@@ -101,14 +101,27 @@ class World:
             )
 
     def driver_row(
-        self, pipeline: str, process: psutil.Process, *, state: str = "running", error: str = "", host: str = ""
+        self,
+        pipeline: str,
+        process: psutil.Process,
+        *,
+        state: str = "running",
+        error: str = "",
+        host: str = "",
+        servers=(),
     ) -> None:
         """Write a driver row for the given process. The row may claim that it runs on another machine."""
         self.log.desire(pipeline, RUNNING)
         created, host = process.create_time(), host or socket.gethostname()
         self.registry.driver_started(pipeline, pid=process.pid, process_started=created, host=host)
         self.registry.driver_seen(
-            pipeline, pid=process.pid, process_started=created, host=host, state=state, error=error
+            pipeline,
+            pid=process.pid,
+            process_started=created,
+            host=host,
+            state=state,
+            error=error,
+            servers=list(servers),
         )
 
     def dead_driver(self, pipeline: str, *, state: str = "running", error: str = "") -> int:

@@ -572,3 +572,24 @@ def test_a_launch_fails_when_its_driver_hangs_while_it_starts(world, living_driv
     world.driver_row("sales", living_driver, state="recovering")
     monkeypatch.setattr(control, "_HANGS_S", 0.2)
     raises(lambda: control.launch(settings_now(), world.registry, "sales"), Unavailable, "stopped sending heartbeats")
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_a_launch_outlasts_its_timeout_only_while_a_restore_advances(world, living_driver, is_stuck):
+    world.deploy("sales")
+    restore = {"task": "q-0", "unit": "bytes", "amount": 1, "percent": 1, "left_s": None, "stalled_s": 121 * is_stuck}
+    world.driver_row("sales", living_driver, state="recovering", servers=[{"restoring": [restore]}])
+    polls = []
+
+    def on_progress(*_):
+        polls.append(None)
+        if len(polls) == 15:
+            world.driver_row("sales", living_driver)
+
+    def launch():
+        return control.launch(settings_now(), world.registry, "sales", timeout_s=1, on_progress=on_progress)
+
+    if is_stuck:
+        raises(launch, Unavailable, "driver is not running yet")
+    else:
+        assert living_driver.pid == launch()

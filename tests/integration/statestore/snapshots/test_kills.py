@@ -15,9 +15,10 @@ from typing import Any
 
 import pytest
 
-from statestore.config import ObjectsConfig
+from statestore.config import ObjectsConfig, RocksConfig
 from statestore.failpoints import COLLECT_POINTS, LOAD_POINTS, RESTORE_POINTS, ROLLBACK_POINTS, SNAPSHOT_POINTS
 from statestore.recovery.planner import Strategy
+from statestore.recovery.rates import LOAD_TAIL_MIN
 from statestore.snapshots.collect import collect_garbage
 from tests.support.killed import prepare, run_child
 from tests.support.task import TaskWorld, config_of
@@ -211,3 +212,17 @@ def test_killed_while_collecting(kafka: str, unique: str, storage: Storage, poin
     assert [] == list(world.repository.objects.list(world.repository.layout.marks))
     require_sound(world, tmp_path, committed=2)
     world.close()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("point", ["load.copied", *LOAD_POINTS])
+def test_killed_while_bulk_loading_a_long_tail(world, point, tmp_path):
+    world.rocks = RocksConfig()
+    world.open()
+    model = {b"%06d" % number: b"old" * 20 for number in range(30_000)}
+    world.commit(model)
+    tail = {b"%06d" % number: b"n" if number % 7 else None for number in range(20_000, 20_000 + LOAD_TAIL_MIN)}
+    world.commit_elsewhere(tail)
+    assert ([], True) == run_child(world, [OPEN], tmp_path / "points", kill_at=point)
+    assert (Strategy.NOTHING if "rename" in point else Strategy.ROLL_FORWARD) is world.open().plan.way
+    assert {key: value for key, value in (model | tail).items() if value} == world.entries()

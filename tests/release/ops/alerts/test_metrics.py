@@ -117,7 +117,9 @@ def test_a_driver_is_a_scrape_target_as_long_as_it_should_be_running(
     console.print(render([line]))
     assert "totals-1" in console.export_text()
     checks = checked(pipeline)
-    assert {"fresh", "lag", "driver", "snapshot_age"} == {name for name, passed in checks.items() if passed}
+    assert {"fresh", "lag", "driver", "snapshot_age", "recovery_time"} == {
+        name for name, passed in checks.items() if passed
+    }
     assert {"dead_letters"} == {name for name, passed in checks.items() if not passed}
 
     # A dead driver stays a target, its successor has the same address, and a graceful stop raises no alert.
