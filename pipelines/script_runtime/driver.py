@@ -25,6 +25,7 @@ from pipelines.delivery.writer import Writer
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.driver.services import Services
 from pipelines.host.child_environment import keep_environment
+from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.jobs import stored_archive
 from pipelines.metastore.pipeline_body import revision_of
@@ -46,7 +47,7 @@ from pipelines.scripts.deployment import shared_variables, variables
 from pipelines.scripts.deployment.bundle import Bundle
 from pipelines.scripts.deployment.definition import Packages, Script, ScriptFailed
 from pipelines.scripts.deployment.time_zone import TZ, local_zone, use_zone
-from pipelines.spark.background import run_in_background
+from pipelines.spark.background import run_in_background, warm_up_in_background
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
 from statestore.failpoints import reach
 from statestore.runtime import logs
@@ -101,7 +102,15 @@ class ScriptDriver(PipelineDriver):
         if not self._stop.is_set():
             self._finish_earlier_batches()
         if not self._stop.is_set() and not self._is_replaced:
+            if self._settings.snapshot_config() is not None:
+                warm_up_in_background("download of snapshots", self._download_snapshots)
             self._host.start()
+
+    def _download_snapshots(self) -> None:
+        """Use the time in which the JVM starts. No query is taken over before the script starts it."""
+        for deployed in deployed_stages(self._row):
+            if not deployed.stage.stateless:
+                self._servers.download_early(deployed.task_specs(self._settings.states), deployed.batches_topic_id)
 
     def _finish_earlier_batches(self) -> None:
         with self._registry.engine.connect() as connection:
