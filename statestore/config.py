@@ -40,12 +40,15 @@ class RocksConfig:
         crash, so a smaller one reopens faster but writes more files.
     entry_cache_bytes: a cache of recently written entries, used by pipelines only. 0 disables it; it must be less than
         2 GiB.
+    partitioned_indexes: write files whose indexes and filters are read through the block cache. Lookups are slower, but
+        memory no longer grows by a few bytes per key.
     """
 
     write_buffer_bytes: int = 32 * 1024 * 1024
     block_cache_bytes: int = 32 * 1024 * 1024
     log_bytes_max: int = 12 * 1024 * 1024
     entry_cache_bytes: int = 32 * 1024 * 1024
+    partitioned_indexes: bool = False
 
     def __post_init__(self) -> None:
         if not 0 <= self.entry_cache_bytes < 1 << 31:

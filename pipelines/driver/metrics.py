@@ -58,6 +58,7 @@ class DriverMetrics:
         self.registry = CollectorRegistry()
         self._metrics = {metric.name: _create_metric(metric, self.registry) for metric in METRICS}
         self._exported: dict[Metric, set[tuple[str, ...]]] = {}
+        self._totals: dict[tuple[Metric, tuple[str, ...]], float] = {}
         self._losses: defaultdict[str, SnapshotLoss] = defaultdict(SnapshotLoss)
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._gather_loop, daemon=True, name="metrics")
@@ -186,6 +187,9 @@ class DriverMetrics:
         }
         for part, size in task.get("memory", {}).items():
             self._set(names.STORE_MEMORY, float(size), *labels, part)
+        for metric, name in ((names.STORE_APPLY, "apply_s"), (names.STORE_STALL, "stall_s")):
+            if name in task:
+                self._advance(metric, task[name], *labels)
         if "ended_at_ms" in snapshot:
             query, _ = labels
             self._losses[query].snapshot(began_ms=snapshot["began_at_ms"], ended_ms=snapshot["ended_at_ms"])
@@ -197,6 +201,12 @@ class DriverMetrics:
 
     def _set(self, metric: Metric, value: float, *labels: str) -> None:
         self._gauge(metric, *labels).set(value)
+
+    def _advance(self, metric: Metric, total: float, *labels: str) -> None:
+        """Advance a counter by the growth of a task's own total, which restarts when the task is reopened."""
+        before = self._totals.get((metric, labels), 0.0)
+        self._counter(metric, *labels).inc(total - before if total >= before else total)
+        self._totals[metric, labels] = total
 
     def _replace(self, metric: Metric, values: dict[tuple[str, ...], float]) -> None:
         """Replace all series of a metric.

@@ -104,6 +104,15 @@ STORE_MEMORY = _gauge(
     "task",
     "part",
 )
+STORE_APPLY = _counter(
+    "store_apply_seconds", "Time spent writing committed batches to the task's store.", "query", "task"
+)
+STORE_STALL = _counter(
+    "store_stall_seconds",
+    "Time for which RocksDB held writes back until flushes or compactions caught up.",
+    "query",
+    "task",
+)
 DISK_FREE = _gauge("state_disk_free_bytes", "Free space on the disk that holds the stores.")
 DISK_SIZE = _gauge("state_disk_size_bytes", "Size of the disk that holds the stores.")
 
@@ -142,7 +151,8 @@ PARTS = {
     ),
     "Lag, from the API": (LAG_SECONDS, LAG_OFFSETS),
     "Store servers, tasks and stores": (
-        *(SERVER_UP, TASK_RUNNING, TASK_BATCH, STORE_KEYS, STORE_BYTES, STORE_MEMORY, DISK_FREE, DISK_SIZE),
+        *(SERVER_UP, TASK_RUNNING, TASK_BATCH, STORE_KEYS, STORE_BYTES, STORE_MEMORY),
+        *(STORE_APPLY, STORE_STALL, DISK_FREE, DISK_SIZE),
     ),
     "Recovery": (RECOVERIES, RECOVERY_SECONDS, RECOVERY_RECORDS, RECOVERY_DONE),
     "Snapshots": (

@@ -20,6 +20,7 @@ from pipelines.operators.canonical import encode_keys
 from pipelines.operators.expressions.evaluator import Evaluator
 from pipelines.operators.expressions.values import null_unless
 from statestore.columnar.jit import compiled, read_only
+from statestore.columnar.search import extremes
 
 # Takes the groups and one function's buffer columns, and returns those columns with one row per group.
 Reducer = Callable[..., list[pa.Array]]
@@ -65,6 +66,10 @@ def _require_room(groups: Groups, values: pa.Array) -> None:
 
 def extreme(function: str, groups: Groups, values: pa.Array) -> list[pa.Array]:
     """Find each group's `min` or `max`."""
+    if values.type in (pa.string(), pa.binary()):
+        # Arrow's kernel allocates two strings for each group.
+        found = extremes(values.view(pa.binary()), groups.ids, groups.count, greatest=function == "max")
+        return [found.view(values.type)]
     if pa.types.is_floating(values.type):
         numbers = values.drop_null().to_numpy()
         # Arrow skips NaN. Of the two zeros, Spark keeps the one that it sees first.

@@ -30,6 +30,11 @@ def key_hashes(keys: pa.BinaryArray) -> Hashes:
     return _key_hashes(as_field(keys))
 
 
+def prefix_hashes(keys: pa.BinaryArray, sizes: npt.NDArray[np.int64]) -> Hashes:
+    """The 64-bit hash of the first `sizes` bytes of each key. No size may exceed its key's."""
+    return _prefix_hashes(as_field(keys), sizes)
+
+
 def rows_of(keys: pa.BinaryArray, known: pa.BinaryArray) -> RowIndexes:
     """For each of `keys`, the index of an equal key in the Arrow column `known`, or -1 if there is none.
 
@@ -66,6 +71,15 @@ def _key_hashes(keys: Field) -> Hashes:
     found = np.empty(len(nulls), np.uint64)
     for row in range(len(found)):
         found[row] = _xxh3(data + ends[row], ends[row + 1] - ends[row], np.uint64(0))
+    return found
+
+
+@compiled
+def _prefix_hashes(keys: Field, sizes: npt.NDArray[np.int64]) -> Hashes:
+    (data, ends, _) = keys
+    found = np.empty(len(sizes), np.uint64)
+    for row in range(len(found)):
+        found[row] = _xxh3(data + ends[row], sizes[row], np.uint64(0))
     return found
 
 

@@ -22,8 +22,6 @@ def as_field(column: pa.BinaryArray) -> Field:
     """View an Arrow binary column as (data address, offsets, null flags), without copying.
 
     The caller must keep the column alive while the view is in use. Raises `InvariantBroken` for another type.
-
-    Raises `InvariantBroken` for another type.
     """
     if column.type != _BINARY:
         raise InvariantBroken("column is not binary", type=column.type)
@@ -32,6 +30,11 @@ def as_field(column: pa.BinaryArray) -> Field:
     address = data.address if data is not None and data.address else _NOTHING.address
     rows = np.frombuffer(ends, np.int32)[column.offset : column.offset + len(column) + 1]
     return address, read_only(rows), read_only(nulls_of(column))
+
+
+def content_and_ends(column: pa.BinaryArray) -> tuple[npt.NDArray[np.uint8], Ends]:
+    """View an Arrow binary column as its bytes and offsets, without copying."""
+    return read_only(np.frombuffer(column.buffers()[2] or _NOTHING, np.uint8)), as_field(column)[1]
 
 
 def column_of(data: pa.Buffer, ends: Ends, nulls: Bools) -> pa.BinaryArray:

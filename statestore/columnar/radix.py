@@ -6,13 +6,15 @@ a group of keys shares, and splits the group by the next byte.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from statestore.columnar.buffers import Ends, as_field
-from statestore.columnar.jit import compiled, inlined, memcmp, read_only
-from statestore.columnar.search import RowIndexes
+from statestore.columnar.buffers import Ends, content_and_ends
+from statestore.columnar.jit import compiled, inlined, memcmp
+from statestore.columnar.search import RowIndexes, ascending
 
 _Bytes = npt.NDArray[np.uint8]
 # A group of at most this many keys is sorted by insertion.
@@ -23,17 +25,23 @@ _BUCKETS = 257
 
 def sorted_rows(keys: pa.BinaryArray) -> RowIndexes:
     """The row indexes that sort the keys as unsigned bytes. Equal keys keep their order. No key may be null."""
-    return _sorted_rows(*_buffers(keys))
+    return _sorted_rows(*content_and_ends(keys))
+
+
+def read_sorted(keys: pa.BinaryArray, read: Callable[[pa.BinaryArray], pa.BinaryArray]) -> pa.BinaryArray:
+    """Call `read` with the keys in ascending order, and return its values in the order of `keys`."""
+    if ascending(keys):
+        return read(keys)
+    order = sorted_rows(keys)
+    inverse = np.empty_like(order)
+    inverse[order] = np.arange(len(order))
+    return read(keys.take(pa.array(order))).take(pa.array(inverse))
 
 
 def last_sorted_rows(keys: pa.BinaryArray) -> RowIndexes:
     """The row index of each key's last occurrence, in ascending order of the keys. No key may be null."""
-    content, ends = _buffers(keys)
+    content, ends = content_and_ends(keys)
     return _last_of_equal(content, ends, _sorted_rows(content, ends))
-
-
-def _buffers(keys: pa.BinaryArray) -> tuple[_Bytes, Ends]:
-    return read_only(np.frombuffer(keys.buffers()[2] or b"\0", np.uint8)), as_field(keys)[1]
 
 
 @inlined

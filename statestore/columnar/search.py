@@ -55,6 +55,12 @@ def insertion_rows(keys: pa.BinaryArray, known: pa.BinaryArray) -> RowIndexes:
     return _insertion_rows(as_field(keys), as_field(known))
 
 
+def extremes(values: pa.BinaryArray, groups: RowIndexes, count: int, *, greatest: bool) -> pa.BinaryArray:
+    """The least or `greatest` value in each of `count` groups, or null if it has none. `groups` has each row's group."""
+    rows = _extreme_rows(as_field(values), read_only(groups), count, greatest)
+    return values.take(pa.array(rows, mask=rows < 0))
+
+
 def merged(
     newer: tuple[pa.BinaryArray, pa.BinaryArray], older: tuple[pa.BinaryArray, pa.BinaryArray]
 ) -> tuple[pa.BinaryArray, pa.BinaryArray]:
@@ -115,6 +121,20 @@ def _ascending(keys: Field) -> bool:
         if not _before(data + before, at - before, data + at, end - at):
             return False
     return True
+
+
+@compiled
+def _extreme_rows(values: Field, groups: RowIndexes, count: int, greatest: bool) -> RowIndexes:
+    (data, ends, nulls) = values
+    found = np.full(count, -1, np.int64)
+    for row, group in enumerate(groups):
+        best = found[group]
+        if nulls[row]:
+            continue
+        value, size = data + ends[row], ends[row + 1] - ends[row]
+        if best < 0 or _before(data + ends[best], ends[best + 1] - ends[best], value, size) == greatest:
+            found[group] = row
+    return found
 
 
 @compiled
@@ -218,6 +238,7 @@ def ready() -> None:
     """Compile the Numba functions, or load them from the cache, ahead of their first use."""
     one = pa.array([b""], pa.binary())
     ascending(one)
+    extremes(one, np.zeros(1, np.int64), 1, greatest=True)
     insertion_rows(one, one)
     gathered([(one, find(one, one, np.ones(1, np.bool_)))])
     merged((one, one), (one, one))

@@ -157,16 +157,15 @@ class Placement:
         """The values of the keys, in the same order, with null for a missing key."""
 
         def of(space: str, keys: pa.BinaryArray) -> pa.BinaryArray:
-            if len(keys) < _SORTED_MIN:
-                return pa.array(source.get_many(space, keys.to_pylist()), pa.binary())
-            # Imported late because it loads Numba, which callers that read a few keys do not need.
-            from statestore.columnar.radix import sorted_rows
+            def read(some: pa.BinaryArray) -> pa.BinaryArray:
+                return pa.array(source.get_many(space, some.to_pylist()), pa.binary())
 
-            order = sorted_rows(keys)
-            found = pa.array(source.get_many(space, keys.take(pa.array(order)).to_pylist()), pa.binary())
-            inverse = np.empty_like(order)
-            inverse[order] = np.arange(len(order))
-            return found.take(pa.array(inverse))
+            if len(keys) < _SORTED_MIN:
+                return read(keys)
+            # Imported late because it loads Numba, which callers that read a few keys do not need.
+            from statestore.columnar.radix import read_sorted
+
+            return read_sorted(keys, read)
 
         if self._segments is None:
             return of(self._store, keys)

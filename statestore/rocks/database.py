@@ -14,6 +14,7 @@ lock. Reads need none, because a column family handle or an iterator keeps its f
 from __future__ import annotations
 
 import json
+import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -44,6 +45,7 @@ from statestore.store import Entry
 _SPACES = b"spaces"
 # The name of the temporary SST file for bulk loads. RocksDB ignores files with names that are not its own.
 _LOADING = "loading"
+_STALL = re.compile(r"Cumulative stall: (\d+):(\d+):([\d.]+)")
 Held = TypeVar("Held", Scan, PinnedIterator)
 
 
@@ -362,6 +364,14 @@ class Database(Backend):
             "block_cache": self._cache.get_usage(),
             "table_readers": sum(self.property(name, "estimate-table-readers-mem") for name in families),
         }
+
+    def stall_s(self) -> float:
+        """For how long RocksDB has delayed or stopped writes since the database was opened."""
+        self._require_open()
+        # The only other source is RocksDB's statistics, which slow down every read.
+        found = _STALL.search(self._db.property_value("rocksdb.dbstats") or "")
+        assert found is not None
+        return 3600 * int(found[1]) + 60 * int(found[2]) + float(found[3])
 
     def resize_cache(self, bytes_max: int) -> None:
         """Change the size of the block cache, and evict what no longer fits."""

@@ -28,8 +28,17 @@ def rocks_options(config: RocksConfig, cache: rd.Cache) -> rd.Options:
     options.set_max_background_jobs(2)
     options.set_keep_log_file_num(2)
     options.set_is_fd_close_on_exec(True)
+    # Each block names its codec, and each file its kind of index, so files written with other options stay readable.
+    options.set_compression_type(rd.DBCompressionType.lz4())
+    # A negative level makes LZ4 skip sooner over random bytes. The other arguments are RocksDB's defaults.
+    options.set_compression_options(-14, -8, 0, 0)
+    # A write that waits for a flush holds the GIL, and so stops every task of the process.
+    options.set_max_write_buffer_number(4)
     table = rd.BlockBasedOptions()
     table.set_bloom_filter(10, False)
+    if config.partitioned_indexes:
+        table.set_index_type(rd.BlockBasedIndexType.two_level_index_search())
+        table.set_partition_filters(True)
     table.set_block_cache(cache)
     options.set_block_based_table_factory(table)
     return options

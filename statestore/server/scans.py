@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from statestore.columnar.buffers import Bools
 from statestore.columnar.search import insertion_rows
 from statestore.rocks.cursor import Cursor
 from statestore.server.staging import SCANNED
@@ -55,13 +56,22 @@ class RangeScan:
     It reads one column family after another, and within each the ranges in order of their lower keys. `ranges` has the
     columns lower (inclusive) and upper (exclusive; null is unbounded). `limit` caps the entries per range and column
     family. If `is_ordered`, the result is already sorted by range and key, and has at most `limit` entries per range.
-    After the scan, `gaps` holds the key ranges that it found empty.
+    After the scan, `gaps` holds the key ranges that it found empty. Ranges that are false in `wanted` are skipped.
     """
 
-    def __init__(self, cursors: Mapping[str, Cursor], ranges: pa.Table, limit: int | None, known: GapEnds) -> None:
+    def __init__(
+        self,
+        cursors: Mapping[str, Cursor],
+        ranges: pa.Table,
+        limit: int | None,
+        known: GapEnds,
+        wanted: Bools | None = None,
+    ) -> None:
         self._cursors = cursors
         self._limit = sys.maxsize if limit is None else limit
         order = pc.sort_indices(ranges.column(0))
+        if wanted is not None:
+            order = order.filter(pa.array(wanted[order.to_numpy()]))
         self._numbers: list[int] = order.to_pylist()
         self._lowers, self._uppers = (column.take(order).to_pylist() for column in ranges.columns)
         self._known = dict(known) if len(ranges) <= _FEW_RANGES else None

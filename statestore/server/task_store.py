@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -16,13 +17,14 @@ import structlog
 from statestore.checksums.checksum import hashed, updated_checksum
 from statestore.checksums.column_hashes import column_hashes
 from statestore.columnar.columns import SortedEntries
-from statestore.columnar.radix import last_sorted_rows
+from statestore.columnar.radix import last_sorted_rows, read_sorted
 from statestore.columnar.search import ascending
 from statestore.config import RocksConfig, TaskSpec, UncommittedConfig
 from statestore.errors import RollforwardError, TaskCorrupted
 from statestore.failpoints import reach
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
 from statestore.local.placement import Placement, TransactionView
+from statestore.server import memory
 from statestore.server.attempts import StagedAttempt
 from statestore.server.key_filter import KeyFilter
 from statestore.server.mechanisms import Mechanisms
@@ -41,8 +43,6 @@ EXPIRED_PER_BATCH = 100_000
 COUNTED_KEYS_MAX = 100_000
 # Arrow's binary columns hold less than 2 GiB.
 _PIECE_BYTES_MAX = 1 << 30
-# A store whose files are larger is not scanned for a `KeyFilter`.
-_FILTERED_BYTES_MAX = 256 * 1024 * 1024
 
 
 @dataclass
@@ -81,6 +81,7 @@ class TaskStore:
         self._placement = Placement(spec.store)
         self._mechanisms = Mechanisms(spec.store, uncommitted)
         self._bytes_max = uncommitted.bytes_max
+        self._rocks = rocks
         self._log_bytes_max = rocks.log_bytes_max
         # With a memory budget, the size limit of the memtables and of the key filter.
         self._part_bytes: int | None = None
@@ -95,6 +96,7 @@ class TaskStore:
         self._hashes = CommittedHashes(uncommitted.bytes_max)
         self._cache = EntryCache(rocks.entry_cache_bytes)
         self._filter = KeyFilter()
+        self._apply_s = 0.0
         self.gaps = EmptyRanges()
         self._keys = self._count_keys(spec) if with_digest else None
 
@@ -123,16 +125,25 @@ class TaskStore:
         self.transaction.close()
 
     def limit_memory(self, rocks: RocksConfig, uncommitted: UncommittedConfig, part_bytes: int) -> None:
-        """Resize the caches and buffers to these settings, and limit the memtables and the key filter to `part_bytes`."""
+        """Resize the buffers to these settings, and limit the caches, memtables and key filter to `part_bytes` each."""
         self._part_bytes = part_bytes
         self._bytes_max = uncommitted.bytes_max
         self._mechanisms = Mechanisms(self._spec.store, uncommitted)
         self._hashes = CommittedHashes(uncommitted.bytes_max)
-        self._cache.resize(rocks.entry_cache_bytes)
+        self._rocks = rocks
         self._filter.limit(part_bytes)
-        self._database.database.resize_cache(rocks.block_cache_bytes)
+        self._resize_caches()
         if self._has_excess_memtables():
             Thread(target=self._flush, name="flush", daemon=True).start()
+
+    def _resize_caches(self) -> None:
+        if self._part_bytes is None:
+            return
+        database = self._database.database
+        stored = sum(database.property(space, "live-sst-files-size") for space in database.spaces())
+        rocks = memory.grown(self._rocks, part=self._part_bytes, stored_bytes=stored)
+        self._cache.resize(rocks.entry_cache_bytes)
+        database.resize_cache(rocks.block_cache_bytes)
 
     def _has_excess_memtables(self) -> bool:
         return self._part_bytes is not None and self._database.database.memory()["memtables"] > self._part_bytes
@@ -151,16 +162,21 @@ class TaskStore:
         return states
 
     def _states(self, keys: pa.BinaryArray) -> pa.BinaryArray:
+        return self._filter.states(keys, self._unfiltered_states)
+
+    def _unfiltered_states(self, keys: pa.BinaryArray) -> pa.BinaryArray:
+        """Look the keys up in key order, in which the cache and RocksDB are several times faster."""
         stored = partial(self._placement.states, self._committed)
-        return self._filter.states(keys, partial(self._cache.states, read=stored))
+        return read_sorted(keys, partial(self._cache.states, read=stored))
 
     def scan(self, ranges: pa.Table, limit: int | None) -> RangeScan:
         """A scan of the version that is committed now, without expired segments. It can be read without the lock."""
         database = self._database.database
         spaces = self._placement.spaces(database.spaces())
         expired = self._placement.expired(spaces, self._stream_times[max(self._stream_times)])
+        wanted = self._filter.may_have(*(column.combine_chunks().cast(pa.binary()) for column in ranges.columns))
         cursors = {space: database.cursor(space) for space in spaces if space not in expired}
-        return RangeScan(cursors, ranges, limit, self.gaps.ends)
+        return RangeScan(cursors, ranges, limit, self.gaps.ends, wanted)
 
     def entry(self, key: bytes, isolation: Isolation) -> bytes | None:
         """Look up one encoded key in the task's store.
@@ -222,13 +238,8 @@ class TaskStore:
 
     def _build_filter(self) -> None:
         """Build the filter of absent keys if that pays. There must be no uncommitted writes, which it would miss."""
-        if self._keys is None or self._placement.windowed or not self._filter.is_due(self._keys):
-            return
-        database = self._database.database
-        (space,) = self._placement.spaces(database.spaces())
-        if database.property(space, "live-sst-files-size") <= _FILTERED_BYTES_MAX:
-            stored = (pa.array(keys, pa.binary()) for keys, _ in database.columns(space, 1 << 20))
-            self._filter.build(stored, self._keys)
+        if self._keys is not None and not self._placement.windowed:
+            self._filter.build(partial(self._database.database.cursor, self._spec.store.name), self._keys)
 
     def _write_piece(
         self, keys: pa.BinaryArray, states: pa.BinaryArray, written: PendingWrites, *, is_first: bool
@@ -295,10 +306,13 @@ class TaskStore:
         self._stream_times = {before: self._stream_times[before], checkpoint.batch: stream_time_ms}
         self._hashes.clear()
         fills_log = self.transaction.uncommitted_bytes > self._log_bytes_max
+        started = time.monotonic()
         if self.transaction.spilled:
             self._database.commit_in_steps(self.transaction, checkpoint)
         else:
             self.transaction.commit(*self._database.entries(checkpoint))
+        self._apply_s += time.monotonic() - started
+        self._resize_caches()
         if fills_log or self._has_excess_memtables():
             Thread(target=self._flush, name="flush", daemon=True).start()
         if self._keys is not None:
@@ -318,7 +332,7 @@ class TaskStore:
             log.warning("could not flush the store", folder=str(self._database.folder), error=str(error))
 
     def metrics(self) -> dict[str, object]:
-        """The store's size: `keys`, `bytes` and `memory`."""
+        """The store's size: `keys`, `bytes` and `memory`. `apply_s` and `stall_s` are totals since it was opened."""
         database = self._database.database
         spaces = self._placement.spaces(database.spaces())
         sizes = ("live-sst-files-size", "size-all-mem-tables")
@@ -326,6 +340,8 @@ class TaskStore:
             "keys": sum(map(database.estimate, spaces)) if self._keys is None else self._keys,
             "bytes": sum(database.property(space, name) for space in spaces for name in sizes),
             "memory": database.memory() | {"entry_cache": self._cache.bytes + self._filter.bytes},
+            "apply_s": self._apply_s,
+            "stall_s": database.stall_s(),
         }
 
 

@@ -7,15 +7,18 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+import rocksdict as rd
 from hypothesis import given
 from hypothesis import strategies as st
 
 from statestore.config import RocksConfig
 from statestore.errors import InvalidStateStore, TaskCorrupted
 from statestore.rocks.database import Database
+from statestore.rocks.options import rocks_options
 
 ENTRIES = [(b"%05d" % number, b"value %05d" % number * 5) for number in range(5000)]
 
@@ -239,3 +242,23 @@ def test_a_flipped_byte_is_corruption_and_not_the_end_of_a_scan(
             assert len(list(damaged.scan("s", reverse=reverse))) == len(ENTRIES)
         finally:
             damaged.close()
+
+
+def test_files_with_snappy_and_whole_indexes_are_read_and_compacted(tmp_path, monkeypatch):
+    def earlier_options(config, cache):
+        options, table = rocks_options(config, cache), rd.BlockBasedOptions()
+        table.set_bloom_filter(10, False)
+        options.set_block_based_table_factory(table)
+        options.set_compression_type(rd.DBCompressionType.snappy())
+        return options
+
+    model = {}
+    for number, options in enumerate([earlier_options, rocks_options, earlier_options, rocks_options]):
+        monkeypatch.setattr("statestore.rocks.database.rocks_options", options)
+        with closing(Database(tmp_path, ["s"], RocksConfig(partitioned_indexes=True))) as database:
+            assert sorted(model.items()) == list(database.scan("s"))
+            database.write({"s": ENTRIES[number::4]})
+            model.update(ENTRIES[number::4])
+            if number == 3:
+                database._families["s"].compact_range(None, None)
+            assert list(model.values()) == database.get_many("s", list(model))

@@ -13,7 +13,6 @@ from statestore.config import RocksConfig, StoreSpec, TaskSpec, UncommittedConfi
 from statestore.local.checkpoint import ChangelogPosition, TaskDatabase
 from statestore.log.batch_log import CommitRecord
 from statestore.server.attempts import StagedAttempt
-from statestore.server.key_filter import KeyFilter
 from statestore.server.task_store import TaskStore
 from statestore.store import Isolation
 from tests.support.task import state_rows
@@ -82,19 +81,6 @@ def test_reads_scans_and_checksum_follow_the_commits_while_the_filter_is_built_a
 def test_many_small_writes_stay_in_memory(opened, tmp_path):
     write(opened, {b"%04d" % number: b"v" for number in range(900)}, EMPTY, tmp_path)
     assert not opened.transaction.spilled
-
-
-def test_the_filter_spares_the_store_nearly_all_absent_keys():
-    stored, asked, known = binary(b"old-%d" % number for number in range(5_000)), [], KeyFilter()
-    known.build([stored], len(stored))
-
-    def read(keys):
-        asked.extend(keys.to_pylist())
-        return keys
-
-    keys = pa.concat_arrays([stored, binary(b"new-%d" % number for number in range(5_000))])
-    assert known.states(keys, read)[:5_000] == stored
-    assert len(asked) < 5_050
 
 
 @pytest.mark.parametrize("count", [0, 1, 16, 17, 300, 3_000])

@@ -1,0 +1,181 @@
+"""The key filter never hides an entry, and a growing store stays within its memory budget."""
+
+import random
+from contextlib import ExitStack, closing
+
+import pyarrow as pa
+import pytest
+
+from statestore.checksums.checksum import EMPTY
+from statestore.config import RocksConfig, StoreSpec, TaskSpec, UncommittedConfig
+from statestore.layouts.named import prefix_end, store_prefix
+from statestore.local.checkpoint import ChangelogPosition, TaskDatabase
+from statestore.log.batch_log import CommitRecord
+from statestore.rocks.cursor import Cursor
+from statestore.server import key_filter, memory
+from statestore.server.attempts import StagedAttempt
+from statestore.server.task_store import TaskStore
+from tests.support.seeds import chosen_seed
+from tests.support.task import state_rows
+from tests.support.waiting import await_
+
+STAMP = (1).to_bytes(8)
+CHECKPOINT = CommitRecord(0, 0, "p", {"s": ChangelogPosition("id", 1)}, {}).checkpoint(1, 1)
+
+
+class Owner(ExitStack):
+    """A task's store without Kafka."""
+
+    def __init__(self, folder):
+        super().__init__()
+        self.spec = TaskSpec("p", "q", 0, 1, "batches", "out", "dead", StoreSpec("s", "changelog", "id"), folder)
+
+    def open(self, replayed=(), rocks=None):
+        """Open the store again. As in a recovery, the `replayed` changes go straight into RocksDB."""
+        self.close()
+        rocks = rocks or RocksConfig()
+        database = self.enter_context(closing(TaskDatabase(self.spec.folder, ["s"], rocks)))
+        self.database = database.database
+        self.database.write({"s": [(key, value and STAMP + value) for key, value in replayed]})
+        self.store = TaskStore(self.spec, database, rocks, UncommittedConfig(), stream_time_ms=-1, with_digest=True)
+        self.callback(self.store.close)
+
+    def write(self, changes):
+        staged = StagedAttempt(0, 0, 0, folder=self.spec.folder, bytes_max=1 << 30)
+        staged.add(state_rows(changes))
+        return self.store.write(staged, -1, EMPTY)
+
+    def commit(self, changes):
+        self.store.apply(CHECKPOINT, -1, self.write(changes))
+
+    def read(self, keys):
+        return [value and value[8:] for value in self.store.read(pa.array(keys, pa.binary())).to_pylist()]
+
+    def scan(self, ranges):
+        table = pa.table([pa.array(each, pa.binary()) for each in zip(*ranges, strict=True)], ["lower", "upper"])
+        found = [[] for _ in ranges]
+        with closing(self.store.scan(table, None)) as scan:
+            for row in (row for rows in scan for row in rows.to_pylist()):
+                found[row["range"]].append(row["key"])
+        return found
+
+
+@pytest.fixture
+def owner(tmp_path, monkeypatch):
+    monkeypatch.setattr(key_filter, "ABSENT_MIN", 10)
+    monkeypatch.setattr(key_filter, "_WORDS_MIN", 1)
+    with Owner(tmp_path) as owner:
+        yield owner
+
+
+def group_of(key, store="left"):
+    return store_prefix(store) + len(key).to_bytes(4) + key
+
+
+def some_bytes(draw):
+    return bytes(draw.choices(b"\x00\x01\xfe\xff", k=draw.randrange(4)))
+
+
+def some_key(draw):
+    key = group_of(some_bytes(draw), draw.choice(["a", "ab"])) + some_bytes(draw)
+    return draw.choice([key, key, key, key[: draw.randrange(len(key))], key[:-5] + some_bytes(draw), key[1:]])
+
+
+def some_range(draw):
+    group = group_of(some_bytes(draw), draw.choice(["a", "ab"]))
+    lower = draw.choice([group, group + some_bytes(draw), some_key(draw)])
+    end = prefix_end(group)
+    beyond = [end + some_bytes(draw), prefix_end(group[:-1]), prefix_end(end), some_key(draw), None]
+    return lower, draw.choice([end, group + some_bytes(draw), *beyond])
+
+
+@pytest.mark.parametrize("number", range(3))
+def test_reads_and_scans_equal_a_models_through_builds_rollbacks_and_recoveries(owner, monkeypatch, number):
+    monkeypatch.setattr(key_filter, "_SCANNED_PER_READ", 20)
+    monkeypatch.setattr(key_filter, "_PIECE_BYTES", 300)
+    draw, model, phases = random.Random(chosen_seed() + number), {}, set()
+
+    def check():
+        keys, ranges = sorted(model), [some_range(draw) for _ in range(100)]
+        assert [[k for k in keys if low <= k and (up is None or k < up)] for low, up in ranges] == owner.scan(ranges)
+        keys += [some_key(draw) for _ in range(10)]
+        assert [model.get(key) for key in keys] == owner.read(keys)
+
+    for batch in range(75):
+        changes = dict.fromkeys(draw.sample(sorted(model), len(model) // 5))
+        changes |= {some_key(draw): draw.randbytes(2) for _ in range(15)}
+        if batch % 25 == 0:
+            owner.open(changes.items())
+        else:
+            if draw.random() < 0.3:
+                owner.write(dict.fromkeys(model) | {some_key(draw): b"aborted"})
+            written = owner.write(changes)
+            check()
+            owner.store.apply(CHECKPOINT, -1, written)
+        model = {key: value for key, value in (model | changes).items() if value}
+        check()
+        phases.add((owner.store._filter.bytes > 0, owner.store._filter._complete is not None))
+    assert {(False, False), (True, False), (True, True)} == phases
+
+
+def test_nearly_no_absent_key_or_group_is_read_from_rocksdb(owner, monkeypatch):
+    owner.open((group_of(b"old-%d" % number) + b"time", b"v") for number in range(2_000))
+    absent = [group_of(b"new-%d" % number) for number in range(2_000)]
+    ranges = [each for group in absent for each in ((group, prefix_end(group)), (group + b"a", group + b"z"))]
+    owner.scan(ranges)
+    owner.commit({b"key": b"v"})
+    asked = []
+    monkeypatch.setattr(Cursor, "read_into", lambda *arguments: asked.append(arguments) or 1)
+    monkeypatch.setattr(owner.database, "get_many", lambda _, keys: asked.extend(keys) or [None] * len(keys))
+    owner.scan(ranges)
+    owner.read(absent)
+    assert len(asked) < 20
+
+
+def test_the_filter_is_built_although_the_keys_were_underestimated(owner):
+    owner.open((b"%d" % number, b"v") for number in range(500))
+    owner.store._keys = 1
+    for _ in range(6):
+        assert [b"v"] * 500 + [None] * 500 == owner.read([b"%d" % number for number in range(1_000)])
+        owner.commit({b"0": b"v"})
+    assert owner.store._filter._complete is not None
+
+
+def test_caches_grow_with_the_store_and_memory_stays_within_the_budget_at_ten_times_the_keys(owner):
+    part = memory.part_bytes(2 << 20, 1)
+    small = RocksConfig(block_cache_bytes=part // 4, entry_cache_bytes=part // 4)
+    rocks, _ = memory.limited(small, UncommittedConfig(), part)
+    owner.open(rocks=rocks)
+    owner.store.limit_memory(rocks, UncommittedConfig(), part)
+    draw, used = random.Random(1), []
+    for batch in range(1, 41):
+        changes = {draw.randbytes(16): draw.randbytes(16) for _ in range(4_000)}
+        owner.commit(changes)
+        if batch in (4, 40):
+            await_("the flush", lambda: owner.database.memory()["memtables"] <= part)
+            assert 4_000 * batch == sum(1 for _ in owner.database.scan("s"))
+            used.append(owner.store.metrics()["memory"])
+    for parts in used:
+        assert part / 2 < parts["block_cache"] < 1.1 * part
+        assert part / 2 < parts["entry_cache"] <= 2 * part
+        assert parts["table_readers"] < part / 2
+
+
+def test_a_small_store_keeps_its_small_caches_under_a_large_budget():
+    assert RocksConfig() == memory.grown(RocksConfig(), part=1 << 34, stored_bytes=1 << 20)
+    large = memory.grown(RocksConfig(), part=1 << 34, stored_bytes=1 << 40)
+    assert (1 << 34, 1 << 30) == (large.block_cache_bytes, large.entry_cache_bytes)
+
+
+def test_a_write_stall_is_reported(owner):
+    owner.open()
+    assert 0 == owner.store.metrics()["stall_s"]
+    owner.database._families["s"].set_options({"write_buffer_size": "65536", "max_write_buffer_number": "2"})
+    entries = [(b"%d" % number, random.Random(number).randbytes(100_000)) for number in range(30)]
+
+    def has_stalled():
+        for _ in range(5):
+            owner.database.write({"s": entries})
+        return owner.store.metrics()["stall_s"] > 0
+
+    await_("a stall", has_stalled)
