@@ -16,7 +16,7 @@ from infra.jars import default_cache
 from infra.java import find_java
 from infra.s3 import BUCKET
 from infra.stack import Stack
-from pipelines.config.settings import Settings, load_settings
+from pipelines.config.settings import SCALED_DEFAULTS, Settings, load_settings
 from pipelines.formats import schemas
 from pipelines.host.child_environment import child_environment
 from statestore.config import KafkaConfig
@@ -144,9 +144,10 @@ def driver_environment(settings: Settings) -> dict[str, str]:
     """
     # Raises without a broker.
     settings.kafka_config()
-    fields = {name: value for name, value in settings.model_dump(mode="json").items() if value is not None}
+    fields = settings.model_dump(mode="json", exclude=set(SCALED_DEFAULTS) - settings.model_fields_set)
     spelled = {
         f"ROLLFORWARD_{name.upper()}": value if isinstance(value, str) else json.dumps(value)
         for name, value in fields.items()
+        if value is not None
     }
     return child_environment(**spelled, PYTHONUNBUFFERED="1", PYSPARK_PYTHON=sys.executable)

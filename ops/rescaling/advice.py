@@ -12,13 +12,13 @@ Batch metrics cannot show how evenly keys are spread, or what other pipelines ta
 from __future__ import annotations
 
 import os
-import re
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
 from ops.drivers import control
+from pipelines.config.cores import spark_cores
 from pipelines.config.settings import TASKS_MAX, Settings
 from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
 from pipelines.plan.stage import SCRIPT, Stage, stage_from_json
@@ -31,7 +31,6 @@ _BUSY_MIN = 0.8
 _CATCH_UP_MAX_S = 300.0
 _CORES_USED_MAX = 2 / 3
 _TASKS_PER_CORE = 2
-_LOCAL = re.compile(r"local(?:\[(\d+|\*)(?:\s*,\s*\d+)?\])?")
 
 
 @dataclass(frozen=True)
@@ -72,22 +71,6 @@ def suggest_rescale(settings: Settings, registry: Registry, row: PipelineDefinit
         f"`rollforward rescale {row.name} --tasks {wanted} --dry-run`."
     )
     return Suggestion(tuple(limited), cores, wanted, text)
-
-
-def spark_cores(settings: Settings, machine: int | None) -> int:
-    """How many Spark tasks a driver with these settings runs at once; 0 if they do not say.
-
-    `machine` is the number of cores of the driver's machine, if that is known.
-    """
-    if local := _LOCAL.fullmatch(settings.spark_master):
-        threads = machine or 0 if local[1] == "*" else int(local[1] or 1)
-        return min(threads, machine or threads)
-
-    def number(option: str, default: int = 0) -> int:
-        value = settings.spark_conf.get(f"spark.{option}", "").strip()
-        return int(value) if value.isdecimal() else default
-
-    return number("cores.max") or number("executor.instances") * number("executor.cores", 1)
 
 
 def _recent(newest_first: Sequence[BatchRow], started_at: float) -> list[BatchRow]:

@@ -34,6 +34,8 @@ _SECRET = frozenset(
 _OWNER = re.compile(r"team:.+|[A-Za-z0-9._%+-]+@[A-Za-z0-9.-]+\.[A-Za-z]{2,7}")
 _JVM_SIZE = re.compile(r"\d{1,18}([kmgtp]b?|b)?", re.IGNORECASE)
 TASKS_MAX = 1024
+# These limits grow with Spark's cores unless they are set.
+SCALED_DEFAULTS = ("max_records_per_batch", "max_bytes_per_batch")
 _INT_MAX = 2**63 - 1
 _KEY_LENGTH_MIN = 32
 # Longer waits overflow the system's timers.
@@ -246,11 +248,13 @@ class Settings(BaseSettings):
         description="Minimum time between the starts of two batches of a query that has caught up. Default: 0.1, or 0.5 "
         "for a query that writes to an external sink or has a script's watermark.",
     )
-    max_records_per_batch: _Positive = Field(4_000_000, description="Maximum number of input records in a batch.")
+    max_records_per_batch: _Positive = Field(
+        4_000_000, description="Maximum number of input records in a batch. The default grows on 16 or more cores."
+    )
     max_bytes_per_batch: _Positive = Field(
         512 * 1024 * 1024,
         description="Maximum size of a batch's record values. The size is estimated from the previous batch, or from "
-        "a sample for the first.",
+        "a sample for the first. The default grows on 16 or more cores.",
     )
     spark_start: Literal["at-once", "when-needed"] = Field(
         AT_ONCE, description="Whether Spark starts with the driver, or when a batch first needs it."

@@ -25,6 +25,7 @@ from pipelines.driver.triggers import TriggerPlanner, following_marks
 from pipelines.driver.versions import resuming_version
 from pipelines.engine.job import StagedBatch
 from pipelines.operators.base import PENDING
+from pipelines.sources.batch_sizer import batch_limits
 from statestore.errors import InvariantBroken, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -39,6 +40,7 @@ class Lockstep:
         self._first = stages[0]
         self._executor = executor
         self._admin = admin
+        self._cores = 0
         self._trimmed: dict[tuple[str, int], int] = {}
         self._triggers = TriggerPlanner(stages) if self._first.stage.has_triggers else None
 
@@ -125,6 +127,10 @@ class Lockstep:
         if later_load > 1 and staged.records and first.offset_tracker.left(available):
             first.prefetcher.drop()
             limit_batches(first, runs[0].planned, later_load)
+        # Input that must be sorted by time is sorted only within the configured limit.
+        if staged.cores not in (0, self._cores) and not first.sources.orders:
+            self._cores = staged.cores
+            first.sizer.limits = batch_limits(first.stage, first.services.settings, staged.cores)
         first.sizer.record_batch(
             offsets=count_offsets(runs[0].planned.ranges),
             values=staged.values,

@@ -21,7 +21,7 @@ from pipelines.driver.tasks import StageTasks, TaskMetrics
 from pipelines.driver.witnesses import FunctionWitnesses
 from pipelines.engine.clock import Progress
 from pipelines.engine.job import StagedBatch
-from pipelines.engine.runners import Runner
+from pipelines.engine.runners import ProgramRunner, Runner
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.plan.table_inputs import orders_moved_keys
 from pipelines.sources.batch_sizer import batch_sizer_of
@@ -95,7 +95,8 @@ class StageDriver:
         self.batch_log = BatchLogWriter(deployed, kafka, attempts=self._settings.batch_attempts)
         self.version = Version(self.batch_log.hash, runner)
         self.sources = StageSources(self.stage, services.input_settings(self.stage))
-        self.sizer = batch_sizer_of(self.stage, self._settings)
+        defers_results = isinstance(runner, ProgramRunner) and runner.program.defers_results
+        self.sizer = batch_sizer_of(self.stage, self._settings, defers_results=defers_results)
         is_join = len(self.stage.inputs) > 1
         aligns_time = self.stage.aligns_time or orders_moved_keys(self.stage)
         by_time = TimeCut(self.sources.first_at, now_ms(), whole_ms=is_join) if aligns_time else None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from heapq import heapreplace
 from itertools import chain, compress, takewhile
 from typing import NamedTuple
 
@@ -172,6 +173,9 @@ def parts_of_task(batch: Batch, task: int, tasks: int) -> list[SourcePart]:
 def distribute_parts(parts: Sequence[SourcePart], partitions: int) -> list[list[SourcePart]]:
     """Distribute a batch's offset ranges over the given number of Spark partitions, balancing their total sizes."""
     found: list[list[SourcePart]] = [[] for _ in range(partitions)]
+    loads = [(0, number) for number in range(partitions)]
     for part in sorted(parts, key=lambda part: part.size, reverse=True):
-        min(found, key=lambda spark_partition: sum(each.size for each in spark_partition)).append(part)
+        load, number = loads[0]
+        found[number].append(part)
+        heapreplace(loads, (load + part.size, number))
     return found

@@ -31,7 +31,8 @@ class StagedBatch:
     """A summary of a batch that is processed but not yet committed: what it read, and each task's buffered writes.
 
     `undecodable` counts the records that could not be decoded. `values` counts the records with a non-null value, and
-    `read_bytes` is the total size of those values. `by_spark` is false if the batch needed no Spark job.
+    `read_bytes` is the total size of those values. `by_spark` is false if the batch needed no Spark job. `cores`
+    is the number of Spark's cores at the time, or 0 if it is unknown.
     """
 
     records: int
@@ -41,6 +42,7 @@ class StagedBatch:
     read_bytes: int = 0
     by_spark: bool = True
     metrics: tuple[Metric, ...] = field(default=(), compare=False, repr=False)
+    cores: int = field(default=0, compare=False)
 
     @property
     def commit_load(self) -> float:

@@ -92,8 +92,7 @@ class LocalExecutor:
                 read = reader.rows(batch, parts_of_task(batch, task, self._tasks), count)
                 yield from ((task, rows) for rows in self._through(segments, read, batch.time))
             return
-        for rows in self._through(segments, reader.rows(batch, batch.parts, count), batch.time):
-            yield from by_key(rows, self._tasks)
+        yield from by_key(self._through(segments, reader.rows(batch, batch.parts, count), batch.time), self._tasks)
 
     def _run(self, inputs: TaskRows, batch: Batch, attempts: Attempts, task: int, attempt: int) -> list[TaskResult]:
         results: list[TaskResult] = []

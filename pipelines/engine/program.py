@@ -152,6 +152,7 @@ class Program:
     internal: whether the output topic is internal.
     fallback: computes a batch in which a step raises `NeedsFallback`. It must give every record the same task.
     runs_user_code: an operator calls a script's Python code, so the driver leaves even small batches to Spark's workers.
+    defers_results: a batch that does not end its trigger must store which results are yet to be emitted.
     """
 
     branches: tuple[Branch, ...]
@@ -162,6 +163,7 @@ class Program:
     clock: Clock = field(default_factory=Clock)
     fallback: Program | None = None
     runs_user_code: bool = False
+    defers_results: bool = False
 
     @property
     def spark_segments(self) -> list[SparkSegment]:

@@ -13,10 +13,32 @@ from statestore.columnar.murmur3 import tasks_of
 from statestore.errors import InvariantBroken
 
 PACKED = pa.schema([(TASK, pa.int32()), ("branch", pa.int32()), ("rows", pa.binary())])
+# Each task's piece of a block has a fixed cost. So blocks are concatenated up to this many rows per task, or this size.
+_ROWS_PER_TASK = 1_000
+_BLOCK_BYTES = 32 * 1024 * 1024
 
 
-def by_key(rows: pa.RecordBatch, tasks: int) -> Iterator[tuple[int, pa.RecordBatch]]:
-    """Split the rows by their target task, keeping their order. Yields (task, rows) for each task that has rows."""
+def by_key(blocks: Iterable[pa.RecordBatch], tasks: int) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """Split the rows by their target task, keeping their order. Yields (task, rows), possibly several times for a task."""
+    held: list[pa.RecordBatch] = []
+    count = size = 0
+    for rows in blocks:
+        added = rows.nbytes
+        if held and (size + added > _BLOCK_BYTES or rows.schema != held[0].schema):
+            yield from _split(held, tasks)
+            held, count, size = [], 0, 0
+        held.append(rows)
+        count += len(rows)
+        size += added
+        if count >= _ROWS_PER_TASK * tasks:
+            yield from _split(held, tasks)
+            held, count, size = [], 0, 0
+    if held:
+        yield from _split(held, tasks)
+
+
+def _split(blocks: list[pa.RecordBatch], tasks: int) -> Iterator[tuple[int, pa.RecordBatch]]:
+    rows = blocks[0] if len(blocks) == 1 else pa.concat_batches(blocks)
     column = rows.column(TASK if TASK in rows.schema.names else KEY)
     if column.null_count:
         raise InvariantBroken("a row has neither a key nor a task")

@@ -109,7 +109,7 @@ class SparkJob:
         for name, value in built.metrics.value:
             report(name, value)
         built.metrics.value = []
-        return StagedBatch(records, bad, tuple(TaskResult(*row) for row in rows), values, read_bytes)
+        return StagedBatch(records, bad, tuple(TaskResult(*row) for row in rows), values, read_bytes, cores=built.cores)
 
     @property
     def _is_packed(self) -> bool:
@@ -335,8 +335,7 @@ def _read_packed(
             parts = distribute_parts([each for each in batch.parts if each.input in reader.branch.inputs], partitions)[
                 share
             ]
-            for rows in reader.rows(batch, parts, count):
-                yield from packed(by_key(rows, tasks), number)
+            yield from packed(by_key(reader.rows(batch, parts, count), tasks), number)
 
 
 def _read_task(
@@ -376,8 +375,7 @@ def _pack(
     branch: int, tasks: int, by_source: bool, partitions: int, batches: Iterable[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     task = _spark_task().partitionId() % partitions
-    for rows in batches:
-        yield from packed([(task, rows)] if by_source else by_key(rows, tasks), branch)
+    yield from packed(((task, rows) for rows in batches) if by_source else by_key(batches, tasks), branch)
 
 
 def _with_empty_blocks(tasks: int, blocks: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

@@ -21,6 +21,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.backfill.scripts.analysis import ScriptQuery, require_used, with_backfill
+from pipelines.config.cores import spark_cores
 from pipelines.config.names import spark_folder
 from pipelines.config.settings import Settings
 from pipelines.delivery.writer import Writer
@@ -37,6 +38,7 @@ from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.lake import engine_steps
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner
+from pipelines.scripts.compiler.task_counts import idle_core_notices
 from pipelines.scripts.deployment import variables
 from pipelines.scripts.deployment.bundle import Bundle, collect
 from pipelines.scripts.deployment.definition import Inspection, Packages, Request, Script
@@ -99,6 +101,7 @@ class Inspector:
         self._paused, self._lock = threading.Event(), threading.RLock()
         self._planned: list[PlannedQuery] = []
         self._steps: dict[str, str] = {}
+        self._cores = 0
         self._rejected: RollforwardError | None = None
         self._first: tuple[Bundle, Script, Planner] | None = None
         self._directory = os.getcwd()
@@ -148,6 +151,10 @@ class Inspector:
         notices += [
             f"the libraries in {each} are not stored; other machines need them too" for each in bundle.libraries
         ]
+        # A cluster's executors may not have registered yet.
+        cores = spark_cores(self._settings, None) or self._cores
+        if script.tasks == Settings.model_fields["tasks"].default:
+            notices += idle_core_notices(stages, cores)
         return Inspection(script, stages, bundle.packed(), values, tuple(notices), self._steps, imports)
 
     def _main(self) -> None:
@@ -248,6 +255,7 @@ class Inspector:
             planned = with_backfill(query, self._secrets)
         self._import.add(script, frame, planned)
         self._planned.append(planned)
+        self._cores = frame.sparkSession.sparkContext.defaultParallelism
         if planned.compiled is not None:
             self._steps[planned.record.name] = engine_steps(planned.compiled, frame, writer)
         elif planned.record.steps:

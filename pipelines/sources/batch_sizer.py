@@ -8,7 +8,9 @@ The records then get half of the target on top of the fixed time.
 By default the target also applies to a backlog. With `catch_up_s`, a batch may instead take a tenth of the estimated
 catch-up time, up to that limit. This adds little latency, because a record mostly waits for the backlog before it, and
 a larger batch combines more records per key. While catching up, the records also get at least as long as the fixed
-time. Otherwise a slow sink or a busy machine would keep batches small, and the query would never catch up.
+time. Otherwise a slow sink or a busy machine would keep batches small, and the query would never catch up. A stage
+that defers its results to the end of a trigger gains no latency from short batches, and pays for listing the keys that
+each has changed. Its batches may take all of `catch_up_s`.
 
 The byte limit assumes that every offset has a value of the previous batch's mean size: a compacted topic or a run of
 nulls has few values, but the next offsets may all have one. The size is unknown for the first batch, and after one with
@@ -28,7 +30,7 @@ from dataclasses import dataclass
 from heapq import nlargest
 from statistics import linear_regression, mean
 
-from pipelines.config.settings import Settings
+from pipelines.config.settings import SCALED_DEFAULTS, Settings
 from pipelines.operators.aggregate.aggregation import Aggregation
 from pipelines.plan.flow import STREAM_STREAM, Join
 from pipelines.plan.sql_plan import single_query, sql_plan_of
@@ -52,6 +54,8 @@ _SPREAD = 1.5
 # A stream-stream join stores all that it reads, so workers and store servers hold several copies of a batch at once.
 # Its byte limit is `max_bytes_per_batch` divided by this.
 _JOIN_BYTES_DIVISOR = 4
+# The default limits on records and bytes are for up to this many cores.
+_DEFAULT_CORES = 8
 
 
 @dataclass(frozen=True)
@@ -72,11 +76,15 @@ class BatchSizer:
 
     rows: the most rows that one record becomes, one for each window that contains it.
     fixed_states: whether all state entries have a fixed size, as numeric accumulators do.
+    defers_results: whether a batch that does not end its trigger must store which results are yet to be emitted.
     """
 
-    def __init__(self, bounds: BatchLimits, rows: int = 1, *, fixed_states: bool = True) -> None:
+    def __init__(
+        self, bounds: BatchLimits, rows: int = 1, *, fixed_states: bool = True, defers_results: bool = False
+    ) -> None:
         self.rows = rows
-        self._limits = bounds
+        self._defers_results = defers_results
+        self.limits = bounds
         self._min_records = max(1, _MIN_RECORDS // rows)
         first = max(1, _FIRST_RECORDS // rows) if fixed_states else self._min_records
         self._records = float(min(first, bounds.records))
@@ -91,14 +99,14 @@ class BatchSizer:
     @property
     def offsets(self) -> int:
         """The most offsets that the next batch may take, over all partitions."""
-        max_offsets = min(self._records, self._limits.records)
+        max_offsets = min(self._records, self.limits.records)
         if self._record_bytes:
-            max_offsets = min(max_offsets, self._limits.bytes / self._record_bytes)
+            max_offsets = min(max_offsets, self.limits.bytes / self._record_bytes)
         return max(1, int(max_offsets))
 
     def is_guess(self, offsets: int) -> bool:
         """Whether the record size is still unknown, and a batch of this many offsets could exceed the byte limit."""
-        return self._record_bytes is None and offsets * _MAX_RECORD_BYTES > self._limits.bytes
+        return self._record_bytes is None and offsets * _MAX_RECORD_BYTES > self.limits.bytes
 
     def bytes_of(self, offsets: int) -> float:
         """Estimate the bytes of record values in a batch of this many offsets; 0 if the record size is unknown."""
@@ -118,7 +126,7 @@ class BatchSizer:
 
     def lift_limit(self) -> None:
         """Let the next batch take all that the record and byte limits allow, however long it lasts."""
-        self._records = float(self._limits.records)
+        self._records = float(self.limits.records)
 
     def record_batch(
         self, *, offsets: int, values: int, read_bytes: int, seconds: float, left: int = 0, by_spark: bool = True
@@ -138,12 +146,14 @@ class BatchSizer:
         elif full:
             self._seen.append((float(offsets), seconds))
             slowest, fastest = self._records / _FACTOR, self._records * _FACTOR
-            goal_s = max(self._limits.seconds, self._catch_up_target_s(left * seconds / offsets))
+            goal_s = max(self.limits.seconds, self._catch_up_target_s(left * seconds / offsets))
             wanted = min(max(self._wanted(offsets, seconds, goal_s, left), slowest), fastest)
-            self._records = min(max(wanted, self._min_records), float(self._limits.records))
+            self._records = min(max(wanted, self._min_records), float(self.limits.records))
 
     def _catch_up_target_s(self, backlog_s: float) -> float:
-        return min(backlog_s / _CATCH_UP_DIVISOR, self._limits.catch_up_s)
+        if self._defers_results:
+            return self.limits.catch_up_s
+        return min(backlog_s / _CATCH_UP_DIVISOR, self.limits.catch_up_s)
 
     def _wanted(self, offsets: int, seconds: float, goal_s: float, left: int) -> float:
         """Estimate how many offsets a batch can process in `goal_s` seconds, from recent batches' sizes and durations.
@@ -162,23 +172,36 @@ class BatchSizer:
         # duration.
         self._fixed_s = min(self._fixed_s, *times)
         record_s: float = (mean(times) - self._fixed_s) / mean(sizes)
-        records_s = max(goal_s - self._fixed_s, _MIN_RECORD_SHARE * self._limits.seconds)
-        if left and self._limits.catch_up_s > self._limits.seconds:
+        records_s = max(goal_s - self._fixed_s, _MIN_RECORD_SHARE * self.limits.seconds)
+        if left and self.limits.catch_up_s > self.limits.seconds:
             records_s = max(records_s, self._fixed_s)
         return records_s / max(record_s, 1e-9)
 
 
-def batch_sizer_of(stage: Stage, settings: Settings) -> BatchSizer:
-    """Create the `BatchSizer` that limits a stage's batches by records, bytes and duration."""
-    own_limit = 0 if stage.has_triggers else stage.max_records
-    records = min(settings.max_records_per_batch, own_limit or settings.max_records_per_batch)
+def batch_limits(stage: Stage, settings: Settings, cores: int = 0) -> BatchLimits:
+    """The limits of a stage's batches. Those that the user has not set grow with the `cores` that its tasks can use.
+
+    The store servers hold a batch until it is committed, so none gets more than the default limits allow in all.
+    """
+    servers = len(settings.store_server_addresses) or settings.store_servers
+    scale = max(1, min(min(cores, stage.tasks) // _DEFAULT_CORES, servers))
+    records, max_bytes = (
+        getattr(settings, name) * (1 if name in settings.model_fields_set else scale) for name in SCALED_DEFAULTS
+    )
+    if stage.max_records and not stage.has_triggers:
+        records = min(records, stage.max_records)
     plan = sql_plan_of(stage)
-    buffers = plan is not None and any(isinstance(each, Join) and each.kind == STREAM_STREAM for each in plan.stateful)
-    max_bytes = max(1, settings.max_bytes_per_batch // (_JOIN_BYTES_DIVISOR if buffers else 1))
-    bounds = BatchLimits(records, max_bytes, settings.target_batch_s, settings.catch_up_batch_s)
+    if plan is not None and any(isinstance(each, Join) and each.kind == STREAM_STREAM for each in plan.stateful):
+        max_bytes = max(1, max_bytes // _JOIN_BYTES_DIVISOR)
+    return BatchLimits(records, max_bytes, settings.target_batch_s, settings.catch_up_batch_s)
+
+
+def batch_sizer_of(stage: Stage, settings: Settings, *, defers_results: bool = False) -> BatchSizer:
+    """Create the `BatchSizer` that limits a stage's batches by records, bytes and duration."""
+    bounds = batch_limits(stage, settings)
     query = single_query(stage)
     if query is None:
-        return BatchSizer(bounds)
+        return BatchSizer(bounds, defers_results=defers_results)
     fixed_states = Aggregation.of(query.aggregates).has_fixed_states
     return BatchSizer(bounds, 1 if query.window is None else query.window.overlap, fixed_states=fixed_states)
 

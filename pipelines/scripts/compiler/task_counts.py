@@ -6,7 +6,7 @@ compiled with that number, and its stages then get the numbers that they are dep
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -61,6 +61,18 @@ def as_deployed(compiled: Sequence[Stage], deployed: Sequence[Stage]) -> list[St
     """A query's compiled stages, with the numbers of tasks of the deployed stages of the same names."""
     tasks = {stage.name: stage.tasks for stage in deployed}
     return with_tasks(compiled, lambda stage: tasks.get(stage.name, stage.tasks))
+
+
+def idle_core_notices(stages: Sequence[Stage], cores: int) -> Iterator[str]:
+    """A warning if the tasks of a script's queries with keyed state can use at most half of Spark's cores."""
+    keyed = [each for each in stages if each.kind != DELIVERY and is_keyed(each) and not needs_one_task(each)]
+    # A query's stages run one after the other.
+    used = sum({stage.query: stage.tasks for stage in keyed}.values())
+    if 0 < used <= cores // 2:
+        yield (
+            f"the script's stateful steps can use only {used} of Spark's {cores} cores, one for each task; set `tasks` "
+            "before the first deploy, or run `rollforward rescale`"
+        )
 
 
 def _resized(stage: Stage, tasks: int) -> Stage:

@@ -13,8 +13,9 @@ from typer.testing import CliRunner
 from ops.actions.rescale import RescalePlan
 from ops.cli.main import app
 from ops.rescaling import estimate
-from ops.rescaling.advice import spark_cores, suggest_rescale
+from ops.rescaling.advice import suggest_rescale
 from ops.rescaling.plan import Proposal
+from pipelines.config.cores import spark_cores
 from pipelines.config.settings import Settings
 from pipelines.driver.query_graph import QueryGraph, query_nodes
 from pipelines.engine.rescaling import rescaled_sql

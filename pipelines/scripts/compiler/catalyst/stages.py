@@ -220,7 +220,9 @@ class Layout:
             program = Program(
                 tuple(draft.branches), draft.routing, tuple(draft.steps), every_task, written.internal, clock
             )
-            found.append((stage, replace(program, runs_user_code=any(node.runs_user_code for node in draft.nodes))))
+            runs_user_code = any(node.runs_user_code for node in draft.nodes)
+            defers_results = "aggregate" in details and self._cutter.output_mode == "update"
+            found.append((stage, replace(program, runs_user_code=runs_user_code, defers_results=defers_results)))
             inputs, upstream = (StageInput(written.topic),), name
         stages, programs = zip(*found, strict=True)
         return tuple(zip(as_deployed(stages, request.deployed), programs, strict=True))

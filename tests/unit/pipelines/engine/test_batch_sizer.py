@@ -9,8 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ops.machine.environment import driver_environment
+from pipelines.config.settings import Settings
 from pipelines.plan import Window
-from pipelines.sources.batch_sizer import BatchLimits, BatchSizer, shares
+from pipelines.plan.stage import stage_of
+from pipelines.sources.batch_sizer import BatchLimits, BatchSizer, batch_limits, shares
+from pipelines.sql.planner.pipeline import parse_pipeline
 
 
 def settled(
@@ -250,3 +254,33 @@ def test_a_batch_reaches_its_limit_with_any_number_of_partitions(lefts: list[int
     taken = shares(dict(enumerate(lefts)), max_offsets)
     assert all(min(1, left) <= taken[partition] <= left for partition, left in enumerate(lefts))
     assert min(max_offsets, sum(lefts)) <= sum(taken.values()) <= max_offsets + len(lefts)
+
+
+@pytest.mark.parametrize(("defers_results", "expected"), [(False, 1.0), (True, 10.0)])
+def test_a_stage_that_defers_its_results_has_long_batches_behind_a_short_backlog(defers_results, expected):
+    sizer = BatchSizer(BatchLimits(10**9, 10**12, 1.0, 10.0), defers_results=defers_results)
+    for _ in range(20):
+        taken = sizer.offsets
+        sizer.record_batch(offsets=taken, values=taken, read_bytes=taken, seconds=taken / 50_000, left=100_000)
+    assert sizer.offsets / 50_000 == pytest.approx(expected, rel=0.01)
+
+
+def counting_stage(tasks):
+    sql = "CREATE STREAM s (a INT) WITH (KAFKA_TOPIC='t', FORMAT='JSON'); CREATE TABLE c AS SELECT a, COUNT(*) FROM s GROUP BY a;"
+    return stage_of(parse_pipeline(sql, pipeline="p", default_tasks=tasks).plans[0])
+
+
+@pytest.mark.parametrize(
+    ("cores", "tasks", "servers", "scale"),
+    [(0, 256, 64, 1), (15, 256, 64, 1), (16, 256, 64, 2), (256, 256, 64, 32), (256, 4, 64, 1), (256, 256, 3, 3)],
+)
+def test_the_default_limits_grow_with_the_cores_that_the_stage_can_use(cores, tasks, servers, scale):
+    limits = batch_limits(counting_stage(tasks), Settings(store_servers=servers), cores)
+    assert (4_000_000 * scale, 2**29 * scale) == (limits.records, limits.bytes)
+
+
+def test_a_driver_keeps_a_limit_that_was_set_to_its_default(monkeypatch):
+    for name, value in driver_environment(Settings(bootstrap_servers="k:1", max_records_per_batch=4_000_000)).items():
+        monkeypatch.setenv(name, value)
+    limits = batch_limits(counting_stage(64), Settings(), 64)
+    assert (4_000_000, 2**30) == (limits.records, limits.bytes)
