@@ -235,7 +235,7 @@ class Message:
         return ck.TIMESTAMP_CREATE_TIME, self.entry.time_ms
 
     def headers(self):
-        return None
+        return self.entry.headers
 
     def error(self):
         return None if self.code is None else KafkaError(self.code)

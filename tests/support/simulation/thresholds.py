@@ -9,7 +9,7 @@ from pipelines.driver import query, shrink_batch
 from pipelines.driver.servers import local_servers
 from statestore.config import RocksConfig
 from statestore.kafka import blocks, reader
-from statestore.recovery import facts, full_replay, planner, rates
+from statestore.recovery import executor, facts, full_replay, planner, rates
 from statestore.server import commit_records, commit_time, key_filter, snapshotter, state_load, task_store
 from statestore.snapshots import collect
 from statestore.transactions import auto
@@ -27,6 +27,7 @@ _LIMITS = {
     (facts, "load_rates"): [_slow_replay],
     (planner, "_SHORT_REPLAY_S"): [0, 20],
     (full_replay, "LOAD_RECORDS_MIN"): [1, 20],
+    (executor, "LOAD_TAIL_MIN"): [1, 20],
     (task_store, "EXPIRED_PER_BATCH"): [1],
     (key_filter, "ABSENT_MIN"): [2, 100],
     (snapshotter, "_RETRY_DELAY_S"): [1],

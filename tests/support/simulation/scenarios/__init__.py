@@ -3,13 +3,22 @@
 Each runs in a new `World`, under its seed's schedule and thresholds. Consecutive seeds take them in turn.
 """
 
-from tests.support.simulation.scenarios import commit, delivery, ownership, recovery, rescale, resume, triggers
+from tests.support.simulation.scenarios import (
+    commit,
+    corrections,
+    delivery,
+    ownership,
+    recovery,
+    rescale,
+    resume,
+    triggers,
+)
 
 # So many consecutive seeds run every scenario.
 ROUND = 18
 ALL = [
     case
-    for module in (commit, ownership, recovery, resume, triggers, delivery, rescale)
+    for module in (commit, ownership, recovery, resume, triggers, delivery, rescale, corrections)
     for each in vars(module).values()
     for case in getattr(each, "cases", ())
 ]

@@ -1,6 +1,7 @@
 """Two writers meet in a sink's folder, and a script is replaced before its rows are delivered."""
 
 import json
+import time
 from functools import partial
 from threading import Event
 from types import SimpleNamespace
@@ -10,11 +11,12 @@ from py4j.protocol import Py4JJavaError
 
 from pipelines.admin.reset import Target, reset
 from pipelines.delivery.base import Delivery, SinkFailed
-from pipelines.delivery.stage import identity_of
+from pipelines.delivery.stage import DeliveryRunner, identity_of
 from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.engine.sink_runner import RetryLater
 from pipelines.script_runtime.queries.old_rows import require_recomputable
 from statestore.errors import Fenced, InvalidInput
+from statestore.runtime.clock import Deadline
 from statestore.timetravel.task_version import OutOfReach
 from tests.support.simulation.cluster import backup
 from tests.support.simulation.file_sink import FileSink, appends, delivered
@@ -89,6 +91,18 @@ def abort_ends_a_write_that_hangs(world):
     assert close.called and not world.rows
 
 
+@scenario()
+def idle_driver_holds_no_streams(world):
+    """Each would keep a thread of the store server. The sink needs no Spark, and its first trigger is split."""
+    world.deploy(files=True)
+    world.send(3)
+    with patch.object(DeliveryRunner, "is_local", True):
+        driver = world.start({}, max_records_per_batch=2)
+        time.sleep(2)
+    assert len(world.rows) == 3
+    assert Deadline(0.5).poll(lambda: not any(server.responses for server in driver.servers), 0.05)
+
+
 def _leave_rows(world, *, is_first=False, point="delivery.before-write", **settings):
     world.deploy(files=True)
     if not is_first:
@@ -122,6 +136,18 @@ def rollback(case, world):
     (claim,) = (json.loads(body) for key, (body, _) in world.lake.stored.items() if key.endswith(".json"))
     assert claim["identity"] == identity_of(world.chain[-1].batches_topic, world.chain[-1].batches_topic_id)
     assert not world.cluster.partition(world.chain[0].stage.output.topic, 0).entries
+
+
+@scenario(False, True)
+def rollback_between_two_stages(has_files, world):
+    world.deploy(stages=2, files=has_files)
+    world.send(2)
+    world.drive()
+    world.send(2)
+    world.crash("chain.between-stages")
+    world.replace()
+    world.catch_up()
+    assert [row["version"] for row in world.rows] == [1, 1, 2, 2]
 
 
 @scenario()

@@ -2,15 +2,11 @@
 
 import json
 import time
-from contextlib import closing
 from itertools import product
 
-from statestore.config import RocksConfig
 from statestore.errors import Fenced, Unavailable, Unrecoverable
 from statestore.local.directories import corruption_marker, staging_folder
-from statestore.recovery import full_replay
-from statestore.recovery.bulk_load import replacement_database
-from statestore.rocks.database import Database
+from statestore.recovery import executor, full_replay
 from tests.support.simulation.cluster import backup
 from tests.support.simulation.scenarios.single_task import Crash, SingleTask
 from tests.support.simulation.scenarios.world import raises, scenario, throw
@@ -32,6 +28,11 @@ def _keep(one, copy):
     if copy == "snapshot":
         one.snapshot()
     return "a" if copy == "store" else "c"
+
+
+def _replay_through(point):
+    """Have the changelog bulk-loaded or written record by record, whichever reaches this failpoint."""
+    executor.LOAD_TAIL_MIN = full_replay.LOAD_RECORDS_MIN = 1 if point.startswith("load.") else 100
 
 
 @scenario(*_COPIES)
@@ -156,14 +157,16 @@ def diverged_copy(case, world):
     assert not world.faults.reached["restore.downloaded"]
 
 
-@scenario(None, "recover.after-replay")
+@scenario(None, "recover.after-replay", "load.renamed")
 def only_the_checksum_shows_divergence(crash_at, world):
     one, machine = _fork(world, "snapshot", ["x"], ["y", "z", "-"])
     if crash_at:
+        _replay_through(crash_at)
         world.at(crash_at, throw, Crash())
         with raises(Crash):
             one.reopen(machine)
     one.reopen(machine)
+    assert one.reopen(machine) == "nothing"
 
 
 @scenario("other files", "missing file", "silent change")
@@ -188,9 +191,10 @@ def damaged_snapshot(damage, world):
     world.snapshots.put(key, json.dumps(manifest).encode())
     assert one.reopen() != "snapshot"
     assert world.faults.reached["restore.pinned"]
+    assert one.reopen() == "nothing"
 
 
-@scenario(*product(_COPIES, ("before", "during", "never")))
+@scenario(*product(_COPIES, ("before", "recover.before-replay", "load.copied", "never")))
 def tombstones_expire(case, world):
     one, (copy, when) = SingleTask(world), case
     world.cluster.topics[one.deployed.changelog_topic].settings["delete.retention.ms"] = "10000"
@@ -206,8 +210,9 @@ def tombstones_expire(case, world):
     time.sleep(6)
     if when == "before":
         expire()
-    elif when == "during":
-        world.at("recover.before-replay", expire)
+    elif when != "never":
+        _replay_through(when)
+        world.at(when, expire)
         with raises(Unavailable):
             one.reopen(machine)
     assert (one.reopen(machine) == "full replay") == (when != "never")
@@ -216,7 +221,7 @@ def tombstones_expire(case, world):
 @scenario("recover.in-replay", "load.in-build")
 def slow_full_replay(point, world):
     one = SingleTask(world)
-    full_replay.LOAD_RECORDS_MIN = 1 if point == "load.in-build" else 100
+    _replay_through(point)
     world.cluster.topics[one.deployed.changelog_topic].settings["delete.retention.ms"] = "10000"
     one.run("abc", "Ad")
     world.at(point, time.sleep, 11)
@@ -229,7 +234,7 @@ def slow_full_replay(point, world):
 @scenario("load.before-rename", "secondary.before-last-write")
 def interrupted_write_of_the_last_copy(point, world):
     one = SingleTask(world, bytes_max=40)
-    full_replay.LOAD_RECORDS_MIN = 1
+    _replay_through(point)
     one.run("abc")
     folder = one.task.spec.folder
     world.at(point, throw, Crash())
@@ -242,12 +247,3 @@ def interrupted_write_of_the_last_copy(point, world):
     one.reopen()
     staging_folder(folder).mkdir()
     assert [one.reopen(), one.reopen()] == ["roll back", "nothing"]
-
-
-@scenario()
-def bulk_load_onto_a_copy(world):
-    folder = world.settings.home / "store"
-    with closing(Database(folder, ["s"], RocksConfig())) as live:
-        live.write({"s": [(b"a", b"1")]})
-        with replacement_database(folder, RocksConfig(), copied=live) as new:
-            assert new.get("s", b"a") == b"1"

@@ -56,6 +56,7 @@ class SingleTask:
         self.task = Task(spec, self.log.epoch, settings.kafka_config(), RocksConfig(), **options)
         opened = self.task.open()
         self.check()
+        assert (spec.folder / "CURRENT").exists(), "the open store has lost its files"
         return opened.plan.way.value
 
     def reopen(self, machine="a"):

@@ -7,7 +7,9 @@ from unittest.mock import patch
 from pipelines.plan.stage import FIRST_TRIGGER
 from pipelines.sources import batch_sizer
 from pipelines.sources.inputs import StageSources
-from tests.support.simulation.scenarios.world import scenario
+from statestore.errors import Unrecoverable
+from tests.support.simulation.cluster import Partition
+from tests.support.simulation.scenarios.world import raises, scenario
 
 
 def _ends(world):
@@ -71,3 +73,20 @@ def split_trigger_of_an_earlier_release(world):
     world.edit_plans(trigger_ends=None)
     world.drive()
     assert len(world.rows) == 4
+
+
+@scenario()
+def source_gains_a_partition_and_loses_old_records(world):
+    """The first trigger begins at the log start, but a later partition must be read from its first record."""
+    world.deploy()
+    world.send(2)
+    world.source.trim(1)
+    world.drive()
+    assert [row["number"] for row in world.rows] == [1]
+    added = Partition()
+    added.append([(b"k0", world.workload.sent[0].value, 1, None)], None)
+    world.cluster.topics["in"].partitions.append(added)
+    with patch.object(added, "start", 1), raises(Unrecoverable):
+        world.drive()
+    world.drive()
+    assert [row["number"] for row in world.rows] == [1, 0]
