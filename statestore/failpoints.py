@@ -169,7 +169,10 @@ AGENT_POINTS = ("agent.taken", "launch.spawned", "agent.performed")
 # Around the transaction that takes a pipeline from a lost agent, and before a failed driver's successor is launched.
 TAKEOVER_POINTS = ("takeover.decided", "takeover.moved", "restart.recorded")
 # In the order of a task's planned move within a pool of store servers. The last is in the old server, the others in the driver.
-MOVE_POINTS = ("move.snapshot-taken", "move.opened", "move.closed", "move.discarding")
+MOVE_POINTS = ("move.snapshot-taken", "move.caught-up", "move.opened", "move.closed", "move.discarding")
+# In a standby's server, in the order of a round and of a promotion. The points of a recovery come between them.
+FOLLOW_POINTS = ("follow.marked", "follow.replayed", "follow.applied")
+PROMOTE_POINTS = ("promote.fenced", "promote.caught-up", "promote.unmarked")
 # While a rescale or an import replaces a generation. The last two are in the installation of a local store.
 GENERATION_POINTS = (
     "generation.begun",
@@ -276,6 +279,8 @@ ALL_POINTS = (
     *AGENT_POINTS,
     *TAKEOVER_POINTS,
     *MOVE_POINTS,
+    *FOLLOW_POINTS,
+    *PROMOTE_POINTS,
     *IMPORT_POINTS,
     *CLONE_POINTS,
     *GENERATION_POINTS,

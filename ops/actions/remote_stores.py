@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from pipelines.config.settings import Settings
-from pipelines.driver.servers.placement import place
+from pipelines.driver.servers.placement import place, store_ages
 from statestore.config import TaskSpec
 from statestore.errors import RollforwardError
 from statestore.integrity.store_check import Comparison
@@ -25,6 +25,7 @@ class RemoteStore:
     address: str
     checkpoint: Checkpoint | None
     problem: str
+    is_standby: bool = False
 
 
 class RemoteStores:
@@ -58,10 +59,12 @@ class RemoteStores:
         if checkpoint is not None:
             stores = {name: ChangelogPosition(**position) for name, position in checkpoint.pop("stores").items()}
             checkpoint = Checkpoint(**checkpoint, stores=stores)
-        return RemoteStore(address, checkpoint, found["problem"]) if found["exists"] else None
+        return (
+            RemoteStore(address, checkpoint, found["problem"], found.get("standby", False)) if found["exists"] else None
+        )
 
     def newest(self, spec: TaskSpec) -> RemoteStore | None:
-        """The task's most recent store directory among the remote servers.
+        """The task's most recent store directory among the remote servers, other than a standby's.
 
         A task that has moved leaves an older one behind.
         """
@@ -72,18 +75,19 @@ class RemoteStores:
             # A server that was down during a drop or a rescale still has the earlier stores of this name.
             return folders.is_version_of(spec, store.checkpoint), store.checkpoint.batch
 
-        return max(filter(None, (self.at(address, spec) for address in self.addresses)), key=rank, default=None)
+        stores = filter(None, (self.at(address, spec) for address in self.addresses))
+        return max((store for store in stores if not store.is_standby), key=rank, default=None)
 
     def placement(self, specs: Sequence[TaskSpec]) -> dict[str, str]:
         """The server on which a new driver would open each task of a stage, by task name. Empty without a pool."""
         if not self._configured:
             return {}
-        stored = {}
+        listings = {}
         for address in self.addresses:
             with StoreClient(address, pipeline=specs[0].pipeline) as client:
-                stored[address] = client.stored_tasks()
+                listings[address] = client.listing()
         usable = [address for address in self.addresses if not self.replies[address]["drained"]]
-        return place(specs, usable or self.addresses or list(self.unreachable), {}, stored)
+        return place(specs, usable or self.addresses or list(self.unreachable), {}, store_ages(listings))
 
     def verify(
         self, address: str, spec: TaskSpec, how: Comparison, *, has_committed: bool

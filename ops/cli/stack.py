@@ -136,6 +136,7 @@ def status(json: Json = False) -> None:
             ("pipeline", "desired", "state", "pid", "heartbeat", "records", "lag", "newest batches", "note"),
             [_pipeline_row(pipeline, verdicts[pipeline.pipeline]) for pipeline in pipelines],
         )
+        _show_standbys(pipelines)
         show_event_time({name: verdict.lag for name, verdict in verdicts.items()}, letters)
         if queries := [(pipeline.pipeline, *query.values()) for pipeline in pipelines for query in pipeline.queries]:
             say()
@@ -160,6 +161,14 @@ def _show_stack(stack: StackStatus) -> None:
     if not any(component.state == "running" for component in stack.components):
         say("\nThe local stack is not running. Start it with: rollforward up")
     say()
+
+
+def _show_standbys(pipelines: list[PipelineStatus]) -> None:
+    from ops.drivers.driver_status import standbys_text
+
+    if rows := [(each.pipeline, standbys_text(each.standbys)) for each in pipelines if each.standbys]:
+        say()
+        table(("pipeline", "standbys"), rows)
 
 
 def _verdicts(settings: Settings) -> dict[str, Verdict]:

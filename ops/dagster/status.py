@@ -13,7 +13,7 @@ import dagster as dg
 from ops.dagster import markdown
 from ops.dagster.deployed import Deployed
 from ops.dagster.runs import PIPELINE_TAG, RECOVER_JOB, UNFINISHED
-from ops.drivers.driver_status import STOPPING
+from ops.drivers.driver_status import STOPPING, standbys_of, standbys_text
 from ops.observability.lag import QueryLag
 from ops.observability.runbooks import pointer
 from ops.observability.verdict import FAILED, Health, Verdict, verdicts
@@ -68,6 +68,7 @@ def job_metadata(pipeline: Deployed, verdict: Verdict) -> dict[str, Any]:
         RUNNING_REVISION: driver and driver.revision,
         "pid": driver and str(driver.pid),
         "agent": (driver and driver.agent) or None,
+        "standbys": standbys_text(standbys_of(driver)) or None,
         "Spark UI": dg.MetadataValue.url(driver.spark_url) if driver and driver.spark_url else None,
         "runbook": pointer("RollforwardDriverDown") if verdict.state == FAILED else None,
     }

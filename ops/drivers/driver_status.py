@@ -46,6 +46,7 @@ class PipelineStatus:
     queries: tuple[dict[str, Any], ...] = ()
     host: str | None = None
     agent: str | None = None
+    standbys: tuple[dict[str, Any], ...] = ()
 
     @property
     def where(self) -> str:
@@ -147,7 +148,24 @@ def _status(
         spark_url=None if driver is None or not alive else driver.spark_url,
         host=None if driver is None else driver.host,
         agent=None if driver is None else driver.agent or None,
+        standbys=standbys_of(driver if alive else None),
     )
+
+
+def standbys_of(driver: DriverRow | None) -> tuple[dict[str, Any], ...]:
+    """The state and lag of each standby that a live driver's tasks should have."""
+    return () if driver is None else tuple(each for server in driver.servers for each in server.get("standbys", ()))
+
+
+def standbys_text(standbys: Sequence[Mapping[str, Any]]) -> str:
+    """Sum up a pipeline's standbys, as in `4 of 4 ready, under 5 s behind`, with the first problem. Empty for none."""
+    if not standbys:
+        return ""
+    text = f"{sum(each['state'] == 'ready' for each in standbys)} of {len(standbys)} ready"
+    if lags := [each["lag_s"] for each in standbys if each["lag_s"] is not None]:
+        # Rounded up to 5, 10, 20 and so on, because Dagster stores an event whenever the text changes.
+        text += f", under {5 * 2 ** int(max(lags) / 5).bit_length()} s behind"
+    return text + next((f"; {each['task']}: {each['problem']}" for each in standbys if each["problem"]), "")
 
 
 def _metrics_url(driver: DriverRow) -> str | None:

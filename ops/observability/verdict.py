@@ -14,7 +14,7 @@ from enum import StrEnum
 from typing import Any
 
 from infra.stack import Stack
-from ops.drivers.driver_status import STOPPING, PipelineStatus, is_up, statuses
+from ops.drivers.driver_status import STOPPING, PipelineStatus, is_up, standbys_text, statuses
 from ops.drivers.recovery_status import STALLED_S_MAX, estimate_text, estimated_s, running_restore
 from ops.drivers.restarts import STEADY_S, RestartRow, Restarts
 from ops.mailbox.group import read_group
@@ -320,6 +320,8 @@ def _warning(
     ) > settings.check_lag_records_max
     if state == RUNNING and is_late:
         return Health.WARNING, "Running, far behind", f"Its input has a backlog. {cause}"
+    if state == RUNNING and any(standby["state"] != "ready" for standby in seen.standbys):
+        return Health.WARNING, "Running, standbys not ready", f"Standbys: {standbys_text(seen.standbys)}."
     return None
 
 

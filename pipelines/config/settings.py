@@ -231,6 +231,11 @@ class Settings(BaseSettings):
     store_server_rejoin_s: Annotated[float, Field(ge=0)] = Field(
         30.0, description="Running tasks are rebalanced once no server has joined or left the pool for this long."
     )
+    standby_replicas: Annotated[int, Field(ge=0, le=8)] = Field(
+        0,
+        description="Number of other hosts of the pool that keep a copy of each task's store, to take over without a "
+        "restore. Needs `store_server_addresses`.",
+    )
     store_server_memory_bytes: Annotated[int, Field(ge=1024**2, le=_INT_MAX)] | None = Field(
         None,
         description="Memory budget of a store server for the caches and buffers of all its tasks. Default: 2 GiB for "

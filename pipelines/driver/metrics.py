@@ -137,6 +137,7 @@ class DriverMetrics:
         for driver in list(self._drivers):
             self._query(driver)
         self._servers_and_tasks()
+        self._standbys()
         self._set(names.GATHERED, time.time())
 
     def _query(self, driver: QueryDriver) -> None:
@@ -171,6 +172,13 @@ class DriverMetrics:
             ratio = loss.ratio()
             if ratio is not None:
                 self._set(names.SNAPSHOT_LOSS, round(ratio, 4), query)
+
+    def _standbys(self) -> None:
+        standbys = self._servers.standbys()
+        self._set(names.STANDBYS_MISSING, sum(each["state"] != "ready" for each in standbys))
+        known = {(*_of_task(each["task"]), each["server"]): each for each in standbys if each["lag_s"] is not None}
+        self._replace(names.STANDBY_LAG_SECONDS, {labels: each["lag_s"] for labels, each in known.items()})
+        self._replace(names.STANDBY_LAG_RECORDS, {labels: each["lag_records"] for labels, each in known.items()})
 
     def _task(self, task: dict[str, Any]) -> None:
         labels = _of_task(task["task"])

@@ -92,6 +92,18 @@ RECOMPUTE_RUNNING = _gauge(
     "recompute_running", "1 while the stream waits for a step of a backfill, otherwise 0.", "query"
 )
 
+STANDBY_LAG_SECONDS = _gauge(
+    "standby_lag_seconds", "The standby has every commit that is older than this.", "query", "task", "address"
+)
+STANDBY_LAG_RECORDS = _gauge(
+    "standby_lag_records",
+    "Changelog offsets that the standby lacked at the end of its last round.",
+    "query",
+    "task",
+    "address",
+)
+STANDBYS_MISSING = _gauge("standbys_missing", "Standbys that `standby_replicas` asks for, and that are not ready.")
+
 SERVER_UP = _gauge("store_server_up", "1 if the store server responds, otherwise 0.", "server")
 TASK_RUNNING = _gauge("task_running", "1 if the task is running, 0 if it is recovering or has failed.", "query", "task")
 TASK_BATCH = _gauge("task_committed_batch", "Number of the task's last committed batch.", "query", "task")
@@ -155,6 +167,7 @@ PARTS = {
         *(STORE_APPLY, STORE_STALL, DISK_FREE, DISK_SIZE),
     ),
     "Recovery": (RECOVERIES, RECOVERY_SECONDS, RECOVERY_RECORDS, RECOVERY_DONE),
+    "Standby tasks": (STANDBY_LAG_SECONDS, STANDBY_LAG_RECORDS, STANDBYS_MISSING),
     "Snapshots": (
         *(SNAPSHOT_AGE, SNAPSHOT_SECONDS, SNAPSHOT_BYTES, SNAPSHOT_UPLOADED),
         *(SNAPSHOT_COPY, SNAPSHOT_LOSS),

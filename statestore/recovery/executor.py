@@ -74,6 +74,8 @@ class RecoveryExecutor:
     epoch: the owning driver's. Without it, a newer owner is detected only by its commits.
 
     The attribute `pin_life_s` is how long a snapshot's files are protected from garbage collection during a restore.
+    `is_repeated` is for a standby's rounds: a roll forward is then not logged, and never bulk-loaded, because closing the
+    store each time would cancel its compactions.
     """
 
     def __init__(
@@ -97,6 +99,7 @@ class RecoveryExecutor:
         self._listener = listener
         self._meter = listener if isinstance(listener, RecoveryMeter) else RecoveryMeter(spec)
         self.pin_life_s = 3_600.0
+        self.is_repeated = False
         self._database: TaskDatabase | None = None
 
     def run(self, facts: RecoveryFacts, database: TaskDatabase | None) -> RecoveredStore:
@@ -163,7 +166,8 @@ class RecoveryExecutor:
             log.error("task cannot be recovered", task=self._spec.name, error=error.message, ways=ways)
             raise
         ways = [way.text() for way in plan.ways]
-        log.info("recovery planned", task=self._spec.name, way=plan.way.value, reason=plan.reason, ways=ways)
+        if plan.discard_local or not self.is_repeated:
+            log.info("recovery planned", task=self._spec.name, way=plan.way.value, reason=plan.reason, ways=ways)
         tail_s = facts.rates.replay_s(plan.end - plan.start, facts.tail_weight)
         self._meter.expect(seconds=plan.seconds, download_s=plan.seconds - tail_s if plan.snapshot else 0.0)
         return plan
@@ -196,7 +200,7 @@ class RecoveryExecutor:
         checkpoint = self._database.checkpoint()
         if checkpoint is not None and checkpoint.batch == facts.position.batch:
             return RecoveredStore(self._database, plan, 0)
-        if plan.end - plan.start >= LOAD_TAIL_MIN:
+        if plan.end - plan.start >= LOAD_TAIL_MIN and (plan.discard_local or not self.is_repeated):
             return self._rebuild(plan, facts, copied=self._database.database)
         started = time.monotonic()
         records = replay(

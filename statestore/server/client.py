@@ -92,6 +92,23 @@ class StoreClient:
         closed: bool = self.act("close", **task, epoch=epoch, copied_batch=copied_batch)["closed"]
         return closed
 
+    def follow(self, spec: TaskSpec, epoch: int, owner: str) -> dict[str, Any] | None:
+        """Have the server catch up as a standby of the task, which is open at the address `owner`.
+
+        Returns its `batch` and `lag_records`, or None if it has the task open itself, as after a promotion.
+        """
+        reply = self.act("follow", task=protocol.task_to_fields(spec), epoch=epoch, owner=owner)
+        report: dict[str, Any] | None = reply["round"]
+        return report
+
+    def delete_standby(self, spec: TaskSpec, epoch: int) -> None:
+        """Delete the server's store of the task if it is a standby's."""
+        self.act("delete-standby", task=protocol.task_to_fields(spec), epoch=epoch)
+
+    def listing(self) -> dict[str, Any]:
+        """The pipeline's stores here: `tasks` as in `stored_tasks`, and in `standbys` the owner that each followed."""
+        return {"standbys": {}, **self.act("stored")}
+
     def stored_tasks(self) -> dict[str, float]:
         """The pipeline's tasks that have a store on this server, each with the seconds since it was last opened there."""
         found: dict[str, float] = self.act("stored")["tasks"]

@@ -23,7 +23,7 @@ from statestore.log.batch_log import BatchesLog, TaskProgress
 
 def require_newest(log: BatchesLog, epoch: int, who: str) -> None:
     """Raise `Fenced` unless the latest start record in the batches topic is that of `epoch`."""
-    _require(log.newest_epoch(), epoch, who)
+    require_epoch(log.newest_epoch(), epoch, who)
 
 
 def require_newest_nonblocking(log: BatchesLog, epoch: int, who: str) -> None:
@@ -48,11 +48,12 @@ def fenced_if_replaced(log: BatchesLog, epoch: int, who: str) -> Iterator[None]:
     except (Unrecoverable, DataCorrupted):
         with suppress(Unavailable, Unrecoverable):
             if (newest := log.newest_epoch()) > epoch:
-                _require(newest, epoch, who)
+                require_epoch(newest, epoch, who)
         raise
 
 
-def _require(newest: int, epoch: int, who: str) -> None:
+def require_epoch(newest: int, epoch: int, who: str) -> None:
+    """Raise `Fenced` unless `epoch` is `newest`, that of the latest start record."""
     if newest > epoch:
         raise Fenced(
             "a newer driver owns the query",
@@ -81,5 +82,5 @@ def take_ownership(producer: TransactionalProducer, spec: TaskSpec, log: Batches
     producer.init()
     reach("own.after-init")
     progress = log.task_progress(spec.number)
-    _require(progress.newest_epoch, epoch, spec.transactional_id)
+    require_epoch(progress.newest_epoch, epoch, spec.transactional_id)
     return progress

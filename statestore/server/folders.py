@@ -16,11 +16,12 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from statestore.config import KafkaConfig, RocksConfig, ServerConfig, TaskSpec
-from statestore.errors import InvalidInput
+from statestore.errors import InvalidInput, Unavailable
 from statestore.integrity.store_check import Comparison, StoreCheck
 from statestore.kafka.admin import Admin, is_same_id
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
-from statestore.local.directories import OWNER, discard_store, sync
+from statestore.local.directories import OWNER, discard_store, finish_swap, sync
+from statestore.local.standby_marker import SUFFIX, StandbyMarker, marker_path, read_marker
 from statestore.recovery import rates
 from statestore.recovery.facts import UNUSABLE, unusable, why_not_opened
 
@@ -46,14 +47,20 @@ def set_drained(states: Path, drained: bool) -> None:
 def stored_tasks(folder: Path) -> dict[str, float]:
     """The tasks that have a store in a pipeline's directory, each with the seconds since it was last opened.
 
-    Every open rewrites the task's lock file. Ages, unlike times, can be compared between machines.
+    Every open rewrites the task's lock file. Ages, unlike times, can be compared between machines. A standby's
+    age is the time since it last caught up.
     """
     ages = {}
     for owner in folder.glob(f"*{OWNER}"):
         with suppress(FileNotFoundError):
             if owner.with_suffix("").is_dir():
                 ages[owner.stem] = time.time() - owner.stat().st_mtime
-    return ages
+    return ages | {name: time.time() - each.caught_up_at_ms / 1000 for name, each in stored_standbys(folder).items()}
+
+
+def stored_standbys(folder: Path) -> dict[str, StandbyMarker]:
+    """The markers of the standbys in a pipeline's directory, by task name."""
+    return {path.stem: marker for path in folder.glob(f"*{SUFFIX}") if (marker := read_marker(path.with_suffix("")))}
 
 
 def stage_specs(first: TaskSpec, names: Iterable[str]) -> list[TaskSpec]:
@@ -82,11 +89,18 @@ def stored_version(spec: TaskSpec) -> tuple[Checkpoint | None, str]:
 def describe_folder(spec: TaskSpec) -> dict[str, Any]:
     """A JSON object that says whether the task's directory exists, and has its checkpoint or why it is unusable."""
     checkpoint, problem = stored_version(spec)
-    return {"exists": spec.folder.exists(), "checkpoint": checkpoint and asdict(checkpoint), "problem": problem}
+    return {
+        "exists": spec.folder.exists(),
+        "checkpoint": checkpoint and asdict(checkpoint),
+        "problem": problem,
+        "standby": marker_path(spec.folder).exists(),
+    }
 
 
 def verify_folder(spec: TaskSpec, config: ServerConfig, command: dict[str, Any]) -> dict[str, Any]:
     """Compare the task's local store with its committed checksum, its changelog or a snapshot, as `command` says."""
+    if marker_path(spec.folder).exists():
+        raise Unavailable("a standby's store cannot be verified", task=spec.name, hint="the task has moved; try again")
     with TemporaryDirectory(dir=spec.folder.parent, prefix=f"{spec.name}.verify-") as work:
         check = StoreCheck(config.kafka, config.snapshots, lambda _spec: Path(work, "other"))
         verified = check.run(spec, Comparison(**command["how"]), has_committed=command["has_committed"])
@@ -125,7 +139,17 @@ def delete_if_old(spec: TaskSpec) -> None:
     """Delete the directory of a closed task if it is from before a rescale."""
     if spec.folder.exists() and is_old(spec):
         discard_store(spec.folder)
+    if not spec.folder.exists():
+        delete_if_standby(spec)
     if spec.number >= spec.tasks:
+        _delete_paths(spec)
+
+
+def delete_if_standby(spec: TaskSpec) -> None:
+    """Delete a closed store and its sibling files if it is a standby's. The marker outlasts the store."""
+    if marker_path(spec.folder).exists():
+        finish_swap(spec.folder)
+        discard_store(spec.folder)
         _delete_paths(spec)
 
 

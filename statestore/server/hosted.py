@@ -1,4 +1,4 @@
-"""The tasks that are open on one store server. They may belong to several pipelines.
+"""The tasks that are open on one store server, and its standbys. They may belong to several pipelines.
 
 A task's name is unique only within its pipeline, so everything here is keyed by both.
 """
@@ -9,12 +9,15 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import structlog
 
 from statestore.config import ServerConfig, TaskSpec
 from statestore.errors import InvalidInput, Unavailable
+from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from statestore.local.directories import discard_store
 from statestore.log.batch_log import BatchesLog
@@ -22,12 +25,16 @@ from statestore.recovery.meter import RecoveryMeter
 from statestore.server import folders, memory
 from statestore.server.early_download import EarlyDownload
 from statestore.server.fencing import require_newest
+from statestore.server.follower import Follower
+from statestore.server.opening import TaskRecovery
 from statestore.server.task import Task
 from statestore.snapshots.service import Snapshots
 
 log = structlog.get_logger()
 # The pipeline and the task's name.
 _Key = tuple[str, str]
+# A standby that no driver has asked to catch up for this long is closed.
+_STANDBY_IDLE_S = 60.0
 
 
 def _key(spec: TaskSpec) -> _Key:
@@ -54,6 +61,7 @@ class HostedTasks:
         self._tasks: dict[_Key, Task] = {}
         self._restoring: dict[_Key, RecoveryMeter] = {}
         self._downloads: dict[_Key, EarlyDownload] = {}
+        self._followers: dict[_Key, Follower] = {}
         self._locks: dict[_Key, threading.Lock] = {}
         # When each pipeline's driver last pinged this server or opened a task on it.
         self._seen_s: dict[str, float] = {}
@@ -137,11 +145,70 @@ class HostedTasks:
             meter.head_start_s = download.seconds
             try:
                 self._share_memory([task])
-                opened = task.open(meter)
+                opened = task.open(meter, on_owned=partial(self._end_following, key))
                 self._tasks[key] = task
             finally:
                 del self._restoring[key]
             return replace(opened, seconds=download.seconds + opened.seconds).to_json()
+
+    def _end_following(self, key: _Key) -> None:
+        """Take the store from a standby that is being promoted.
+
+        Its round is awaited, since the task needs that work too. The old owner must be fenced first, because the round
+        may be waiting for its open transaction.
+        """
+        if (follower := self._followers.get(key)) is not None:
+            reach("promote.fenced")
+            meter, self._restoring[key] = self._restoring[key], follower.meter
+            self._close_follower(key)
+            self._restoring[key] = meter
+
+    def follow(self, spec: TaskSpec, epoch: int, owner: str) -> dict[str, Any] | None:
+        """Run one round of the task's standby, and return its report. None if this driver has the task open here."""
+        with self._lock(key := _key(spec)):
+            held = self._tasks.get(key) or self._followers.get(key)
+            if held is None or (held.spec, held.epoch) != (spec, epoch):
+                self._require_current(spec, epoch)
+                self._release(key)
+                self._followers[key] = self._new_follower(spec, epoch)
+            follower = self._followers.get(key)
+        return None if follower is None else follower.catch_up(owner)
+
+    def _new_follower(self, spec: TaskSpec, epoch: int) -> Follower:
+        config = self._config
+        rocks = config.rocks
+        if config.memory_bytes is not None:
+            rocks, _ = memory.limited(
+                rocks, config.uncommitted, memory.part_bytes(config.memory_bytes, self._stores + 1)
+            )
+        # A reader of its own, because it keeps its consumers between rounds.
+        reader = Reader(config.kafka, self._reader)
+        admin = Admin(config.kafka, reader)
+        return Follower(
+            TaskRecovery(spec, epoch, rocks, reader, admin, self._snapshots, config.transactions, is_standby=True)
+        )
+
+    def _close_follower(self, key: _Key) -> None:
+        if (follower := self._followers.pop(key, None)) is not None:
+            follower.close()
+
+    def _release(self, key: _Key) -> None:
+        """Close the task or its standby, if either is open."""
+        self._close_follower(key)
+        if (task := self._tasks.pop(key, None)) is not None:
+            task.close()
+
+    def delete_standby(self, spec: TaskSpec, epoch: int) -> None:
+        """Close and delete the task's store if it is a standby's."""
+        with self._lock(key := _key(spec)):
+            self._require_current(spec, epoch)
+            self._close_follower(key)
+            folders.delete_if_standby(spec)
+
+    def _require_current(self, spec: TaskSpec, epoch: int) -> None:
+        """Raise unless the caller is the latest driver of the stage's current generation."""
+        require_newest(BatchesLog(self._reader, spec.batches_topic, tasks=spec.tasks), epoch, spec.transactional_id)
+        folders.require_current(spec, self._config.kafka)
 
     def _require_may_reopen(self, old: Task, spec: TaskSpec, epoch: int) -> None:
         """Raise `Fenced` unless the calling driver opened the task itself or is the latest driver.
@@ -162,11 +229,13 @@ class HostedTasks:
             )
 
     def close(self, key: _Key, epoch: int, *, changelog_id: str | None, copied_batch: int | None) -> bool:
-        """Close a task, unless a newer driver or a later pipeline of the same name has opened it.
+        """Close a task or an idle standby, unless a newer driver or a later pipeline of the same name has opened it.
 
         copied_batch: another server has restored the task up to this batch. The store is deleted unless it holds more.
         """
         with self._lock(key):
+            if (follower := self._followers.get(key)) is not None and follower.epoch == epoch and follower.idle_s:
+                self._close_follower(key)
             task = self._tasks.get(key)
             if task is None or task.epoch > epoch or changelog_id not in (None, task.spec.store.changelog_topic_id):
                 return False
@@ -179,8 +248,7 @@ class HostedTasks:
         """Delete a dropped task's store. The task may still be open if its driver was killed."""
         with self._lock(_key(spec)):
             folders.require_dropped(spec, self._config)
-            if (task := self._tasks.pop(_key(spec), None)) is not None:
-                task.close()
+            self._release(_key(spec))
             return folders.delete_folder(spec)
 
     def delete_old(self, first: TaskSpec, stored: Iterable[str]) -> None:
@@ -192,10 +260,10 @@ class HostedTasks:
         names = [*stored, *(task.spec.name for task in self.all(first.pipeline))]
         for spec in map(self.localized, folders.stage_specs(first, names)):
             with self._lock(key := _key(spec)):
-                if (task := self._tasks.get(key)) is not None:
-                    if task.spec.store.changelog_topic_id == spec.store.changelog_topic_id:
-                        continue
-                    self._tasks.pop(key).close()
+                held = self._tasks.get(key) or self._followers.get(key)
+                if held is not None and held.spec.store.changelog_topic_id == spec.store.changelog_topic_id:
+                    continue
+                self._release(key)
                 folders.delete_if_old(spec)
 
     def driver_seen(self, pipeline: str) -> None:
@@ -203,7 +271,16 @@ class HostedTasks:
         self._seen_s[pipeline] = self._clock()
 
     def close_abandoned(self, after_s: float) -> None:
-        """Close the tasks of pipelines whose driver has not been seen for this long. Their stores are kept."""
+        """Close the tasks of pipelines whose driver has not been seen for this long, and unused standbys.
+
+        Their stores are kept.
+        """
+        for key, follower in list(self._followers.items()):
+            if follower.idle_s > _STANDBY_IDLE_S and self._lock(key).acquire(blocking=False):
+                try:
+                    self._close_follower(key)
+                finally:
+                    self._lock(key).release()
         for task in self.all():
             key = _key(task.spec)
             if self._clock() - self._seen_s[task.spec.pipeline] > after_s and self._lock(key).acquire(blocking=False):
@@ -218,8 +295,13 @@ class HostedTasks:
         """Give every open task its share of the server's memory budget, if there is one."""
         self._share_memory(self.all())
 
+    @property
+    def _stores(self) -> int:
+        """The number of stores that share the memory budget."""
+        return len({*self._tasks, *self._restoring, *self._followers})
+
     def _share_memory(self, tasks: list[Task]) -> None:
         if self._config.memory_bytes is not None:
-            part = memory.part_bytes(self._config.memory_bytes, len(self._tasks) + len(self._restoring))
+            part = memory.part_bytes(self._config.memory_bytes, self._stores)
             for task in tasks:
                 task.limit_memory(part)

@@ -1,4 +1,4 @@
-"""Recovers a task's local store to the last commit, once the task owns its transactional id."""
+"""Recovers a task's local store to the last commit, for the owner of its transactional id or for a standby."""
 
 from __future__ import annotations
 
@@ -7,13 +7,16 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from statestore.config import RocksConfig, TaskSpec
+from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from statestore.listener import RestoreListener
 from statestore.local.checkpoint import TaskDatabase
-from statestore.local.directories import finish_swap
+from statestore.local.directories import corruption_marker, finish_swap
 from statestore.local.directory_lock import FolderLock, kill_zombie
+from statestore.local.standby_marker import marker_path, read_marker, update_marker
 from statestore.log.batch_log import TaskProgress
+from statestore.recovery.checks import why_not_local
 from statestore.recovery.executor import RecoveredStore, RecoveryExecutor
 from statestore.recovery.facts import (
     UNUSABLE,
@@ -56,7 +59,10 @@ def lock_folder(spec: TaskSpec) -> FolderLock:
 
 @dataclass(frozen=True)
 class TaskRecovery:
-    """Restores one task's local RocksDB store to its last commit. The caller must hold the lock on its directory."""
+    """Restores one task's local RocksDB store to its last commit. The caller must hold the lock on its directory.
+
+    is_standby: another server owns the task and goes on committing. Otherwise a standby's store is promoted.
+    """
 
     spec: TaskSpec
     epoch: int
@@ -65,17 +71,18 @@ class TaskRecovery:
     admin: Admin
     snapshots: Snapshots | None
     transactions: bool
+    is_standby: bool = False
 
     def run(
-        self, progress: TaskProgress, read_at: Moment, listener: RestoreListener
+        self, progress: TaskProgress, read_at: Moment, listener: RestoreListener, *, opened: TaskDatabase | None = None
     ) -> tuple[RecoveredStore, Repository | None]:
         """Restore the task's store to its last commit, and return it, open, with the task's snapshot repository.
 
         After an error nothing is left open. The time `read_at` must have been taken before `progress`, which has the
-        task's commit record, was read from Kafka.
+        task's commit record, was read from Kafka. `opened` is the store, if it is open already.
         """
         with ExitStack() as undo:
-            facts, database = self._facts(undo, progress, read_at)
+            facts, database = self._facts(undo, progress, read_at, opened)
             repository = None
             if self.snapshots is None:
                 facts = replace(facts, snapshots_problem="snapshots are turned off")
@@ -92,34 +99,61 @@ class TaskRecovery:
             if self.snapshots is not None:
                 executor.pin_life_s = self.snapshots.config.pin_life_s
             undo.callback(executor.close)
+            if self.is_standby:
+                executor.is_repeated = opened is not None
+                # Snapshots that are ahead are the owner's newest, and no sign of a loss.
+                facts = replace(facts, ahead={})
+                if facts.position is not None:
+                    update_marker(self.spec.folder, depends_on=facts.position.checkpoint(self.spec.tasks, 0))
+                reach("follow.marked")
             recovered = executor.run(facts, database)
+            if not self.is_standby and marker_path(self.spec.folder).exists():
+                reach("promote.caught-up")
+                marker_path(self.spec.folder).unlink()
+                reach("promote.unmarked")
             undo.pop_all()
         return recovered, repository
 
     def _facts(
-        self, undo: ExitStack, progress: TaskProgress, read_at: Moment
+        self, undo: ExitStack, progress: TaskProgress, read_at: Moment, database: TaskDatabase | None
     ) -> tuple[RecoveryFacts, TaskDatabase | None]:
         """Inspect the local store and its Kafka topics, to choose a recovery strategy.
 
         Also returns the local RocksDB if it opens. `undo` will close it.
         """
         spec = self.spec
-        database = None
+        if database is not None:
+            undo.callback(database.close)
         finish_swap(spec.folder)
         checkpoint = None
         problem = why_not_opened(spec.folder)
         if not problem and spec.folder.exists():
             try:
-                database = self._open()
-                undo.callback(database.close)
-                database.finish_commit(spec.store.name)
+                if database is None:
+                    database = self._open()
+                    undo.callback(database.close)
+                    database.finish_commit(spec.store.name)
                 checkpoint = database.checkpoint()
                 if checkpoint is None:
                     problem = "local store is incomplete"
             except UNUSABLE as error:
                 problem = unusable(error)
         facts = collect_facts(spec, self.reader, self.admin, progress.position, checkpoint, problem, read_at)
-        return with_finished_batch(facts, spec, self.reader, progress.done, transactions=self.transactions), database
+        if self._has_followed_lost_commit(facts):
+            corruption_marker(spec.folder).touch()
+            facts = replace(facts, checkpoint=None, problem="standby has followed a commit that Kafka has lost")
+        if not self.is_standby:
+            facts = with_finished_batch(facts, spec, self.reader, progress.done, transactions=self.transactions)
+        return facts, database
+
+    def _has_followed_lost_commit(self, facts: RecoveryFacts) -> bool:
+        """Whether a standby's checkpoint is usable, but the later commit that its store depends on is not."""
+        marker = read_marker(self.spec.folder)
+        if marker is None or marker.depends_on is None or facts.position is None:
+            return False
+        committed = facts.position.stores[self.spec.store.name]
+        later = replace(facts, checkpoint=replace(marker.depends_on, written_at_ms=facts.now_ms))
+        return bool(why_not_local(self.spec, later, committed)) and not why_not_local(self.spec, facts, committed)
 
     def _open(self) -> TaskDatabase:
         return TaskDatabase(self.spec.folder, [self.spec.store.name], self.rocks)

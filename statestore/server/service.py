@@ -4,7 +4,7 @@
                  scan    key ranges in, their committed entries out
                  write   rows in (`staging.SCHEMA`), one acknowledgement when the attempt is complete
     do_action    open, close, commit-tasks, commit, commit-load, snapshot, figures, restoring, requests, ping, stored,
-                 download, drain; describe-, verify- and delete-folder; delete-old
+                 download, drain, follow; describe-, verify- and delete-folder; delete-old, delete-standby
     do_get       entries of a store, for queries
 
 There is one process per core, because tasks in one process compete for the GIL. See `server/transport.py` for addresses
@@ -233,6 +233,11 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             case "close":
                 guards = {name: command.get(name) for name in ("changelog_id", "copied_batch")}
                 return {"closed": self._tasks.close((pipeline, command["task"]), command["epoch"], **guards)}
+            case "follow":
+                return {"round": self._tasks.follow(self._spec(command), command["epoch"], command["owner"])}
+            case "delete-standby":
+                self._tasks.delete_standby(self._spec(command), command["epoch"])
+                return {}
             case "commit-tasks":
                 return self._commit_tasks(command)
             case "commit":
@@ -255,7 +260,9 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             case "restoring":
                 return {"restoring": self._tasks.restoring(pipeline), "recovery_s": self._recovery_s(pipeline)}
             case "stored":
-                return {"tasks": folders.stored_tasks(self._states() / pipeline)}
+                folder = self._states() / pipeline
+                owners = {name: marker.owner for name, marker in folders.stored_standbys(folder).items()}
+                return {"tasks": folders.stored_tasks(folder), "standbys": owners}
             case "drain":
                 folders.set_drained(self._states(), command["drained"])
                 self._is_drained = command["drained"]
@@ -288,6 +295,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             "pid": os.getpid(),
             "instance": self._instance,
             "drained": self._is_drained,
+            "can_follow": True,
             "memory_bytes": self._config.memory_bytes,
             "tasks": tasks,
         }

@@ -134,8 +134,13 @@ class Task:
 
     # Opening: take ownership, then recover.
 
-    def open(self, listener: RestoreListener | None = None) -> OpenResult:
-        """Take over the task's transactional id, and recover the store to the last commit. Raises `Fenced`."""
+    def open(
+        self, listener: RestoreListener | None = None, *, on_owned: Callable[[], None] = lambda: None
+    ) -> OpenResult:
+        """Take over the task's transactional id, and recover the store to the last commit. Raises `Fenced`.
+
+        `on_owned` is called between the two.
+        """
         with self._lock, self._reader.reusing_consumers():
             started = self._clock()
             self._release()
@@ -150,6 +155,7 @@ class Task:
                     congestion=self._congestion,
                 )
                 progress = take_ownership(self._producer, self.spec, self._batches, self.epoch)
+                on_owned()
                 self._position = progress.position
                 dependencies = (self._rocks, self._reader, self._admin, self._snapshots, self._transactions)
                 with (

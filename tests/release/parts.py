@@ -106,6 +106,7 @@ def _named_tests():
         _tests(
             "cluster", "tests/release/cluster/test_cluster.py::test_tasks_of_a_lost_server_move_and_nothing_is_lost"
         ),
+        replace(_tests("standbys", "tests/release/cluster/test_standby_hosts.py"), needs=(ROOT_USER,)),
         replace(
             _tests("spark-4.1", *_in_environment("4.1"), f"{_VERSIONS}/test_iceberg.py"),
             reads=(*_RUN_IN_ENVIRONMENTS, ICEBERG),

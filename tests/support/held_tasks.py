@@ -11,8 +11,8 @@ from statestore.server.task import Task
 _open = Task.open
 
 
-def _open_and_hold(self: Task, *given: Any) -> OpenResult:
-    opened, held = _open(self, *given), threading.Event()
+def _open_and_hold(self: Task, *given: Any, **options: Any) -> OpenResult:
+    opened, held = _open(self, *given, **options), threading.Event()
 
     def hold() -> None:
         with self._lock:

@@ -15,12 +15,13 @@ from tests.support.waiting import await_
 
 
 class Pool:
-    """`count` addresses, which `settings` lists. No server runs until `serve` is called."""
+    """`count` addresses, which `settings` lists, on `hosts` loopback addresses in turn. No server runs until `serve` is called."""
 
-    def __init__(self, settings, folder, count, monkeypatch):
-        for variable, value in secrets(folder / "tls").items():
+    def __init__(self, settings, folder, count, monkeypatch, hosts=1):
+        names = [f"127.0.0.{1 + number}" for number in range(hosts)]
+        for variable, value in secrets(folder / "tls", addresses=names).items():
             monkeypatch.setenv(variable, value)
-        self.addresses = [f"tls://127.0.0.1:{free_port()}" for _ in range(count)]
+        self.addresses = [f"tls://{names[number % hosts]}:{free_port()}" for number in range(count)]
         self.folders = [folder / f"states-{number}" for number in range(count)]
         self.settings = settings.model_copy(update={"store_server_addresses": self.addresses})
         self.environment = driver_environment(self.settings)
@@ -31,9 +32,13 @@ class Pool:
         for number in numbers:
             where = ["--listen", self.addresses[number], "--states", self.folders[number], *flags]
             with self.folders[number].with_suffix(".log").open("ab") as log:
-                command = [sys.executable, "-m", "pipelines.store_server", *where]
+                command = self.on_host(number, [sys.executable, "-m", "pipelines.store_server", *where])
                 self.servers[number] = subprocess.Popen(command, env=self.environment, stderr=log)
         await_("the servers", lambda: all(self.member(number).state != UNREACHABLE for number in numbers))
+
+    def on_host(self, _number, command):
+        """The command line that runs `command` on this server's machine."""
+        return command
 
     def member(self, number):
         return describe_server(self.settings, self.addresses[number])

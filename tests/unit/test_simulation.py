@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from statestore.failpoints import FOLLOW_POINTS, MOVE_POINTS, PROMOTE_POINTS
 from tests import ROOT
 from tests.support.simulation import mutations
 from tests.support.simulation.bugs import BUGS
@@ -24,6 +25,15 @@ def test_every_workload_is_exact_through_faults():
     missed = done.stdout.partition("no seed reached")[2].split()
     assert "archive.put" in missed
     assert {"commit.committed", "delivery.claimed", "trigger.continued"}.isdisjoint(missed)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(1200)
+def test_a_pool_with_standbys_is_exact_through_faults():
+    done = simulate("--pool", "--seed", 1, "--count", 24)
+    assert done.returncode == 0, done.stdout + done.stderr
+    missed = done.stdout.partition("no seed reached")[2].split()
+    assert {*FOLLOW_POINTS, *PROMOTE_POINTS, *MOVE_POINTS}.isdisjoint(missed)
 
 
 def test_a_mutation_is_found_and_the_failure_says_how_to_repeat_it():

@@ -91,13 +91,15 @@ class RemoteServer:
     """A store server on another machine, which the driver cannot kill.
 
     If it keeps working after `abandon`, Kafka fences its transactions. `instance` identifies its process. `is_drained`
-    and `open_tasks`, the names of this pipeline's tasks there, are from its latest ping.
+    and `open_tasks`, the names of this pipeline's tasks there, are from its latest ping. So is `can_follow`, which is
+    false for a release without standby tasks.
     """
 
     address: str
     client: StoreClient
     instance: str = ""
     is_drained: bool = False
+    can_follow: bool = False
     open_tasks: frozenset[str] = frozenset()
     _lost: Future[Any] = field(default_factory=Future)
 
@@ -125,6 +127,10 @@ class RemoteServer:
             if answer in wait([answer, self._lost], return_when=FIRST_COMPLETED).done:
                 return answer.result()
         raise Unavailable("store server is not responding", server=self.address)
+
+    def follow(self, spec: TaskSpec, epoch: int, owner: str) -> dict[str, Any] | None:
+        """Run one round of a standby on the server, as `StoreClient.follow` does."""
+        return self.ask(partial(self.client.follow, spec, epoch, owner))
 
     def release(self, spec: TaskSpec, epoch: int, *, copied_batch: int | None = None) -> None:
         """Close a task on the server, as `StoreClient.close_task` does. A failure is only logged."""

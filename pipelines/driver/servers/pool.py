@@ -17,7 +17,7 @@ from typing import Any
 import structlog
 
 from pipelines.driver.servers.handle import RemoteServer, in_parallel
-from pipelines.driver.servers.placement import Stored
+from pipelines.driver.servers.placement import Listings, Stored, store_ages
 from statestore.errors import Fault, InvalidConfig, RollforwardError, Unavailable
 from statestore.server import liveness
 from statestore.server.client import StoreClient
@@ -96,9 +96,13 @@ class ServerPool:
         )
 
     def stored(self) -> Stored:
+        """The ages of the pipeline's stores on every server that answers."""
+        return store_ages(self.listings())
+
+    def listings(self) -> Listings:
         """Ask every server that answers which of the pipeline's stores it has."""
         servers = self.answering()
-        found = in_parallel([partial(server.ask, server.client.stored_tasks) for server in servers])
+        found = in_parallel([partial(server.ask, server.client.listing) for server in servers])
         return {server.address: tasks for server, tasks in zip(servers, found, strict=True)}
 
     def close(self) -> None:
@@ -144,6 +148,7 @@ class ServerPool:
         if server is None or was_restarted:
             server = RemoteServer(address, client, reply["instance"])
         server.client, server.is_drained = client, reply["drained"]
+        server.can_follow = reply.get("can_follow", False)
         server.open_tasks = frozenset(reply["tasks"].get(self._pipeline, ()))
         with self._verdict:
             if self._closed.is_set():

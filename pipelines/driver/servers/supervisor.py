@@ -30,6 +30,7 @@ from pipelines.driver.servers.local_servers import LocalServers
 from pipelines.driver.servers.pool import ServerPool
 from pipelines.driver.servers.rebalancer import Rebalancer
 from pipelines.driver.servers.recovery_reports import RecoveryReports
+from pipelines.driver.servers.standbys import Standbys
 from pipelines.driver.servers.warm_pool import servers_log
 from pipelines.spark.background import run_in_background, warm_up_in_background
 from statestore.config import KafkaConfig, SnapshotConfig, TaskSpec, UncommittedConfig
@@ -78,6 +79,7 @@ class StoreServers:
         memory_bytes: int | None = None,
         silent_s: float = 5.0,
         rejoin_s: float = 30.0,
+        standby_replicas: int = 0,
         on_lost: Callable[[str], None] = lambda _address: None,
         on_opened: Callable[[str, dict[str, Any]], None] = lambda _cause, _opened: None,
     ) -> None:
@@ -109,9 +111,11 @@ class StoreServers:
         self._pool = ServerPool(pipeline, addresses, silent_s=silent_s, busy_s=answer_timeout_s, on_lost=on_lost)
         self._assignments = Assignments()
         self._workers = ThreadPoolExecutor(max_workers=16, thread_name_prefix="store-servers")
+        self._standbys = Standbys(self._pool, self._assignments, standby_replicas)
         self._rebalancer = Rebalancer(
             self._pool,
             self._assignments,
+            self._standbys,
             rejoin_s=rejoin_s,
             # Its own threads, so that the recovery from a failure never waits for a snapshot.
             workers=ThreadPoolExecutor(max_workers=16, thread_name_prefix="moves"),
@@ -141,6 +145,7 @@ class StoreServers:
             memory_bytes=settings.store_server_memory_bytes,
             silent_s=settings.store_server_timeout_s,
             rejoin_s=settings.store_server_rejoin_s,
+            standby_replicas=settings.standby_replicas,
             **callbacks,
         )
 
@@ -235,6 +240,10 @@ class StoreServers:
         stored: placement.Stored | None = None
         for tasks in self._assignments.by_stage().values():
             current = {task.spec.name: home.address for task in tasks if (home := self._home(task)) is not None}
+            for task in tasks if self._standbys.replicas else ():
+                if task.opened_on is not None and not self._is_open(task):
+                    # A restarted server may have lost its disk. It gets the task back if it still has the store.
+                    current.pop(task.spec.name, None)
             if len(current) == len(tasks):
                 continue
             stored = self._pool.stored() if stored is None else stored
@@ -242,7 +251,7 @@ class StoreServers:
             for task in [task for task in tasks if task.spec.name not in current]:
                 name = task.spec.name
                 self._assignments.swap(task, replace(task, server=addresses.index(placed[name])))
-                if task.server is not None:
+                if task.server not in (None, addresses.index(placed[name])):
                     log.warning(
                         "moving task to another store server", pipeline=self.pipeline, task=name, to=placed[name]
                     )
@@ -272,7 +281,7 @@ class StoreServers:
         self._local.kill_unresponsive()
 
     def replace_dead(self) -> None:
-        """Reopen the tasks of lost servers and rebalance the pool, in the background because that may take minutes.
+        """Reopen the tasks of lost servers, rebalance the pool and keep the standbys, all in the background.
 
         Raises the error of a replacement that has failed since the last call.
         """
@@ -284,6 +293,7 @@ class StoreServers:
             done.result()
         if self._pool.addresses:
             self._rebalancer.poll()
+            self._standbys.poll(self._rebalancer.moving)
 
     def _needs_replacement(self) -> bool:
         """Whether a local server has died, or some task has not been reopened since its server was lost.
@@ -423,6 +433,11 @@ class StoreServers:
     def _assigned_to(self, number: int) -> list[Assignment]:
         return [task for task in self._assignments.all() if task.server == number]
 
+    def standbys(self, number: int | None = None) -> list[dict[str, Any]]:
+        """The state and lag of the standbys of all tasks, or of the tasks that the server of this number owns."""
+        tasks = self._assignments.all() if number is None else self._assigned_to(number)
+        return [standby for task in tasks for standby in self._standbys.describe(task)]
+
     def describe(self, *, restoring: bool = False) -> list[dict[str, Any]]:
         """Each server's address and tasks, so that a reader can find a task.
 
@@ -440,6 +455,7 @@ class StoreServers:
                 "tasks": sorted(task.spec.name for task in self._assigned_to(number)),
                 "restoring": [],
                 **(progress[at] if restoring else {}),
+                "standbys": self.standbys(number),
             }
             for at, (number, server) in enumerate(servers.items())
         ]
@@ -459,6 +475,12 @@ class StoreServers:
                 for server, tasks in self._by_server(self._assignments.all()).items()
                 for task in tasks
                 if isinstance(server, RemoteServer)
+            ]
+            released += [
+                self._workers.submit(server.release, task.spec, task.epoch)
+                for task in self._assignments.all()
+                for server in self._standbys.servers_of(task)
+                if server.exit_code() is None
             ]
             wait(released, timeout=max(_MIN_CLOSE_S, deadline.left_s))
             self._pool.close()

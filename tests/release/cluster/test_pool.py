@@ -1,9 +1,7 @@
 """Pipelines on a shared pool of store servers, which join, fall silent, return and are drained. Spark never starts."""
 
 import signal
-import threading
 import time
-from collections import Counter
 from contextlib import ExitStack, closing
 
 import pytest
@@ -11,59 +9,12 @@ import pytest
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import STOPPED
 from statestore.failpoints import MOVE_POINTS, arm, is_armed
-from tests.support.feed import SQL, Feed, create_topic, differences
-from tests.support.pipeline import PipelineUnderTest, settings_for
+from tests.support.pipeline import settings_for
+from tests.support.pooled_pipeline import Running
 from tests.support.server_pool import Pool
-from tests.support.stores import digest_differences
 
 TASKS = 6
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
-
-
-class Running:
-    """A pipeline whose query is named `totals`, under a steady input."""
-
-    def __init__(self, pool, name, seed):
-        self.pool, self.name, kafka = pool, name, pool.settings.bootstrap_servers
-        create_topic(kafka, name)
-        self.feed = Feed(kafka, name, seed=seed)
-        self.pipeline = PipelineUnderTest(pool.settings, name, SQL.format(topic=name))
-        self.pipeline.log = pool.settings.home / f"{name}.log"
-        self._sending, self._ended = threading.Lock(), threading.Event()
-        self.pipeline.start()
-        threading.Thread(target=self._send, daemon=True).start()
-
-    def _send(self):
-        while not self._ended.wait(0.4):
-            with self._sending:
-                self.feed.send(60)
-
-    def homes(self):
-        """The number of each task's server, as the living driver reports it."""
-        row, driver = self.pipeline.registry.driver(self.name), self.pipeline.process
-        servers = row.servers if row is not None and row.pid == driver.pid and driver.poll() is None else []
-        return {task: self.pool.addresses.index(server["socket"]) for server in servers for task in server["tasks"]}
-
-    def await_spread(self, *numbers):
-        """Wait until these servers have equal shares of the tasks, and a batch has run since."""
-        wanted = dict.fromkeys(numbers, TASKS // len(numbers))
-        self.pipeline.await_(f"tasks on {wanted}", lambda: wanted == Counter(self.homes().values()), 60)
-        batches = self.pipeline.batches()
-        self.pipeline.await_("a batch", lambda: self.pipeline.batches() > batches, 60)
-        return self.homes()
-
-    def recoveries(self, since):
-        return [row.plan for row in self.pipeline.registry.recoveries(self.name, since=since)]
-
-    def require_exact(self):
-        with self._sending:
-            self.pipeline.await_("the input is processed", self.pipeline.caught_up(self.feed.sent), 60)
-            assert [] == differences(self.feed.bootstrap, self.name, self.feed)
-            assert [] == digest_differences(self.pipeline)
-
-    def close(self):
-        self._ended.set()
-        self.pipeline.close()
 
 
 @pytest.fixture
@@ -143,7 +94,7 @@ def test_a_kill_at_each_step_of_a_move_loses_nothing(pool, unique, points, clean
         pool.serve(*dead)
         return dead
 
-    # The first three points kill the driver, and the last one the old server while it deletes the store.
+    # All points but one kill the driver, and the last one the old server while it deletes the store.
     for point in MOVE_POINTS[:-1]:
         arm(points, point)
         pool.command("servers", "drain", pool.addresses[0])

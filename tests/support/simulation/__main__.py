@@ -33,6 +33,7 @@ def _arguments():
     parser.add_argument("--seconds", type=float, default=60, help="begin no history after this much CPU time")
     # The default leaves the first history time to compile the product's Numba functions.
     parser.add_argument("--timeout", type=float, default=180, help="fail a history that takes this much CPU time")
+    parser.add_argument("--pool", action="store_true", help="run only histories, on a pool with standby tasks")
     parser.add_argument("--bug", help="plant this bug of bugs.py")
     parser.add_argument("--mutation", help="plant this mutation, as draw.py names it")
     parser.add_argument("--trace", type=int, default=60, help="the number of lines of a failed history to print")
@@ -40,13 +41,13 @@ def _arguments():
     return parser.parse_args()
 
 
-def _install():
+def _install(*, on_pool):
     """Replace what the product binds when it is imported, and import it. Returns what a seed runs."""
     scheduler.install()
     failpoints.reach = lambda point: _running[-1].faults.reach(point)
     flight.FlightServerBase = type("FlightServerBase", (), {"__init__": lambda *_, **__: None})
     keep_pandas_out()
-    from tests.support.simulation import disks, history, scenarios, spark
+    from tests.support.simulation import disks, history, pool, scenarios, spark
     from tests.support.simulation.scenarios.world import World
 
     disks.install()
@@ -54,6 +55,8 @@ def _install():
     # Finalizers must not run at moments that depend on earlier histories.
     gc.disable()
     gc.freeze()
+    if on_pool:
+        return lambda _seed: [pool.PoolHistory]
     return lambda seed: [history.History, *(partial(World, each) for each in scenarios.of_seed(seed))]
 
 
@@ -82,6 +85,7 @@ def _run(history_of, seed, arguments):
 def _report_failure(history, seed, arguments, cause):
     print(*history.trace.lines[-arguments.trace :], cause, sep="\n")
     planted = "".join(f" --{name} {value}" for name in ("bug", "mutation") if (value := getattr(arguments, name)))
+    planted += " --pool" * arguments.pool
     print(f"seed {seed} failed. Repeat it with: make simulate SIMULATE='--seed {seed} --count 1{planted}'", flush=True)
 
 
@@ -101,7 +105,7 @@ def main():
     arguments = _arguments()
     if arguments.mutation:
         mutations.plant(arguments.mutation)
-    runs_of = _install()
+    runs_of = _install(on_pool=arguments.pool)
     if arguments.bug:
         from tests.support.simulation.bugs import BUGS
 

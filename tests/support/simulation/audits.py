@@ -24,10 +24,12 @@ class Audits:
         self._files_of = {}
         self._topics = {}
 
+    def servers(self):
+        return (server for driver in self._history.supervisor.drivers for server in driver.servers)
+
     def stores(self):
         """Each version of each store equals its changelog, also while an attempt is staged, and on a replaced server."""
-        servers = (server for driver in self._history.supervisor.drivers for server in driver.servers)
-        for task in (task for server in servers for task in server.tasks):
+        for task in (task for server in self.servers() for task in server.tasks):
             version = task.token, task._staged is None
             if version not in self._audited and task.state is TaskState.RUNNING and not task._lock.locked():
                 self._audited.add(version)

@@ -2,6 +2,7 @@
 
 from statestore.kafka.lost_requests import LostRequests
 from statestore.kafka.producer import TransactionalProducer
+from statestore.server.opening import TaskRecovery
 from tests.support.canary import sitecustomize as canaries
 
 
@@ -14,7 +15,12 @@ def _epoch_renewed_by_a_zombie():
     TransactionalProducer.renew = lambda producer, _require_owner=None: renew(producer)
 
 
+def _standby_judged_by_its_checkpoint():
+    TaskRecovery._has_followed_lost_commit = lambda *_: False
+
+
 BUGS = {
+    "standby-trusted": _standby_judged_by_its_checkpoint,
     "torn-transaction": _epoch_kept_after_a_lost_request,
     "zombie-renews": _epoch_renewed_by_a_zombie,
     "commit-record-outside": canaries._position_outside_of_the_transaction,

@@ -119,6 +119,7 @@ def _driver_row(driver):
         state=states.get(driver.process.code, RUNNING) if driver.has_exited else RUNNING,
         error=type(error).__name__,
         is_transient=error is not None and fault_of(error) is not None,
+        servers=[],
         heartbeat_at=driver.heartbeat_at,
         **dict.fromkeys(("started_at", "process_started"), driver.started_at),
         **dict.fromkeys(("host", "agent"), driver.settings.home.name),

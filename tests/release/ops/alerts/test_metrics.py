@@ -81,8 +81,8 @@ def test_a_driver_is_a_scrape_target_as_long_as_it_should_be_running(
 
     pipeline.await_("figures gathered after the batch", gathered)
     missing = {m.name for m in METRICS} - {name.removesuffix("_bucket") for name in found}
-    # No snapshot was due, and a recovery of nothing reports no progress.
-    assert {name for name in missing if "snapshot" not in name} <= {RECOVERY_DONE.name}
+    # No snapshot was due, there is no standby, and a recovery of nothing reports no progress.
+    assert {name for name in missing if "snapshot" not in name and "standby_lag" not in name} <= {RECOVERY_DONE.name}
     batches = pipeline.registry.batches(pipeline=pipeline.name)
     query = batches[0].query
     for name, counted in {

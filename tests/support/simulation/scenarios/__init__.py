@@ -11,6 +11,7 @@ from tests.support.simulation.scenarios import (
     recovery,
     rescale,
     resume,
+    standby,
     triggers,
 )
 
@@ -18,7 +19,7 @@ from tests.support.simulation.scenarios import (
 ROUND = 18
 ALL = [
     case
-    for module in (commit, ownership, recovery, resume, triggers, delivery, rescale, corrections)
+    for module in (commit, ownership, recovery, resume, triggers, delivery, rescale, corrections, standby)
     for each in vars(module).values()
     for case in getattr(each, "cases", ())
 ]

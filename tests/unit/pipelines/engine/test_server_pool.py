@@ -7,11 +7,16 @@ from pathlib import Path
 
 import pytest
 
+from ops.drivers.driver_status import standbys_text
+from pipelines.config.settings import Settings
+from pipelines.driver.metrics import DriverMetrics
+from pipelines.driver.servers import placement, standbys
 from pipelines.driver.servers import pool as module
 from pipelines.driver.servers.supervisor import StoreServers
 from statestore.config import KafkaConfig, StoreSpec, TaskSpec
 from statestore.errors import Fenced, InvalidConfig, Unavailable
 from statestore.server.client import StoreClient
+from statestore.server.transport import host_of
 from tests.support.waiting import await_
 
 
@@ -21,13 +26,16 @@ class Server(StoreClient):
     def __init__(self, address):
         self.address, self._options, self.instance, self.is_drained = address, None, "first", False
         self.open, self.stores, self.requests, self.errors = {}, {}, [], {}
+        # The owner of each task that has a standby here; None for a release without standbys.
+        self.followed = None
         self.awake = threading.Event()
         self.awake.set()
 
     def ping(self, *, silent_s, busy_s):
         if not self.awake.is_set():
             raise self.errors.get("ping", Unavailable("store server is not responding"))
-        return {"instance": self.instance, "drained": self.is_drained, "tasks": {"p": list(self.open)}}
+        reply = {"instance": self.instance, "drained": self.is_drained, "tasks": {"p": list(self.open)}}
+        return reply if self.followed is None else reply | {"can_follow": True}
 
     def act(self, action, **command):
         self.requests.append(action)
@@ -38,13 +46,22 @@ class Server(StoreClient):
             case "open":
                 name = f"q-{command['task']['number']}"
                 self.open[name], self.stores[name] = command["epoch"], 1.0
+                (self.followed or {}).pop(name, None)
                 return {"task": name, "batch": 0}
+            case "follow":
+                if (name := f"q-{command['task']['number']}") in self.open:
+                    return {"round": None}
+                self.followed[name], self.stores[name] = command["owner"], 0.5
+                return {"round": {"batch": 0, "lag_records": 7}}
+            case "delete-standby":
+                name = f"q-{command['task']['number']}"
+                del self.stores[name], self.followed[name]
             case "close":
                 if command["copied_batch"] is not None:
                     del self.stores[command["task"]]
                 return {"closed": self.open.pop(command["task"], None) is not None}
             case "stored":
-                return {"tasks": dict(self.stores)}
+                return {"tasks": dict(self.stores)} | ({"standbys": dict(self.followed)} if self.followed else {})
             case "figures":
                 return {"tasks": [{"task": name, "epoch": at, "state": "running"} for name, at in self.open.items()]}
         return {"tasks": {task: {} for task in command.get("attempts", ())}}
@@ -58,11 +75,12 @@ class World:
         monkeypatch.setattr(module.liveness, "ping", Server.ping)
         self.drivers, self.lost = [], set()
 
-    def start(self, tasks, rejoin_s=0.0):
+    def start(self, tasks, rejoin_s=0.0, standby_replicas=0):
         options = {
             "addresses": tuple(self._by_address),
             "silent_s": 0.05,
             "rejoin_s": rejoin_s,
+            "standby_replicas": standby_replicas,
             "on_lost": self.lost.add,
         }
         driver = StoreServers("p", 0, Path(), KafkaConfig("unused:1"), transactions=True, log_file=Path(), **options)
@@ -206,3 +224,90 @@ def test_a_missing_secret_is_reported_at_once(world):
         server.awake.clear()
     with pytest.raises(InvalidConfig, match="token"):
         world.start(4)
+
+
+@pytest.fixture
+def following(world, monkeypatch):
+    """The world with servers that can have standbys. Without this they are of an earlier release."""
+    monkeypatch.setattr(standbys, "_INTERVAL_S", 0.01)
+    for server in world.servers:
+        server.followed = {}
+    return world
+
+
+def await_standbys(driver, *states):
+    def found():
+        driver.replace_dead()
+        shown = driver.standbys()
+        return states == tuple(each["state"] for each in shown if each["server"] or each["problem"]) and shown
+
+    return await_(f"standbys that are {states}", found, 20)
+
+
+@pytest.mark.parametrize("loss", ["host", "disk"])
+def test_a_task_goes_to_its_standby_and_gets_a_new_one(following, loss):
+    driver = following.start(1, rejoin_s=600, standby_replicas=1)
+    (standby,) = await_standbys(driver, "ready")
+    (owner,) = (server for server in following.servers if server.open)
+    if loss == "host":
+        owner.awake.clear()
+    else:
+        owner.open, owner.stores, owner.instance = {}, {}, "second"
+    following.await_shares(driver, *(server.address == standby["server"] for server in following.servers))
+    assert standby["server"] != await_standbys(driver, "ready")[0]["server"]
+
+
+def test_a_new_driver_keeps_the_owners_and_deletes_standbys_that_are_no_longer_wanted(following):
+    first = following.start(4, standby_replicas=2)
+    await_standbys(first, *["ready"] * 8)
+    before = first.sockets("q")
+    first.close()
+    second = following.start(4)
+    assert before == second.sockets("q")
+    await_("the deletions", lambda: second.replace_dead() or not any(each.followed for each in following.servers))
+    assert [1] * 4 == [len(server.stores) for server in following.servers]
+
+
+def test_a_move_catches_up_while_batches_go_on(following):
+    driver = following.start(4)
+    with driver.pinned("q"):
+        following.servers[0].is_drained = True
+        await_("the catch-up", lambda: driver.replace_dead() or any(each.followed for each in following.servers))
+        assert 4 == len(commit(driver, 4))
+        shares = [0, *(1 + len(server.followed) for server in following.servers[1:])]
+    following.await_shares(driver, *shares)
+
+
+def test_a_failing_standby_is_reported_and_holds_up_no_batch(following, tmp_path):
+    driver = following.start(1, standby_replicas=1)
+    (standby,) = await_standbys(driver, "ready")
+    metrics = DriverMetrics("p", Settings(home=tmp_path, metrics=False), driver, [], str)
+    for server in following.servers:
+        server.errors["follow"] = Unavailable("the disk is full")
+    assert standbys_text(await_standbys(driver, "failing")).endswith("s behind; q-0: the disk is full")
+    assert 1 == len(commit(driver, 1))
+    metrics._standbys()
+    labels = {"pipeline": "p", "query": "q", "task": "q-0", "address": standby["server"]}
+    assert 7 == metrics.registry.get_sample_value("rollforward_standby_lag_records", labels)
+    assert 0 <= metrics.registry.get_sample_value("rollforward_standby_lag_seconds", labels)
+    assert 1 == metrics.registry.get_sample_value("rollforward_standbys_missing", {"pipeline": "p"})
+
+
+def test_servers_of_an_earlier_release_get_no_standby(world):
+    driver = world.start(1, standby_replicas=1)
+    assert "a release with standby tasks" in await_standbys(driver, "unplaced")[0]["problem"]
+    assert not any("follow" in requests for requests in world.requests())
+
+
+def test_standbys_without_a_pool_name_the_missing_setting(tmp_path):
+    driver = StoreServers.of("p", Settings(home=tmp_path, bootstrap_servers="unused:1", standby_replicas=1))
+    driver.assign([TaskSpec("p", "q", 0, 1, "b", "o", "d", StoreSpec("q", "c", "id"), Path())], 4)
+    assert "set store_server_addresses" in standbys_text(driver.standbys())
+
+
+def test_no_host_gets_two_copies_and_a_servers_standbys_are_spread():
+    servers = [f"tls://{host}:{port}" for host in "abc" for port in (1, 2)]
+    owners = {f"q-{number}": servers[0] for number in range(4)}
+    assert [[each] for each in servers[2:]] == sorted(placement.standbys(owners, servers, {}, 1).values())
+    for chosen in placement.standbys(owners, servers, {}, 3).values():
+        assert ["b", "c"] == sorted(map(host_of, chosen))

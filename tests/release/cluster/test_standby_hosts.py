@@ -1,0 +1,14 @@
+"""Standby tasks on two simulated hosts. See `standby_hosts.py`."""
+
+import pytest
+
+from tests.release.cluster.standby_hosts import run_on_hosts
+from tests.support.hosts import can_isolate
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_results_are_exact_when_the_owner_the_standby_or_both_are_killed(tmp_path):
+    if not can_isolate():
+        pytest.skip("needs root, namespaces, iproute2 and util-linux")
+    assert run_on_hosts(tmp_path) == 0, f"logs are in {tmp_path}"
