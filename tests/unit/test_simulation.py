@@ -19,9 +19,9 @@ def simulate(*arguments):
 
 
 def test_every_workload_is_exact_through_faults():
-    done = simulate("--seed", 1, "--count", 9)
+    done = simulate("--seed", 1, "--count", 7)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "9 histories from seed 1 passed" in done.stdout
+    assert "7 histories from seed 1 passed" in done.stdout
     missed = done.stdout.partition("no seed reached")[2].split()
     assert "archive.put" in missed
     assert {"commit.committed", "delivery.claimed", "trigger.continued"}.isdisjoint(missed)

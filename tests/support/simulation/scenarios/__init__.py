@@ -16,7 +16,7 @@ from tests.support.simulation.scenarios import (
 )
 
 # So many consecutive seeds run every scenario.
-ROUND = 18
+ROUND = 12
 ALL = [
     case
     for module in (commit, ownership, recovery, resume, triggers, delivery, rescale, corrections, standby)

@@ -169,6 +169,17 @@ def only_the_checksum_shows_divergence(crash_at, world):
     assert one.reopen(machine) == "nothing"
 
 
+@scenario()
+def confirmed_snapshot_outlasts_a_crash(world):
+    one = SingleTask(world)
+    one.run("abc")
+    one.snapshot()
+    world.at("restore.renamed", throw, Crash())
+    with raises(Crash):
+        one.reopen("b")
+    assert one.reopen("b") == "nothing"
+
+
 @scenario("other files", "missing file", "silent change")
 def damaged_snapshot(damage, world):
     """The machine `a` has an old store, which the restore replaces."""
@@ -189,7 +200,7 @@ def damaged_snapshot(damage, world):
     elif damage == "missing file":
         manifest["files"][0]["sha256"] = "0" * 64
     world.snapshots.put(key, json.dumps(manifest).encode())
-    assert one.reopen() != "snapshot"
+    assert one.reopen() == ("roll forward" if damage == "missing file" else "full replay")
     assert world.faults.reached["restore.pinned"]
     assert one.reopen() == "nothing"
 

@@ -153,3 +153,13 @@ def interrupted_reset(world):
     world.join(Program(world.settings, command))
     with raises(InvariantBroken, "out of step"):
         world.drive()
+
+
+@scenario()
+def result_is_too_large_until_the_limit_is_raised(world):
+    world.deploy()
+    world.send(1)
+    with patch.dict(world.cluster.topics["out"].settings, {"max.message.bytes": "100"}), raises(Unavailable):
+        world.drive(on_error="stop")
+    assert not world.faults.reached["commit.begun"]
+    world.catch_up()

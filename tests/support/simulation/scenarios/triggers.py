@@ -4,12 +4,15 @@ import time
 from itertools import pairwise
 from unittest.mock import patch
 
+from pipelines.metastore.statement import start_pipeline
 from pipelines.plan.stage import FIRST_TRIGGER
 from pipelines.sources import batch_sizer
 from pipelines.sources.inputs import StageSources
 from statestore.errors import Unrecoverable
 from tests.support.simulation.cluster import Partition
+from tests.support.simulation.metastore import NAME
 from tests.support.simulation.scenarios.world import raises, scenario
+from tests.support.simulation.workloads.sql import Copies
 
 
 def _ends(world):
@@ -90,3 +93,16 @@ def source_gains_a_partition_and_loses_old_records(world):
         world.drive()
     world.drive()
     assert [row["number"] for row in world.rows] == [1, 0]
+
+
+@scenario()
+def sql_sink_keeps_its_interval(world):
+    world.workload = Copies(world)
+    world.metastore.execute(world.workload.deployment(1, 1))
+    world.metastore.execute(start_pipeline(NAME))
+    world.start({}, batch_interval_s=0.3)
+    for _ in range(8):
+        world.send(2)
+        time.sleep(0.4)
+    plans = [entry for entry in world.committed(world.chain[-1].batches_topic) if entry.key == b"planned"]
+    assert min(later.time_ms - earlier.time_ms for earlier, later in pairwise(plans)) > 900
