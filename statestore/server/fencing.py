@@ -23,7 +23,7 @@ from statestore.log.batch_log import BatchesLog, TaskProgress
 
 def require_newest(log: BatchesLog, epoch: int, who: str) -> None:
     """Raise `Fenced` unless the latest start record in the batches topic is that of `epoch`."""
-    require_epoch(log.newest_epoch(), epoch, who)
+    require_epoch(log, log.newest_epoch(), epoch, who)
 
 
 def require_newest_nonblocking(log: BatchesLog, epoch: int, who: str) -> None:
@@ -48,12 +48,15 @@ def fenced_if_replaced(log: BatchesLog, epoch: int, who: str) -> Iterator[None]:
     except (Unrecoverable, DataCorrupted):
         with suppress(Unavailable, Unrecoverable):
             if (newest := log.newest_epoch()) > epoch:
-                require_epoch(newest, epoch, who)
+                require_epoch(log, newest, epoch, who)
         raise
 
 
-def require_epoch(newest: int, epoch: int, who: str) -> None:
+def require_epoch(log: BatchesLog, newest: int, epoch: int, who: str) -> None:
     """Raise `Fenced` unless `epoch` is `newest`, that of the latest start record."""
+    if newest < epoch and (again := log.newest_epoch()) > epoch:
+        # A newer driver started during the first read, and compaction removed the earlier start records.
+        newest = again
     if newest > epoch:
         raise Fenced(
             "a newer driver owns the query",
@@ -82,5 +85,5 @@ def take_ownership(producer: TransactionalProducer, spec: TaskSpec, log: Batches
     producer.init()
     reach("own.after-init")
     progress = log.task_progress(spec.number)
-    require_epoch(progress.newest_epoch, epoch, spec.transactional_id)
+    require_epoch(log, progress.newest_epoch, epoch, spec.transactional_id)
     return progress

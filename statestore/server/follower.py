@@ -91,7 +91,7 @@ class Follower:
     def _round(self, owner: str) -> dict[str, Any]:
         read_at = Moment()
         progress = self._batches.task_progress(self.spec.number)
-        require_epoch(progress.newest_epoch, self.epoch, self.spec.transactional_id)
+        require_epoch(self._batches, progress.newest_epoch, self.epoch, self.spec.transactional_id)
         position = self._newest = progress.position
         has_state = self._offset(position) > 0 or self.spec.folder.exists()
         if has_state and ((owner, position) != self._followed or self._followed_at.age_s() > _RENEW_S):

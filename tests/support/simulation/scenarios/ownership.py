@@ -1,11 +1,13 @@
 """A driver or a task loses its transactional id, or must not take it."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.metastore.statement import SPARK_CHECKPOINT
 from statestore.errors import Fenced, InvalidConfig, Unavailable
 from statestore.kafka.producer import ProducerFatal, TransactionAborted
+from statestore.kafka.reader import Reader
 from statestore.log.batch_log import Planned
 from statestore.rocks.errors import LockHeld
 from tests.support.simulation.clients import LOST_REPLY, REJECTED
@@ -32,6 +34,24 @@ def driver_outlives_a_restore_of_kafka(world):
     world.at("driver.owned", backup(world.cluster))
     with raises(Unavailable):
         one.own()
+
+
+@scenario("before", "after")
+def compaction_overtakes_a_check_of_the_owner(when, world):
+    """The task's read ends before the new start record, and the old one is gone. Kafka has lost nothing."""
+    one = SingleTask(world)
+
+    def overtaken(reader, *arguments):
+        slow_read.stop()
+        bounds = reader.begins_and_ends(*arguments)
+        one.own()
+        world.cluster.compact(one.deployed.batches_topic)
+        return bounds
+
+    slow_read = patch.object(Reader, "begins_and_ends", overtaken)
+    slow_read.start() if when == "before" else world.at("own.after-init", slow_read.start)
+    with raises(Fenced, "a newer driver"):
+        one.reopen()
 
 
 @scenario()
