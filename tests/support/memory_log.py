@@ -20,6 +20,9 @@ Where = tuple[str, int]
 class MemoryLogs:
     """A fake `Reader` and `Admin`. `topics` maps names to topic ids; `clock` returns Unix time in seconds."""
 
+    # No client can connect to these logs.
+    config = None
+
     def __init__(self, topics: Mapping[str, str], clock: Callable[[], float], *, retention_s: float) -> None:
         self._clock = clock
         self.retention_s = retention_s

@@ -8,7 +8,7 @@ from pipelines.driver.metrics import DriverMetrics
 
 def test_the_stall_time_goes_on_when_a_task_is_busy_or_reopened(tmp_path):
     server = SimpleNamespace(number=0, answers=True, restored={})
-    servers = SimpleNamespace(observe=lambda: [server])
+    servers = SimpleNamespace(observe=lambda: [server], standbys=list)
     metrics = DriverMetrics("p", Settings(home=tmp_path, metrics=False), servers, [], lambda: "running")
     labels, found = {"pipeline": "p", "query": "q", "task": "q-0"}, []
     for totals in ({"stall_s": 0}, {"stall_s": 3}, {}, {"stall_s": 4}, {"stall_s": 1}):
