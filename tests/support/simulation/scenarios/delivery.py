@@ -134,6 +134,7 @@ def rollback(case, world):
     assert [(batch, len(rows)) for batch, rows in delivered(world.lake)][-2] == (100 + before["marks"]["trigger"], 4)
     assert world.plans[-2]["processing_ms"] == before["processing_ms"]
     (claim,) = (json.loads(body) for key, (body, _) in world.lake.stored.items() if key.endswith(".json"))
+    assert claim["version"] == 1
     assert claim["identity"] == identity_of(world.chain[-1].batches_topic, world.chain[-1].batches_topic_id)
     assert not world.cluster.partition(world.chain[0].stage.output.topic, 0).entries
 

@@ -119,6 +119,19 @@ def copies_ahead_of_kafka(batches, world):
 
 
 @scenario()
+def incomplete_store_of_lost_batches(world):
+    one = SingleTask(world)
+    restore = backup(world.cluster)
+    one.run("abc")
+    _replay_through("recover.in-replay")
+    world.at("recover.in-replay", throw, Crash())
+    with raises(Crash):
+        one.reopen("b")
+    restore()
+    one.reopen("b")
+
+
+@scenario()
 def rival_commits_during_recovery(world):
     one = SingleTask(world)
 
