@@ -150,8 +150,11 @@ class Rewrite:
             raise Unavailable(error.message, **error.fields, hint="repeat the command") from error
 
     def position(self, task: int) -> CommitRecord | None:
-        """A task's commit record, or None if it has never committed. Call `own` first."""
-        return self._log.position(task)
+        """A task's commit record, or None if it has never committed. Call `own` first. Raises `Fenced`."""
+        position = self._log.position(task)
+        # A newer driver's record would not match the store.
+        self._require_newest()
+        return position
 
     def retire(self, generation: int) -> None:
         """Mark the batches topic as replaced by this generation. Raises `Fenced` if a driver has started since `own`."""

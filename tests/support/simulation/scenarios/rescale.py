@@ -128,6 +128,19 @@ def rejected_rescales(world):
 
 
 @scenario()
+def driver_overtakes_a_rescale(world):
+    """Its commit record must not make the rescale's store look corrupt."""
+    _deploy(world)
+    world.drive()
+    world.send()
+    definition = world.metastore.row, world.metastore.body
+    world.at("rewrite.opened", lambda: world.join(Driver(world, world.machines["b"], *definition, {"once": True})))
+    with raises(Fenced):
+        _rescale(world, 2)
+    world.catch_up()
+
+
+@scenario()
 def two_rescales_begin_at_once(world):
     _deploy(world)
     execute = generation.execute
