@@ -58,7 +58,7 @@ def test_an_old_run_leaves_nothing(world: World, instance: dg.DagsterInstance, t
     # It fails, as there is no Kafka, and has planned its checks by then.
     run_id = job.execute_in_process(instance=instance, raise_on_error=False, tags=by_the_clock("check_health")).run_id
     assert 2 <= len(of_a_run(tmp_path, run_id))
-    assert 5 == results(instance)
+    assert 6 == results(instance)
     assert 0 == delete_runs(instance, before=datetime.now(UTC) - timedelta(hours=1))
     assert 1 == delete_runs(instance, before=SOON)
     assert [] == of_a_run(tmp_path, run_id)
