@@ -347,14 +347,18 @@ class TransactionalProducer:
                 self._queued += 1
                 return
             except BufferError:
-                self._await_room()
+                self._poll()
             except ck.KafkaException as raised:
                 if self._transactions and raised.args[0].code() == ck.KafkaError._STATE:
                     # An earlier record has failed the transaction. The commit cannot succeed, and raises the cause.
                     self.commit()
+                if raised.args[0].code() == ck.KafkaError._FATAL:
+                    # This error does not name its cause, which the next poll raises.
+                    self._poll()
+                    raise ProducerFatal("the kafka producer failed", transactional_id=self.transactional_id) from raised
                 self._call("produce", _raising(raised))
 
-    def _await_room(self) -> None:
+    def _poll(self) -> None:
         try:
             self._producer.poll(0.5)
         except (ck.KafkaException, SystemError) as raised:

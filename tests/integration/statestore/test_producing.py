@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
 
 import confluent_kafka as ck
 import numpy as np
@@ -19,6 +20,7 @@ from statestore.kafka.librdkafka import queue, queue_yielding_rejected
 from statestore.kafka.producer import ProducerFatal, ProducerFenced, TransactionAborted, TransactionalProducer
 from statestore.kafka.reader import Reader
 from tests.support.transactions import await_ended
+from tests.support.waiting import await_
 
 FIRST_MS = 1_700_000_000_000
 KEYS = [None, b"", b"k", b"key", b"\x00\xff", b"k" * 300, *(b"%d" % number for number in range(200))]
@@ -208,6 +210,14 @@ def test_a_fatal_error_is_raised_even_if_delivery_callbacks_run_after_it(kafka: 
     with pytest.raises(ProducerFatal, match="size too large"):
         sending.flush()
     sending.close()
+
+
+def test_a_producer_that_is_fenced_between_two_records_reports_it(kafka: str, topic: str) -> None:
+    with closing(producer(kafka, topic)) as old, closing(producer(kafka, topic)):
+        with pytest.raises(ProducerFenced):
+            await_("the fencing", lambda: old.produce(topic, key=b"k", value=b"v"))
+        with pytest.raises(ProducerFatal):
+            old.produce(topic, key=b"k", value=b"v")
 
 
 def test_a_fenced_producer_reports_that_it_is_fenced(kafka: str, topic: str) -> None:
