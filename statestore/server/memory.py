@@ -38,7 +38,7 @@ def limited(rocks: RocksConfig, uncommitted: UncommittedConfig, part: int) -> tu
 
 
 def grown(rocks: RocksConfig, *, part: int, stored_bytes: int) -> RocksConfig:
-    """The settings with caches as large as the store's files, up to `part`. More would only hold outdated entries."""
+    """The settings with caches as large as the store, up to `part`. More would only hold outdated entries."""
     useful = min(part, stored_bytes)
     entry_cache_bytes = max(rocks.entry_cache_bytes, min(useful, _ENTRY_CACHE_BYTES_MAX))
     return replace(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
@@ -140,10 +140,14 @@ class TaskStore:
         if self._part_bytes is None:
             return
         database = self._database.database
-        stored = sum(database.property(space, "live-sst-files-size") for space in database.spaces())
-        rocks = memory.grown(self._rocks, part=self._part_bytes, stored_bytes=stored)
+        rocks = memory.grown(self._rocks, part=self._part_bytes, stored_bytes=self._stored_bytes(database.spaces()))
         self._cache.resize(rocks.entry_cache_bytes)
         database.resize_cache(rocks.block_cache_bytes)
+
+    def _stored_bytes(self, spaces: Iterable[str]) -> int:
+        # Memtables come first, so that a flush between the two reads hides no entries.
+        sizes = ("size-all-mem-tables", "live-sst-files-size")
+        return sum(self._database.database.property(space, name) for space in spaces for name in sizes)
 
     def _has_excess_memtables(self) -> bool:
         return self._part_bytes is not None and self._database.database.memory()["memtables"] > self._part_bytes
@@ -335,10 +339,9 @@ class TaskStore:
         """The store's size: `keys`, `bytes` and `memory`. `apply_s` and `stall_s` are totals since it was opened."""
         database = self._database.database
         spaces = self._placement.spaces(database.spaces())
-        sizes = ("live-sst-files-size", "size-all-mem-tables")
         return {
             "keys": sum(map(database.estimate, spaces)) if self._keys is None else self._keys,
-            "bytes": sum(database.property(space, name) for space in spaces for name in sizes),
+            "bytes": self._stored_bytes(spaces),
             "memory": database.memory() | {"entry_cache": self._cache.bytes + self._filter.bytes},
             "apply_s": self._apply_s,
             "stall_s": database.stall_s(),

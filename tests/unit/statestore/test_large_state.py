@@ -161,6 +161,18 @@ def test_caches_grow_with_the_store_and_memory_stays_within_the_budget_at_ten_ti
         assert parts["table_readers"] < part / 2
 
 
+def test_caches_grow_before_the_first_flush(owner, monkeypatch):
+    part = memory.part_bytes(2 << 20, 1)
+    rocks = RocksConfig(entry_cache_bytes=part // 4)
+    owner.open(rocks=rocks)
+    monkeypatch.setattr(owner.database, "flush_concurrently", lambda: None)
+    owner.store.limit_memory(rocks, UncommittedConfig(), part)
+    draw = random.Random(1)
+    owner.commit({draw.randbytes(16): draw.randbytes(16) for _ in range(4_000)})
+    assert 0 == owner.database.property("s", "live-sst-files-size")
+    assert part / 2 < owner.store.metrics()["memory"]["entry_cache"] <= part
+
+
 def test_a_small_store_keeps_its_small_caches_under_a_large_budget():
     assert RocksConfig() == memory.grown(RocksConfig(), part=1 << 34, stored_bytes=1 << 20)
     large = memory.grown(RocksConfig(), part=1 << 34, stored_bytes=1 << 40)
