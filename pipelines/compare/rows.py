@@ -11,7 +11,7 @@ import math
 import pickle
 import re
 import tempfile
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -65,6 +65,28 @@ class _Entry(NamedTuple):
         return self.exact, [float(f"{each:.7g}") for each in self.numbers], self.numbers
 
 
+class _Scales:
+    """The largest magnitude of each approximate number in a trigger's rows, up to 1.
+
+    The absolute tolerance is for terms that cancel out. Unscaled, it would pass any value in a column of tiny numbers.
+    `doubtful_rows` counts the pairs that only the unscaled tolerance would pass.
+    """
+
+    def __init__(self) -> None:
+        self.doubtful_rows = 0
+        self._largest: defaultdict[int, float] = defaultdict(float)
+
+    def add(self, numbers: Sequence[float]) -> None:
+        for position, number in enumerate(numbers):
+            self._largest[position] = min(1.0, max(self._largest[position], abs(number)))
+
+    def are_close(self, theirs: Sequence[float], ours: Sequence[float]) -> bool:
+        return all(
+            math.isclose(one, other, rel_tol=TOLERANCE, abs_tol=TOLERANCE * self._largest[position])
+            for position, (one, other) in enumerate(zip(theirs, ours, strict=True))
+        )
+
+
 def compare_trigger(columns: Sequence[Column], trigger: int, *, spark: Path, here: Path) -> Match:
     """Compare a trigger's rows in the folders of the two sides. Temporary files go beside the second."""
     counts = [sum(map(len, read_batches(folder, trigger))) for folder in (spark, here)]
@@ -77,18 +99,22 @@ def compare_trigger(columns: Sequence[Column], trigger: int, *, spark: Path, her
             return stack.enter_context(tempfile.TemporaryFile(dir=here.parent))
 
         sides = [[new_file() for _ in range(buckets)] for _ in (spark, here)]
+        scales = _Scales()
         for folder, files in zip((spark, here), sides, strict=True):
             for row in read_rows(folder, trigger):
                 entry = _entry(cells, row)
+                scales.add(entry.numbers)
                 pickle.dump(tuple(entry), files[hash(entry.exact) % buckets])
             if folder == spark and cells.undecoded:
                 match.doubt = f"the fields of {min(cells.undecoded)} could not be decoded"
         unmatched = [new_file(), new_file()]
         for pair in zip(*sides, strict=True):
             theirs, ours = ([_Entry(*each) for each in _loaded(file)] for file in pair)
-            for entries, file in zip(_unmatched(theirs, ours, match), unmatched, strict=True):
+            for entries, file in zip(_unmatched(theirs, ours, match, scales), unmatched, strict=True):
                 for entry in entries:
                     pickle.dump(entry.row, file)
+        if scales.doubtful_rows and match.spark_rows == match.same_rows + scales.doubtful_rows == match.here_rows:
+            match.doubt = "sums near zero differ, which may be rounding errors of terms that cancel out"
         if not match.is_same:
             _explain(match, columns, unmatched)
     return match
@@ -120,7 +146,9 @@ def _sorted(value: Any) -> Any:
     return sorted(value, key=repr) if isinstance(value, list) else value
 
 
-def _unmatched(theirs: list[_Entry], ours: list[_Entry], match: Match) -> tuple[list[_Entry], list[_Entry]]:
+def _unmatched(
+    theirs: list[_Entry], ours: list[_Entry], match: Match, scales: _Scales
+) -> tuple[list[_Entry], list[_Entry]]:
     """Count the pairs of equal rows in `match`, and return the other rows of each side."""
     identical = Counter(each[:2] for each in theirs) & Counter(each[:2] for each in ours)
     match.same_rows += identical.total()
@@ -130,8 +158,13 @@ def _unmatched(theirs: list[_Entry], ours: list[_Entry], match: Match) -> tuple[
     extra = []
     while theirs and ours:
         if _is_close(theirs[-1], ours[-1]):
-            match.same_rows += 1
-            del theirs[-1], ours[-1]
+            if scales.are_close(theirs[-1].numbers, ours[-1].numbers):
+                match.same_rows += 1
+                del theirs[-1], ours[-1]
+            else:
+                scales.doubtful_rows += 1
+                missing.append(theirs.pop())
+                extra.append(ours.pop())
         elif theirs[-1].order() > ours[-1].order():
             missing.append(theirs.pop())
         else:

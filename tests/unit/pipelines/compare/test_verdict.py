@@ -87,7 +87,9 @@ def test_nan_and_an_instant_in_two_zones_are_the_same(case):
     ("column", "theirs", "ours", "verdict"),
     [
         (SUM, 0.1 + 0.2 + 0.3, 0.3 + 0.2 + 0.1, SAME),
-        (SUM, 1e-17, -1e-17, SAME),
+        (SUM, 1e-17, -1e-17, NOT_COMPARED),
+        (SUM, 3e-10, 6e-10, NOT_COMPARED),
+        (SUM, 3e-10, 3e-10 * (1 + 1e-12), SAME),
         (SUM, 1.0, 1.00000001, DIFFERENT),
         (SUM, 1.0, float("nan"), DIFFERENT),
         (SUM, 1.0, None, DIFFERENT),
@@ -102,6 +104,12 @@ def test_nan_and_an_instant_in_two_zones_are_the_same(case):
 def test_a_relaxed_column_is_named_and_still_compared(case, column, theirs, ours, verdict):
     result = judge(case([KEY, column], [[("a", theirs)]], [[("a", ours)]]))
     assert (result.verdict, list(result.relaxed)) == (verdict, [column.name])
+
+
+@pytest.mark.parametrize(("other", "verdict"), [(2.5, SAME), (2.6, DIFFERENT)])
+def test_a_sum_that_cancels_out_is_judged_by_the_size_of_the_other_sums(case, other, verdict):
+    theirs, ours = [("a", 0.1 + 0.2 - 0.3), ("b", 2.5)], [("a", 0.1 - 0.3 + 0.2), ("b", other)]
+    assert judge(case([KEY, SUM], [theirs], [ours])).verdict == verdict
 
 
 def test_sums_without_a_key_are_paired_by_size(case):
