@@ -124,7 +124,9 @@ def _require_recomputable(request: Request, found: Inspection, settings: Setting
         return
     driver = registry.driver(row.name)
     body = current_body(settings, registry, row.name)
-    require_recomputable(row, body, found.script.code, settings, is_running=driver is not None and is_alive(driver))
+    # A driver that reports a fault may be retrying its sink, however long it lives.
+    is_healthy = driver is not None and is_alive(driver) and not driver.error
+    require_recomputable(row, body, found.script.code, settings, is_running=is_healthy)
 
 
 def _environment_notices(found: Inspection, settings: Settings) -> Iterator[str]:

@@ -2,11 +2,13 @@
 
 from contextlib import closing
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from ops.actions.past import rewind_all
 from ops.actions.replace import current_body
+from ops.scripts import deploy
 from pipelines.config import names
 from pipelines.delivery.stage import DeliveryRunner, delivery_stage
 from pipelines.driver.triggers import TriggerPlanner
@@ -156,6 +158,20 @@ def test_a_replacement_is_rejected_if_that_is_impossible_and_keeping_the_rows_lo
     world.send("a b")
     world.run()
     assert [(1, {"a": 2, "b": 2}), (2, {"a": 3})] == world.sink.batches[1:]
+
+
+def test_a_live_driver_that_reports_a_fault_is_not_expected_to_deliver_them(world, monkeypatch):
+    world.fail_second_trigger("a b")
+    world.admin.trim(world.sources[0], 0, before=2)
+    driver = SimpleNamespace(error="")
+    monkeypatch.setattr(world.registry, "driver", lambda _: driver)
+    monkeypatch.setattr(deploy, "is_alive", lambda _: True)
+    request = SimpleNamespace(pipeline=world.name, keeps_undelivered=False)
+    arguments = (request, SimpleNamespace(script=SimpleNamespace(code="new")), world.settings, world.registry)
+    deploy._require_recomputable(*arguments)
+    driver.error = "query q is retrying: the sink failed"
+    with pytest.raises(InvalidInput, match="cannot compute them again"):
+        deploy._require_recomputable(*arguments)
 
 
 @pytest.mark.full
