@@ -39,6 +39,8 @@ _ERROR_FIELD = re.compile(r" error=`(.*?)`(?= \w+=`|; |$)", re.DOTALL)
 _THROTTLED = "kafka is throttling"
 # The same if a limit has split a trigger of a query with a processor.
 _SPLIT = "a trigger was split"
+# The same if a batch of a query on Spark has not ended for a long time.
+_LONG_BATCH = "a batch is taking long"
 _KAFKA_DOWN = "Kafka does not answer."
 _REFUSALS = (Fault.AUTHENTICATION, Fault.AUTHORIZATION, Fault.TLS)
 # How long a pipeline may wait for a driver, and how long a driver may take to start, before it counts as failing.
@@ -254,7 +256,7 @@ def _failure(seen: PipelineStatus, state: str, cause: str, restart: RestartRow |
 
 def is_retrying(seen: PipelineStatus) -> bool:
     """Whether a live driver reports that its attempts fail, and not only that it waits or is slowed down."""
-    is_slow = _WAITS_FOR_INPUT.match(seen.error) or seen.error.startswith((_THROTTLED, _SPLIT))
+    is_slow = _WAITS_FOR_INPUT.match(seen.error) or seen.error.startswith((_THROTTLED, _SPLIT, _LONG_BATCH))
     return is_up(seen) and bool(seen.error) and not is_slow
 
 
@@ -309,6 +311,8 @@ def _warning(
         return Health.WARNING, f"{headline}, throttled", _sentence(seen.error)
     if is_up(seen) and seen.error.startswith(_SPLIT):
         return Health.WARNING, f"{headline}, with split triggers", _sentence(seen.error)
+    if is_up(seen) and seen.error.startswith(_LONG_BATCH):
+        return Health.WARNING, f"{headline}, in a long batch", _sentence(seen.error)
     if state not in (RUNNING, FINISHED):
         return Health.WARNING, headline, cause
     if state == RUNNING and seen.error:

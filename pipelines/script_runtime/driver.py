@@ -315,6 +315,9 @@ class ScriptDriver(PipelineDriver):
             if rounds > 1 and not added and sum(query.records for query in active) == before:
                 return
 
+    def _trouble(self) -> str:
+        return "; ".join(filter(None, [super()._trouble(), *(query.warning for query in self._queries.active())]))
+
     def _is_unfenced(self) -> bool:
         return self._launcher.is_unfenced()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
@@ -270,7 +271,10 @@ class Launcher:
                 started = native.toTable(
                     writer.table, **{key: writer.options[key] for key in writer.options.keys() & {"path"}}
                 )
-        query = SparkQuery(self._queries, planned.record, started, session.sparkContext, self._secrets)
+        is_long_by_design = writer.trigger.keys() & {"continuous", "realTime"}
+        limit_s = math.inf if is_long_by_design else self._settings.check_output_age_s_max
+        context = session.sparkContext
+        query = SparkQuery(self._queries, planned.record, started, context, self._secrets, long_batch_s=limit_s)
         query.run(self._on_batch, callback.close if callback else lambda: None)
         self.backfills.on_spark(frame, planned, started, lambda: query.isActive)
         return query

@@ -154,6 +154,11 @@ class LiveQuery(StreamingQuery):
         event = QueryStartedEvent(self._id, self._run_id, self._name, timestamp(time.time()), set(job_tags))
         self._queries.notify("onQueryStarted", event)
 
+    @property
+    def warning(self) -> str:
+        """What the pipeline's status should say about a query that has no driver of its own."""
+        return ""
+
     def request_stop(self) -> None:
         """Ask the query to stop after its current batch, without waiting."""
 

@@ -22,6 +22,7 @@ from pipelines.driver.batch_reports import BatchDone
 from pipelines.driver.query import QueryDriver
 from pipelines.driver.triggers import TriggerListener
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
+from pipelines.script_runtime.queries.long_batches import LongBatchWarning
 from pipelines.script_runtime.queries.progress import ProgressReports
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.scripts.deployment.definition import QueryRecord
@@ -171,11 +172,23 @@ class SparkQuery(LiveQuery):
     """A query that Spark has started. Spark calls the listeners itself."""
 
     def __init__(
-        self, queries: Queries, record: QueryRecord, native: StreamingQuery, context: SparkContext, secrets: Secrets
+        self,
+        queries: Queries,
+        record: QueryRecord,
+        native: StreamingQuery,
+        context: SparkContext,
+        secrets: Secrets,
+        *,
+        long_batch_s: float,
     ) -> None:
         super().__init__(queries, record, native.name, "")
         self._native, self._jsq, self._secrets = native, native._jsq, secrets
         self._context, self._reported = context, -1
+        self._long_batch = LongBatchWarning(record.name, long_batch_s)
+
+    @property
+    def warning(self) -> str:
+        return self._long_batch.text
 
     def run(self, on_batch: Callable[[BatchDone], None], close: Callable[[], object]) -> None:
         """Monitor the query in the background. `on_batch` gets each finished batch, and `close` is called when it ends."""
@@ -187,6 +200,7 @@ class SparkQuery(LiveQuery):
             try:
                 while not self._native.awaitTermination(_REPORT_S):  # type: ignore[arg-type]
                     self._report(on_batch)
+                    self._long_batch.observe(self.status, finished=self._reported)
             finally:
                 close()
                 self._report(on_batch)

@@ -57,6 +57,7 @@ def page(instance, key=overview.KEY):
         ),
         ("queries a, b are waiting for partition t-0, whose event time is behind", "warning", "Queries a, b are"),
         ("a trigger was split, so query q may call its processor twice", "warning", "A trigger was split"),
+        ("a batch is taking long: Spark has been running one of query q", "warning", "A batch is taking long"),
     ],
 )
 def test_a_running_driver_is_judged_by_what_blocks_it(world, living_driver, error, health, cause):
