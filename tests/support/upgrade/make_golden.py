@@ -1,6 +1,6 @@
 """Writes tests/support/upgrade/golden with the released code: `python -m tests.support.upgrade.make_golden`.
 
-With the argument `61e590fc` or `d46fe9da` it writes only the files of that release, which need no broker.
+With the argument `61e590fc`, `d46fe9da` or `4f96e3bb` it writes only the files of that release, which need no broker.
 
 Run it only to add a case, or after changing `scenario.py`. A golden test that fails means that the working tree no
 longer reads what users have stored, and new files would not change that.
@@ -14,6 +14,7 @@ import sys
 import tarfile
 import tempfile
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 from infra.files import new_folder
@@ -23,6 +24,7 @@ from tests.support.own_broker import own_broker
 from tests.support.upgrade import scenario
 from tests.support.upgrade.installation import (
     FIRST_RELEASE,
+    FOURTH_RELEASE,
     HERE,
     SECOND_RELEASE,
     THIRD_RELEASE,
@@ -134,13 +136,11 @@ def write_second_release():
         assert {code} == set().union(*release.origins().values())
 
 
-def write_third_release():
+def write_public_names(commit):
     with tempfile.TemporaryDirectory(prefix="golden-") as work:
-        code = extract_release(
-            new_folder(Path(work, "release")), THIRD_RELEASE, "client", "docs/reference/store-api.md"
-        )
+        code = extract_release(new_folder(Path(work, "release")), commit, "client", "docs/reference/store-api.md")
         names = list_public_names(code, Path(work, "names"), "--documented")
-        (GOLDEN / f"public_names_{THIRD_RELEASE}.txt").write_text(names)
+        (GOLDEN / f"public_names_{commit}.txt").write_text(names)
 
 
 def write_first_release():
@@ -166,7 +166,8 @@ if __name__ == "__main__":
     writers = {
         FIRST_RELEASE: write_first_release,
         SECOND_RELEASE: write_second_release,
-        THIRD_RELEASE: write_third_release,
+        THIRD_RELEASE: partial(write_public_names, THIRD_RELEASE),
+        FOURTH_RELEASE: partial(write_public_names, FOURTH_RELEASE),
     }
     for commit in sys.argv[1:] or writers:
         writers[commit]()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.upgrade.installation import FIRST_RELEASE, REPOSITORY, SECOND_RELEASE, THIRD_RELEASE
+from tests.support.upgrade.installation import FIRST_RELEASE, FOURTH_RELEASE, REPOSITORY, SECOND_RELEASE, THIRD_RELEASE
 from tests.support.upgrade.make_golden import GOLDEN, list_public_names
 
 
@@ -14,6 +14,7 @@ RELEASED = {
     FIRST_RELEASE: parse((GOLDEN / "public_names.txt").read_text()),
     SECOND_RELEASE: parse((GOLDEN / f"public_names_{SECOND_RELEASE}.txt").read_text()),
     THIRD_RELEASE: parse((GOLDEN / f"public_names_{THIRD_RELEASE}.txt").read_text()),
+    FOURTH_RELEASE: parse((GOLDEN / f"public_names_{FOURTH_RELEASE}.txt").read_text()),
 }
 
 
