@@ -172,6 +172,22 @@ def test_a_fix_reaches_the_rows_that_the_sink_has_rejected(world, has_state):
 
 
 @pytest.mark.full
+def test_a_fix_reaches_rejected_rows_of_a_query_on_sparks_checkpoint(world, monkeypatch):
+    def pages(condition):
+        return lambda rows: rows.where(condition).selectExpr("v AS part", "1 AS n")
+
+    monkeypatch.setattr(ArrowBatches, "thresholds", Thresholds(0, 0, 0))
+    job = world.job()
+    job.deploy(pages("true"), on_engine=False)
+    world.send("home", LONG, "cart")
+    with pytest.raises(StreamingQueryException):
+        job.run()
+    job.deploy(pages("length(v) < 50"), on_engine=False)
+    job.run()
+    assert ["cart", "home"] == sorted(row["part"] for row in job.rows())
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("version", [distinct, copied])
 def test_a_deleted_checkpoint_stops_the_query_until_it_is_continued_or_reset(world, version):
     def delete(*folders):
