@@ -59,7 +59,7 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument("--run-seconds", type=float, help="after which a throughput run is stopped; default: 60")
     parser.add_argument("--rate", type=int, help="records/s for latency and soak; default: 200 and 20,000")
     parser.add_argument("--seconds", type=int, default=60, help="of input in latency, and of measuring in idle")
-    parser.add_argument("--state-keys", type=int, default=10_000_000, help="keys of state in restart")
+    parser.add_argument("--state-keys", type=int, default=10_000_000, help="keys in restart and large-state")
     parser.add_argument("--minutes", type=float, default=60, help="of the soak")
     parser.add_argument("--data", type=Path, help="folder in which the broker keeps the backlogs for later")
     parser.add_argument(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
 from functools import cache, cached_property
 
@@ -13,6 +13,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from tests.benchmarks import documents
 from tests.benchmarks.backlogs import Ends, Numbers, is_read, rows_reached, times_read
 from tests.benchmarks.bids import FIRST_MS, rows
 from tests.benchmarks.models import Parts, Rows, Stream, WrongResult
@@ -87,6 +88,16 @@ def script_labels(ends: Ends) -> Stream:
 def first_deliveries(ends: Ends) -> Stream:
     """The result of `scripts/deduplicate.py`."""
     return _stored_orders(ends, cycle()["back"].to_numpy() == 0, has_day=False)
+
+
+def first_random_deliveries(ends: Ends) -> Stream:
+    """The same for the orders of `RANDOM_IDS`."""
+    ascending = first_deliveries(ends)
+
+    def of(numbers: Numbers) -> pa.Table:
+        return ascending.rows_of(numbers).drop_columns("id").append_column("id", documents.ids(numbers))
+
+    return replace(ascending, numbers_of=lambda found: documents.numbers_of(found["id"]), rows_of=of)
 
 
 def parsed(ends: Ends, *, has_day: bool = False) -> Stream:

@@ -7,8 +7,8 @@ seconds. Payment n is made at the time of order n, for an order that is up to 40
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import cache
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 
 import numpy as np
 import pandas as pd
@@ -16,6 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from statestore.columnar.columns import RECORDS
+from tests.benchmarks import documents
 from tests.benchmarks.backlogs import Numbers, dealt, generated
 from tests.benchmarks.bids import FIRST_MS
 from tests.benchmarks.topics import PARTITIONS
@@ -66,10 +67,11 @@ def field(name: str, rows: Numbers) -> Numbers:
     return (cycle() if name in cycle() else payment_cycle())[name].to_numpy()[rows % CYCLE]
 
 
-def records(rows: Numbers) -> pa.RecordBatch:
-    """The orders with these row numbers, as records (`columns.RECORDS`)."""
+def records(rows: Numbers, ids_of: Callable[[Numbers], pa.Array] | None = None) -> pa.RecordBatch:
+    """The orders with these row numbers, as records (`columns.RECORDS`). By default their ids ascend."""
     first = rows - field("back", rows)
-    pieces = ('{"id":"o-', text(FIRST_ID + first), _middles().take(rows % CYCLE), text(FIRST_MS + first), "}")
+    names = ids_of(first) if ids_of else ids("o-", first)
+    pieces = ('{"id":"', names, _middles().take(rows % CYCLE), text(FIRST_MS + first), "}")
     return _records(text(field("customer", rows)), joined(*pieces), rows)
 
 
@@ -93,6 +95,7 @@ def payment_records(rows: Numbers) -> pa.RecordBatch:
 
 # At the highest rates so far, these outlast a run of 60 seconds.
 ORDERS = generated("orders", 56_000_000, records)
+RANDOM_IDS = generated("random-orders", 24_000_000, partial(records, ids_of=documents.ids))
 MALFORMED = generated("malformed-orders", 48_000_000, malformed_records)
 PAYMENTS = generated("payments", 12_000_000, payment_records)
 

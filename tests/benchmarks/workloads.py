@@ -177,6 +177,14 @@ def _flights_sql() -> str:
 _WINDOWS = partial(RunningTotals, window_ms=600_000)
 _ENRICHED_WINDOWS = partial(EnrichedTotals, window_ms=600_000)
 _DEDUPLICATE = of_script("deduplicate", "deduplication, to Parquet", order_results.first_deliveries, sink="parquet")
+_RANDOM_IDS = of_script(
+    "deduplicate-random",
+    "deduplication of random ids, of which 3.6 million are kept, to Parquet",
+    order_results.first_random_deliveries,
+    orders.RANDOM_IDS,
+    file="deduplicate_random",
+    sink="parquet",
+)
 _DELTA = of_script(
     "delta",
     "parsing, to Delta, partitioned by day",
@@ -190,6 +198,8 @@ SCRIPTS: dict[str, Workload] = {
         of_script("window", "windowed count and sum, to Kafka", _WINDOWS),
         _DEDUPLICATE,
         replace(_DEDUPLICATE, name="script-deduplicate-long", what="the same for five minutes", run_s=300),
+        # Long enough for the first ids to expire.
+        replace(_RANDOM_IDS, run_s=120),
         of_script("parquet", "parsing, to Parquet", order_results.parsed, file="to_parquet", sink="parquet"),
         # Long enough for Spark to reach the table's first checkpoint, at its eleventh trigger.
         replace(_DELTA, run_s=240),

@@ -1,11 +1,28 @@
 """Measurements other than throughput, each a named workload."""
 
-from tests.benchmarks.scenarios import idle, latency, nothing, restart, soak
+from collections.abc import Callable
+
+from tests.benchmarks.scenarios import idle, large_state, latency, nothing, restart, soak
 from tests.benchmarks.scenarios.base import Options, Scenario
 
 _OURS = ("rollforward",)
 _BOTH = ("rollforward", "kafka-streams")
 _SCRIPTS = ("rollforward-script", "spark")
+
+
+def _large_state(name: str, keys: Callable[[Options], int]) -> Scenario:
+    return Scenario(
+        name,
+        "a count and 128 random characters for each random key",
+        _SCRIPTS,
+        large_state.UNITS,
+        lambda system, options: large_state.measure(system, keys(options)),
+        keys=keys,
+        workload=large_state.WORKLOAD,
+        fill=large_state.fill,
+        servers=large_state.with_s3,
+    )
+
 
 SCENARIOS: dict[str, Scenario] = {
     scenario.name: scenario
@@ -31,12 +48,14 @@ SCENARIOS: dict[str, Scenario] = {
         Scenario(
             "restart",
             "time from kill -9 to new committed results",
-            (*_BOTH, *_SCRIPTS),
+            (*_OURS, "kafka-streams-transactional"),
             restart.UNITS,
             restart.measure,
             keys=lambda options: options.state_keys,
             spark_conf=restart.SPARK_CONF,
         ),
+        _large_state("large-state-tenth", lambda options: options.state_keys // 10),
+        _large_state("large-state", lambda options: options.state_keys),
         Scenario("soak", "memory under steady input", ("rollforward-script",), soak.UNITS, soak.measure),
     )
 }

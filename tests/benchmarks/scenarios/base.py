@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
@@ -16,7 +18,7 @@ import pyarrow as pa
 
 from tests.benchmarks import bids, topics
 from tests.benchmarks.backlogs import Numbers
-from tests.benchmarks.models import SHOWN, Parts, WrongResult
+from tests.benchmarks.models import SHOWN, Model, Parts, WrongResult
 from tests.benchmarks.progress import POLL_S
 from tests.benchmarks.rounds import Figures, run_name
 from tests.benchmarks.systems import Broker, System
@@ -38,11 +40,19 @@ class Options:
     minutes: float
 
 
+def fill_every_key_once(bootstrap: str, topic: str, keys: int) -> None:
+    """Produce bids that make the state complete before anything is measured; all prices are 1."""
+    auctions = np.arange(keys)
+    frame = pd.DataFrame({"auction": auctions, "price": 1, "bidder": 0, "dateTime": bids.FIRST_MS + auctions})
+    bids.fill(bootstrap, topic, frame, ["auction"])
+
+
 @dataclass(frozen=True)
 class Scenario:
     """One kind of measurement. `measure` does one run of one system, and `systems` are measured by default.
 
     `interval_s` is the commit interval of Kafka Streams, and `spark_conf` has further properties of stock Spark.
+    `servers` runs what else the run needs in a new folder, and gives the broker with the settings for that.
     """
 
     name: str
@@ -54,27 +64,26 @@ class Scenario:
     workload: Workload = TOTALS
     interval_s: float = 1.0
     spark_conf: Mapping[str, str] = field(default_factory=dict)
+    fill: Callable[[str, str, int], None] = fill_every_key_once
+    servers: Callable[[Broker, Path], AbstractContextManager[Broker]] = lambda broker, folder: nullcontext(broker)
 
     def run(self, broker: Broker, kind: type[System], folder: Path, options: Options) -> Figures:
         """Measure one run on a source topic of its own, and delete its topics and files."""
         run = run_name(self.name, kind.name)
         topic = f"source-{run}"
         topics.create(broker.bootstrap, topic)
-        bids.fill(broker.bootstrap, topic, every_key_once(self.keys(options)), ["auction"])
+        self.fill(broker.bootstrap, topic, self.keys(options))
+        # Otherwise the run would compete with the writing of the topic's files.
+        os.sync()
         broker = replace(broker, interval_s=self.interval_s, spark_conf=self.spark_conf)
-        system = kind(broker, self.workload, [topic], run, folder / run)
-        try:
-            system.prepare()
-            return self.measure(system, options)
-        finally:
-            system.close()
-            system.remove()
-
-
-def every_key_once(keys: int) -> pd.DataFrame:
-    """Bids that make the state complete before anything is measured; all prices are 1."""
-    auctions = np.arange(keys)
-    return pd.DataFrame({"auction": auctions, "price": 1, "bidder": 0, "dateTime": bids.FIRST_MS + auctions})
+        with self.servers(broker, folder / f"{run}-servers") as broker:
+            system = kind(broker, self.workload, [topic], run, folder / run)
+            try:
+                system.prepare()
+                return self.measure(system, options)
+            finally:
+                system.close()
+                system.remove()
 
 
 def await_(what: str, condition: Callable[[], bool], system: System, timeout_s: float = TIMEOUT_S) -> None:
@@ -95,9 +104,14 @@ def await_committed(system: System, records: int) -> None:
 def require_totals(system: System, keys: int, *sent: pd.DataFrame) -> None:
     """Raise `WrongResult` unless each key's newest result counts every key once and what was sent, at prices of 1."""
     counts = np.bincount(np.concatenate([np.arange(keys), *(frame["auction"].to_numpy() for frame in sent)]))
+    require_newest(system, Totals(counts, system.key_numbers))
+
+
+def require_newest(system: System, model: Model) -> None:
+    """Raise `WrongResult` unless the output equals the model once its last transaction has ended."""
     bootstrap, (topic,) = system.broker.bootstrap, system.output_topics().values()
     await_ended(bootstrap, topic, partitions=topics.partition_count(bootstrap, topic))
-    system.require_correct({"totals": Totals(counts, system.key_numbers)})
+    system.require_correct({"totals": model})
 
 
 @dataclass(frozen=True)
@@ -125,11 +139,11 @@ class Totals:
 
 
 class Tail:
-    """Reads the results that become visible from now on, as `read_committed`."""
+    """Reads the results that become visible from now on, as `read_committed`. `number_of` finds the number in a key."""
 
-    def __init__(self, system: System) -> None:
+    def __init__(self, system: System, number_of: Callable[[str], int] = int) -> None:
         (topic,) = system.output_topics().values()
-        self._system = system
+        self._system, self._number_of = system, number_of
         self._consumer = ck.Consumer(
             {
                 "bootstrap.servers": system.broker.bootstrap,
@@ -155,7 +169,8 @@ class Tail:
         for message in found:
             if message.error() is not None:
                 raise ck.KafkaException(message.error())
-        return [(int(self._system.key_text(present(m.key()))), orjson.loads(present(m.value()))["N"]) for m in found]
+        numbers = [self._number_of(self._system.key_text(present(message.key()))) for message in found]
+        return [(n, orjson.loads(present(message.value()))["N"]) for n, message in zip(numbers, found, strict=True)]
 
     def close(self) -> None:
         """Close the connection."""

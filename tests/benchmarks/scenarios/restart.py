@@ -17,8 +17,10 @@ from statistics import median
 
 import pandas as pd
 import psutil
+import pyarrow as pa
 
-from tests.benchmarks import bids
+from tests.benchmarks import bids, topics
+from tests.benchmarks.backlogs import Numbers
 from tests.benchmarks.cpu import CpuMeter
 from tests.benchmarks.paced import Paced
 from tests.benchmarks.rounds import Figures, tell
@@ -57,15 +59,30 @@ class Gap:
     other_cpu_s: float
 
 
-class Kills:
-    """Kills processes of a running system, and measures the gaps in its output. `sent` has the markers so far."""
+def _bids_on(auctions: Numbers) -> pa.RecordBatch:
+    frame = pd.DataFrame({"auction": auctions, "price": 1, "bidder": 0, "dateTime": bids.FIRST_MS})
+    return bids.records(frame, ["auction"])
 
-    def __init__(self, system: System, keys: int) -> None:
+
+class Kills:
+    """Kills processes of a running system, and measures the gaps in its output. `sent` has the markers so far.
+
+    `records_of` makes the markers with given numbers, and `number_of` finds that number in a result's key.
+    """
+
+    def __init__(
+        self,
+        system: System,
+        keys: int,
+        records_of: Callable[[Numbers], pa.RecordBatch] = _bids_on,
+        number_of: Callable[[str], int] = int,
+    ) -> None:
         self.sent: list[pd.DataFrame] = []
-        self._system, self._keys, self._tail = system, keys, Tail(system)
+        self._system, self._keys, self._tail = system, keys, Tail(system, number_of)
+        self._records_of = records_of
 
     def gap(self, kill: Callable[[], None]) -> Gap:
-        """Let the system settle under the trickle, call `kill`, and wait for the results of new markers."""
+        """Let the system settle, call `kill`, and wait for the results of new markers."""
         system = self._system
         self._read_for(STEADY_S)
         while not system.is_ready():
@@ -75,8 +92,7 @@ class Kills:
         self.sent.append(marks)
         ours, busy_s, began = CpuMeter(os.getpid()), _busy_s(), time.monotonic()
         kill()
-        records = marks.assign(price=1, bidder=0, dateTime=bids.FIRST_MS)
-        bids.fill(system.broker.bootstrap, system.topic, records, ["auction"])
+        topics.produce(system.broker.bootstrap, system.topic, [self._records_of(marks["auction"].to_numpy())])
         missing, seen_s = set(marks["auction"]), []
         while missing:
             if results := missing.intersection(auction for auction, _ in self._tail.read(0.2)):

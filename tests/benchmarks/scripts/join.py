@@ -18,6 +18,8 @@ spark = (
     .config("spark.sql.streaming.stateStore.providerClass", ROCKSDB)
     .config("spark.sql.streaming.stateStore.rocksdb.changelogCheckpointing.enabled", "true")
     .config("spark.sql.streaming.stateStore.rocksdb.trackTotalNumberOfRows", "false")
+    .config("spark.sql.streaming.join.stateFormatV4.enabled", "true")
+    .config("spark.sql.streaming.join.stateFormatVersion", "4")
     .getOrCreate()
 )
 

@@ -160,6 +160,11 @@ class System(Run, ABC):
         self.kill()
         self.start()
 
+    @property
+    def local_state(self) -> Path:
+        """The folder that a lost disk takes with it."""
+        return self.folder / "state"
+
     def is_ready(self) -> bool:
         """Whether it has finished starting, if it does part of that after its first results."""
         return True

@@ -108,7 +108,7 @@ class Spark(ScriptSystem):
         self._jars = [*jars.resolve("connector", find_java(self.broker.cache), cache=self.broker.cache), *needed]
 
     def start(self) -> None:
-        (temporary := self.folder / "tmp").mkdir(exist_ok=True)
+        (temporary := self.local_state).mkdir(exist_ok=True)
         options = [
             *("--master", "local[2]", "--driver-memory", HEAP),
             *("--driver-class-path", os.pathsep.join(map(str, self._jars))),

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 from statestore.columnar.murmur2 import partitions_of
-from tests.benchmarks import bids, order_results, orders
+from tests.benchmarks import bids, documents, order_results, orders
 from tests.benchmarks.backlogs import is_read, rows_reached, times_read
 from tests.benchmarks.enriched_results import EnrichedTotals
 from tests.benchmarks.models import Stream, WrongResult, require_equal
@@ -51,6 +51,29 @@ def test_a_stream_may_have_a_tail_but_no_other_type_or_column():
     for wrong in wrong_rows:
         with pytest.raises(WrongResult):
             check(model, [wrong])
+
+
+def test_documents_have_unordered_ids_and_need_their_own_body_and_count():
+    numbers = np.array([*range(100), 7])
+    counts, rows = Counter(), []
+    for value in map(json.loads, documents.records(numbers)["value"].to_pylist()):
+        counts[value["id"]] += 1
+        rows.append({"key": value["id"], "N": counts[value["id"]], "BODY": value["body"]})
+    assert list(counts) != sorted(counts)
+    assert numbers.tolist() == [documents.number_of(row["key"]) for row in rows]
+    assert (100, {128}) == (len({row["BODY"] for row in rows}), {len(row["BODY"]) for row in rows})
+    model = documents.Counts(np.bincount(numbers))
+    check(model, rows)
+    for wrong in (rows[:-1], rows[1:], [*rows, {**rows[0], "N": 2}], [*rows, {**rows[0], "BODY": rows[1]["BODY"]}]):
+        with pytest.raises(WrongResult):
+            check(model, wrong)
+
+
+def test_random_ids_name_the_first_delivery_of_an_order():
+    rows = np.arange(10_000)
+    found = [json.loads(value) for value in orders.records(rows, documents.ids)["value"].to_pylist()]
+    numbers = documents.numbers_of(pa.chunked_array([[order["id"] for order in found]]))
+    assert [order["placed"] - bids.FIRST_MS for order in found] == numbers.tolist() != rows.tolist()
 
 
 def test_an_order_is_in_the_partition_of_its_key_and_some_are_repeated():
