@@ -8,7 +8,7 @@
     make bench BENCH='--workload soak --minutes 60'
     make bench BENCH='--tables'                                    tables and charts again from the saved results
 
-Results go to docs/reference/benchmarks.json after every run, and from there to docs/reference/benchmarks.md.
+Results go to tests/benchmarks/results after every run, and from there to docs/reference/benchmarks.md.
 """
 
 from __future__ import annotations
@@ -31,8 +31,6 @@ from tests.benchmarks.scenarios import SCENARIOS, Options
 from tests.benchmarks.systems import SYSTEMS, Broker, NotPossible
 from tests.benchmarks.systems.rollforward import Rollforward
 from tests.benchmarks.workloads import ALL, GROUPS, SCRIPTS
-
-DOCS = Path("docs/reference")
 
 
 def parser() -> argparse.ArgumentParser:
@@ -63,7 +61,7 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument("--minutes", type=float, default=60, help="of the soak")
     parser.add_argument("--data", type=Path, help="folder in which the broker keeps the backlogs for later")
     parser.add_argument(
-        "--docs", type=Path, default=DOCS, help="folder of benchmarks.json, and of the page if it has one"
+        "--docs", type=Path, default=report.DOCS, help="folder of a trial's results, and of its page if it has one"
     )
     parser.add_argument("--logs", type=Path, help="folder that gets a copy of each run's log")
     parser.add_argument("--load", action="store_true", help="measure nothing: fill the backlogs in --data")
@@ -109,7 +107,7 @@ def measure(options: argparse.Namespace, broker: Broker, folder: Path, command: 
     failed, ended = [], set()
     for number, name, system in interleaved(systems, options.rounds):
         versions = {system: SYSTEMS[system].version(), **shared_versions()}
-        results = report.Results(options.docs / "benchmarks.json", name, label(system, broker), command, versions)
+        results = report.Results(report.results_file(options.docs), name, label(system, broker), command, versions)
         if (name, system) in ended or (options.resume and results.rounds() > number):
             continue
         if number == 0:

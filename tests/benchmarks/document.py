@@ -1,4 +1,4 @@
-"""Generates the marked tables and charts of `docs/reference/benchmarks.md` from `benchmarks.json` next to it."""
+"""Generates the marked tables and charts of `docs/reference/benchmarks.md` from the saved results."""
 
 from __future__ import annotations
 
@@ -13,12 +13,10 @@ from tests.benchmarks.workloads import ALL, SCRIPTS, WORKLOADS, Workload
 
 BEGIN = "<!-- results: written by make bench -->"
 END = "<!-- end of results -->"
-# The metrics that are shown beside the peer's, with a ratio.
-COMPARED = {
-    "whole_run_records_per_s": "whole run (records/s)",
-    "records_per_s": "steady (records/s)",
-    "memory_mb": "peak memory (MiB)",
-}
+# The metrics that are shown as a ratio to the peer's.
+COMPARED = {"records_per_s": "ratio", "whole_run_records_per_s": "with start-up", "memory_mb": "memory ratio"}
+# The scenarios that share a table, with a column for each size and system.
+LARGE_STATE = ("large-state-tenth", "large-state")
 # The metrics in the table of all runs.
 DETAILS = {
     "first_minute_records": "records in the first 60 s",
@@ -41,6 +39,14 @@ HEADINGS = {
     "other_cpu_percent": "CPU taken by other work",
     "driver_recovery_s": "slowest opening of a store",
     "server_first_s": "store server kill to first result",
+    "new_keys_per_s": "new keys",
+    "updates_per_s": "updates",
+    "memory_mb": "peak memory",
+    "kill_s": "gap after a kill",
+    "lost_disk_s": "gap after a lost disk",
+    "restore_s": "restore after that",
+    "estimated_restore_s": "its estimate beforehand",
+    "lost_host_s": "gap after a lost host, with standbys",
     "minutes": "duration",
     "seconds": "restore time",
     "estimated_seconds": "planner's estimate",
@@ -50,21 +56,20 @@ HEADINGS = {
 
 
 def update(docs: Path) -> str:
-    """Return the tables of the results in `docs`. If the folder has the page, also write them and the charts there."""
-    rows, page = report.read(docs / "benchmarks.json"), docs / "benchmarks.md"
+    """Write the main tables and the charts, if `docs` has the page. Returns those tables, the targets and all runs."""
+    rows, page = report.read(report.results_file(docs)), docs / "benchmarks.md"
     images = plots.draw(rows, docs / "images") if page.exists() else []
     parts = [
         *comparison_section(rows, "The same script on Spark and here", SCRIPTS, SPARK, "Spark"),
         *comparison_section(rows, "SQL beside Kafka Streams", WORKLOADS, STREAMS, "Kafka Streams"),
-        *goals_section(rows),
-        *scenario_sections(rows),
-        *runs_section(rows),
         *(f"![{title}](images/{file})" for title, file in images),
+        *large_state_section(rows),
+        *scenario_sections(rows),
+        *failures(rows),
     ]
-    text = "\n\n".join(parts)
     if page.exists():
-        replace_between(page, BEGIN, END, text)
-    return text
+        replace_between(page, BEGIN, END, "\n\n".join(parts))
+    return "\n\n".join([*parts, *runs_section(rows), *goals_section(rows), *origins(rows)])
 
 
 def replace_between(page: Path, first: str, last: str, text: str) -> None:
@@ -79,46 +84,53 @@ def replace_between(page: Path, first: str, last: str, text: str) -> None:
 def comparison_section(
     rows: Sequence[Row], title: str, workloads: Mapping[str, Workload], pair: tuple[str, str], peer: str
 ) -> list[str]:
-    """A table of Rollforward beside its peer. Empty if no workload ran on both."""
+    """A table of Rollforward beside its peer. Empty if no workload has run."""
     lines = []
     for name, workload in workloads.items():
-        if set(pair) <= set(systems(rows, name)):
-            cells = [f"`{name}`: {workload.what}"]
-            for metric in COMPARED:
-                cells += [shown(value_of(rows, name, system, metric)) for system in pair]
-                cells += ["–" if (ratio := ratio_of(rows, name, pair, metric)) is None else f"**{ratio:.2f}**"]
-            lines.append(cells)
-    heads = [head for text in COMPARED.values() for head in (f"Rollforward, {text}", peer, "ratio")]
-    return [f"## {title}", table(["", *heads], lines)] if lines else []
+        if pair[0] in systems(rows, name):
+            rates = [shown(value_of(rows, name, system, "records_per_s")) for system in pair]
+            ratios = [ratio_of(rows, name, pair, metric) for metric in COMPARED]
+            cells = ["–" if ratio is None else f"{ratio:.2f}" for ratio in ratios]
+            lines.append([workload.what, *rates, *cells, shown(value_of(rows, name, pair[0], "memory_mb"))])
+    heads = ["steady records/s", "Rollforward", peer, *COMPARED.values(), "Rollforward's peak (MiB)"]
+    return [f"## {title}", table(heads, lines)] if lines else []
+
+
+def large_state_section(rows: Sequence[Row]) -> list[str]:
+    """One table of the runs with a large state. Empty if there are none."""
+    runs = [(name, system) for name in LARGE_STATE for system in systems(rows, name)]
+    lines = [
+        [f"{heading(metric)} ({unit})", *(shown(value_of(rows, *run, metric)) for run in runs)]
+        for metric, unit in SCENARIOS[LARGE_STATE[0]].units.items()
+    ]
+    return ["## Large state and its recovery", table(["", *(system for _, system in runs)], lines)] if runs else []
 
 
 def runs_section(rows: Sequence[Row]) -> list[str]:
     """A table of every system on every backlog. Empty if none has run."""
-    rows = [row for row in rows if row["workload"] in ALL]
     lines = []
     for name in ALL:
         for system in systems(rows, name):
             values = (shown(value_of(rows, name, system, metric)) for metric in DETAILS)
             lines.append([f"`{name}`", system, str(rounds_of(rows, name, system)), *values])
     runs = table(["", "system", "rounds", *DETAILS.values()], lines)
-    return ["## All runs on a backlog", *filter(None, [runs]), *remarks(rows)] if rows else []
+    return ["## All runs on a backlog", runs] if runs else []
 
 
 def scenario_sections(rows: Sequence[Row]) -> list[str]:
     """One section for each scenario that has results. Those of `make bench-recovery` have the keys in their names."""
     restores = (row["workload"] for row in rows if row["workload"].startswith("recover-"))
-    titles = {name: scenario.what for name, scenario in SCENARIOS.items()}
+    titles = {name: scenario.what for name, scenario in SCENARIOS.items() if name not in LARGE_STATE}
     titles |= dict.fromkeys(restores, "restore a query's stores to an empty disk")
     found = []
     for name, what in titles.items():
         if of := [row for row in rows if row["workload"] == name]:
             units = {row["metric"]: row["unit"] for row in of if row["value"] is not None}
-            heads = ["", "rounds", *(f"{heading(metric)} ({unit})" for metric, unit in units.items())]
+            heads = ["", *(f"{heading(metric)} ({unit})" for metric, unit in units.items())]
             lines = [
-                [system, str(rounds_of(of, name, system)), *(shown(value_of(of, name, system, each)) for each in units)]
-                for system in systems(of, name)
+                [system, *(shown(value_of(of, name, system, each)) for each in units)] for system in systems(of, name)
             ]
-            found += [f"## `{name}`: {what}", *filter(None, [table(heads, lines)]), *remarks(of)]
+            found += [f"## `{name}`: {what}", *filter(None, [table(heads, lines)])]
     return found
 
 
@@ -137,11 +149,14 @@ def goals_section(rows: Sequence[Row]) -> list[str]:
     return ["## Targets", table(("measurement", "target", "result", "met", "rounds"), lines), *remark] if lines else []
 
 
-def remarks(rows: Sequence[Row]) -> list[str]:
-    """Notes on runs without a result, and on how the results were measured."""
-    notes = [f"`{row['workload']}` on {row['system']}: `{row['note'][:200]}`" for row in rows if row["value"] is None]
-    how = dict.fromkeys(f"`{row['command']}`, {_when(row['versions'])}" for row in rows)
-    return [*notes, f"Measured on {rows[0]['versions']['cores']} cores with {'; '.join(how)}."]
+def failures(rows: Sequence[Row]) -> list[str]:
+    """Notes on runs without a result."""
+    return [f"`{row['workload']}` on {row['system']}: `{row['note'][:200]}`" for row in rows if row["value"] is None]
+
+
+def origins(rows: Sequence[Row]) -> list[str]:
+    """The commands, dates and commits of the results."""
+    return list(dict.fromkeys(f"Measured with `{row['command']}`, {_when(row['versions'])}." for row in rows))
 
 
 def _when(versions: Mapping[str, str]) -> str:

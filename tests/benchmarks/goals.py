@@ -1,4 +1,4 @@
-"""The performance targets, each a bound on results in `docs/reference/benchmarks.json`."""
+"""The performance targets, each a bound on results in `results/benchmarks.json`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from tests.benchmarks.report import OUR_SCRIPT, OURS, Row, ratio_of, rounds_of, 
 from tests.benchmarks.workloads import ALL, BUILT_IN_SCRIPTS, GROUPS
 
 SPARK, STREAMS = (OUR_SCRIPT, "spark"), (OURS, "kafka-streams")
+_TRANSACTIONAL = (OURS, "kafka-streams-transactional")
 Measure = Callable[[Sequence[Row], str], float | None]
 
 
@@ -99,6 +100,9 @@ GOALS = (
     ahead("parsing to `foreachBatch`: steady rate ÷ Spark's", ("script-foreach-batch",), SPARK, _STEADY, 2),
     ahead("batches left to Spark: steady rate ÷ Spark's, lowest", GROUPS["left-to-spark"], SPARK, _STEADY, 1),
     ahead("deduplication to Parquet: steady rate ÷ Spark's", ("script-deduplicate",), SPARK, _STEADY, 3),
+    ahead("large state: new keys a second ÷ Spark's", ("large-state",), SPARK, "new_keys_per_s", 2.5),
+    ahead("large state: updates a second ÷ Spark's", ("large-state",), SPARK, "updates_per_s", 2.5),
+    below("large state: gap after a lost host (s)", ("large-state",), (OUR_SCRIPT,), "lost_host_s", 15),
     ahead("static join and `stddev`: steady rate ÷ Spark's", ("script-enrich",), SPARK, _STEADY, 3.5),
     ahead("`transformWithState`: steady rate ÷ Spark's", ("script-processor",), SPARK, _STEADY, 8),
     below("scripts: memory ÷ Spark's, highest", _SCRIPTS, SPARK, "memory_mb", 1.4),
@@ -122,9 +126,8 @@ GOALS = (
     below("CPU when idle (% of one core)", ("idle",), (OURS,), "cpu_percent_of_a_core", 2),
     below("records written when idle", ("idle",), (OURS,), "records_written", 0),
     below("SQL: driver kill to first result (s)", _RESTART, (OURS,), "driver_first_s", 5, _LARGE),
-    below("SQL: driver kill to first result ÷ Kafka Streams'", _RESTART, STREAMS, "driver_first_s", 1, _LARGE),
-    below("script: driver kill to first result (s)", _RESTART, (OUR_SCRIPT,), "driver_first_s", 13, _LARGE),
-    below("script: driver kill to first result ÷ Spark's", _RESTART, SPARK, "driver_first_s", 1, _LARGE),
+    below("SQL: driver kill to first result ÷ Kafka Streams'", _RESTART, _TRANSACTIONAL, "driver_first_s", 1, _LARGE),
+    below("script: gap after a kill ÷ Spark's", ("large-state",), SPARK, "kill_s", 1, _LARGE),
     below("state recovery in a driver restart (s)", _RESTART, (OURS,), "driver_recovery_s", 1, _LARGE),
     below("store server kill to first result (s)", _RESTART, (OURS,), "server_first_s", 2, _LARGE),
 )

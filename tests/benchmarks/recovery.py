@@ -8,7 +8,7 @@ One query with four tasks in two store servers, keys of 16 bytes and states of 1
 local stack of its own. Each round recovers the same stores on an empty disk from snapshots in a folder, from snapshots
 in S3, and from the whole changelog; Kafka Streams restores the same changelog, with two threads. Times are from the
 first task that begins to the last that ends, so that no process's start counts. Then one key in a hundred changes and a
-second snapshot is taken, and a task commits beside a snapshot and without one. Figures go to docs/reference/benchmarks.json.
+second snapshot is taken, and a task commits beside a snapshot and without one. Figures go to tests/benchmarks/results.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from pipelines.driver.servers.supervisor import StoreServers
 from statestore.config import ObjectsConfig, RocksConfig, SnapshotConfig
 from statestore.recovery.planner import Strategy
 from tests.benchmarks import document, report
-from tests.benchmarks.__main__ import DOCS, shared_versions
+from tests.benchmarks.__main__ import shared_versions
 from tests.benchmarks.rounds import tell
 from tests.benchmarks.systems import SYSTEMS
 from tests.benchmarks.systems.kafka_streams import HEAP
@@ -219,7 +219,7 @@ def main() -> None:
     )
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--rounds", type=int, default=1)
-    parser.add_argument("--docs", type=Path, default=DOCS, help="folder of benchmarks.json and benchmarks.md")
+    parser.add_argument("--docs", type=Path, default=report.DOCS, help="folder of a trial's results")
     arguments = parser.parse_args()
     command = f"make bench-recovery BENCH='{shlex.join(sys.argv[1:])}'"
     with tempfile.TemporaryDirectory(prefix="bench-recovery-") as name:
@@ -229,7 +229,7 @@ def main() -> None:
             found = measure(arguments.keys, arguments.rounds, Path(name), stack)
         finally:
             stack.down(wipe=True)
-    path = arguments.docs / "benchmarks.json"
+    path = report.results_file(arguments.docs)
     streams = {"kafka-streams": SYSTEMS["kafka-streams"].version(), **shared_versions()}
     versions = {"rollforward": shared_versions(), "full-replay": shared_versions(), "kafka-streams": streams}
     for workload, systems in found.items():

@@ -1,4 +1,4 @@
-"""Reads and writes the rows of `docs/reference/benchmarks.json`.
+"""Reads and writes the rows of `results/benchmarks.json`.
 
 A row is {workload, system, metric, value, unit, rounds, command, versions}, and its value is the median of its rounds.
 A failed or impossible run adds a row with a null value and a `note`. Every row records its own command and versions,
@@ -20,6 +20,13 @@ from typing import Any
 
 OURS, OUR_SCRIPT = "rollforward", "rollforward-script"
 Row = dict[str, Any]
+DOCS = Path("docs/reference")
+_RESULTS = Path("tests/benchmarks/results")
+
+
+def results_file(docs: Path, name: str = "benchmarks.json") -> Path:
+    """The saved results behind the page in `docs`. A trial keeps them in its own folder."""
+    return (_RESULTS if docs == DOCS else docs) / name
 
 
 @dataclass(frozen=True)
@@ -122,13 +129,14 @@ def machine() -> dict[str, str]:
 def commit_of(folder: Path) -> dict[str, str]:
     """The commit of the clone that `folder` is in, with `+changes` if files have changed since; nothing outside a clone.
 
-    `docs/` does not count: a run writes its figures there after each run.
+    The manual and the results do not count: they are written after each run.
     """
     git = ["git", "-C", str(folder)]
     found = subprocess.run([*git, "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False)
     if found.returncode != 0:
         return {}
-    changed = subprocess.check_output([*git, "diff", "--name-only", "HEAD", "--", ":/", ":(top,exclude)docs"])
+    written = [f":(top,exclude){each}" for each in ("docs", _RESULTS)]
+    changed = subprocess.check_output([*git, "diff", "--name-only", "HEAD", "--", ":/", *written])
     return {"commit": found.stdout.strip() + ("+changes" if changed else "")}
 
 

@@ -231,7 +231,7 @@ SCRIPTS: dict[str, Workload] = {
         of_script("processor", "`transformWithState` with rows, to Kafka", RunningTotals),
         of_script(
             "malformed",
-            "`script-window` with 1% of the records malformed",
+            "the first script, with 1% of the records malformed",
             partial(_WINDOWS, is_malformed=True),
             orders.MALFORMED,
             file="window",

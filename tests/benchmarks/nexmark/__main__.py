@@ -5,7 +5,7 @@
     make bench-nexmark BENCH='--query q20 --system rollforward --events 1000000 --docs /tmp/trial'
     make bench-nexmark BENCH='--tables'                           the tables again from the saved results
 
-Results go to docs/reference/benchmarks-nexmark.json after every run, and from there to docs/reference/benchmarks.md.
+Results go to tests/benchmarks/results after every run, and from there to docs/reference/benchmarks.md.
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ from pathlib import Path
 from typing import Any
 
 from tests.benchmarks import report
-from tests.benchmarks.__main__ import DOCS, shared_versions
+from tests.benchmarks.__main__ import shared_versions
 from tests.benchmarks.nexmark import tables
 from tests.benchmarks.nexmark.backlog import Backlog
 from tests.benchmarks.nexmark.flink import Flink
 from tests.benchmarks.nexmark.measure import QueryRun, measure
 from tests.benchmarks.nexmark.ours import Ours
 from tests.benchmarks.nexmark.queries import JOIN_STATE, JOIN_STATE_EVENTS, QUERIES, Query
+from tests.benchmarks.report import DOCS, results_file
 from tests.benchmarks.rounds import open_broker, run_name, tell
 from tests.benchmarks.systems import Broker
 
@@ -53,7 +54,7 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument("--bootstrap", help="a running broker, which keeps the backlogs for later; default: a new one")
     parser.add_argument("--data", type=Path, help="folder in which a new broker keeps the backlogs for later")
     parser.add_argument(
-        "--docs", type=Path, default=DOCS, help=f"folder of {RESULTS}, and of benchmarks.md if it has one"
+        "--docs", type=Path, default=DOCS, help="folder of a trial's results, and of its page if it has one"
     )
     parser.add_argument("--logs", type=Path, help="folder that gets a copy of each run's log")
     parser.add_argument(
@@ -68,7 +69,7 @@ def parser() -> argparse.ArgumentParser:
 def main(arguments: list[str] | None = None) -> None:
     """Measure, save and print the tables. Exits with an error if a run failed."""
     options = parser().parse_args(arguments)
-    path, page = options.docs / RESULTS, options.docs / "benchmarks.md"
+    path, page = results_file(options.docs, RESULTS), options.docs / "benchmarks.md"
     results: tables.Results = json.loads(path.read_text()) if path.exists() else {}
     failed: list[str] = []
     if not options.tables:
@@ -102,7 +103,7 @@ def run_all(options: argparse.Namespace, broker: Broker, folder: Path, results: 
             failed += [f"{name} on {kind.name}"] if "failed" in found else []
             runs[kind.name] = found | {"versions": {kind.name: kind.version(), **shared_versions()}}
             options.docs.mkdir(parents=True, exist_ok=True)
-            (options.docs / RESULTS).write_text(json.dumps(results, indent=2) + "\n")
+            results_file(options.docs, RESULTS).write_text(json.dumps(results, indent=2) + "\n")
     return failed
 
 

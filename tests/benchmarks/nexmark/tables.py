@@ -19,15 +19,15 @@ _MEAN_MIN, _LOWEST_MIN, _MEMORY_MAX_MB = 1.5, 0.7, 4096
 
 
 def update(page: Path, results: Results) -> None:
-    """Replace the text between the markers. Raises ValueError if the page has none."""
-    replace_between(page, BEGIN, END, text(results))
+    """Put the rates between the markers. Raises ValueError if the page has none."""
+    replace_between(page, BEGIN, END, "\n\n".join([_rates(results), *_failures(results)]) if results else "")
 
 
 def text(results: Results) -> str:
     """Rates, the details of each run, targets, and when it was measured. Empty without results."""
     if not results:
         return ""
-    return "\n\n".join(["## Nexmark results", _rates(results), _runs(results), _targets(results), *_remarks(results)])
+    return "\n\n".join([_rates(results), _runs(results), _targets(results), *_failures(results), _origin(results)])
 
 
 def ratios(results: Results, metric: str) -> dict[str, float]:
@@ -100,11 +100,15 @@ def _targets(results: Results) -> str:
     return table(["measurement", "target", "result", "met"], lines)
 
 
-def _remarks(results: Results) -> list[str]:
+def _failures(results: Results) -> list[str]:
     runs = [(name, system, run) for name, systems in results.items() for system, run in systems.items()]
-    failed = [f"{name} failed on {system}: `{run['failed'][:200]}`" for name, system, run in runs if "failed" in run]
+    return [f"{name} failed on {system}: `{run['failed'][:200]}`" for name, system, run in runs if "failed" in run]
+
+
+def _origin(results: Results) -> str:
     when = dict.fromkeys(
         "on {cores} cores, {date}, commit {commit}".format_map({"commit": "unknown", **run["versions"]})
-        for *_, run in runs
+        for systems in results.values()
+        for run in systems.values()
     )
-    return [*failed, f"Measured with `make bench-nexmark` {'; '.join(when)}."]
+    return f"Measured with `make bench-nexmark` {'; '.join(when)}."

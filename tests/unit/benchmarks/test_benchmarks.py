@@ -54,7 +54,7 @@ def test_ours_and_the_peer_give_right_results_and_metrics(docs: Path, workload: 
     text = (docs / "benchmarks.md").read_text()
     assert text.startswith("prose\n\n")
     assert text.endswith("\n\nmore prose\n")
-    assert f"| `{workload}` | {systems[1]} | 1 |" in text
+    assert f"| `{workload}` | {systems[1]} | 1 |" in document.update(docs)
 
 
 BUSY = """
@@ -174,7 +174,9 @@ def test_the_page_opens_with_the_scripts_and_has_only_what_was_measured(measured
     measured("--workload tumbling script-window", 100.0, 100.0, 400.0, 100.0)
     text = document.update(docs)
     assert text.startswith("## The same script on Spark and here")
-    assert "| 200 | 50 | **4.00** | 400 | 100 | **4.00** | – | – | – |" in text
+    page = (docs / "benchmarks.md").read_text()
+    assert "| 400 | 100 | 4.00 | 4.00 | – |" in page
+    assert "Targets" not in page
     assert "geometric mean (1 of 5 workloads) | ≥ 3 | 4 | incomplete | 1 |" in text
     assert "lowest (1 of 9 workloads) | ≥ 2 | 1 | **no** | 1 |" in text
     assert "latency" not in text

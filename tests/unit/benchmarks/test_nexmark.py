@@ -31,7 +31,8 @@ def test_both_systems_give_the_models_result_and_a_row_of_the_table(kafka, tmp_p
     ours, flink = json.loads((tmp_path / RESULTS).read_text())["q18"].values()
     assert ours["records"] == flink["records"] == 55_200
     assert ours["checked_rows"] == flink["checked_rows"] > 0
-    assert "| q18 | 55,200 | 55,200 / 55,200 |" in page.read_text()
+    assert "| q18: last row per key |" in page.read_text()
+    assert "| q18 | 55,200 | 55,200 / 55,200 |" in tables.text({"q18": {"rollforward": ours, "flink": flink}})
     assert page.read_text().endswith("\nafter\n")
 
 
