@@ -1,4 +1,4 @@
-"""Generates docs/reference/store-api.md from the signatures and docstrings of the store library: `python -m tests.support.store_api`."""
+"""Generates docs/reference/store-api.md from the docstrings of the store library: `python -m tests.support.store_api`."""
 
 from __future__ import annotations
 
@@ -6,14 +6,13 @@ import ast
 import importlib
 import inspect
 import re
-from collections.abc import Iterator
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "store-api.md"
 EVERY = "*"
-# The public names by module. `Class:a,b` shows only these members.
+# The public names by module. With `Class:a,b`, only these methods and properties are public.
 PUBLIC = {
     "streamtask": "StreamTask:open,close,is_open,store,next_offset,take,send,commit_if_due,commit,lost_input,plans,"
     "context,uncommitted_bytes",
@@ -53,25 +52,19 @@ PUBLIC = {
 INTRODUCTION = """\
 # Store API reference
 
-The public names of the `statestore` package, by the module to import them from. [State stores](stores.md) explains how
-to use them. Names that are not listed here are internal. All times are milliseconds since the epoch.
+<!-- Generated from the code by `python -m tests.support.store_api`. Do not edit. -->
 
-A signature without a return type returns None. These optional arguments recur, and are shown as `name=...`:
+The public names of the `statestore` package, by the module to import them from. A class is followed by its public methods
+and properties; those that it inherits, and the fields of a data class, are public too. Other names are internal. All times
+are milliseconds since the epoch.
 
-{recurring}
+[State stores](stores.md) explains how to use the library. For signatures, arguments and errors, read the docstrings:
 
-This page is generated from the code with `python -m tests.support.store_api`.
+```sh
+python -m pydoc statestore.streamtask.StreamTask
+```
 """
-_RECURRING = (
-    "isolation: Isolation = READ_UNCOMMITTED",
-    "transactional: bool | None = None",
-    "mechanism: TransactionalMechanism | None = None",
-    "segment_interval: Duration | None = None",
-)
-# Users get these from factories and builders, so their constructors are not shown.
-_FROM_FACTORIES = ("Typed", "StoreSupplier", "StoreBuilder", "StoreIterator", "InStore")
 _DEFINITIONS = (ast.FunctionDef, ast.ClassDef)
-_PARAMETER = re.compile(r"^([a-z_]+): ", re.MULTILINE)
 
 
 @cache
@@ -79,113 +72,44 @@ def _body(module: str) -> list[ast.stmt]:
     return ast.parse(inspect.getsource(importlib.import_module(module))).body
 
 
-def _text(doc: str | None, what: str) -> str:
-    """A docstring as Markdown: its `name: text` lines become a list."""
+def _summary(doc: str | None, what: str) -> str:
+    """The first paragraph of a docstring, on one line."""
     assert doc, f"{what} is public and needs a docstring"
-    return re.sub(r"\n    (?=\S)", "\n  ", _PARAMETER.sub(r"- `\1`: ", doc))
+    return " ".join(doc.partition("\n\n")[0].split())
 
 
-def _shown(parameter: str) -> str:
-    """A parameter with public names in place of private aliases. A recurring one is shortened to `name=...`."""
-    for private, public in (("_Mechanism", "TransactionalMechanism | None"), ("_UNCOMMITTED", "READ_UNCOMMITTED")):
-        parameter = re.sub(rf"\b{private}\b", public, parameter)
-    parameter = parameter.replace("Isolation.READ_", "READ_")
-    return f"{parameter.partition(':')[0]}=..." if parameter in _RECURRING else parameter
+def _members(node: ast.ClassDef, value: type, listed: list[str] | None) -> list[str]:
+    """An enum's values, or a class's public methods and properties. The page refers to their docstrings."""
+    if values := getattr(value, "__members__", None):
+        return list(values)
+    if listed is None:
+        methods = [one for one in node.body if isinstance(one, ast.FunctionDef) and not one.name.startswith("_")]
+        # An override without a docstring is documented by its base class.
+        listed = [one.name for one in methods if ast.get_docstring(one) or not hasattr(super(value, value), one.name)]
+    for name in listed:
+        assert inspect.getdoc(getattr(value, name)), f"{node.name}.{name} is public and needs a docstring"
+    return list(dict.fromkeys(listed))
 
 
-def _signature(name: str, parameters: list[str], returns: str = "") -> str:
-    parameters = [_shown(parameter) for parameter in parameters]
-    line = f"{name}({', '.join(parameters)}){returns}"
-    if len(line) > 110:
-        line = f"{name}(\n" + "".join(f"    {parameter},\n" for parameter in parameters) + f"){returns}"
-    return line
-
-
-def _parameter(name: str, annotation: ast.expr | None, default: ast.expr | None) -> str:
-    text = name if annotation is None else f"{name}: {ast.unparse(annotation)}"
-    if default is None:
-        return text
-    if isinstance(default, ast.Call) and ast.unparse(default.func) == "field":
-        return f"{text} = {ast.unparse(default.keywords[0].value)}{'()' * (default.keywords[0].arg != 'default')}"
-    return f"{text} = {ast.unparse(default)}"
-
-
-def _parameters(node: ast.FunctionDef) -> list[str]:
-    given = node.args
-    defaults = [None] * (len(given.args) - len(given.defaults)) + given.defaults
-    found = [_parameter(a.arg, a.annotation, default) for a, default in zip(given.args, defaults, strict=True)]
-    if given.vararg or given.kwonlyargs:
-        found.append("*" + (_parameter(given.vararg.arg, given.vararg.annotation, None) if given.vararg else ""))
-    found += [_parameter(a.arg, a.annotation, d) for a, d in zip(given.kwonlyargs, given.kw_defaults, strict=True)]
-    found += [f"**{given.kwarg.arg}"] if given.kwarg else []
-    return [parameter for parameter in found if parameter not in ("self", "cls")]
-
-
-def _function(node: ast.FunctionDef) -> str:
-    returns = ast.unparse(node.returns) if node.returns else ""
-    if any(ast.unparse(decorator) == "property" for decorator in node.decorator_list):
-        return f"{node.name}: {returns}"
-    return _signature(node.name, _parameters(node), "" if returns == "None" else f" -> {returns}")
-
-
-def _is_reverse(name: str, methods: dict[str, ast.FunctionDef]) -> bool:
-    """Whether a method is `backward_x` or `reverse_x`, and has the parameters of a method `x`."""
-    prefix, _, forward = name.partition("_")
-    is_named_so = prefix in ("backward", "reverse") and forward in methods
-    return is_named_so and _parameters(methods[name]) == _parameters(methods[forward])
-
-
-def _class(node: ast.ClassDef, value: type, shown: list[str] | None) -> Iterator[str]:
-    methods = {one.name: one for one in node.body if isinstance(one, ast.FunctionDef)}
-    fields = [
-        _parameter(ast.unparse(one.target), one.annotation, one.value)
-        for one in node.body
-        if isinstance(one, ast.AnnAssign)
-        and not ast.unparse(one.annotation).startswith("ClassVar")
-        and (hasattr(value, "__dataclass_fields__") or issubclass(value, tuple))
-    ]
-    constructed = not node.name.startswith(_FROM_FACTORIES)
-    if constructed and "__init__" in methods:
-        yield f"```python\n{_signature(node.name, _parameters(methods['__init__']))}\n```"
-    elif constructed and fields:
-        yield f"```python\n{_signature(node.name, fields)}\n```"
-    yield _text(ast.get_docstring(node), node.name)
-    if members := getattr(value, "__members__", None):
-        yield "Members: " + ", ".join(f"`{name}`" for name in members) + "."
-    public = [name for name in methods if not name.startswith("_")] if shown is None else shown
-    in_reverse = [name for name in public if _is_reverse(name, methods)]
-    for name in [name for name in public if name not in in_reverse]:
-        if shown is None and not ast.get_docstring(methods[name]) and hasattr(super(value, value), name):
-            continue  # An override that its base class documents.
-        doc = _text(inspect.getdoc(getattr(value, name)), f"{node.name}.{name}")
-        signature = re.sub(r",?\n\)", ")", _function(methods[name]).replace("(\n    ", "(").replace("\n    ", " "))
-        yield f"**`{signature}`**\n\n{doc}"
-    if in_reverse:
-        yield "With the same arguments, in reverse order: " + ", ".join(f"**`{name}`**" for name in in_reverse) + "."
-
-
-def _name(module: str, spec: str) -> Iterator[str]:
+def _description(module: str, spec: str) -> str:
     name, limited, members = spec.partition(":")
     value = getattr(importlib.import_module(module), name)
-    yield f"### {name}"
     if name.startswith("persistent_transactional_"):
-        yield f"`{name.replace('_transactional', '')}` with `transactional=True`, and without that argument."
-        return
-    if inspect.isclass(value) or inspect.isfunction(value):
-        [node] = [one for one in _body(value.__module__) if isinstance(one, _DEFINITIONS) and one.name == name]
-        if isinstance(node, ast.ClassDef):
-            yield from _class(node, value, [one for one in members.split(",") if one] if limited else None)
-        else:
-            yield f"```python\n{_function(node)}\n```\n\n{_text(ast.get_docstring(node), name)}"
-        return
-    # A constant is documented by the string that follows it.
-    body = _body(module)
-    [after] = [after for one, after in pairwise(body) if re.match(rf"{name}\b", ast.unparse(one))]
-    yield _text(ast.literal_eval(after.value) if isinstance(after, ast.Expr) else None, name)
+        return f"`{name.replace('_transactional', '')}` with `transactional=True`."
+    if not (inspect.isclass(value) or inspect.isfunction(value)):
+        # A constant is documented by the string that follows it.
+        [after] = [after for one, after in pairwise(_body(module)) if re.match(rf"{name}\b", ast.unparse(one))]
+        return _summary(ast.literal_eval(after.value) if isinstance(after, ast.Expr) else None, name)
+    [node] = [one for one in _body(value.__module__) if isinstance(one, _DEFINITIONS) and one.name == name]
+    summary = _summary(ast.get_docstring(node), name)
+    listed = [one for one in members.split(",") if one] if limited else None
+    if isinstance(node, ast.ClassDef) and (public := _members(node, value, listed)):
+        return f"{summary} Members: " + ", ".join(f"`{one}`" for one in public) + "."
+    return summary
 
 
 def names(module: str) -> list[str]:
-    """The public names of a module, with the members to show."""
+    """The public names of a module, each as in `PUBLIC`."""
     if PUBLIC[module] != EVERY:
         return PUBLIC[module].split()
     found = [one.name for one in _body(f"statestore.{module}") if isinstance(one, _DEFINITIONS)]
@@ -193,18 +117,19 @@ def names(module: str) -> list[str]:
 
 
 def page() -> str:
-    """The text of the page."""
+    """The text of the page. tests/support/upgrade/list_public_names.py reads its table."""
     rows = [
         f"| [`statestore.{module}`](#statestore{module.replace('.', '')}) | "
         + ", ".join(f"`{spec.partition(':')[0]}`" for spec in names(module))
         + " |"
         for module in PUBLIC
     ]
-    introduction = INTRODUCTION.format(recurring="\n".join(f"- `{parameter}`" for parameter in _RECURRING))
-    parts = [introduction.rstrip(), "\n".join(["| Module | Names |", "|---|---|", *rows])]
+    parts = [INTRODUCTION.rstrip(), "\n".join(["| Module | Names |", "|---|---|", *rows])]
     for module in PUBLIC:
-        parts.append(f"## statestore.{module}")
-        parts += [part for spec in names(module) for part in _name(f"statestore.{module}", spec)]
+        lines = [
+            f"- `{spec.partition(':')[0]}`: {_description(f'statestore.{module}', spec)}" for spec in names(module)
+        ]
+        parts += [f"## statestore.{module}", "\n".join(lines)]
     return "\n\n".join(parts) + "\n"
 
 
