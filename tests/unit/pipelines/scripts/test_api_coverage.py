@@ -47,6 +47,7 @@ def test_each_member_is_compared_with_spark_or_is_in_the_reference(theirs):
     support = _ROOT / "tests/support"
     compared = [support / "differential/query_api.py", *(support / "pyspark_jobs/jobs").glob("*.py")]
     used = {name for path in compared for name in re.findall(r"(?:\.|def |\")(\w+)", path.read_text())}
-    section = (_ROOT / "docs/reference/pyspark.md").read_text().partition("## The API of a running query")[2]
+    page = (_ROOT / "docs/reference/spark-differences.md").read_text()
+    section = page.partition("## Progress reports and the query API")[2]
     listed = set(re.findall(r"\w+", " ".join(re.findall(r"`(.+?)`", section.partition("\n## ")[0]))))
     assert set() == members(theirs) - used - listed
