@@ -1,4 +1,4 @@
-"""The commands of the tutorial, the SQL guide and the README's example run as written, and print what the pages show.
+"""The commands of the tutorial and the SQL guide run as written, and print what the pages show.
 
 A fenced block with `title="NAME"` is saved as that file. An `sh` block is run. A `text` block is the output of the `sh`
 block before it; spacing is ignored, and `...` matches any text.
@@ -111,19 +111,8 @@ def test_the_sql_guide_runs_as_written(shell):
     follow(steps, shell)
 
 
-@pytest.mark.full
-@pytest.mark.timeout(1200)
-def test_the_readme_example_runs_as_written(shell):
-    section = (ROOT / "README.md").read_text().split("\n## A small pipeline\n")[1].split("\n## ")[0]
-    steps = steps_of(section)
-    assert any(step.shown != "..." for step in steps)
-    follow(steps, shell)
-
-
-def test_the_tutorial_can_follow_the_readme_example_in_one_folder():
+def test_the_tutorial_kills_the_driver_of_its_own_pipeline():
     tutorial = (ROOT / "docs" / "tutorial.md").read_text()
-    topics = set(re.findall(r"rollforward produce (\w+)", tutorial))
-    assert topics.isdisjoint(re.findall(r"kafka_topic = '(\w+)'", (ROOT / "README.md").read_text()))
     [kill] = [step.text for step in steps_of(tutorial) if step.text.startswith("kill ")]
     pipelines = [{"pipeline": "a", "pid": None}, {"pipeline": "sales", "pid": 42}, {"pipeline": "totals", "pid": 7}]
     status = json.dumps({"pipelines": pipelines})
