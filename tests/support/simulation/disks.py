@@ -12,6 +12,13 @@ from statestore.rocks.errors import LockHeld
 from tests.support.simulation.faults import BAD_DISK, LOST_DISK, OLD_DISK
 from tests.support.simulation.scheduler import SCHEDULER
 
+_OPEN = weakref.WeakKeyDictionary()
+
+
+def is_open(folder):
+    """Whether a process has the RocksDB in this folder open."""
+    return folder in _OPEN.values()
+
 
 def disturb(settings, faults):
     """Maybe lose, rewind or damage the stores of a machine on which nothing runs."""
@@ -51,10 +58,16 @@ def _open_unlocked(self, *arguments, open_database=database.Database.__init__, *
         for error in [each for each in gc.get_objects() if issubclass(type(each), BaseException)]:
             traceback.clear_frames(error.__traceback__)
         open_database(self, *arguments, **options)
+    _OPEN[self] = arguments[0]
+
+
+def _close(self, close=database.Database.close):
+    _OPEN.pop(self, None)
+    close(self)
 
 
 def install():
-    database.Database.__init__ = _open_unlocked
+    database.Database.__init__, database.Database.close = _open_unlocked, _close
     _close_at_exit(database.Database)
     _close_at_exit(FolderLock)
     remove, options_of = shutil.rmtree, database.rocks_options

@@ -39,6 +39,10 @@ class Trace:
         """A hash of the time and order of all transactional requests, failpoints and faults."""
         return self._digest.hexdigest()[:16]
 
+    def index(self, text):
+        """The number of the first line with this text."""
+        return next(number for number, line in enumerate(self.lines) if text in line)
+
     def _add(self, text):
         line = f"{SCHEDULER.now:9.4f} {SCHEDULER.process.name:6} {text}"[:400]
         if not SCHEDULER.crashes:

@@ -5,8 +5,10 @@ Each runs in a new `World`, under its seed's schedule and thresholds. Consecutiv
 
 from tests.support.simulation.scenarios import (
     commit,
+    copies,
     corrections,
     delivery,
+    limits,
     ownership,
     recovery,
     rescale,
@@ -16,10 +18,22 @@ from tests.support.simulation.scenarios import (
 )
 
 # So many consecutive seeds run every scenario.
-ROUND = 12
+ROUND = 15
 ALL = [
     case
-    for module in (commit, ownership, recovery, resume, triggers, delivery, rescale, corrections, standby)
+    for module in (
+        commit,
+        ownership,
+        recovery,
+        copies,
+        resume,
+        limits,
+        triggers,
+        delivery,
+        rescale,
+        corrections,
+        standby,
+    )
     for each in vars(module).values()
     for case in getattr(each, "cases", ())
 ]

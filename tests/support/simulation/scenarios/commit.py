@@ -4,15 +4,18 @@ import json
 from base64 import b64encode
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pyarrow as pa
 
 from pipelines.spark.background import run_in_background
-from statestore.errors import InvalidInput, InvariantBroken, Unavailable
+from statestore.errors import InvalidInput, InvariantBroken, Unavailable, Unrecoverable
 from statestore.log.batch_log import StreamProgress
 from statestore.rocks.errors import translated
+from statestore.server.spool import ENTRY_OVERHEAD_BYTES
 from statestore.server.staging import EMIT_VALUE
-from tests.support.simulation.clients import LATE, LOST_REPLY, LOST_REQUEST, REJECTED
+from tests.support.simulation.clients import LATE, LOST_REPLY, LOST_REQUEST, REJECTED, Producer
+from tests.support.simulation.cluster import backup
 from tests.support.simulation.scenarios.single_task import Crash, SingleTask, changes, rows_of
 from tests.support.simulation.scenarios.world import raises, scenario, throw
 from tests.support.simulation.scheduler import SCHEDULER
@@ -220,4 +223,53 @@ def batch_outlasts_the_transaction_timeout(world):
     with raises(Unavailable):
         one.run("abcdefghijklmnop")
     one.run("abcdefghijklmnop", "abcdefghijklmnop")
+    one.check()
+
+
+@scenario()
+def commit_times_are_learnt(world):
+    one = SingleTask(world)
+    one.stage(changes("abcdefgh"))
+    expected = one.task.commit_load(batch=0, attempt=0)
+    world.at("apply.before-write", SCHEDULER.sleep, 1)
+    one.run("abcdefgh")
+    assert 1 <= one.task.apply_s < 1.1
+    one.stage(changes("abcdefgh"))
+    assert one.task.commit_load(batch=1, attempt=0) <= expected
+    world.at("commit.begun", SCHEDULER.sleep, 1)
+    one.run("abcdefgh")
+    one.stage(changes("abcdefgh"))
+    assert one.task.commit_load(batch=2, attempt=0) > expected
+    world.faults.fates = {"EndTxn": [LOST_REPLY] * 1000}
+    assert one.commit()
+    assert one.task.apply_s == 0
+    assert not world.trace.logged["Kafka has lost committed batches"]
+
+
+@scenario()
+def task_outlives_a_restore_of_kafka(world):
+    """Once it has been opened again, it expects none of the lost records."""
+    one = SingleTask(world)
+    one.run("a")
+    restore = backup(world.cluster)
+    one.run("b", "c")
+    restore()
+    one.task.open()
+    one.batch = 1
+    one.run("d")
+    one.check()
+    one.commits.truncate(one.commits.entries[-1].offset + 1)
+    one.run("e")
+    one.commits.truncate(one.commits.entries[-1].offset)
+    with raises(Unrecoverable):
+        one.run("f")
+
+
+@scenario()
+def producer_queue_is_bounded(world):
+    one = SingleTask(world, bytes_max=8 * ENTRY_OVERHEAD_BYTES)
+    queued, flush = [], Producer.flush
+    with patch.object(Producer, "flush", lambda self, timeout: queued.append(len(self)) or flush(self, timeout)):
+        one.run("abcdefghijklmnopqrstuvwxyz")
+    assert max(queued) <= 8 and len(queued) < 13 and sum(queued) > 26, queued
     one.check()

@@ -13,7 +13,9 @@ from pipelines.admin.reset import Target, reset
 from pipelines.delivery.base import Delivery, SinkFailed
 from pipelines.delivery.stage import DeliveryRunner, identity_of
 from pipelines.driver.batch_log import BatchLogWriter
+from pipelines.driver.lockstep import Lockstep
 from pipelines.engine.sink_runner import RetryLater
+from pipelines.operators.base import REPEAT
 from pipelines.script_runtime.queries.old_rows import require_recomputable
 from statestore.errors import Fenced, InvalidInput
 from statestore.runtime.clock import Deadline
@@ -132,6 +134,8 @@ def rollback(case, world):
     world.catch_up()
     assert [row["version"] for row in world.rows] == [1] * old + [2] * 5
     assert [(batch, len(rows)) for batch, rows in delivered(world.lake)][-2] == (100 + before["marks"]["trigger"], 4)
+    (repeated,) = (plan for plan in world.plans if REPEAT in plan["marks"])
+    assert (repeated["batch"], repeated["plan"]) == (before["batch"] + 1, world.chain[0].stage.fingerprint)
     assert world.plans[-2]["processing_ms"] == before["processing_ms"]
     (claim,) = (json.loads(body) for key, (body, _) in world.lake.stored.items() if key.endswith(".json"))
     assert claim["version"] == 1
@@ -195,3 +199,33 @@ def interrupted_rollback_loses_its_history(world):
     reset(world.chain[0], world.settings, world.metastore, Target("earliest"), dry_run=False)
     world.drive()
     assert sorted(row["number"] for row in world.rows[2:]) == list(range(6))
+
+
+@scenario(0, 1)
+def claim_of_an_earlier_release(is_written, world):
+    """A replay of its batch finds the claim, and does not write it again: a crash could leave it empty."""
+    _begin(world, 4)([])
+    _begin(world, 5)([]) if is_written else _begin(world, 5)
+    (key,) = (key for key in world.lake.stored if key.endswith(".json"))
+    world.lake.put(key, b'{"version": 1, "owner": "p/q", "identity": "first", "batch": 5}')
+    world.lake.put(key.replace("1.json", ".1.json.crc"), b"{}")
+    world.faults.reached.clear()
+    assert (_begin(world, 5) is None) == bool(is_written)
+    assert not world.faults.reached["delivery.creating"]
+
+
+@scenario(False, True)
+def delivery_reports_its_rows(is_local, world):
+    """One task delivers them, after the last batch of their trigger."""
+    world.deploy(files=True)
+    world.send(3)
+    reports = []
+    world.at("trigger.continued", lambda: reports.append(world.last_runs[-1].staged))
+    with patch.object(DeliveryRunner, "is_local", is_local), patch.object(Lockstep, "_prefetch"):
+        world.drive(max_records_per_batch=2)
+    reports.append(world.last_runs[-1].staged)
+    assert [(each.records, each.undecodable, each.by_spark) for each in reports] == [
+        (0, 0, False),
+        (3, 0, not is_local),
+    ]
+    assert len(world.last_runs[-1].task_metrics) == 1

@@ -1,5 +1,6 @@
 """A driver or a task loses its transactional id, or must not take it."""
 
+import time
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -10,10 +11,12 @@ from statestore.kafka.producer import ProducerFatal, TransactionAborted
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import Planned
 from statestore.rocks.errors import LockHeld
-from tests.support.simulation.clients import LOST_REPLY, REJECTED
+from statestore.server import opening
+from tests.support.simulation.clients import LOST_REPLY, LOST_REQUEST, REJECTED
 from tests.support.simulation.cluster import backup
 from tests.support.simulation.scenarios.single_task import SingleTask, changes
 from tests.support.simulation.scenarios.world import raises, scenario, throw
+from tests.support.simulation.scheduler import SCHEDULER
 
 _PLAN = Planned(0, "", ())
 
@@ -146,3 +149,43 @@ def locked_folder(world):
     with raises(Unavailable):
         one.open()
     assert one.open() == "nothing"
+
+
+@scenario()
+def driver_ends_its_own_open_transaction(world):
+    """Until then, every reader of the batches topic would wait for the transaction's timeout."""
+    world.deploy()
+    log = _writer(world)
+    log.own()
+    world.faults.fates = {"EndTxn": [LOST_REQUEST] * 10_000}
+    with raises(Unavailable, "could not commit"):
+        log.plan(_PLAN)
+    assert world.cluster.is_quiet and not world.plans
+
+
+@scenario()
+def rival_has_not_committed_its_start(world):
+    """The driver must not fence it again."""
+    world.deploy()
+    rival = _writer(world)
+
+    def begin_rival():
+        world.at("EndTxn", time.sleep, 1)
+        SCHEDULER.spawn(rival.own)
+        time.sleep(0.5)
+
+    world.at("AddPartitionsToTxn", begin_rival)
+    with raises(ProducerFatal):
+        _writer(world).own()
+    time.sleep(1)
+    rival.plan(_PLAN)
+    assert world.faults.reached["InitProducerId"] == 2
+
+
+@scenario()
+def lock_of_a_zombie(world):
+    one = SingleTask(world)
+    one.run("a")
+    zombie = one.task
+    with patch.object(opening, "kill_zombie", lambda _: zombie.close() or True):
+        assert one.open() == "nothing"

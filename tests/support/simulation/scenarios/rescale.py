@@ -1,5 +1,6 @@
 """A rescale succeeds, is interrupted, or must be rejected. Either way the pipeline goes on, and nothing is left over."""
 
+import json
 from contextlib import closing
 from dataclasses import replace
 from types import SimpleNamespace
@@ -13,13 +14,16 @@ from pipelines.admin.rescale import Rescaled
 from pipelines.metastore.statement import start_pipeline
 from statestore.errors import Fenced, InvalidInput, InvariantBroken, TaskCorrupted, Unavailable, Unrecoverable
 from statestore.layouts import timestamped
+from statestore.local.directories import OWNER, corruption_marker, staging_folder
 from statestore.log.batch_log import Done, Planned
+from statestore.server import task_store
 from statestore.server.state_load import StateLoad
 from tests.support.simulation.clients import LOST_REPLY
 from tests.support.simulation.epilogues import delete_an_entry
 from tests.support.simulation.operations import connect_commands
 from tests.support.simulation.programs import Driver, Program
-from tests.support.simulation.scenarios.world import kill, raises, scenario, throw
+from tests.support.simulation.scenarios.world import Sums, kill, raises, scenario, throw
+from tests.support.simulation.workloads.operators import NEWEST
 
 
 def _deploy(world, tasks=1, **shape):
@@ -46,6 +50,9 @@ def _require_tidy(world, tasks):
     }
     stores = {spec.folder for each in world.chain for spec in each.task_specs(states)}
     assert {file.parent for file in states.rglob("CURRENT")} == stores
+    left = {path for folder in stores for path in folder.parent.iterdir() if path.name[0].isdigit()}
+    assert left <= {*stores, *(folder.with_name(folder.name + OWNER) for folder in stores)}, left
+    assert not list(states.glob("*/.generation-*"))
 
 
 def _checking_ranges(stage):
@@ -162,3 +169,65 @@ def load_of_unusual_entries(world):
         assert [entry.time_ms for entry in world.committed(specs[0].store.changelog_topic)] == [1, 1, 5]
         load.finish(Planned(0, "", ()), Done(0), [None], [{}], {})
         load.verify(0)
+    with closing(StateLoad(world.settings.kafka_config(), "loader", specs)) as load:
+        load.write(0, pa.array([b"e"]), pa.array([timestamped.pack(b"v", 1)]))
+        world.at("generation.positions-sent", throw, Unavailable("interrupted"))
+        with raises(Unavailable):
+            load.finish(Planned(0, "", ()), Done(0), [None], [{}], {})
+    assert world.cluster.is_quiet, "a failed load has left its transaction open"
+
+
+@scenario()
+def rescale_leaves_expired_windows_behind(world):
+    """A batch deletes only some of them, so the old store still has the rest."""
+    task_store.EXPIRED_PER_BATCH = 1
+    _deploy(world, workload=Sums)
+    world.drive()
+    world.workload.skip(minutes=10)
+    world.send(1)
+    world.drive()
+    changelog = world.cluster.partition(world.chain[0].changelog_topic, 0)
+    assert len(changelog.table(changelog.end)) > 1
+    read = []
+
+    def counting(stage):
+        """The SQL route would drop them too."""
+
+        def run(tasks, following, new):
+            read.extend(len(keys) for task in tasks for keys, _ in task.pages())
+            stage.rerouting.run(tasks, following, new)
+
+        return replace(stage, rerouting=SimpleNamespace(run=run))
+
+    (moved,) = _rescale(world, 2, change=counting)
+    assert sum(read) == moved.entries == len(world.committed(world.chain[0].changelog_topic)) == 1
+    world.send(1)
+    world.drive()
+    assert world.rows[-1]["TOTAL"] == 2
+
+
+@scenario()
+def rescale_replaces_what_a_recovery_has_left(world):
+    def litter():
+        for spec in specs:
+            corruption_marker(spec.folder).touch()
+            (staging_folder(spec.folder) / "part").mkdir(parents=True)
+
+    _deploy(world, 2)
+    world.drive()
+    specs, notes = world.chain[0].task_specs(world.settings.states), world.last_runs[0].task_metrics[0]["notes"]
+    world.at("generation.switched", litter)
+    stages = world.workload.rescaled([each.stage for each in world.chain], 1)
+    rescale(world.settings, world.metastore, world.metastore.row, RescalePlan({"q": stages}, {"partitions": 1}))
+    _require_tidy(world, 1)
+    assert world.metastore.row.script["partitions"] == 1
+    (commit,) = world.cluster.partition(world.chain[0].batches_topic, 0).entries
+    assert json.loads(commit.value)["notes"][NEWEST] == notes[NEWEST]
+
+
+@scenario()
+def stores_of_a_pool_are_not_installed_here(world):
+    _deploy(world)
+    world.drive()
+    _rescale(world, 2, store_server_addresses=("pool:1",))
+    assert not list(world.settings.states.rglob("CURRENT"))

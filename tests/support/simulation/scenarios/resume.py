@@ -3,12 +3,15 @@
 import time
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from unittest.mock import patch
 
 from pipelines.admin.reset import Target, reset
+from pipelines.driver import resume
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.engine import data_errors
 from statestore.errors import InvariantBroken, Unavailable, Unrecoverable
+from statestore.rocks.errors import translated
 from tests.support.simulation.programs import Program
 from tests.support.simulation.scenarios.world import kill, raises, scenario, throw
 
@@ -163,3 +166,82 @@ def result_is_too_large_until_the_limit_is_raised(world):
         world.drive(on_error="stop")
     assert not world.faults.reached["commit.begun"]
     world.catch_up()
+
+
+@scenario(0, 1)
+def one_partition_loses_the_input_of_a_committed_batch(deleted, world):
+    """The batch runs again only if all of its input is there."""
+    world.deploy(partitions=2)
+    world.send()
+    world.crash("driver.all-committed")
+    world.source.trim(deleted)
+    world.drive()
+    assert (len(world.plans) == 1) == bool(deleted)
+    assert sorted(world.cluster.group_offsets.values()) == [3, 3]
+    world.send(1)
+    world.catch_up()
+
+
+@scenario()
+def new_code_gets_new_restarts(world):
+    world.deploy()
+    world.send()
+    world.crash("driver.planned")
+    world.crash("driver.planned")
+    world.replace()
+    world.drive()
+    assert (world.sizes[0], world.plans[-1]["restarts"]) == (6, 1)
+
+
+@scenario("stall", "failure")
+def stalls_and_failures_count_as_crashes(cause, world):
+    def stall():
+        time.sleep(2)
+        world.driver.abort()
+
+    world.deploy()
+    world.send()
+    world.crash("driver.planned")
+    if cause == "stall":
+        world.at("driver.planned", stall)
+        with patch.object(resume, "_STALL_S", 1):
+            world.drive()
+    else:
+        world.at("driver.job-done", throw, Unavailable("a server is gone"))
+        with raises(Unavailable):
+            world.drive(batch_attempts=1)
+    assert world.plans[-1]["restarts"] == 1
+
+
+@scenario()
+def batch_of_exactly_the_limit_is_kept(world):
+    world.deploy()
+    world.send(2)
+    world.crash("driver.planned")
+    world.edit_plans(processing_ms=None)
+    world.drive(max_records_per_batch=2)
+    assert world.sizes == [2] and world.plans[-1]["processing_ms"] > 0
+    assert not world.trace.logged["shrinking a batch to max_records_per_batch"]
+
+
+@scenario()
+def one_task_fails_to_apply(world):
+    """The batch is done only when that task has been opened again, and its notes have moved the watermark."""
+    world.deploy(tasks=2)
+    world.send()
+    world.at("apply.before-write", throw, translated(OSError("IO error: No space left"), Path()))
+    world.drive()
+    assert [task["state"] for task in world.last_runs[0].task_metrics] == ["running"] * 2
+    assert world.trace.logged["task opened"] == 3
+    assert not world.trace.logged["batch attempt failed"]
+
+
+@scenario()
+def internal_topic_keeps_an_unfinished_batch(world):
+    world.deploy(stages=2)
+    world.send(2)
+    world.at("chain.planned", lambda: world.driver.queries[0].lockstep.trim())
+    world.catch_up()
+    internal = world.cluster.partition(world.chain[0].stage.output.topic, 0)
+    trims = world.faults.reached["chain.trimmed"]
+    assert not internal.entries and trims == 1

@@ -22,10 +22,12 @@ from tests.support.simulation.scheduler import SCHEDULER
 from tests.support.simulation.trace import Trace, Violation, require
 from tests.support.simulation.workloads.base import KEYS
 from tests.support.simulation.workloads.script import Script
+from tests.support.simulation.workloads.sql import Windows
 
 _LIMIT_S = 200
 _STEPS_MAX = 5000
 _SETTINGS = {
+    "tasks": 1,
     "store_servers": 1,
     "small_batch_records": 0,
     "batch_attempts": 3,
@@ -81,11 +83,12 @@ class _AimedFaults(Faults):
 
 
 class _Counts(Script):
-    """The script with one source partition and no late rows. `definition` is added to that of its first stage."""
+    """The script without late rows. `definition` is added to that of its first stage."""
 
-    partition_counts = (1,)
-
-    def __init__(self, world, *, stages=1, files=False, interval_s=None, trigger_records=0, definition=()):
+    def __init__(
+        self, world, *, stages=1, files=False, interval_s=None, trigger_records=0, definition=(), partitions=1
+    ):
+        self.partition_counts = (partitions,)
         super().__init__(world)
         self._has_two_stages, self._has_files = stages == 2, files
         self._interval_s, self._trigger_records = interval_s, trigger_records
@@ -101,6 +104,19 @@ class _Counts(Script):
     def _stages(self, version, tasks):
         first, *others = super()._stages(version, tasks)
         return [replace(first, definition=first.definition | self._definition), *others]
+
+
+class Sums(Windows):
+    """The windowed SQL query, with one source partition and no bad records."""
+
+    partition_counts = (1,)
+
+    def send(self, keys):
+        for key in keys:
+            self._append(key, {"n": 1}, self._time_ms)
+
+    def skip(self, minutes):
+        self._time_ms += minutes * 60_000
 
 
 class World:
@@ -140,8 +156,8 @@ class World:
         """Run the action in the next thread that reaches this failpoint."""
         self.faults.actions[point] = partial(action, *arguments)
 
-    def deploy(self, tasks=1, **shape):
-        self.workload = _Counts(self, **shape)
+    def deploy(self, tasks=1, workload=_Counts, **shape):
+        self.workload = workload(self, **shape)
         self.metastore.execute(self.workload.deployment(1, tasks))
         self.metastore.execute(start_pipeline(NAME))
 
@@ -205,6 +221,17 @@ class World:
         """Every plan that the first stage has committed."""
         entries = self.committed(self.chain[0].batches_topic)
         return [json.loads(entry.value) for entry in entries if entry.key == b"planned"]
+
+    @property
+    def sizes(self):
+        """The offsets that each batch of the first stage has taken under its last plan."""
+        newest = {plan["batch"]: plan for plan in self.plans}
+        return [sum(each["end"] - each["start"] for each in plan["ranges"]) for plan in newest.values()]
+
+    @property
+    def last_runs(self):
+        """What the driver reports of each stage's latest batch."""
+        return self.driver.queries[0].last_runs
 
     def edit_plans(self, **fields):
         """Change the plans in Kafka, as if an earlier release or another command had written them. None deletes a field."""
