@@ -2,6 +2,7 @@
 
 import json
 from base64 import b64encode
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
@@ -272,4 +273,18 @@ def producer_queue_is_bounded(world):
     with patch.object(Producer, "flush", lambda self, timeout: queued.append(len(self)) or flush(self, timeout)):
         one.run("abcdefghijklmnopqrstuvwxyz")
     assert max(queued) <= 8 and len(queued) < 13 and sum(queued) > 26, queued
+    one.check()
+
+
+@scenario("abort", "commit")
+def new_epoch_is_taken_before_the_answer(end, world):
+    """The next commit would take one too, and so hide that this one did not."""
+    one = SingleTask(world)
+    one.stage(changes("a"))
+    inits = world.faults.reached["InitProducerId"]
+    world.faults.fates = {"Produce": [REJECTED]} if end == "abort" else {"EndTxn": [LATE]}
+    with raises(Unavailable, "aborted") if end == "abort" else nullcontext():
+        one.commit()
+    assert world.faults.reached["InitProducerId"] == inits + 1
+    assert world.cluster.is_quiet
     one.check()

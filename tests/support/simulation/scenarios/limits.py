@@ -33,14 +33,14 @@ def batch_is_too_long_for_a_transaction(load, world):
     assert bool(world.faults.reached["driver.shortened"]) == (load > 1)
 
 
-@scenario(1, 1.5)
+@scenario(1, 1.2)
 def later_stage_limits_the_batches(load, world):
     """It must take all that the first stage has committed, so only the next batches can be shorter."""
     world.deploy(stages=2)
-    world.send(6)
+    world.send(13)
     with _loads("q", load):
-        world.catch_up(max_records_per_batch=4)
-    assert [size for size in world.sizes if size] == ([4, 2] if load == 1 else [4, 1, 1]), world.sizes
+        world.catch_up(max_records_per_batch=10)
+    assert [size for size in world.sizes if size] == ([10, 3] if load == 1 else [10, 2, 1]), world.sizes
     assert not world.faults.reached["driver.shortened"]
 
 
@@ -179,3 +179,18 @@ def tasks_may_move_while_user_code_is_down(world):
     world.at("driver.all-committed", lambda: pins.append(is_pinned()))
     world.catch_up()
     assert pins == [False, True]
+
+
+@scenario()
+def one_stage_has_work_left(world):
+    """Its eviction takes several batches, which no input starts."""
+    world.deploy(stages=2)
+    world.workload.expire_one_at_a_time()
+    world.send(3)
+    world.drive()
+    world.workload.send_later()
+    pending = []
+    world.at("trigger.continued", lambda: pending.append(world.driver.queries[0].lockstep.has_pending))
+    world.join(world.start({"until_end": True}))
+    assert sorted(row["number"] for row in world.rows if row["count"] == "expired") == [0, 1, 2]
+    assert pending == [True] and not world.driver.queries[0].lockstep.has_pending

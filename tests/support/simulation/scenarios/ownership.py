@@ -9,10 +9,10 @@ from pipelines.metastore.statement import SPARK_CHECKPOINT
 from statestore.errors import Fenced, InvalidConfig, Unavailable
 from statestore.kafka.producer import ProducerFatal, TransactionAborted
 from statestore.kafka.reader import Reader
-from statestore.log.batch_log import Planned
+from statestore.log.batch_log import Done, Planned, Range
 from statestore.rocks.errors import LockHeld
 from statestore.server import opening
-from tests.support.simulation.clients import LOST_REPLY, LOST_REQUEST, REJECTED
+from tests.support.simulation.clients import LOST_REPLY, REJECTED
 from tests.support.simulation.cluster import backup
 from tests.support.simulation.scenarios.single_task import SingleTask, changes
 from tests.support.simulation.scenarios.world import raises, scenario, throw
@@ -155,12 +155,12 @@ def locked_folder(world):
 def driver_ends_its_own_open_transaction(world):
     """Until then, every reader of the batches topic would wait for the transaction's timeout."""
     world.deploy()
-    log = _writer(world)
+    log = BatchLogWriter(world.chain[0], world.settings.kafka_config(), attempts=1)
     log.own()
-    world.faults.fates = {"EndTxn": [LOST_REQUEST] * 10_000}
+    world.at("driver.before-done-commit", throw, Unavailable("no reply"))
     with raises(Unavailable, "could not commit"):
-        log.plan(_PLAN)
-    assert world.cluster.is_quiet and not world.plans
+        log.finish(Planned(0, "", (Range("in", "", 0, 0, 1),)), Done(0))
+    assert world.cluster.is_quiet and not world.cluster.timeouts and not world.cluster.group_offsets
 
 
 @scenario()

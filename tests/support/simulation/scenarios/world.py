@@ -98,6 +98,13 @@ class _Counts(Script):
     def _send(self, key):
         self._append(key, {"number": len(self.sent), "key": f"k{key}", "time": 10**12, "clears": False}, 10**12)
 
+    def send_later(self):
+        """Move the watermark past all earlier records."""
+        self._append(0, {"number": len(self.sent), "key": "k0", "time": 2 * 10**12, "clears": False}, 10**12)
+
+    def expire_one_at_a_time(self):
+        self._evicted_max = 1
+
     def send_poison(self):
         self._append(0, b"poison %d" % len(self.sent), 10**12, is_bad=True)
 
