@@ -205,7 +205,11 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             writer.write_with_metadata(answer, protocol.dumps(token=token, stream_time_ms=stream_time_ms))
 
     def _scan(self, task: Task, command: dict[str, Any], reader: Any, writer: Any) -> None:
-        ranges = pa.Table.from_batches([chunk.data for chunk in _client_chunks(reader)])
+        batches = [chunk.data for chunk in _client_chunks(reader)]
+        if not batches:
+            # A client that dies after opening the stream ends it in this way.
+            raise Unavailable("scan request ended before its key ranges", task=task.spec.name)
+        ranges = pa.Table.from_batches(batches)
         with task.scan(ranges, token=command["token"], limit=command["limit"]) as scan:
             writer.begin(SCANNED.with_metadata({"is_ordered": str(scan.is_ordered)}))
             for piece in scan:
