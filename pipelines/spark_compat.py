@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 LINE = line_of(installed_spark())
 DELTA_VERSION = "4.5.0" if LINE >= (4, 3) else "4.4.1"
+# The only version with which the export of state is tested. Spark 4.1 lacks the API for it.
+EXPORT_LINE = (4, 2)
 # The rule that sorts the maps in an aggregate's keys.
 SORT_MAPS_RULE = "InsertMapSortInAggregate" if LINE >= (4, 3) else "InsertMapSortInGroupingExpressions"
 # The letters that got a case in Unicode 17, which Spark 4.1 does not have, as the inside of a regular expression's class.

@@ -188,6 +188,8 @@ GENERATION_POINTS = (
 RESCALE_POINTS = ("rescale.stopped", "rescale.before-start")
 # In a deploy that imports state from Spark, before `GENERATION_POINTS`. The first is in the process that runs the script.
 IMPORT_POINTS = ("import.in-read", "import.registered", "import.delivery-moved")
+# In the process that exports a query's state to Spark. The last comes before each move that publishes the checkpoint.
+EXPORT_POINTS = ("export.read", "export.written", "export.in-publish")
 CLONE_POINTS = ("clone.deployed", "clone.marked")
 ROLLBACK_POINTS = ("rollback.before-delete",)
 # In the order of a metastore statement. The next two groups are for checkpointing and restoring the command log.
@@ -282,6 +284,7 @@ ALL_POINTS = (
     *FOLLOW_POINTS,
     *PROMOTE_POINTS,
     *IMPORT_POINTS,
+    *EXPORT_POINTS,
     *CLONE_POINTS,
     *GENERATION_POINTS,
     *RESCALE_POINTS,

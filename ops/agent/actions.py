@@ -25,6 +25,7 @@ from ops.machine.environment import Progress
 from ops.mailbox import tables
 from ops.mailbox.tables import RequestRow
 from ops.observability import top
+from ops.scripts.export_state import export_state
 from pipelines.config.names import require_name
 from pipelines.config.settings import Settings
 from pipelines.metastore.agents import find_assignment
@@ -126,6 +127,10 @@ def _snapshot(call: Call) -> list[dict[str, Any]]:
     return take_all(call.registry, call.pipeline, call.on_progress)
 
 
+def _export(call: Call, *, query: str | None, location: str) -> dict[str, Any]:
+    return export_state(call.settings, call.registry, call.pipeline, query, location, call.on_progress)
+
+
 def _delete(call: Call) -> None:
     if call.registry.find(call.pipeline) is not None:
         raise InvalidInput("a pipeline of this name is deployed, so its files are kept", pipeline=call.pipeline)
@@ -148,6 +153,7 @@ _ACTIONS: dict[str, Callable[..., Any]] = {
     tables.PLAN: _plan,
     tables.VERIFY: _verify,
     tables.SNAPSHOT: _snapshot,
+    tables.EXPORT: _export,
     tables.DELETE: _delete,
     tables.DELETE_OLD: _delete_old,
     tables.DOCTOR: _doctor,

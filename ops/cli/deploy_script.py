@@ -148,6 +148,7 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
         queries = [{"query": query.pop("name"), **query} for query in shown.pop("queries")]
         queries = [
             {**query, "steps": done.evaluation.get(query["query"]), "backfill": plans[query["query"]].to_json()}
+            | {"export": _export_json(done.export_obstacles.get(query["query"]))}
             for query in queries
         ]
         about: dict[str, object] = {
@@ -173,7 +174,8 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
         where = "encrypted in the snapshot storage" if shared_variables.is_enabled(settings) else "on this machine only"
         say(f"Variables, saved {where}: {', '.join(script.variables)}")
     for query in script.queries:
-        say("\n" + describe(query, done.evaluation.get(query.name, ""), plans[query.name].describe()))
+        steps, obstacle = done.evaluation.get(query.name, ""), done.export_obstacles.get(query.name)
+        say("\n" + describe(query, steps, plans[query.name].describe(), obstacle))
     say()
     for each in done.imported:
         say(f"Imported {each.entries:,} entries into {each.query}, which continues after Spark's batch {each.batch}.")
@@ -189,17 +191,30 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
 def _show_dry_run(pipeline: str, found: Inspection, changes: list[QueryChange], *, json: bool) -> None:
     queries = [{"query": query.pop("name"), **query} for query in found.script.to_json()["queries"]]
     queries = [{**query, "steps": found.evaluation.get(query["query"])} for query in queries]
+    queries = [{**query, "export": _export_json(found.export_obstacles.get(query["query"]))} for query in queries]
     notices = list(dict.fromkeys(found.notices))
     if not json:
         for query in found.script.queries:
-            say(describe(query, found.evaluation.get(query.name, "all in Spark")) + "\n")
+            steps = found.evaluation.get(query.name, "all in Spark")
+            say(describe(query, steps, export_obstacle=found.export_obstacles.get(query.name)) + "\n")
         for notice in notices:
             say(f"Notice: {notice}.")
     deploy_changes.show_dry_run(pipeline, changes, json=json, queries=queries, warnings=notices)
 
 
-def describe(query: QueryRecord, steps: str = "", backfill: str = "") -> str:
-    """Format the deploy report of a PySpark query: where it and its `steps` run, its state, sink, guarantee and backfill."""
+def _export_json(obstacle: str | None) -> dict[str, object] | None:
+    return None if obstacle is None else {"possible": not obstacle, "reason": obstacle}
+
+
+def describe(query: QueryRecord, steps: str = "", backfill: str = "", export_obstacle: str | None = None) -> str:
+    """Format the deploy report of a PySpark query: where it and its `steps` run, its state, sink, guarantee and backfill.
+
+    For a query on the engine, `export_obstacle` is why it cannot be exported to Spark, or empty.
+    """
     lines = {"runs on": query.runs_on, "state": query.state, "sink": query.sink, "guarantee": query.guarantees}
     lines |= {label: text for label, text in (("steps", steps), ("backfill", backfill)) if text}
+    if export_obstacle is not None:
+        lines["export"] = (
+            f"not to Spark, because {export_obstacle}" if export_obstacle else "to Spark, with export-state"
+        )
     return "\n".join([f"Query {query.name}", *(f"  {label:<11}{text}" for label, text in lines.items())])

@@ -49,7 +49,7 @@ class Deployment:
     """The pipeline after a deploy. `notices` tell the user what was overridden or needs attention.
 
     `evaluation` says, for each query, which steps run in Arrow and which in Spark. `imported` are the
-    queries that this deploy has given their state from Spark.
+    queries that this deploy has given their state from Spark. `export_obstacles` are those of the `Inspection`.
     """
 
     row: PipelineDefinition
@@ -59,6 +59,7 @@ class Deployment:
     changes: tuple[QueryChange, ...] = ()
     evaluation: Mapping[str, str] = field(default_factory=dict)
     imported: tuple[Imported, ...] = ()
+    export_obstacles: Mapping[str, str] = field(default_factory=dict)
 
 
 def deploy_script(
@@ -114,7 +115,8 @@ def _register(
     row = registry.pipeline(pipeline)
     assert row.script is not None
     notices = dict.fromkeys((*found.notices, *_environment_notices(found, settings)))
-    return Deployment(row, Script.from_json(row.script), outcome.changed, tuple(notices), changes, found.evaluation)
+    done = Deployment(row, Script.from_json(row.script), outcome.changed, tuple(notices), changes, found.evaluation)
+    return replace(done, export_obstacles=found.export_obstacles)
 
 
 def _require_recomputable(request: Request, found: Inspection, settings: Settings, registry: Registry) -> None:

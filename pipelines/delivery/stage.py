@@ -57,8 +57,13 @@ def identity_of(*parts: str) -> str:
 
 def stage_identity(attempts: ServerAttempts) -> str:
     """The UUID under which a sink records this query's batches, as Spark's sinks do with the query id."""
-    name = names.batches_topic(attempts.state_access.pipeline, attempts.state_access.query)
-    topic = Admin(attempts.kafka).describe([name]).get(name)
+    return sink_identity(attempts.state_access.pipeline, attempts.state_access.query, Admin(attempts.kafka))
+
+
+def sink_identity(pipeline: str, stage: str, admin: Admin) -> str:
+    """`stage_identity` of the delivery stage with this name."""
+    name = names.batches_topic(pipeline, stage)
+    topic = admin.describe([name]).get(name)
     if topic is None:
         raise Unrecoverable("the batches topic of a sink is missing", topic=name)
     return identity_of(name, topic.topic_id)

@@ -138,10 +138,12 @@ def _with_backfills(script: dict[str, Any], deployed_again: dict[str, Any]) -> d
 
 
 def _with_learned(script: dict[str, Any], other: dict[str, Any]) -> dict[str, Any]:
-    """The script with what a driver has recorded in `other`, where it has no value itself."""
+    """The script with what a driver or an export has recorded in `other`, where it has no value itself."""
+    exports = script.get("exports", [])
     learned = {
         "time_zone": script.get("time_zone") or other.get("time_zone"),
         "first_checkpoints": other.get("first_checkpoints", {}) | script.get("first_checkpoints", {}),
+        "exports": [*exports, *(each for each in other.get("exports", ()) if each not in exports)],
     }
     return script | {field: value for field, value in learned.items() if value}
 

@@ -62,6 +62,16 @@ _QUIET_S = 10.0
 _TAKEOVER_S = 90.0
 
 
+def deployed_variables(settings: Settings, pipeline: str, script: Script) -> dict[str, str]:
+    """The script's variables. Shared ones come first: a later deploy on another machine may have changed them."""
+    zone = {TZ: script.time_zone} if script.time_zone and TZ in script.variables else {}
+    names = set(script.variables) - zone.keys()
+    shared = shared_variables.load(settings, pipeline, script.code) if names else None
+    if shared is not None and shared.keys() >= names:
+        return shared | zone
+    return variables.load(settings.home, pipeline, script.code, sorted(names)) | zone
+
+
 class ScriptDriver(PipelineDriver):
     """Runs a script and its queries in this process."""
 
@@ -145,7 +155,7 @@ class ScriptDriver(PipelineDriver):
         with self._registry.engine.connect() as connection:
             packed = base64.b64decode(stored_archive(Snapshot(connection), self.name, script.code))
         bundle = Bundle.unpacked(packed, script.code)
-        values = self._variables()
+        values = deployed_variables(self._settings, self.name, script)
         self._secrets.learn(values)
         os.environ.update(values)
         use_zone(script.time_zone)
@@ -165,16 +175,6 @@ class ScriptDriver(PipelineDriver):
         check_batch_writes(self._settings)
         redirect_writes(script.cloning)
         program.run_main(bundle, program.enter(bundle, folder, archives[1:]))
-
-    def _variables(self) -> dict[str, str]:
-        """The script's variables. Shared ones come first: a later deploy on another machine may have changed them."""
-        script = self._script
-        zone = {TZ: script.time_zone} if script.time_zone and TZ in script.variables else {}
-        names = set(script.variables) - zone.keys()
-        shared = shared_variables.load(self._settings, self.name, script.code) if names else None
-        if shared is not None and shared.keys() >= names:
-            return shared | zone
-        return variables.load(self._settings.home, self.name, script.code, sorted(names)) | zone
 
     def _jars(self, packages: Packages) -> Sequence[Path]:
         """The jar files of the Maven packages that the script asks for.

@@ -48,6 +48,7 @@ from pipelines.scripts.deployment.missing_packages import require_delta
 from pipelines.scripts.deployment.other_brokers import unreachable_notices
 from pipelines.scripts.deployment.spark_options import without_included
 from pipelines.scripts.deployment.time_zone import TZ, local_zone, use_zone
+from pipelines.scripts.spark_state.exportable import why_not_exportable
 from pipelines.scripts.spark_state.script import Importing, ScriptImport
 from statestore.errors import InvalidInput, RollforwardError
 
@@ -101,6 +102,7 @@ class Inspector:
         self._paused, self._lock = threading.Event(), threading.RLock()
         self._planned: list[PlannedQuery] = []
         self._steps: dict[str, str] = {}
+        self._obstacles: dict[str, str] = {}
         self._cores = 0
         self._rejected: RollforwardError | None = None
         self._first: tuple[Bundle, Script, Planner] | None = None
@@ -155,7 +157,9 @@ class Inspector:
         cores = spark_cores(self._settings, None) or self._cores
         if script.tasks == Settings.model_fields["tasks"].default:
             notices += idle_core_notices(stages, cores)
-        return Inspection(script, stages, bundle.packed(), values, tuple(notices), self._steps, imports)
+        return Inspection(
+            script, stages, bundle.packed(), values, tuple(notices), self._steps, imports, self._obstacles
+        )
 
     def _main(self) -> None:
         request = self._request
@@ -258,6 +262,7 @@ class Inspector:
         self._cores = frame.sparkSession.sparkContext.defaultParallelism
         if planned.compiled is not None:
             self._steps[planned.record.name] = engine_steps(planned.compiled, frame, writer)
+            self._obstacles[planned.record.name] = why_not_exportable(frame.sparkSession, planned.compiled, writer)
         elif planned.record.steps:
             self._steps[planned.record.name] = planned.record.steps
         self._notices += planned.notices

@@ -13,12 +13,13 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark.errors import PySparkRuntimeError
 from pyspark.sql.types import Row, StructType
 
 from pipelines.operators.base import PLANNED_MS, ROWS_REMOVED, ROWS_UPDATED, TaskContext
 from pipelines.operators.expiry import ExpiryIndex, StoresAndNotes
-from pipelines.operators.keys import Ints, joined, sortable
+from pipelines.operators.keys import Ints, joined, number_at, sortable
 from pipelines.operators.processor.tables import Table, Wave
 from pipelines.operators.processor.timers import Timers
 from pipelines.operators.processor.values import TupleCodec
@@ -117,6 +118,12 @@ def load_entries(
     task.store(variable.store).put(keys, joined(_numbers(expiries_ms), values))
     expires = expiries_ms > 0
     ExpiryIndex(task, expiry_store(variable)).add(expiries_ms[expires], keys.filter(expires))
+
+
+def split_entries(stored: pa.BinaryArray) -> tuple[Ints, pa.BinaryArray]:
+    """The expiry times and the canonical rows in a variable's stored values, as `load_entries` takes them."""
+    expiries_ms = number_at(pc.binary_slice(stored, 0, _NUMBER.size), _NUMBER.size) ^ np.iinfo(np.int64).min
+    return expiries_ms, pc.binary_replace_slice(stored, 0, _NUMBER.size, b"")
 
 
 def list_keys(task: StoresAndNotes, variable: Variable, groups: pa.BinaryArray, positions: Ints) -> pa.BinaryArray:

@@ -38,6 +38,7 @@ from pipelines.metastore.validate import deployed_body, find_body
 from pipelines.script_runtime.arrow_batches.query import ArrowBatches
 from pipelines.script_runtime.queries.deleted_checkpoint import require_checkpoint
 from pipelines.script_runtime.queries.delivery import query_sink
+from pipelines.script_runtime.queries.exported import require_not_continued
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import default_checkpoints, require_shared_query
 from pipelines.script_runtime.queries.redirects import redirected
@@ -217,6 +218,7 @@ class Launcher:
 
     def _on_engine(self, frame: DataFrame, planned: PlannedQuery) -> LiveQuery:
         name, writer = planned.record.name, planned.writer
+        require_not_continued(frame.sparkSession, planned, self._row.name, self._script)
         require_checkpoint(frame.sparkSession, planned, self._deployed[name][0], self._settings)
         identity = f"{self._row.name}/{self._deployment}/{name}"
         query = EngineQuery(self._queries, planned, frame.sparkSession, identity, self._on_batch)

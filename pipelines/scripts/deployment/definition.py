@@ -160,6 +160,7 @@ class Script:
         records its own.
     first_checkpoints: for each query that the script has started with several checkpoint locations, the hash of the first.
     spark_version: the version of Spark with which it was deployed. Empty if an earlier release deployed it.
+    exports: the query, the location and the query id of each checkpoint that was exported to Spark.
     """
 
     file: str
@@ -177,11 +178,12 @@ class Script:
     time_zone: str = ""
     first_checkpoints: Mapping[str, str] = field(default_factory=dict, hash=False)
     spark_version: str = ""
+    exports: tuple[tuple[str, str, str], ...] = ()
 
     def to_json(self) -> dict[str, Any]:
         """The script as JSON, as the metastore returns it: with lists for tuples."""
         plain: dict[str, Any] = json.loads(json.dumps(asdict(self)))
-        for optional in ("cloning", "time_columns", "time_zone", "first_checkpoints", "spark_version"):
+        for optional in ("cloning", "time_columns", "time_zone", "first_checkpoints", "spark_version", "exports"):
             if not plain[optional]:
                 del plain[optional]
         return plain
@@ -225,7 +227,8 @@ class Inspection:
     """What a deploy learned from running a script, and stores: its queries, their stages, its files and its variables.
 
     `evaluation`, which is not stored, says by query which steps run in Arrow and which in Spark. `imports` are the
-    queries whose state was read from a Spark checkpoint.
+    queries whose state was read from a Spark checkpoint. `export_obstacles` says for each query on the engine why it
+    could not be exported to Spark, or is empty for one that could.
     """
 
     script: Script
@@ -235,6 +238,7 @@ class Inspection:
     notices: tuple[str, ...]
     evaluation: Mapping[str, str] = field(default_factory=dict)
     imports: tuple[SpooledQuery, ...] = ()
+    export_obstacles: Mapping[str, str] = field(default_factory=dict)
 
 
 def _tupled(value: Any) -> Any:

@@ -1,9 +1,16 @@
-"""Imports aggregates and session windows. Both engines store Spark's aggregation buffers, so only the encoding changes."""
+"""Imports and exports aggregates and session windows. Both engines store Spark's aggregation buffers.
+
+            key                                                      value
+aggregate   the grouping columns that are not constant               the buffers
+sessions    those without the session, and then the session's start  the grouping columns and the buffers
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
+import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import IntegerType
@@ -12,10 +19,18 @@ from pipelines.operators.buffers import Buffers, RestoreBuffers
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.event_time import event_times
 from pipelines.operators.expiry import ExpiryIndex
+from pipelines.operators.rerouting.tasks import Page
 from pipelines.operators.sessions import RestoreSessions
-from pipelines.scripts.compiler.catalyst.jvm import Plan
+from pipelines.scripts.compiler.catalyst.jvm import Attribute, Plan
 from pipelines.scripts.compiler.catalyst.nodes import Node
-from pipelines.scripts.spark_state.buffers import buffer_columns, buffer_fields, constant_groups, groups_of
+from pipelines.scripts.spark_state.buffers import (
+    buffer_columns,
+    buffer_fields,
+    constant_groups,
+    groups_of,
+    spark_buffer_columns,
+)
+from pipelines.scripts.spark_state.exporters import Export, Family, Table, all_columns, exports
 from pipelines.scripts.spark_state.importers import Destination, Load, imports
 from pipelines.scripts.spark_state.sessions import stored_sessions
 from pipelines.scripts.spark_state.stored import StoredOperator, columns_of, fields_of, pages, require_columns
@@ -48,12 +63,16 @@ def import_aggregate(plan: Plan, node: Node, stored: StoredOperator) -> Load:
     require_columns("aggregation buffer", fields[skipped:], buffer_fields(stored.optimized()), names=True)
     unused = iter(keys)
     keys = [constants[at] if at in constants else next(unused) for at in range(len(groups))]
-    # Our operators have the session after the other grouping columns, and a constant key for a global aggregate.
-    order = sorted(range(len(groups)), key=lambda at: groups[at].metadata().contains("spark.sessionWindow"))
-    keys = [keys[at] for at in order] or [F.lit(True)]
+    # Our operator has a constant key for a global aggregate.
+    keys = [keys[at] for at in _our_order(groups)] or [F.lit(True)]
     rows = frame.select(*keys, *buffer_columns(plan, stored.optimized(), values[skipped:]))
     index = restore.index if isinstance(restore, RestoreSessions) and buffers.time is not None else None
     return partial(_load, rows, buffers, index)
+
+
+def _our_order(groups: Sequence[Attribute]) -> list[int]:
+    """The positions of the grouping columns in the order of our operators, which have the session last."""
+    return sorted(range(len(groups)), key=lambda at: groups[at].metadata().contains("spark.sessionWindow"))
 
 
 def _load(frame: DataFrame, buffers: Buffers, index: str | None, destination: Destination) -> None:
@@ -66,3 +85,32 @@ def _load(frame: DataFrame, buffers: Buffers, index: str | None, destination: De
             if index is not None:
                 ends = event_times(rows.column(buffers.keys - 1)).take(own)
                 ExpiryIndex(task, index).add(ends.to_numpy(), keys.take(own))
+
+
+@exports("Aggregate")
+def export_aggregate(plan: Plan, node: Node, stored: StoredOperator) -> Export:
+    """Spark gets the grouping columns and buffers of its optimized plan."""
+    restore = node.steps[0]
+    assert isinstance(restore, RestoreBuffers | RestoreSessions)
+    buffers, groups, constants = restore.buffers, groups_of(plan), constant_groups(plan)
+    order, optimized = _our_order(groups), stored.optimized()
+
+    def families(frames: Mapping[str, DataFrame]) -> Iterator[Family]:
+        rows = frames[buffers.store]
+        columns = all_columns(rows)
+        keys = {at: columns[order.index(at)] for at in range(len(groups)) if at not in constants}
+        fields = spark_buffer_columns(plan, optimized, columns[buffers.keys :])
+        if buffers.sessions:
+            others = [column for at, column in keys.items() if at != order[-1]]
+            key = F.struct(*others, keys[order[-1]].getField("c0"))
+            yield Family(rows, F.struct(*others), key, F.struct(*keys.values(), *fields))
+        else:
+            # If all keys are constant, Spark groups by a zero.
+            key = F.struct(*keys.values()) if keys or not groups else F.struct(F.lit(0))
+            yield Family(rows, key, key, F.struct(*fields))
+
+    def in_newest_layout(keys: pa.BinaryArray, values: pa.BinaryArray) -> Page:
+        return keys, values if buffers.layouts is None else buffers.values(pa.table(buffers.rows(keys, values)))
+
+    table = Table(lambda keys, values: buffers.rows(keys, values).columns, in_newest_layout)
+    return Export({buffers.store: table}, families, derived=node.stores[1:])

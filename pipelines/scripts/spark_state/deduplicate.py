@@ -1,8 +1,11 @@
-"""Imports both kinds of deduplication, and the count of a limit."""
+"""Imports and exports both kinds of deduplication, and imports the count of a limit.
+
+Spark's key has the key columns in an order of its own. Its value is empty, or the time at which the key expires.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 import pyarrow as pa
@@ -10,15 +13,16 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructField
 
-from pipelines.operators.canonical import encode_keys
+from pipelines.operators.canonical import decode_rows, encode_keys
 from pipelines.operators.deduplicate import Deduplicate, DeduplicateWithinWatermark
-from pipelines.operators.event_time import event_times, timed_keys
+from pipelines.operators.event_time import event_times, timed_keys, untimed_keys
 from pipelines.operators.expiry import ExpiryIndex
-from pipelines.operators.keys import sortable
+from pipelines.operators.keys import number_at, sortable
 from pipelines.operators.limit import Limit
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Attribute, Plan
 from pipelines.scripts.compiler.catalyst.nodes import Node
+from pipelines.scripts.spark_state.exporters import Export, Family, Table, all_columns, exports, no_value
 from pipelines.scripts.spark_state.importers import Destination, Load, imports
 from pipelines.scripts.spark_state.stored import Mismatch, StoredOperator, columns_of, fields_of, pages, require_columns
 
@@ -86,6 +90,28 @@ def _load_expiring_keys(frame: DataFrame, operator: DeduplicateWithinWatermark, 
             deadlines = rows.columns[-1].take(own).to_numpy()
             task.store(operator.store).put(keys.take(own), sortable(deadlines))
             ExpiryIndex(task, operator.index).add(deadlines, keys.take(own))
+
+
+@exports("Deduplicate", "DeduplicateWithinWatermark")
+def export_deduplication(plan: Plan, node: Node, stored: StoredOperator) -> Export:
+    """Spark gets the key columns in the order of its schema."""
+    operator, positions = node.steps[0], node.feeds[0].keys
+    assert isinstance(operator, Deduplicate | DeduplicateWithinWatermark)
+    output, types = jvm.items(plan.child().output()), [operator.schema.types[at] for at in positions]
+    order = _by_name(fields_of(stored.frame(), "key"), [output[at] for at in positions])
+
+    def decode(keys: pa.BinaryArray, values: pa.BinaryArray) -> list[pa.Array]:
+        if isinstance(operator, Deduplicate):
+            return decode_rows(untimed_keys(keys) if operator.expires else keys, types)
+        return [*decode_rows(keys, types), pa.array(number_at(values, 8))]
+
+    def families(frames: Mapping[str, DataFrame]) -> Iterator[Family]:
+        rows = frames[operator.store]
+        columns = all_columns(rows)
+        key = F.struct(*(columns[order.index(at)] for at in range(len(order))))
+        yield Family(rows, key, key, no_value() if isinstance(operator, Deduplicate) else F.struct(columns[-1]))
+
+    return Export({operator.store: Table(decode)}, families, derived=node.stores[1:])
 
 
 @imports("GlobalLimit")

@@ -1,27 +1,36 @@
-"""Imports joins of two streams.
+"""Imports and exports joins of two streams. In format 2, which the export writes, Spark has two stores for each side:
+
+                          key                          value
+    keyWithIndexToValue   the join key, and an index   the row, and whether it has matched
+    keyToNumValues        the join key                 its number of rows
 
 The `joinSide` option of Spark's reader hides whether a row has matched, so each side's rows are read from its own store.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 import pyarrow as pa
-from pyspark.sql import DataFrame
+import pyarrow.compute as pc
+from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
-from pyspark.sql.types import StructField, StructType
+from pyspark.sql.types import StructField, StructType, _parse_datatype_json_value
 
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.columns import KEY
 from pipelines.operators.joins.loading import load_rows
+from pipelines.operators.joins.streams import StreamSide
 from pipelines.operators.joins.watermarked import FindTimelyPairs
+from pipelines.operators.keys import number_at
 from pipelines.operators.row_codec import flat
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Attribute, Expression, Plan
 from pipelines.scripts.compiler.catalyst.nodes import Feed, Node
+from pipelines.scripts.spark_state.exporters import Export, Family, Table, all_columns, exports
 from pipelines.scripts.spark_state.importers import Destination, Load, imports
+from pipelines.scripts.spark_state.rewriter import retyped
 from pipelines.scripts.spark_state.stored import (
     JOIN,
     Mismatch,
@@ -73,10 +82,7 @@ def _as_input(frame: DataFrame, side: str, child: Plan, feed: Feed) -> DataFrame
     """
     values, fields = columns_of(frame, "value"), fields_of(frame, "value")
     matched, fields = values[-1], fields[:-1]
-    names = {each.name.lower() for each in fields}
-    constants = [each for each in _constants(child) if each.name().lower() not in names]
-    left_out = set(map(jvm.identity, constants))
-    output = [each for each in jvm.items(child.output()) if jvm.identity(each) not in left_out]
+    output, constants = _stored_columns(child, fields)
     positions = _positions(side, fields, output)
     rows = frame.select(*(values[at] for at in positions), F.monotonically_increasing_id(), matched)
     below = rows._jdf.queryExecution().analyzed()
@@ -85,6 +91,14 @@ def _as_input(frame: DataFrame, side: str, child: Plan, feed: Feed) -> DataFrame
     computed = jvm.items(feed.fragments[0].plan.projectList())[: len(feed.columns)]
     plan = jvm.project([*computed, serial, flag], jvm.project([*named.values(), *constants, serial, flag], below))
     return jvm.frame_of(frame.sparkSession, plan)
+
+
+def _stored_columns(child: Plan, fields: Sequence[StructField]) -> tuple[list[Attribute], list[Expression]]:
+    """The columns of a join's input that Spark stores in these `fields`, and the `_constants` that it does not."""
+    names = {each.name.lower() for each in fields}
+    constants = [each for each in _constants(child) if each.name().lower() not in names]
+    left_out = set(map(jvm.identity, constants))
+    return [each for each in jvm.items(child.output()) if jvm.identity(each) not in left_out], constants
 
 
 def _constants(child: Plan) -> list[Expression]:
@@ -118,3 +132,72 @@ def _load(find: FindTimelyPairs, frames: Sequence[DataFrame], destination: Desti
             rows = find.join_rows(side, page.append_column(pa.field(KEY, pa.binary()), keys))
             for task, own in destination.split(keys):
                 load_rows(task, find.join, side, rows.take(own), serials.take(own).to_numpy(), matched.take(own))
+
+
+@exports("Join")
+def export_join(plan: Plan, node: Node, stored: StoredOperator) -> Export:
+    """Spark gets each side's rows in the order of their arrival, under the keys that its optimized plan computes."""
+    find, optimized = node.steps[0], stored.optimized()
+    assert isinstance(find, FindTimelyPairs)
+    equalities = jvm.sql_object("catalyst.planning.ExtractEquiJoinKeys").unapply(optimized).get()
+    tables, sides = {}, []
+    for at, (name, keys) in enumerate((("left", equalities._2()), ("right", equalities._3()))):
+        own = find.join.sides[at]
+        fields = fields_of(stored.frame(storeName=f"{name}-{_STORES['2']}"), "value")[:-1]
+        sources = _sources(name, plan.children().apply(at), fields)
+        sides.append(partial(_families, name, own, sources, optimized.children().apply(at), jvm.items(keys)))
+        # The key of a row follows from its value. Ids end with a time and a serial, of eight bytes each.
+        tables[own.store] = Table(partial(_decode_rows, own), lambda ids, rows: (pc.binary_slice(ids, -16, -8), rows))
+        tables[own.stores[1]] = Table(lambda ids, _: [ids], lambda ids, empty: (pc.binary_slice(ids, 0, -8), empty))
+    indexes = [side.stores[2] for side in find.join.sides]
+    return Export(tables, lambda frames: [family for side in sides for family in side(frames)], derived=indexes)
+
+
+def _sources(side: str, child: Plan, fields: Sequence[StructField]) -> list[int]:
+    """For each of the `fields` that Spark stores of a side, its position among the columns that we store."""
+    output, _ = _stored_columns(child, fields)
+    ours = [jvm.identity(each) for each in jvm.items(child.output())]
+    by_field = dict(zip(_positions(side, fields, output), output, strict=True))
+    if len(by_field) < len(fields):
+        raise NotCovered(f"Spark stores more columns of its {side} side")
+    return [ours.index(jvm.identity(by_field[at])) for at in range(len(fields))]
+
+
+def _decode_rows(side: StreamSide, ids: pa.BinaryArray, values: pa.BinaryArray) -> list[pa.Array]:
+    """Each buffered row's id, its serial, and its columns."""
+    return [ids, pa.array(number_at(ids, 8)), *side.codec.decode(values)[-len(side.payload) :]]
+
+
+def _families(
+    name: str,
+    side: StreamSide,
+    sources: Sequence[int],
+    child: Plan,
+    keys: Sequence[Expression],
+    frames: Mapping[str, DataFrame],
+) -> Iterator[Family]:
+    """Spark's two stores of one side. `keys` are expressions over `child`, the side in its optimized plan."""
+    buffered, flags = frames[side.store], frames[side.stores[1]].toDF("matched_id")
+    row_id, serial, *columns = all_columns(buffered)
+    flagged = buffered.join(flags, row_id == flags.matched_id, "left")
+    plain = flagged.select(*(columns[at] for at in sources), serial, flags.matched_id.isNotNull())
+    rows = _with_keys(plain, jvm.items(child.output()), keys)
+    columns = all_columns(rows)
+    key, (*values, serial, matched) = columns[: len(keys)], columns[len(keys) :]
+    indexed = rows.withColumn("index", (F.row_number().over(Window.partitionBy(*key).orderBy(serial)) - 1).cast("long"))
+    stored = F.struct(*values, matched)
+    yield Family(indexed, F.struct(*key), F.struct(*key, "index"), stored, store=f"{name}-{_STORES['2']}")
+    counts = rows.groupBy(*key).count()
+    yield Family(counts, F.struct(*key), F.struct(*key), F.struct("count"), store=f"{name}-keyToNumValues")
+
+
+def _with_keys(plain: DataFrame, output: Sequence[Attribute], keys: Sequence[Expression]) -> DataFrame:
+    """The join `keys`, and then the columns of `plain`, which begin with those of `output` in the types of `wire`."""
+    kinds = [_parse_datatype_json_value(wire.type_json(each)) for each in output]
+    kinds += [each.dataType for each in plain.schema.fields[len(output) :]]
+    typed = retyped(plain, StructType([StructField(wire.column_name(at), kind) for at, kind in enumerate(kinds)]))
+    below = typed._jdf.queryExecution().analyzed()
+    given = jvm.items(below.output())
+    named = [jvm.alias(each, own.name(), own) for each, own in zip(given, output, strict=False)]
+    columns = [jvm.alias(each, wire.column_name(at)) for at, each in enumerate([*keys, *given])]
+    return jvm.frame_of(plain.sparkSession, jvm.project(columns, jvm.project([*named, *given], below)))

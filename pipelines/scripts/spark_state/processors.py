@@ -1,30 +1,51 @@
-"""Imports the variables and timers of `transformWithState`, and the states and timeouts of `applyInPandasWithState`."""
+"""Imports and exports the state and timers of `transformWithState` and `applyInPandasWithState`.
+
+For `transformWithState`, Spark has these column families. An import needs only the first, and the timers by key.
+
+                            key                                      value
+    <variable>              the group; for a map also the map key    the value; with a TTL also its expiry
+    $rowCounter_<list>      the group                                the list's length; `$count_<list>` with a TTL
+    $ttl_<variable>         the expiry, and the variable's key       nothing; a list has its earliest expiry here
+    $min_<list>             the group                                that earliest expiry
+    <timers>_keyToTimestamp the group, and the time                  nothing; `_timestampToKey` has the reverse
+"""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.streaming.state import GroupState
 from pyspark.sql.types import StructField, StructType
 
 from pipelines.operators.base import DUE_MS
-from pipelines.operators.canonical import encode_keys, encode_rows
-from pipelines.operators.keys import joined
+from pipelines.operators.canonical import decode_rows, encode_keys, encode_rows
+from pipelines.operators.keys import joined, number_at
 from pipelines.operators.processor.frames import PandasForm
 from pipelines.operators.processor.operator import EVENT_TIME, NO_TIME, PROCESSING_TIME, Process
-from pipelines.operators.processor.state import LIST, MAP, VALUE, Variable, list_keys, load_entries
-from pipelines.operators.processor.timers import load_timers
+from pipelines.operators.processor.state import (
+    LIST,
+    MAP,
+    VALUE,
+    Variable,
+    expiry_store,
+    list_keys,
+    load_entries,
+    split_entries,
+)
+from pipelines.operators.processor.timers import load_timers, timer_stores
 from pipelines.operators.row_codec import flat
-from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Plan
 from pipelines.scripts.compiler.catalyst.nodes import Node
+from pipelines.scripts.spark_state.exporters import Export, Family, Table, all_columns, exports, no_value
 from pipelines.scripts.spark_state.importers import Destination, Load, imports
 from pipelines.scripts.spark_state.stored import (
     Mismatch,
@@ -37,6 +58,7 @@ from pipelines.scripts.spark_state.stored import (
 )
 
 _TIME_MODES = {NO_TIME: "NoTime", PROCESSING_TIME: "ProcessingTime", EVENT_TIME: "EventTime"}
+_TIMERS = {PROCESSING_TIME: "$procTimers", EVENT_TIME: "$eventTimers"}
 _KINDS = {"ValueState": VALUE, "ListState": LIST, "MapState": MAP}
 # The column in which Spark's reader gives each kind's values.
 _VALUES = {VALUE: "value", LIST: "list_element", MAP: "user_map_value"}
@@ -197,3 +219,90 @@ def _load_timers(process: Process, timers: DataFrame, destination: Destination) 
 def _fields(page: pa.Table, column: int) -> list[pa.Array]:
     fields: list[pa.Array] = flat(page.column(column)).flatten()
     return fields
+
+
+@exports("TransformWithStateInPySpark", "UpdateEventTimeWatermarkColumn")
+def export_processor(_plan: Plan, node: Node, _stored: StoredOperator) -> Export:
+    """Spark gets each variable with its counters and indexes, and the timers. Deleted variables are left out."""
+    process = node.steps[0]
+    assert isinstance(process, Process)
+    variables = {name: each for name, each in process.variables.items() if not each.is_deleted}
+    tables = {each.store: _table_of(process, each) for each in variables.values()}
+    timers, by_time = timer_stores(process.name)
+    if process.time_mode != NO_TIME:
+        tables[timers] = Table(lambda keys, _: [_struct_of(keys, process.key_types), pa.array(number_at(keys, 8))])
+
+    def families(frames: Mapping[str, DataFrame]) -> Iterator[Family]:
+        for name, variable in variables.items():
+            yield from _variable_families(name, variable, frames[variable.store])
+        if process.time_mode != NO_TIME:
+            rows, prefix = frames[timers], _TIMERS[process.time_mode]
+            group, due = all_columns(rows)
+            yield Family(rows, group, F.struct(group, due), no_value(), f"{prefix}_keyToTimestamp")
+            yield Family(rows, group, F.struct(due, group), no_value(), f"{prefix}_timestampToKey")
+
+    deleted = [each.store for each in process.variables.values() if each.is_deleted]
+    return Export(tables, families, derived=[by_time, *deleted, *map(expiry_store, process.variables.values())])
+
+
+@exports("FlatMapGroupsInPandasWithState")
+def export_group_state(_plan: Plan, node: Node, _stored: StoredOperator) -> Export:
+    """Spark gets each group's state with its timeout, so the timers are not needed."""
+    process = node.steps[0]
+    assert isinstance(process, Process)
+    (variable,) = process.variables.values()
+
+    def families(frames: Mapping[str, DataFrame]) -> Iterator[Family]:
+        rows = frames[variable.store]
+        group, value, _ = all_columns(rows)
+        yield Family(rows, group, group, F.struct(value.getField("c0")) if process.time_mode == NO_TIME else value)
+
+    return Export({variable.store: _table_of(process, variable)}, families, derived=timer_stores(process.name))
+
+
+def _table_of(process: Process, variable: Variable) -> Table:
+    """A variable's entries, with the columns of `_entries`."""
+
+    def decode(keys: pa.BinaryArray, values: pa.BinaryArray) -> list[pa.Array]:
+        expiries_ms, rows = split_entries(values)
+        columns = [_struct_of(keys, process.key_types), _struct_of(rows, _types(variable.value)), pa.array(expiries_ms)]
+        if variable.key is not None:
+            fields = decode_rows(keys, [*process.key_types, *_types(variable.key)])
+            columns.append(_struct(fields[len(process.key_types) :]))
+        elif variable.kind == LIST:
+            # These are the positions plus a constant.
+            columns.append(pa.array(number_at(keys, 8)))
+        return columns
+
+    if variable.kind == LIST:
+        return Table(decode, lambda keys, values: (pc.binary_slice(keys, 0, -8), values))
+    return Table(decode)
+
+
+def _variable_families(name: str, variable: Variable, rows: DataFrame) -> Iterator[Family]:
+    group, value, expiry, *element = all_columns(rows)
+    key = F.struct(group, *element) if variable.kind == MAP else group
+    position = element[0] if variable.kind == LIST else None
+    yield Family(rows, group, key, F.struct(value, expiry) if variable.ttl_ms else value, name, position=position)
+    if variable.kind == LIST:
+        rows = rows.groupBy(group).agg(F.count("*").alias("length"), F.min(expiry).alias("earliest"))
+        expiry = F.col("earliest")
+        counter = f"$count_{name}" if variable.ttl_ms else f"$rowCounter_{name}"
+        yield Family(rows, group, group, F.struct("length"), counter)
+        if variable.ttl_ms:
+            yield Family(rows, group, group, F.struct(expiry), f"$min_{name}")
+    if variable.ttl_ms:
+        yield Family(rows, group, F.struct(expiry, key), no_value(), f"$ttl_{name}")
+
+
+def _types(schema: StructType) -> list[pa.DataType]:
+    return [field.type for field in wire.arrow_type(wire.wire_json(wire.schema_json(schema)))]
+
+
+def _struct_of(rows: pa.BinaryArray, types: Sequence[pa.DataType]) -> pa.StructArray:
+    """The leading fields of canonical rows, as one column."""
+    return _struct(decode_rows(rows, types))
+
+
+def _struct(fields: Sequence[pa.Array]) -> pa.StructArray:
+    return pa.StructArray.from_arrays(fields, [wire.column_name(at) for at in range(len(fields))])

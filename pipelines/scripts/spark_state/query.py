@@ -52,7 +52,6 @@ class QueryImport:
                 hint=f"deploy the script that wrote the checkpoint, {_WITHOUT_STATE}",
             )
         self._require_policy()
-        self._nodes = nodes
         self._loads = {node: self._checked(node, number) for number, node in enumerate(nodes)}
 
     def _require_policy(self) -> None:
@@ -68,12 +67,7 @@ class QueryImport:
         return optimizer.execute(self._frame._jdf.queryExecution().analyzed())
 
     def _optimized(self, node: Node) -> Plan:
-        kind = jvm.kind(self._compiled.origins[node])
-        ours = [each for each in self._nodes if jvm.kind(self._compiled.origins[each]) == kind]
-        theirs = [each for each in _streaming(self._optimized_plan) if jvm.kind(each) == kind]
-        if len(theirs) != len(ours):
-            raise NotCovered("Spark's optimizer adds or removes such an operator")
-        return theirs[ours.index(node)]
+        return optimized_operator(self._optimized_plan, self._compiled, node)
 
     def _checked(self, node: Node, number: int) -> Load:
         plan = self._compiled.origins[node]
@@ -102,7 +96,7 @@ class QueryImport:
             raise InvalidInput("an operator's state cannot be imported", **where, reason=error, hint=hint) from None
         except (Py4JJavaError, PySparkException) as error:
             hint = "check that the checkpoint is complete, and that this script wrote it"
-            raise InvalidInput("Spark cannot read the state", **where, error=_cause(error), hint=hint) from None
+            raise InvalidInput("Spark cannot read the state", **where, error=root_cause(error), hint=hint) from None
 
     def fill(self, stage: int, tasks: NewTasks, upstream: Mapping[str, int] | None) -> dict[str, int]:
         """Give the tasks of the query's n-th stage their state. Returns the stage's progress after Spark's batch.
@@ -121,6 +115,16 @@ class QueryImport:
         return program.clock.progress({WATERMARK: batch.next_watermark_ms}, marks, tasks.notes)
 
 
+def optimized_operator(optimized: Plan, compiled: CompiledQuery, node: Node) -> Plan:
+    """The node of a stateful operator in the query's `optimized` plan. Raises `NotCovered`."""
+    kind = jvm.kind(compiled.origins[node])
+    ours = [each for each in compiled.nodes[-1].stateful_upstream() if jvm.kind(compiled.origins[each]) == kind]
+    theirs = [each for each in _streaming(optimized) if jvm.kind(each) == kind]
+    if len(theirs) != len(ours):
+        raise NotCovered("Spark's optimizer adds or removes such an operator")
+    return theirs[ours.index(node)]
+
+
 def _streaming(plan: Plan) -> Iterator[Plan]:
     """The streaming nodes of a Catalyst plan, each before its children."""
     if plan.isStreaming():
@@ -129,7 +133,7 @@ def _streaming(plan: Plan) -> Iterator[Plan]:
             yield from _streaming(child)
 
 
-def _cause(error: Py4JJavaError | PySparkException) -> str:
+def root_cause(error: Py4JJavaError | PySparkException) -> str:
     """The first line of the innermost cause. Spark wraps it in errors about tasks and jobs."""
     cause = error.java_exception if isinstance(error, Py4JJavaError) else getattr(error, "_origin", None)
     while cause is not None and cause.getCause() is not None:

@@ -31,7 +31,7 @@ class Mismatch(Exception):
 
 
 class NotCovered(Exception):
-    """An operator's state cannot be imported. The message completes "it cannot be imported, because ..."."""
+    """An operator's state cannot be imported or exported. The message completes "it cannot be, because ..."."""
 
 
 @dataclass(frozen=True)

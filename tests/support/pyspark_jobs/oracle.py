@@ -181,20 +181,23 @@ def our_triggers(spark, script, waves, parts=1, shown=results, **fields):
     return found
 
 
-def spark_triggers(spark, script, waves, folder, conf=None, after=lambda _number: None, shown=None):
+def spark_triggers(spark, script, waves, folder, conf=None, after=lambda _number: None, shown=None, earlier=()):
     """Each wave's triggers on Spark, and whether the order of their rows is defined.
 
-    `after` is called when Spark has finished a wave. `shown` makes comparable rows of a trigger's DataFrame.
+    `after` is called when Spark has finished a wave. `shown` makes comparable rows of a trigger's DataFrame. If the
+    folder has a checkpoint to continue from, `earlier` are the batches that it has read.
     """
     source, found, offsets, waiting, by_id = folder / "source", [], Counter(), [], {}
     source.mkdir(parents=True)
+    first_id = max((int(each.name) + 1 for each in (folder / "checkpoint").glob("commits/[0-9]*")), default=0)
+    offsets.update((each.topic, each.partition) for batch in earlier for each in batch)
 
     def add_file():
         pq.write_table(_table(waiting.pop(0), offsets), folder / "next")
         (folder / "next").rename(source / f"{len(by_id)}.parquet")
 
     def collect(frame, batch_id, watermark_ms):
-        assert batch_id == len(by_id)
+        assert batch_id == first_id + len(by_id)
         if shown is not None:
             rows = shown(frame)
         else:

@@ -1,0 +1,263 @@
+"""The process that exports a query to Spark. It runs the stored script until that starts the query, and no further.
+
+The request comes on stdin, and the process exits when that closes. Progress and then the outcome are pickled to the file
+descriptor that the argument names.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import pickle
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass, replace
+from typing import NoReturn
+
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import PySparkException
+from pyspark.sql import DataFrame
+from pyspark.sql.streaming import DataStreamWriter
+
+from pipelines.admin.export_point import ExportPoint, export_point, stored_pages
+from pipelines.config.names import spark_folder
+from pipelines.config.settings import Settings
+from pipelines.delivery.file_log import FileLog, last_written, sink_target
+from pipelines.delivery.guarantees import is_file_format
+from pipelines.delivery.hadoop import Folder
+from pipelines.delivery.local_paths import require_shared
+from pipelines.delivery.writer import Writer
+from pipelines.metastore.deploy import deployed_chains
+from pipelines.metastore.embedded import execute
+from pipelines.metastore.jobs import stored_archive
+from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.statement import Job, add_query
+from pipelines.script_runtime.driver import deployed_variables
+from pipelines.script_runtime.hosting import program
+from pipelines.script_runtime.hosting.context import ScriptContext
+from pipelines.script_runtime.hosting.host import Host
+from pipelines.script_runtime.hosting.intercept import intercept_process, intercept_queries
+from pipelines.script_runtime.queries.exported import require_not_continued
+from pipelines.script_runtime.queries.live import LiveQuery, Queries
+from pipelines.scripts.compiler.catalyst import kafka_sources
+from pipelines.scripts.compiler.offsets import SourceOffsets
+from pipelines.scripts.compiler.planner import PlannedQuery, Planner, own_checkpoint
+from pipelines.scripts.compiler.query import CompiledQuery
+from pipelines.scripts.deployment.bundle import Bundle
+from pipelines.scripts.deployment.definition import Script
+from pipelines.scripts.deployment.time_zone import use_zone
+from pipelines.scripts.deployment.variables import Secrets
+from pipelines.scripts.spark_state.export import STEPS, QueryExport, not_exportable
+from pipelines.scripts.spark_state.exportable import why_not_exportable
+from pipelines.scripts.spark_state.new_checkpoint import LastBatch, NewCheckpoint
+from pipelines.scripts.spark_state.query import root_cause
+from pipelines.spark import jvm
+from pipelines.spark.cluster import is_cluster
+from statestore.errors import InvalidInput, RollforwardError, Unavailable
+from statestore.runtime import logs
+
+_POLL_S = 0.05
+# A script that starts no query for this long is considered to be waiting.
+_QUIET_S = 10.0
+_BAR_WIDTH = 20
+
+
+@dataclass(frozen=True)
+class ExportRequest:
+    """Export the `query` of the pipeline `row`, as of `point`, to the folder `location`."""
+
+    row: PipelineDefinition
+    settings: Settings
+    query: str
+    point: ExportPoint
+    location: str
+
+
+@dataclass(frozen=True)
+class Exported:
+    """A published checkpoint, from which Spark continues after `batch`. `is_own_location`: the script names that folder."""
+
+    location: str
+    batch: int
+    entries: int
+    watermark_ms: int
+    is_own_location: bool
+
+
+class Exporter:
+    """Carries out a request. `on_progress` shows progress, given a step and a detail."""
+
+    def __init__(self, request: ExportRequest, on_progress: Callable[[str, str], None]) -> None:
+        row, settings = request.row, request.settings
+        assert row.script is not None
+        self._request, self._on_progress = request, on_progress
+        self._script, self._chains = Script.from_json(row.script), deployed_chains(row)
+        self.work = spark_folder(settings.home, row.name)
+        self.secrets, self._queries = Secrets(), Queries(self._pause)
+        stored = {name: [each.stage for each in chain] for name, chain in self._chains.items()}
+        self._planner = Planner(row.name, self._script, stored, settings, self.secrets)
+        self._paused = threading.Event()
+        self._found: tuple[DataFrame, PlannedQuery] | None = None
+        self._rejected: RollforwardError | None = None
+
+    def run(self) -> Exported:
+        """Run the script, and export its query. Raises `RollforwardError`."""
+        self._on_step(0, "starting the script")
+        host = Host(self._run_script, self._queries, self.secrets)
+        host.start()
+        while not self._paused.wait(_POLL_S) and not host.is_waiting(_QUIET_S):
+            pass
+        if self._found is None:
+            reason = "the script does not start it before its first wait"
+            raise self._rejected or host.failure() or not_exportable(self._request.query, reason)
+        try:
+            return self._export(*self._found)
+        except (Py4JJavaError, PySparkException, OSError) as error:
+            cause = str(error) if isinstance(error, OSError) else root_cause(error)
+            raise Unavailable("the export failed", query=self._request.query, error=cause) from None
+
+    def _run_script(self) -> None:
+        script, settings, name = self._script, self._request.settings, self._request.row.name
+        with closing(Registry(settings.metastore)) as registry, registry.engine.connect() as connection:
+            packed = base64.b64decode(stored_archive(Snapshot(connection), name, script.code))
+        bundle, values = Bundle.unpacked(packed, script.code), deployed_variables(settings, name, script)
+        self.secrets.learn(values)
+        os.environ.update(values)
+        use_zone(script.time_zone)
+        archives = program.unpack(bundle, self.work / "code")
+        context = ScriptContext(
+            *(settings, name, self.work, self.secrets),
+            jars=lambda _packages: settings.spark_jars,
+            archives=lambda: archives,
+            variables=values.keys,
+            # The deploy has shown them.
+            notice=lambda _text: None,
+        )
+        intercept_process(context, self._queries)
+        intercept_queries(self._queries, self._start, self.secrets.learn)
+        program.run_main(bundle, program.enter(bundle, self.work / "code", archives[1:]))
+
+    def _start(self, frame: DataFrame, writer: Writer, _native: DataStreamWriter) -> LiveQuery:
+        try:
+            with self._planner.lock:
+                planned = self._planner.plan(frame, writer, self._queries)
+        except RollforwardError as error:
+            # The script might catch it.
+            self._rejected = error
+            self._pause()
+        if planned.record.name == self._request.query:
+            self._found = frame, planned
+            self._pause()
+        idle = LiveQuery(self._queries, planned.record, writer.query_name, planned.record.name)
+        self._queries.add(idle)
+        return idle
+
+    def _pause(self) -> NoReturn:
+        """Block the script's thread forever, so that not even its `finally` blocks run."""
+        self._paused.set()
+        threading.Event().wait()
+        raise AssertionError
+
+    def _export(self, frame: DataFrame, planned: PlannedQuery) -> Exported:
+        request, session, compiled = self._request, frame.sparkSession, planned.compiled
+        assert compiled is not None
+        if reason := why_not_exportable(session, compiled, planned.writer):
+            raise not_exportable(request.query, reason)
+        require_not_continued(session, planned, request.row.name, self._script)
+        if is_cluster(request.settings):
+            require_shared(session, request.location, request.settings, query=request.query, purpose="checkpoint")
+        batch, chain = self._last_batch(frame, planned), self._chains[request.query]
+        checkpoint = NewCheckpoint(session, request.location)
+        try:
+            export = QueryExport(frame, request.query, compiled, checkpoint, self._on_step)
+            entries = export.run(
+                planned.writer.output_mode, batch, stored_pages(chain, request.point, request.settings)
+            )
+            if last_written(session, planned.writer, checkpoint.draft.url()) > batch.number:
+                hint = "stop the job that writes them"
+                raise InvalidInput("the sink holds later batches than the pipeline", query=request.query, hint=hint)
+            self._record(checkpoint.url, batch)
+        except Exception:
+            checkpoint.discard()
+            raise
+        self._on_step(STEPS + 1, "publishing")
+        checkpoint.publish(batch)
+        own = own_checkpoint(session, planned.writer)
+        is_own = own is not None and Folder(session, own).url() == checkpoint.url
+        return Exported(checkpoint.url, batch.number, entries, batch.next_watermark_ms, is_own)
+
+    def _last_batch(self, frame: DataFrame, planned: PlannedQuery) -> LastBatch:
+        point, session = self._request.point, frame.sparkSession
+        assert planned.compiled is not None
+        number = point.batch_id
+        kind, path = sink_target(session, planned.writer)
+        if is_file_format(kind):
+            # A file sink numbers its batches itself.
+            number = -1 if path is None else FileLog(session, path).last()
+            if number < 0:
+                raise not_exportable(self._request.query, "the folder of its file sink has no `_spark_metadata`")
+        sources = list(_source_offsets(frame, planned.compiled, point))
+        time_ms = point.planned.processing_ms
+        return LastBatch(point.query_id, number, time_ms, point.watermark_ms, point.next_watermark_ms, sources)
+
+    def _record(self, location: str, batch: LastBatch) -> None:
+        """Tell later drivers of the export. This precedes the publication, so that no kill leaves an unknown checkpoint."""
+        request = self._request
+        script = replace(self._script, queries=(), exports=((request.query, location, batch.query_id),))
+        execute(add_query(request.row.name, Job(script.to_json(), ())), request.settings)
+        if export_point(self._chains[request.query], request.settings) != request.point:
+            hint = f"run `rollforward stop {request.row.name}`, and export again"
+            raise InvalidInput("the pipeline has run during the export", query=request.query, hint=hint)
+
+    def _on_step(self, step: int, detail: str) -> None:
+        done = _BAR_WIDTH * step // (STEPS + 1)
+        self._on_progress(f"[{'#' * done:-<{_BAR_WIDTH}}] {self._request.query}", detail)
+
+
+def _source_offsets(frame: DataFrame, compiled: CompiledQuery, point: ExportPoint) -> Iterator[SourceOffsets]:
+    """The end offsets of each `readStream`. The engine has one input for each topic of each distinct set of options."""
+    for options in kafka_sources(frame):
+        offsets: SourceOffsets = {}
+        for each in point.planned.ranges:
+            if compiled.source_options[each.input] == options:
+                offsets.setdefault(each.topic, {})[str(each.partition)] = each.end
+        assert offsets, "Spark would read a source without offsets from its beginning"
+        yield offsets
+
+
+def main() -> None:
+    """Entry point of the process."""
+    logs.json_to_stderr()
+    request: ExportRequest = pickle.load(sys.stdin.buffer)
+    replies, parent = os.fdopen(int(sys.argv[1]), "wb", buffering=0), os.dup(0)
+    os.set_inheritable(replies.fileno(), False)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    exporter = Exporter(request, lambda step, detail: pickle.dump((step, detail), replies))
+    logs.mask_with(exporter.secrets.masked)
+
+    def end() -> NoReturn:
+        jvm.end()
+        jvm.remove_files(exporter.work)
+        sys.stdout.flush()
+        # The script's threads must not keep the process.
+        os._exit(0)
+
+    def end_with_parent() -> None:
+        os.read(parent, 1)
+        end()
+
+    threading.Thread(target=end_with_parent, daemon=True, name="parent").start()
+    try:
+        with logs.only_warnings():
+            pickle.dump(exporter.run(), replies)
+    except RollforwardError as error:
+        # Spark's errors and column names can hold a script's literals.
+        fields = {name: exporter.secrets.masked(str(value)) for name, value in error.fields.items()}
+        pickle.dump(type(error)(error.message, **fields, hint=error.hint), replies)
+    except Exception:
+        sys.stderr.write(exporter.secrets.masked(traceback.format_exc()))
+    end()

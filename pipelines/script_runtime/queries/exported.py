@@ -1,0 +1,45 @@
+"""Keeps a pipeline from running once Spark has continued from a checkpoint that was exported from it.
+
+Both would then write the results of the same records.
+"""
+
+from __future__ import annotations
+
+import structlog
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import PySparkException
+from pyspark.sql import SparkSession
+
+from pipelines.delivery.base import without_secrets
+from pipelines.delivery.hadoop import Folder
+from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
+from pipelines.scripts.deployment.definition import STATE, Script
+from pipelines.scripts.spark_state.new_checkpoint import has_spark_continued
+from statestore.errors import InvalidInput
+
+log = structlog.get_logger()
+
+
+def require_not_continued(session: SparkSession, planned: PlannedQuery, pipeline: str, script: Script) -> None:
+    """Raise `InvalidInput` if Spark has planned a batch in an exported checkpoint of any of the script's queries.
+
+    It looks where they were exported to, and at the own location of the query `planned`, to which one may have been moved.
+    """
+    current = {each.name for each in script.queries}
+    for query, exported_to, query_id in script.exports:
+        own = own_checkpoint(session, planned.writer) if query == planned.record.name else None
+        for location in filter(None, (exported_to, own) if query in current else ()):
+            try:
+                has_continued = has_spark_continued(Folder(session, location), query_id)
+            except (Py4JJavaError, PySparkException):
+                # The bucket of an old export may be gone, which must not stop the pipeline for good.
+                log.warning("cannot check whether Spark has continued from an exported checkpoint", query=query)
+                continue
+            if has_continued:
+                raise InvalidInput(
+                    "Spark has continued from the query's exported checkpoint, so the pipeline would repeat its rows",
+                    query=query,
+                    location=without_secrets(location),
+                    hint=f"to come back, stop the Spark job, run `rollforward drop {pipeline}`, and deploy with "
+                    f"--start-from {STATE}; to discard Spark's progress instead, delete that checkpoint",
+                )
