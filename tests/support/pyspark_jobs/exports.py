@@ -70,12 +70,15 @@ def assert_goes_back(spark, script, batches, folder, *, here=1, conf=None, has_s
     query, memory = imported(spark, script, folder / "after-1")
     continued(query, memory, batches[:back], 1, time.time_ns() // 1_000_000)
 
-    # Spark reads the batches from files, so the offsets and the source's own log are taken from its run.
+    # Spark reads the batches from files, so the offsets are those of its run.
     theirs, ours, number = folder / f"after-{back}", folder / "back/checkpoint", sum(map(len, expected[:back])) - 1
     about, *sources = map(json.loads, (theirs / f"offsets/{number}").read_text().splitlines()[1:])
     checkpoint, batch = exported(spark, script, memory, ours, number, sources, about["batchTimestampMs"])
     checkpoint.publish(batch)
-    shutil.copytree(theirs / "sources", ours / "sources")
+    for entry in theirs.glob("sources/*/[0-9]*"):
+        # The file source needs a log of as many batches. They list no files, since those are in another folder.
+        (copy := ours / entry.relative_to(theirs)).parent.mkdir(parents=True, exist_ok=True)
+        copy.write_text("v1")
     if has_same_keys:
         columns = (KEY,) if here else (KEY, VALUE)
         assert raw_state(spark, theirs, number, *columns) == raw_state(spark, ours, number, *columns)
