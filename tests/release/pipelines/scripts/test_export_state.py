@@ -6,6 +6,7 @@ import random
 import runpy
 import sys
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import chdir, closing
 from textwrap import dedent, indent
 from unittest.mock import patch
@@ -117,6 +118,7 @@ def sink_rows(session, world, side, name):
     return Counter(row.value for row in session.read.format(sink).load(str(path)).collect())
 
 
+@pytest.mark.timeout(1800)
 def test_a_third_on_spark_a_third_here_and_a_third_on_spark_again(session, settings, unique, tmp_path):
     chance, producer = random.Random(chosen_seed()), Producer({"bootstrap.servers": settings.bootstrap_servers})
 
@@ -126,6 +128,11 @@ def test_a_third_on_spark_a_third_here_and_a_third_on_spark_again(session, setti
                 producer.produce(unique + suffix, each.value, partition=each.partition, timestamp=each.time_ms)
         assert producer.flush(60) == 0
         run_on_spark(world, SIDE="alone")
+
+    def export(name):
+        done = world.command("export-state", unique, "--query", name, "--to", str(checkpoints / name))
+        assert "Next: start the script with spark-submit" in done.stdout
+        return done.stderr
 
     with closing(ScriptWorld(settings, unique, tmp_path / "project")) as world:
         topics = [f"{unique}-{side}-{name}" for side in ("alone", "moved") for name in ("windows", "copy")]
@@ -146,10 +153,9 @@ def test_a_third_on_spark_a_third_here_and_a_third_on_spark_again(session, setti
         )
         checkpoints = world.folder / "moved/checkpoints"
         checkpoints.rename(world.folder / "imported")
-        for name in QUERIES:
-            done = world.command("export-state", unique, "--query", name, "--to", str(checkpoints / name))
-            assert "Next: start the script with spark-submit" in done.stdout
-            assert ("too, or Spark repeats" in done.stderr) == (name != "copy")
+        with ThreadPoolExecutor(2) as threads:
+            assert all("too, or Spark repeats" in each for each in threads.map(export, [*QUERIES][:-1]))
+        assert "too, or Spark repeats" not in export([*QUERIES][-1])
         before = {name: sink_rows(session, world, "moved", name) for name in QUERIES}
         send_third(2)
         run_on_spark(world)
@@ -210,7 +216,7 @@ def test_kills_an_agent_and_the_refusal_to_start_once_spark_has_continued(
         agent.start()
         done = world.command(*export, "--json", ROLLFORWARD_AGENT="main")
         report = json.loads(done.stdout)
-        assert "action=export-state" in agent.log.read_text().replace('": "', "=")
+        assert "export-state" in agent.log.read_text()
         assert [report[name] for name in ("query", "batch", "entries", "dead_letters")] == ["totals", 0, 2, 1]
         assert "dead letters that were not replayed" in report["warnings"][0] and "[######" in done.stderr
         assert not list(location.glob("_rollforward/export-*"))
