@@ -5,6 +5,8 @@ Both would then write the results of the same records.
 
 from __future__ import annotations
 
+import re
+
 import structlog
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
@@ -15,15 +17,18 @@ from pipelines.delivery.hadoop import Folder
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.deployment.definition import STATE, Script
 from pipelines.scripts.spark_state.new_checkpoint import has_spark_continued
-from statestore.errors import InvalidInput
+from statestore.errors import InvalidInput, Unavailable
 
 log = structlog.get_logger()
+# Hadoop's errors for a bucket that is gone, or is no longer ours. They must not stop the pipeline for good.
+_GONE = re.compile(r"\b(UnknownStore|AccessDenied)Exception\b")
 
 
 def require_not_continued(session: SparkSession, planned: PlannedQuery, pipeline: str, script: Script) -> None:
     """Raise `InvalidInput` if Spark has planned a batch in an exported checkpoint of any of the script's queries.
 
     It looks where they were exported to, and at the own location of the query `planned`, to which one may have been moved.
+    Raises `Unavailable` during an outage of that storage.
     """
     current = {each.name for each in script.queries}
     for query, exported_to, query_id in script.exports:
@@ -31,9 +36,12 @@ def require_not_continued(session: SparkSession, planned: PlannedQuery, pipeline
         for location in filter(None, (exported_to, own) if query in current else ()):
             try:
                 has_continued = has_spark_continued(Folder(session, location), query_id)
-            except (Py4JJavaError, PySparkException):
-                # The bucket of an old export may be gone, which must not stop the pipeline for good.
-                log.warning("cannot check whether Spark has continued from an exported checkpoint", query=query)
+            except (Py4JJavaError, PySparkException) as error:
+                message = "cannot check whether Spark has continued from an exported checkpoint"
+                if not _GONE.search(str(error)):
+                    hint = "the pipeline starts when that storage answers"
+                    raise Unavailable(message, query=query, location=without_secrets(location), hint=hint) from error
+                log.warning(message, query=query)
                 continue
             if has_continued:
                 raise InvalidInput(
