@@ -222,7 +222,7 @@ def _source_offsets(frame: DataFrame, compiled: CompiledQuery, point: ExportPoin
     """The end offsets of each `readStream`. The engine has one input for each topic of each distinct set of options."""
     for options in kafka_sources(frame):
         offsets: SourceOffsets = {}
-        for each in point.planned.ranges:
+        for each in sorted(point.planned.ranges, key=lambda each: (each.topic, each.partition)):
             if compiled.source_options[each.input] == options:
                 offsets.setdefault(each.topic, {})[str(each.partition)] = each.end
         assert offsets, "Spark would read a source without offsets from its beginning"

@@ -92,7 +92,8 @@ class NewCheckpoint:
                 draft.delete(f"state/{name}")
         conf = json.loads((draft.read("offsets/0") or b"").splitlines()[1])["conf"] | {_EXPORTED: "true"}
         about = {"batchWatermarkMs": batch.watermark_ms, "batchTimestampMs": batch.time_ms, "conf": conf}
-        entry = "\n".join(["v1", *map(json.dumps, (about, *batch.sources))])
+        # Spark compares offsets as text. With other spacing it would see new input, and run an empty batch.
+        entry = "\n".join(["v1", *(json.dumps(each, separators=(",", ":")) for each in (about, *batch.sources))])
         for number in _logged(batch):
             draft.write(f"offsets/{number}", entry.encode())
         draft.write("metadata", json.dumps({"id": batch.query_id}).encode())

@@ -1,5 +1,6 @@
 """Stock Spark continues from an exported checkpoint with the results of an uninterrupted run, and a bad one is not published."""
 
+import shutil
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -181,22 +182,18 @@ def test_spark_does_not_run_on_a_checkpoint_that_is_partly_published(session, tm
 
     def keep_copy(_point):
         folders.append(tmp_path / f"killed-{len(folders)}")
-        for file in location.rglob("*"):
-            if file.is_file():
-                (copy := folders[-1] / "checkpoint" / file.relative_to(location)).parent.mkdir(
-                    parents=True, exist_ok=True
-                )
-                copy.write_bytes(file.read_bytes())
+        shutil.copytree(location, folders[-1] / "checkpoint")
 
     with patch.object(new_checkpoint, "reach", keep_copy):
         checkpoint.publish(batch)
     assert [each.name for each in (folders[0] / "checkpoint").iterdir()] == ["_rollforward"]
+    repeated = shutil.copytree(folders[3] / "checkpoint", tmp_path / "repeated")
+    NewCheckpoint(session, str(repeated))
+    assert [each.name for each in repeated.rglob("[!.]*")] == ["_rollforward"]
     errors = ["LOCATION_NOT_EMPTY", "LOCATION_NOT_EMPTY", "assertion failed", "batch 0 doesn't exist"]
     for folder, error in zip(folders[1:], errors, strict=True):
         with pytest.raises(PySparkException, match=error):
             spark_triggers(session, counted[0], [shop_batches()[:1]], folder)
-    NewCheckpoint(session, str(folders[3] / "checkpoint"))
-    assert not (folders[3] / "checkpoint/state").exists()
 
     before = files_of(location)
     with pytest.raises(InvalidInput, match="never writes into an existing checkpoint"):
