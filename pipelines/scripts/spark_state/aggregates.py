@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
-import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import IntegerType
@@ -19,7 +18,6 @@ from pipelines.operators.buffers import Buffers, RestoreBuffers
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.event_time import event_times
 from pipelines.operators.expiry import ExpiryIndex
-from pipelines.operators.rerouting.tasks import Page
 from pipelines.operators.sessions import RestoreSessions
 from pipelines.scripts.compiler.catalyst.jvm import Attribute, Plan
 from pipelines.scripts.compiler.catalyst.nodes import Node
@@ -109,8 +107,5 @@ def export_aggregate(plan: Plan, node: Node, stored: StoredOperator) -> Export:
             key = F.struct(*keys.values()) if keys or not groups else F.struct(F.lit(0))
             yield Family(rows, key, key, F.struct(*fields))
 
-    def in_newest_layout(keys: pa.BinaryArray, values: pa.BinaryArray) -> Page:
-        return keys, values if buffers.layouts is None else buffers.values(pa.table(buffers.rows(keys, values)))
-
-    table = Table(lambda keys, values: buffers.rows(keys, values).columns, in_newest_layout)
+    table = Table(lambda keys, values: buffers.rows(keys, values).columns)
     return Export({buffers.store: table}, families, derived=node.stores[1:])

@@ -11,9 +11,11 @@ from pyspark.sql import SparkSession
 
 from pipelines.config.spark_version import installed_spark
 from pipelines.delivery.writer import Writer
+from pipelines.operators.buffers import RestoreBuffers
 from pipelines.operators.processor.frames import PandasForm
 from pipelines.operators.processor.group_state import GroupFunction
 from pipelines.operators.processor.operator import NO_TIME, Process
+from pipelines.operators.sessions import RestoreSessions
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Expression, Plan
 from pipelines.scripts.compiler.catalyst.keys import keys_of
@@ -46,6 +48,8 @@ def why_not_exportable(session: SparkSession, compiled: CompiledQuery, writer: W
         return "it has no state, and keeps its own Spark checkpoint up to date"
     if writer.format.lower() == "iceberg":
         return "the export is not tested with an Iceberg sink"
+    if writer.table is not None:
+        return "the export is not tested with toTable"
     for name, value in _SETTINGS.items():
         if str(session.conf.get(name, value)).lower() != value:
             return f"the export is tested only with {name}={value}"
@@ -62,6 +66,8 @@ def _obstacle(plan: Plan, node: Node) -> str:
         return "has no exporter"
     if isinstance(operator, Process):
         return _obstacle_of_processor(operator)
+    if isinstance(operator, RestoreBuffers | RestoreSessions) and operator.buffers.layouts is not None:
+        return "has buffers from before a replacement changed its functions, with which the export is not tested"
     values = buffer_fields(plan) if kind == "Aggregate" else []
     if kind == "Join":
         values = [each for child in jvm.items(plan.children()) for each in jvm.items(child.output())]
@@ -78,6 +84,8 @@ def _obstacle_of_processor(process: Process) -> str:
         and "timestamp" in keys
     ):
         return "has a timestamp in its key, which Spark may shift by the time zone"
+    if process.deleted or any(each.is_deleted for each in process.variables.values()):
+        return "has deleted a state variable, with which the export is not tested"
     if not process.variables and process.time_mode == NO_TIME:
         return "has neither state variables nor timers"
     schemas = [schema for each in process.variables.values() for schema in (each.value, each.key) if schema is not None]

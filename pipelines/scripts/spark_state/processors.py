@@ -223,10 +223,10 @@ def _fields(page: pa.Table, column: int) -> list[pa.Array]:
 
 @exports("TransformWithStateInPySpark", "UpdateEventTimeWatermarkColumn")
 def export_processor(_plan: Plan, node: Node, _stored: StoredOperator) -> Export:
-    """Spark gets each variable with its counters and indexes, and the timers. Deleted variables are left out."""
+    """Spark gets each variable with its counters and indexes, and the timers."""
     process = node.steps[0]
     assert isinstance(process, Process)
-    variables = {name: each for name, each in process.variables.items() if not each.is_deleted}
+    variables = process.variables
     tables = {each.store: _table_of(process, each) for each in variables.values()}
     timers, by_time = timer_stores(process.name)
     if process.time_mode != NO_TIME:
@@ -241,8 +241,7 @@ def export_processor(_plan: Plan, node: Node, _stored: StoredOperator) -> Export
             yield Family(rows, group, F.struct(group, due), no_value(), f"{prefix}_keyToTimestamp")
             yield Family(rows, group, F.struct(due, group), no_value(), f"{prefix}_timestampToKey")
 
-    deleted = [each.store for each in process.variables.values() if each.is_deleted]
-    return Export(tables, families, derived=[by_time, *deleted, *map(expiry_store, process.variables.values())])
+    return Export(tables, families, derived=[by_time, *map(expiry_store, variables.values())])
 
 
 @exports("FlatMapGroupsInPandasWithState")

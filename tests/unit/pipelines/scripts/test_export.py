@@ -1,5 +1,7 @@
 """The parts of the export to Spark that need no JVM."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -8,13 +10,17 @@ from pyspark.ml.linalg import VectorUDT
 from pyspark.sql import types
 
 from ops.cli.deploy_script import describe
+from pipelines.delivery.writer import Writer
 from pipelines.metastore.jobs import _with_learned
+from pipelines.operators.buffer_layouts import BufferLayouts
+from pipelines.operators.buffers import Buffers, RestoreBuffers
+from pipelines.operators.event_time import Watermarks
 from pipelines.operators.processor.state import VALUE, Variable, load_entries, split_entries
 from pipelines.operators.rerouting.routes import own_keys
 from pipelines.operators.rerouting.tasks import NewTasks
 from pipelines.scripts.deployment.definition import ROLLFORWARD, QueryRecord, Script
 from pipelines.scripts.spark_state.export_tables import Checksums
-from pipelines.scripts.spark_state.exportable import _type_names
+from pipelines.scripts.spark_state.exportable import _obstacle, _obstacle_of_processor, _type_names, why_not_exportable
 from pipelines.scripts.spark_state.exporters import Table
 from statestore.layouts import timestamped
 
@@ -68,6 +74,23 @@ def test_every_part_of_a_type_is_named():
     inner = types.StructType().add("a", VectorUDT()).add("b", types.StructType()).add("c", types.VariantType())
     kind = types.MapType(types.DecimalType(9, 2), types.ArrayType(inner))
     assert {"map", "decimal", "array", "struct", "udt", "empty struct", "variant"} == set(_type_names(kind.jsonValue()))
+
+
+def test_a_table_sink_is_rejected():
+    assert "toTable" in why_not_exportable(None, SimpleNamespace(delivered=None), Writer("delta", table="totals"))
+
+
+def test_an_aggregate_whose_functions_have_changed_is_rejected():
+    buffers = Buffers("aggregate-1", pa.schema([]), 1, "update", Watermarks(1), layouts=BufferLayouts([{}, {}], {}))
+    plan, node = SimpleNamespace(nodeName=lambda: "Aggregate"), SimpleNamespace(steps=[RestoreBuffers(buffers)])
+    assert "a replacement changed its functions" in _obstacle(plan, node)
+
+
+@pytest.mark.parametrize(("deleted", "is_rejected"), [(set(), False), ({"old"}, True)])
+def test_a_processor_that_deletes_a_variable_is_rejected(deleted, is_rejected):
+    schema = types.StructType().add("n", types.LongType())
+    process = SimpleNamespace(key=schema, form=None, deleted=deleted, variables={"v": Variable("v", VALUE, schema)})
+    assert is_rejected == ("has deleted a state variable" in _obstacle_of_processor(process))
 
 
 def test_exports_are_stored_only_if_there_are_any_and_a_stale_report_loses_none():
