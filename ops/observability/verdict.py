@@ -243,7 +243,7 @@ def _failure(seen: PipelineStatus, state: str, cause: str, restart: RestartRow |
         return None
     if kafka:
         cause = kafka
-    elif state in (STARTING, RECOVERING) and restart is not None and (restart.attempt > 1 or seen.state == FAILED):
+    elif state in (STARTING, RECOVERING) and restart is not None and (_may_recur(restart) or seen.state == FAILED):
         # Between two failures, the new driver has no error yet.
         failure = _sentence(seen.error or _FAILED_DRIVER.sub("", restart.cause))
         cause = f"{failure} (restart {restart.attempt} is in progress)"
@@ -252,6 +252,11 @@ def _failure(seen: PipelineStatus, state: str, cause: str, restart: RestartRow |
             return None
         cause = _sentence(seen.error)
     return Health.FAILING, "Failing", cause
+
+
+def _may_recur(restart: RestartRow) -> bool:
+    """Whether the restart follows several failures, or a fault of a dependency, which no restart repairs."""
+    return restart.attempt > 1 or fault_in(restart.cause) is not None
 
 
 def is_retrying(seen: PipelineStatus) -> bool:
@@ -263,8 +268,8 @@ def is_retrying(seen: PipelineStatus) -> bool:
 def _unproven_restart(
     registry: Registry, seen: PipelineStatus, restart: RestartRow | None, lag: PipelineLag
 ) -> _Outcome:
-    """A driver that runs after several failures, but has not committed any of the waiting input yet."""
-    if seen.state != RUNNING or restart is None or restart.attempt == 1 or not lag.offsets:
+    """A driver that runs after a failure that may recur, but has not committed any of the waiting input yet."""
+    if seen.state != RUNNING or restart is None or not _may_recur(restart) or not lag.offsets:
         return None
     if registry.batches_around(seen.pipeline, restart.detected_at)[1] is not None:
         return None

@@ -88,6 +88,16 @@ def test_a_driver_that_keeps_failing_is_failing_between_its_failures_too(world, 
     assert "warning" == judged(world)[0], "a start by hand is not one of the restarts"
 
 
+@pytest.mark.parametrize("fault", [Fault.AUTHORIZATION, Fault.UNREACHABLE])
+def test_the_first_restart_keeps_naming_a_fault_of_kafka(world, living_driver, fault):
+    world.deploy("sales")
+    world.claim_restart("sales", f"driver 7 failed: {kafka_error(fault, 'commit_transaction')}")
+    world.driver_row("sales", living_driver, state="recovering")
+    health, _, cause = judged(world)
+    assert "failing" == health
+    assert cause.lower().startswith(MESSAGES[fault].lower()) and cause.endswith("(restart 1 is in progress)")
+
+
 def test_a_restart_whose_end_was_never_recorded_does_not_count_against_a_steady_driver(world, living_driver):
     world.deploy("sales", desired="running")
     for _ in range(2):
