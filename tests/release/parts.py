@@ -102,6 +102,7 @@ def _named_tests():
         _tests("simulation", "tests/unit/test_simulation.py"),
         _tests("upgrade", "tests/integration/upgrade", "tests/release/upgrade"),
         _tests("turns", "tests/release/pipelines/delivery/test_turns.py"),
+        _tests("export", "tests/release/pipelines/scripts/test_export_state.py"),
         _tests("interop", "tests/release/interop"),
         _tests(
             "cluster", "tests/release/cluster/test_cluster.py::test_tasks_of_a_lost_server_move_and_nothing_is_lost"

@@ -18,8 +18,9 @@ from pipelines.scripts.spark_state.export import QueryExport
 from pipelines.scripts.spark_state.exportable import why_not_exportable
 from pipelines.scripts.spark_state.new_checkpoint import LastBatch, NewCheckpoint
 from pipelines.scripts.spark_state.rewriter import FAMILY, KEY, VALUE, read_raw_rows
+from pipelines.testing.memory import MemoryQuery
 from tests.support.pyspark_jobs.imports import ROCKSDB, continued, imported
-from tests.support.pyspark_jobs.oracle import _restored, assert_same, compiled, spark_triggers, started
+from tests.support.pyspark_jobs.oracle import _restored, assert_same, compiled, shop_batches, spark_triggers, started
 
 PARTITIONS = {"spark.sql.shuffle.partitions": "3"}
 
@@ -38,6 +39,20 @@ def exported(spark, script, memory, location, number, sources=(), time_ms=1):
         checkpoint = NewCheckpoint(spark, str(location))
         QueryExport(frame, "q", query, checkpoint, lambda _step, _detail: None).run(writer.output_mode, batch, pages)
     return checkpoint, batch
+
+
+def after_one_batch(spark, script):
+    """A `MemoryQuery` of the script that has run the first of the `shop_batches`."""
+    with _restored(spark):
+        query = compiled(*started(script), tasks=3)
+    memory = MemoryQuery(query.stages, lambda: spark)
+    memory.trigger([shop_batches()[0]], 1)
+    return memory
+
+
+def stored_values(spark, location):
+    """The values of a published checkpoint's first operator by key, as Spark reads them."""
+    return {tuple(row.key): tuple(row.value) for row in spark.read.format("statestore").load(str(location)).collect()}
 
 
 def raw_state(spark, checkpoint, batch, *columns):

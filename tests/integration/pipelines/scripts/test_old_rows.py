@@ -9,6 +9,7 @@ import pytest
 from ops.actions.past import rewind_all
 from ops.actions.replace import current_body
 from ops.scripts import deploy
+from pipelines.admin.export_point import export_point
 from pipelines.config import names
 from pipelines.delivery.stage import DeliveryRunner, delivery_stage
 from pipelines.driver.triggers import TriggerPlanner
@@ -158,6 +159,12 @@ def test_a_replacement_is_rejected_if_that_is_impossible_and_keeping_the_rows_lo
     world.send("a b")
     world.run()
     assert [(1, {"a": 2, "b": 2}), (2, {"a": 3})] == world.sink.batches[1:]
+
+
+def test_a_query_with_undelivered_rows_is_not_exported(world):
+    world.fail_second_trigger("a b")
+    with pytest.raises(InvalidInput, match=r"last trigger is not delivered.*--until-end"):
+        export_point([deployed for deployed, _ in world.stages], world.settings)
 
 
 def test_a_live_driver_that_reports_a_fault_is_not_expected_to_deliver_them(world, monkeypatch):

@@ -13,13 +13,12 @@ from pipelines.delivery.hadoop import Folder
 from pipelines.scripts.spark_state import aggregates, new_checkpoint, rewriter
 from pipelines.scripts.spark_state.exportable import why_not_exportable
 from pipelines.scripts.spark_state.new_checkpoint import NewCheckpoint, has_spark_continued
-from pipelines.testing.memory import MemoryQuery
 from statestore.errors import InvalidInput, InvariantBroken
 from tests.integration.pipelines.scripts.spark_state import test_import, test_joins, test_processors
 from tests.integration.pipelines.scripts.spark_state.test_import import job
 from tests.integration.pipelines.scripts.spark_state.test_processors import ONLY_WITH_DATA, written
 from tests.support.differential.session import mostly_full, start_comparison_session
-from tests.support.pyspark_jobs.exports import assert_goes_back, exported
+from tests.support.pyspark_jobs.exports import after_one_batch, assert_goes_back, exported
 from tests.support.pyspark_jobs.imports import files_of
 from tests.support.pyspark_jobs.oracle import (
     JOBS,
@@ -153,10 +152,7 @@ def test_processing_time_timeouts_are_as_spark_stores_them(session, tmp_path):
 def counted(session, tmp_path):
     """A script that counts by id, and a `MemoryQuery` that has run it."""
     script = job(tmp_path, 'orders().groupBy("id").count()')
-    with _restored(session):
-        memory = MemoryQuery(compiled(*started(script), tasks=3).stages, lambda: session)
-    memory.trigger([shop_batches()[0]], 1)
-    return script, memory
+    return script, after_one_batch(session, script)
 
 
 def test_keys_in_the_wrong_partition_fail_the_check(session, tmp_path, counted):
