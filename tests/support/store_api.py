@@ -1,4 +1,4 @@
-"""Generates docs/reference/store-api.md from the docstrings of the store library: `python -m tests.support.store_api`."""
+"""Generates docs/reference/store-api.md from the store library: `python -m tests.support.store_api`."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ The public names of the `statestore` package, by the module to import them from.
 and properties; those that it inherits, and the fields of a data class, are public too. Other names are internal. All times
 are milliseconds since the epoch.
 
-[State stores](stores.md) explains how to use the library. For signatures, arguments and errors, read the docstrings:
+[State stores](stores.md) explains how to use the library. The docstrings describe each name, with its arguments and errors:
 
 ```sh
 python -m pydoc statestore.streamtask.StreamTask
@@ -70,12 +70,6 @@ _DEFINITIONS = (ast.FunctionDef, ast.ClassDef)
 @cache
 def _body(module: str) -> list[ast.stmt]:
     return ast.parse(inspect.getsource(importlib.import_module(module))).body
-
-
-def _summary(doc: str | None, what: str) -> str:
-    """The first paragraph of a docstring, on one line."""
-    assert doc, f"{what} is public and needs a docstring"
-    return " ".join(doc.partition("\n\n")[0].split())
 
 
 def _members(node: ast.ClassDef, value: type, listed: list[str] | None) -> list[str]:
@@ -91,21 +85,21 @@ def _members(node: ast.ClassDef, value: type, listed: list[str] | None) -> list[
     return list(dict.fromkeys(listed))
 
 
-def _description(module: str, spec: str) -> str:
+def _entry(module: str, spec: str) -> str:
+    """A public name, with its members in parentheses. The page refers to its docstring."""
     name, limited, members = spec.partition(":")
     value = getattr(importlib.import_module(module), name)
-    if name.startswith("persistent_transactional_"):
-        return f"`{name.replace('_transactional', '')}` with `transactional=True`."
     if not (inspect.isclass(value) or inspect.isfunction(value)):
         # A constant is documented by the string that follows it.
         [after] = [after for one, after in pairwise(_body(module)) if re.match(rf"{name}\b", ast.unparse(one))]
-        return _summary(ast.literal_eval(after.value) if isinstance(after, ast.Expr) else None, name)
+        assert isinstance(after, ast.Expr), f"{name} is public and needs a docstring"
+        return f"`{name}`"
     [node] = [one for one in _body(value.__module__) if isinstance(one, _DEFINITIONS) and one.name == name]
-    summary = _summary(ast.get_docstring(node), name)
+    assert ast.get_docstring(node), f"{name} is public and needs a docstring"
     listed = [one for one in members.split(",") if one] if limited else None
     if isinstance(node, ast.ClassDef) and (public := _members(node, value, listed)):
-        return f"{summary} Members: " + ", ".join(f"`{one}`" for one in public) + "."
-    return summary
+        return f"`{name}` ({', '.join(public)})"
+    return f"`{name}`"
 
 
 def names(module: str) -> list[str]:
@@ -119,18 +113,12 @@ def names(module: str) -> list[str]:
 def page() -> str:
     """The text of the page. tests/support/upgrade/list_public_names.py reads its table."""
     rows = [
-        f"| [`statestore.{module}`](#statestore{module.replace('.', '')}) | "
-        + ", ".join(f"`{spec.partition(':')[0]}`" for spec in names(module))
+        f"| [`statestore.{module}`](../../statestore/{module.replace('.', '/')}.py) | "
+        + ", ".join(_entry(f"statestore.{module}", spec) for spec in names(module))
         + " |"
         for module in PUBLIC
     ]
-    parts = [INTRODUCTION.rstrip(), "\n".join(["| Module | Names |", "|---|---|", *rows])]
-    for module in PUBLIC:
-        lines = [
-            f"- `{spec.partition(':')[0]}`: {_description(f'statestore.{module}', spec)}" for spec in names(module)
-        ]
-        parts += [f"## statestore.{module}", "\n".join(lines)]
-    return "\n\n".join(parts) + "\n"
+    return "\n".join([INTRODUCTION, "| Module | Names |", "|---|---|", *rows]) + "\n"
 
 
 if __name__ == "__main__":

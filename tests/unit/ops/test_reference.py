@@ -21,6 +21,10 @@ def test_the_pages_are_current():
         assert page == path.read_text(encoding="utf-8"), "run: python -m docs.tools.reference"
 
 
+def test_the_page_lists_every_command():
+    assert sorted(COMMANDS) == sorted(re.findall(r"^- `(.+?)`: \w", reference.cli_page(), re.MULTILINE))
+
+
 def test_every_setting_is_described_and_every_part_begins_with_one():
     assert [] == [name for name, field in Settings.model_fields.items() if not field.description]
     assert set(PARTS.values()) <= set(Settings.model_fields)
@@ -37,7 +41,8 @@ def test_help_describes_every_parameter_and_has_an_example(name):
 
 
 def test_every_example_uses_a_command_and_flags_that_exist():
-    examples = re.findall(r"^rollforward ([^|&\n]*)", reference.cli_page(), re.MULTILINE)
+    epilogs = "\n".join(command.epilog for command in COMMANDS.values())
+    examples = re.findall(r"\[bold\]rollforward (.*?)(?:[|&]|\[/\])", epilogs)
     assert len(examples) >= len(COMMANDS)
     for words in map(shlex.split, examples):
         command = COMMANDS.get(" ".join(words[:2])) or COMMANDS[words[0]]
