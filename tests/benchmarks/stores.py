@@ -4,6 +4,10 @@ Systems alternate, each one's round with the least CPU counts, and all ratios ar
 program. `--large` repeats everything with that many keys, in one round and one process per system; the process is then
 killed and its store reopened. The tables go between their markers in `docs/reference/stores.md`. `--small-commits`
 measures only the cost of committing one key, which takes about a minute.
+
+All keys are put, in commits of 10,000. A fifth are read and restored, and a tenth have ten windows each. Generating keys
+is not counted. For one recovery, the process is killed halfway through copying a commit. `--large 10000000` needs about
+4 GB of disk.
 """
 
 from __future__ import annotations
