@@ -3,6 +3,9 @@
 The query's source is Spark's MemoryStream. One batch of it holds a "ticket" per Spark task, which says what that task
 reads from the internal Kafka topic of results. The checkpoint is a temporary folder. It is written anew whenever the
 query starts, and tells Spark the query id and the next batch id, by which Delta and other sinks recognize a replay.
+
+A Python data source would need one more Python process per query. The cost of MemoryStream is that it is private API, so
+it must be checked with each version of Spark, as must the checkpoint's layout.
 """
 
 from __future__ import annotations
