@@ -22,7 +22,7 @@ line 1, column 38: [UNKNOWN_COLUMN] ORDERS has no column AMMOUNT
 |---|---|
 | Terminal | In square brackets before the message |
 | `--json` and the HTTP API | `error.code` |
-| Python | `SqlError.code`, a member of `pipelines.sql.Code` that is equal to its name as a string. Its `remedy` has general advice. |
+| Python | `SqlError.code`, a member of `pipelines.sql.Code` that is equal to its name as a string |
 | [Test cases](../guides/testing.md) | `error.txt` may contain the code alone |
 
 A few errors concern a whole statement, such as dropping a stream that a query reads. They have no position and are
@@ -30,14 +30,14 @@ raised as `InvalidInput`, with the same `code` attribute. The [SQL reference](sq
 
 ## Codes
 
-| Code | Meaning |
-|---|---|
+| Code | Meaning | What to do |
+|---|---|---|
 """
 
 
 def page() -> str:
-    """Return the Markdown of the reference page that lists every SQL error code with its meaning."""
-    rows = (f"| `{code}` | {_escaped(code.meaning)} |\n" for code in sorted(Code))
+    """Return the Markdown of the reference page that lists every SQL error code with its meaning and remedy."""
+    rows = (f"| `{code}` | {_escaped(code.meaning)} | {_escaped(code.remedy)} |\n" for code in sorted(Code))
     return _INTRODUCTION + "".join(rows)
 
 
