@@ -112,12 +112,17 @@ class PastVersion:
         return any(then > current for then, current in zip(self.stream_times(), now, strict=True))
 
     def check(self) -> None:
-        """Raise `OutOfReach` unless every task's store can be rebuilt as of the selected past batch. Builds nothing."""
+        """Raise `OutOfReach` unless every task's store can be rebuilt as of the selected past batch.
+
+        Builds a store only if its changelog has gaps, to compare its checksum.
+        """
         for past in self.cut.tasks:
             try:
-                past.check(self.cut.batch)
+                is_complete = past.check(self.cut.batch)
             except OutOfReach as error:
                 raise self.cut.out_of_reach(error) from error
+            if not is_complete:
+                self.task(past.spec)
 
     def close(self) -> None:
         """Close the rebuilt stores."""

@@ -6,7 +6,7 @@ snapshot manifests, and from the commit records that compaction has left in the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 
@@ -18,10 +18,14 @@ BEGIN = -1
 
 
 class CommitHistory:
-    """The known part of one task's commit history. `newest` is its last committed batch, or -1."""
+    """The known part of one task's commit history. `newest` is its last committed batch, or -1.
 
-    def __init__(self, newest: int) -> None:
+    `checksums` has the store's checksum after each batch whose commit record is left and has one.
+    """
+
+    def __init__(self, newest: int, checksums: Mapping[int, str] = {}) -> None:
         self.newest = newest
+        self.checksums = checksums
         self.steps: dict[int, HistoryEntry] = {}
         self._next: dict[int, int] = {}
 
@@ -80,7 +84,8 @@ def build_history(
     recorded: Sequence[LoggedCommit], store: str, chains: Iterable[Sequence[HistoryEntry]]
 ) -> CommitHistory:
     """Build a task's history from its commit records and the `chains` of its manifests. `store` is its store's name."""
-    known = CommitHistory(recorded[-1].position.batch if recorded else BEGIN)
+    checksums = {one.position.batch: one.position.digest for one in recorded if one.position.digest is not None}
+    known = CommitHistory(recorded[-1].position.batch if recorded else BEGIN, checksums)
     if not recorded:
         known.add([_beginning(store)])
     for chain in (*_chains(recorded, store), *chains):

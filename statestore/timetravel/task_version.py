@@ -3,10 +3,12 @@
 The state is built from a snapshot of that batch, or from an older one and the changelog "tail" up to the batch. If
 compaction has removed a record of that tail, because its key was written again later, the state cannot be rebuilt.
 
-So every offset of the tail must be accounted for. It must be a committed record, a commit marker at the end of a known
-batch, an aborted record, or the marker right after one. A changelog has one writer at a time, so nothing else can
-occur. Any other missing offset makes the version unavailable. A complete tail has all its tombstones, so the snapshot's
-age does not matter.
+A tail is complete if every offset is accounted for: as a committed record, a commit marker at the end of a known batch,
+an aborted record, or the marker right after one. It then has all its tombstones, so the snapshot's age does not matter.
+
+Any other offset may have held a record. It may also be a marker, which the client does not show: that of a transaction
+that was aborted before its first record, or of a part of a rescale's load. So a state that is built from such a tail is
+accepted only if it has the checksum in the batch's commit record. Without that record, the version is unavailable.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import TypeVar
 
+from statestore.checksums.checksum import digest_of
 from statestore.config import RocksConfig, TaskSpec
 from statestore.errors import DataCorrupted, InvalidInput, Unavailable
 from statestore.failpoints import reach
@@ -45,7 +48,7 @@ class OutOfReach(InvalidInput):
 class TailIncomplete(Exception):
     """A past version of a store cannot be rebuilt, because compaction has removed changelog records that it needs.
 
-    `reached` is the latest batch whose state can be rebuilt.
+    `reached` is the latest batch up to which the changelog is known to be complete.
     """
 
     def __init__(self, reached: int) -> None:
@@ -164,19 +167,20 @@ class TaskVersions:
         """
         return self._first_of(batch, lambda base: (base, self._build_on(base, folder, rocks, pin_life_s, on_progress)))
 
-    def check(self, batch: int) -> StartingPoint:
-        """Check that the changelog has every record needed to build `batch`, and return the starting point.
+    def check(self, batch: int) -> bool:
+        """Whether the changelog certainly has every record needed to build `batch`. False if only `build` can tell.
 
-        Raises `OutOfReach` if it does not.
+        Raises `OutOfReach` if `build` would not accept the changelog either.
         """
 
-        def whole(base: StartingPoint) -> StartingPoint:
+        def is_complete(base: StartingPoint) -> bool:
+            last = base.chain[-1].batch
             reached = self._read_tail(base.chain, lambda _chunk, _done: None)
-            if reached < base.chain[-1].batch:
+            if reached < last and last not in self.history.checksums:
                 raise TailIncomplete(reached)
-            return base
+            return reached == last
 
-        return self._first_of(batch, whole)
+        return self._first_of(batch, is_complete)
 
     def _first_of(self, batch: int, use: Callable[[StartingPoint], T]) -> T:
         bases, refused = self.bases(batch)
@@ -227,8 +231,9 @@ class TaskVersions:
             reach("past.in-tail")
             on_progress(done - begin, last.offsets[store] - begin)
 
-        reached = self._read_tail(base.chain, write)
-        if reached < last.batch:
+        committed = self.history.checksums.get(last.batch)
+        reached = self._read_tail(base.chain, write, past_gaps=committed is not None)
+        if reached < last.batch and (committed is None or committed != digest_of(placement.scan(database.database))[0]):
             raise TailIncomplete(reached)
         topic_id = self.spec.store.changelog_topic_id
         at = {store: ChangelogPosition(topic_id, last.offsets[store])}
@@ -236,10 +241,13 @@ class TaskVersions:
         database.database.write({space: entries})
         reach("past.built")
 
-    def _read_tail(self, chain: Sequence[HistoryEntry], take: Callable[[list[Record], int], None]) -> int:
+    def _read_tail(
+        self, chain: Sequence[HistoryEntry], take: Callable[[list[Record], int], None], *, past_gaps: bool = False
+    ) -> int:
         """Read the changelog between the first and last of the task commits in `chain`, and pass each chunk to `take`.
 
-        Returns the last batch for which no changelog record is missing.
+        Returns the last batch for which no changelog record can be missing. Reading stops at the first offset that is
+        not accounted for, unless `past_gaps` is set.
         """
         store = self.spec.store.name
         ends = sorted({step.offsets[store] for step in chain})
@@ -250,14 +258,18 @@ class TaskVersions:
             lost = _first_lost(at, offset, markers)
             return lost if lost is None else _first_lost(lost, offset, markers | self._aborted(lost, offset))
 
+        lost: int | None = None
         chunks = self._reader.read(self.spec.store.changelog_topic, self.spec.number, start=at, end=ends[-1])
         for chunk in chunks:
             for record in chunk:
-                if record.offset != at and (lost := lost_before(record.offset)) is not None:
-                    return _last_complete_batch(chain, store, lost)
+                if record.offset != at and lost is None:
+                    lost = lost_before(record.offset)
                 at = record.offset + 1
+            if lost is not None and not past_gaps:
+                break
             take(chunk, at)
-        lost = lost_before(ends[-1])
+        if lost is None:
+            lost = lost_before(ends[-1])
         return chain[-1].batch if lost is None else _last_complete_batch(chain, store, lost)
 
     def _aborted(self, start: int, end: int) -> set[int]:
@@ -278,6 +290,7 @@ class TaskVersions:
         """The inclusive ranges of past batches whose state can be rebuilt.
 
         They cover each usable snapshot, and what changelog replay reaches from the nearest start before batch `near`.
+        Batches that only their checksum could confirm are left out.
         """
         found = []
         for manifest in self._manifests():

@@ -142,10 +142,6 @@ class History:
         """Whether the product may be unable to prove what the stores held at an earlier batch."""
         topics = (self.cluster.topics[log.deployed.batches_topic] for log in self.ledger.chain)
         has_gaps = any(each.lone_markers > 1 for topic in topics for each in topic.partitions)
-        # A transaction that was aborted before its first record leaves a marker that looks like a compacted record.
-        changelogs = filter(None, (self.cluster.topics.get(log.deployed.changelog_topic) for log in self.ledger.chain))
-        has_gaps |= any(each.lone_markers for topic in changelogs for each in topic.partitions)
-        has_gaps |= any(log.deployed.changelog_topic in self.ledger.loaded_in_parts for log in self.ledger.chain)
         return has_gaps or self.has_short_retention or self.faults.struck[COMPACTION] > 0
 
     def _is_caught_up(self):

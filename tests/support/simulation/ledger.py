@@ -51,8 +51,6 @@ class Ledger:
         self._cluster, self._results = cluster, results
         self.batches_done = 0
         self.rewriters = set()
-        # The changelogs that a rescale has loaded in several transactions. Their markers look like compacted records.
-        self.loaded_in_parts = set()
         self._by_topic = {}
 
     @property
@@ -85,7 +83,6 @@ class Ledger:
                 name for each in self.logs for name in (each.deployed.changelog_topic, each.deployed.stage.output.topic)
             }
             require(topics.isdisjoint(in_use), f"records of {sorted(topics)} were committed without a commit record")
-            self.loaded_in_parts |= topics
             return
         written = {
             number: entries

@@ -96,22 +96,42 @@ def test_aborted_attempts_hide_no_version(kafka: str, unique: str, tmp_path: Pat
         assert model == world.past(tmp_path / "past", batch=batch), batch
 
 
-def test_an_attempt_that_left_only_its_abort_marker_hides_no_version(world: TaskWorld, tmp_path: Path) -> None:
-    world.open()
-    world.commit(some(0))
+def leave_abort_marker(world: TaskWorld, topic: str) -> None:
+    """Abort a transaction that has added the topic's partition but has no record there, and reopen the task."""
     with closing(TransactionalProducer(world.kafka, world.spec.transactional_id)) as producer:
         producer.init()
         producer.begin()
         # A compacted topic rejects a record without a key.
-        producer.produce(world.batches.name, key=None, value=b"rejected", partition=0)
+        producer.produce(topic, key=None, value=b"rejected", partition=0)
         with pytest.raises(TransactionAborted):
             producer.commit()
     world.open()
+
+
+def test_an_attempt_that_left_only_its_abort_marker_hides_no_version(world: TaskWorld, tmp_path: Path) -> None:
+    world.open()
+    world.commit(some(0))
+    leave_abort_marker(world, world.batches.name)
     world.commit(some(1))
     world.commit(some(2))
     world.finish(2)
     assert [each.offset for each in world.log.positions(0)] == [0, 3, 5]
     assert applied(some(0), some(1)) == world.past(tmp_path / "past", batch=1)
+
+
+def test_a_lone_abort_marker_in_the_changelog_hides_no_version(world: TaskWorld, tmp_path: Path) -> None:
+    world.open()
+    world.commit({b"a": b"0"})
+    leave_abort_marker(world, world.spec.store.changelog_topic)
+    world.commit({b"b": b"1"})
+    world.commit({b"b": b"2"})
+    world.finish(2)
+    chunks = world.reader.read(world.spec.store.changelog_topic, 0, start=0, uncommitted=True)
+    assert [record.offset for chunk in chunks for record in chunk] == [0, 3, 5]
+    assert {b"a": b"0", b"b": b"1"} == world.past(tmp_path / "past", batch=1)
+    world.rewrite(1, tmp_path / "past")
+    world.open()
+    assert {b"a": b"0", b"b": b"1"} == world.entries()
 
 
 def test_a_rewrite_that_meets_a_corrupt_store_succeeds_when_it_is_repeated(world: TaskWorld, tmp_path: Path) -> None:
@@ -157,14 +177,17 @@ def test_the_source_offsets_of_a_past_batch_are_known(world: TaskWorld) -> None:
 
 @pytest.mark.full
 @pytest.mark.timeout(240)
+@pytest.mark.parametrize("has_lone_marker", [False, True])
 def test_a_compacted_tail_is_refused_with_the_nearest_available_batches(
-    kafka: str, unique: str, tmp_path: Path
+    kafka: str, unique: str, tmp_path: Path, has_lone_marker: bool
 ) -> None:
     config = config_of(tmp_path / "objects", pin_life_s=600, minimum_age_s=1200)
     world = TaskWorld(kafka, unique, tmp_path / "state", config, changelog=EAGER)
     world.open()
     world.commit({b"a": b"0", b"b": b"0"})
     world.snapshot()
+    if has_lone_marker:
+        leave_abort_marker(world, world.spec.store.changelog_topic)
     model = {b"a": b"1", b"b": b"1"}
     world.commit(model)
     newest = world.commit({b"a": b"2"})

@@ -10,6 +10,7 @@ from tests.support.simulation.scenarios import (
     delivery,
     limits,
     ownership,
+    past,
     recovery,
     rescale,
     resume,
@@ -33,6 +34,7 @@ ALL = [
         rescale,
         corrections,
         standby,
+        past,
     )
     for each in vars(module).values()
     for case in getattr(each, "cases", ())
