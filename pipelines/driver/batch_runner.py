@@ -401,11 +401,11 @@ class BatchRunner:
         return StagedBatch(0, 0, tuple(chain.from_iterable(staged)), by_spark=False)
 
     @contextmanager
-    def committed(self, task: int, *, after: int) -> Iterator[AttemptContext]:
-        """Open a task's state for reading, as it is after the finished batch `after`."""
+    def committed(self, task: int, *, after: int, at: BatchTime | None = None) -> Iterator[AttemptContext]:
+        """Open a task's state for reading, as it is after the finished batch `after`. Operators see the time `at`."""
         attempts = ServerAttempts(self._state_access(Planned(after + 1, "", ())), self._input_kafka, trial=True)
         with attempts.open(task, ATTEMPT, 0, 1) as opened:
-            context = AttemptContext(opened, task, self._stage.tasks, BatchTime(), self._stage.output.topic)
+            context = AttemptContext(opened, task, self._stage.tasks, at or BatchTime(), self._stage.output.topic)
             yield context
             context.close()
 

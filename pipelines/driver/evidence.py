@@ -164,8 +164,10 @@ class Evidence(Judge):
             return
         # A processor may need the key's state for a row, or reject a row that the state has already seen.
         assert isinstance(code, NotedOperator)
-        committed = partial(self._driver.batch_runner.committed, given.task, after=self._batch)
-        for opened in (committed, empty_context):
+        # No row is late, and no timer fires.
+        at = BatchTime(self._time.processing_ms, {PARTIAL: 1})
+        committed = partial(self._driver.batch_runner.committed, given.task, after=self._batch, at=at)
+        for opened in (committed, partial(empty_context, at)):
             yield _Candidates(rows, partial(self._process, code, opened))
 
     def _passing(self, candidates: _Candidates) -> pa.Table | None:
@@ -191,8 +193,6 @@ class Evidence(Judge):
         self, processor: NotedOperator, opened: Callable[[], AbstractContextManager[TaskContext]], rows: pa.Table
     ) -> None:
         with opened() as context:
-            # No row is late, and no timer fires.
-            context.time = BatchTime(self._time.processing_ms, {PARTIAL: 1})
             try:
                 processor.try_rows(rows, context)
             except (UserCodeFailed, InvalidInput) as error:

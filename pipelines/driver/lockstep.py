@@ -130,7 +130,7 @@ class Lockstep:
         # Input that must be sorted by time is sorted only within the configured limit.
         if staged.cores not in (0, self._cores) and not first.sources.orders:
             self._cores = staged.cores
-            first.sizer.limits = batch_limits(first.stage, first.services.settings, staged.cores)
+            first.sizer.set_limits(batch_limits(first.stage, first.services.settings, staged.cores))
         first.sizer.record_batch(
             offsets=count_offsets(runs[0].planned.ranges),
             values=staged.values,

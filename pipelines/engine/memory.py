@@ -120,9 +120,9 @@ class _MemoryAttempt:
 
 
 @contextmanager
-def empty_context() -> Iterator[AttemptContext]:
-    """Yield the context of a task without state, whose writes are discarded."""
-    yield AttemptContext(_MemoryAttempt(MemoryTask(), {}, ANY), 0, 1, BatchTime(), "")
+def empty_context(at: BatchTime) -> Iterator[AttemptContext]:
+    """Yield the context of a task without state, whose writes are discarded. Operators see the time `at`."""
+    yield AttemptContext(_MemoryAttempt(MemoryTask(), {}, ANY), 0, 1, at, "")
 
 
 class MemoryStage:

@@ -124,6 +124,10 @@ class BatchSizer:
         self._records = min(self._records, offsets)
         self._min_records = min(self._min_records, offsets)
 
+    def set_limits(self, limits: BatchLimits) -> None:
+        """Use these limits from now on, and keep what earlier batches have shown."""
+        self.limits = limits
+
     def lift_limit(self) -> None:
         """Let the next batch take all that the record and byte limits allow, however long it lasts."""
         self._records = float(self.limits.records)

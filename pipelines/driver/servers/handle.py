@@ -116,6 +116,17 @@ class RemoteServer:
         """Return the pseudo exit code `LOST` once the remote server has been marked as lost, and None before."""
         return LOST if self._lost.done() else None
 
+    def record_ping(self, client: StoreClient, reply: dict[str, Any], pipeline: str) -> None:
+        """Keep the client that has reached the server, and what the server has replied."""
+        self.client, self.is_drained = client, reply["drained"]
+        self.can_follow = reply.get("can_follow", False)
+        self.open_tasks = frozenset(reply["tasks"].get(pipeline, ()))
+
+    def take_open_tasks(self) -> frozenset[str]:
+        """Return `open_tasks`, and leave it empty until the next ping."""
+        names, self.open_tasks = self.open_tasks, frozenset()
+        return names
+
     def ask(self, question: Callable[[], Answer]) -> Answer:
         """Make a blocking call to the server. Raises `Unavailable` if it is lost, or as soon as it is.
 

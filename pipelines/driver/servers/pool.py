@@ -147,9 +147,7 @@ class ServerPool:
         was_restarted = server is not None and server.instance != reply["instance"]
         if server is None or was_restarted:
             server = RemoteServer(address, client, reply["instance"])
-        server.client, server.is_drained = client, reply["drained"]
-        server.can_follow = reply.get("can_follow", False)
-        server.open_tasks = frozenset(reply["tasks"].get(self._pipeline, ()))
+        server.record_ping(client, reply, self._pipeline)
         with self._verdict:
             if self._closed.is_set():
                 return

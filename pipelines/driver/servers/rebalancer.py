@@ -86,9 +86,7 @@ class Rebalancer:
     def _close_strays(self) -> None:
         """Close the tasks that a server still has open because it was lost while they moved."""
         for server in self._pool.answering():
-            names = server.open_tasks
-            server.open_tasks = frozenset()
-            for task in filter(None, map(self._assignments.get, names)):
+            for task in filter(None, map(self._assignments.get, server.take_open_tasks())):
                 home = None if task.server is None else self._pool.servers[task.server]
                 if task.opened_on is home and home not in (None, server) and task.spec.query not in self._moving:
                     run_in_background(f"close of {task.spec.name}", partial(server.release, task.spec, task.epoch))
