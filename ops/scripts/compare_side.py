@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import pickle
 import sys
 import tempfile
-import threading
 import traceback
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import IO, NoReturn
+from typing import IO
 
 from ops.scripts.inspect import jars_of
 from ops.terminal.output import log_to_stderr, note
@@ -27,7 +25,7 @@ from pipelines.metastore.embedded import execute
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.scripts.deployment.definition import Inspection
-from pipelines.spark import jvm
+from pipelines.spark import child_process
 from statestore.errors import RollforwardError
 from statestore.kafka.admin import Admin
 from statestore.runtime.logs import only_warnings
@@ -39,20 +37,8 @@ def main() -> None:
     keep_environment()
     result = Path(sys.argv[1])
     assignment, scratch = pickle.load(sys.stdin.buffer)
-    parent = os.dup(0)
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-
-    def end() -> NoReturn:
-        jvm.end()
-        jvm.remove_files(spark_folder(assignment.source.home, assignment.request.pipeline))
-        sys.stdout.flush()
-        os._exit(0)
-
-    def end_with_parent() -> None:
-        os.read(parent, 1)
-        end()
-
-    threading.Thread(target=end_with_parent, daemon=True, name="parent").start()
+    work = spark_folder(assignment.source.home, assignment.request.pipeline)
+    child_process.end_with_parent(work)
     outcome: Outcome | RollforwardError
     try:
         with only_warnings():
@@ -61,9 +47,9 @@ def main() -> None:
         outcome = error
     except Exception:
         traceback.print_exc()
-        end()
+        child_process.end(work)
     result.write_bytes(pickle.dumps(outcome))
-    end()
+    child_process.end(work)
 
 
 def _run(assignment: Assignment, scratch: Settings | None) -> Outcome:

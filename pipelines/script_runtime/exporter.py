@@ -55,7 +55,7 @@ from pipelines.scripts.spark_state.export import STEPS, QueryExport, not_exporta
 from pipelines.scripts.spark_state.exportable import why_not_exportable
 from pipelines.scripts.spark_state.new_checkpoint import LastBatch, NewCheckpoint
 from pipelines.scripts.spark_state.query import root_cause
-from pipelines.spark import jvm
+from pipelines.spark import child_process
 from pipelines.spark.cluster import is_cluster
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.runtime import logs
@@ -233,24 +233,11 @@ def main() -> None:
     """Entry point of the process."""
     logs.json_to_stderr()
     request: ExportRequest = pickle.load(sys.stdin.buffer)
-    replies, parent = os.fdopen(int(sys.argv[1]), "wb", buffering=0), os.dup(0)
+    replies = os.fdopen(int(sys.argv[1]), "wb", buffering=0)
     os.set_inheritable(replies.fileno(), False)
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     exporter = Exporter(request, lambda step, detail: pickle.dump((step, detail), replies))
     logs.mask_with(exporter.secrets.masked)
-
-    def end() -> NoReturn:
-        jvm.end()
-        jvm.remove_files(exporter.work)
-        sys.stdout.flush()
-        # The script's threads must not keep the process.
-        os._exit(0)
-
-    def end_with_parent() -> None:
-        os.read(parent, 1)
-        end()
-
-    threading.Thread(target=end_with_parent, daemon=True, name="parent").start()
+    child_process.end_with_parent(exporter.work)
     try:
         with logs.only_warnings():
             pickle.dump(exporter.run(), replies)
@@ -260,4 +247,4 @@ def main() -> None:
         pickle.dump(type(error)(error.message, **fields, hint=error.hint), replies)
     except Exception:
         sys.stderr.write(exporter.secrets.masked(traceback.format_exc()))
-    end()
+    child_process.end(exporter.work)

@@ -1,0 +1,32 @@
+"""Ends a child process that runs Spark, either when its work is done or when its parent is gone."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from pathlib import Path
+from typing import NoReturn
+
+from pipelines.spark import jvm
+
+
+def end(work: Path) -> NoReturn:
+    """Kill the JVM, remove Spark's files in `work`, and exit."""
+    jvm.end()
+    jvm.remove_files(work)
+    sys.stdout.flush()
+    # A script's threads must not keep the process.
+    os._exit(0)
+
+
+def end_with_parent(work: Path) -> None:
+    """Have a thread call `end` when the parent closes stdin. All other code reads an empty stdin from now on."""
+    parent = os.dup(0)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+
+    def watch() -> None:
+        os.read(parent, 1)
+        end(work)
+
+    threading.Thread(target=watch, daemon=True, name="parent").start()
