@@ -27,3 +27,8 @@ class Writer:
     function: Any = None
     table: str | None = None
     replaced_checkpoint: str = ""
+
+    @property
+    def is_continuous(self) -> bool:
+        """Whether the trigger is `continuous` or `realTime`, whose Spark tasks keep running while they wait for input."""
+        return "continuous" in self.trigger or "realTime" in self.trigger

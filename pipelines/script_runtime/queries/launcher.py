@@ -273,8 +273,7 @@ class Launcher:
                 started = native.toTable(
                     writer.table, **{key: writer.options[key] for key in writer.options.keys() & {"path"}}
                 )
-        is_long_by_design = writer.trigger.keys() & {"continuous", "realTime"}
-        limit_s = math.inf if is_long_by_design else self._settings.check_output_age_s_max
+        limit_s = math.inf if writer.is_continuous else self._settings.check_output_age_s_max
         context = session.sparkContext
         query = SparkQuery(self._queries, planned.record, started, context, self._secrets, long_batch_s=limit_s)
         query.run(self._on_batch, callback.close if callback else lambda: None)

@@ -29,7 +29,7 @@ _LARGE_TYPES = "spark.sql.execution.arrow.useLargeVarTypes"
 def why_all_in_spark(frame: DataFrame, writer: Writer) -> str:
     """Why no batch of the query can use Arrow; empty if that depends on its steps."""
     nodes = list(streaming_nodes(frame._jdf.queryExecution().analyzed()))
-    if writer.trigger.keys() & {"continuous", "realTime"}:
+    if writer.is_continuous:
         return "its trigger has no micro-batches"
     if sum(node.children().isEmpty() for node in nodes) > 1:
         return "it reads more than one source"

@@ -30,7 +30,7 @@ class TaskSlots:
     def reserve(self, query: str, frame: DataFrame, writer: Writer, active: Iterable[str]) -> tuple[str, ...]:
         """Raise `InvalidInput` if the query does not fit beside the `active` ones. Returns a notice if that is unknown."""
         counts = []
-        if writer.trigger.keys() & {"continuous", "realTime"}:
+        if writer.is_continuous:
             counts = [self._partitions(frame, options) for options in kafka_sources(frame)] or [0]
         self._held[query] = sum(max(1, count) for count in counts)
         held = [self._held.get(name, 0) for name in (query, *active)]

@@ -48,7 +48,7 @@ def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> Comp
     session = prepare.query_session(request.frame.sparkSession, analyzed)
     with jvm.active(session):
         prepare.check(analyzed, writer.output_mode)
-        if writer.trigger.keys() & {"continuous", "realTime"}:
+        if writer.is_continuous:
             return RunsOnSpark("its trigger has no micro-batches")
         to_kafka = writer.format.lower() == "kafka" and request.is_service_kafka(writer.options.get(SERVERS, ""))
         to_kafka &= not request.uses_spark_sink
