@@ -61,13 +61,13 @@ def main() -> None:
 def run(name: str, *, until_end: bool, is_script: bool = False) -> None:
     """Run the pipeline and print its totals as JSON. Raises the error that stopped the pipeline, if any.
 
-    The JVM is launched here only for SQL that runs to the end of its input or has no small batches. Otherwise it would
-    delay the first results after a crash.
+    The JVM is launched here only for SQL that has no small batches, or runs to the end of its input with Spark
+    "at-once". Otherwise it would delay the first results after a crash.
     """
     settings = load_settings()
     allocator.trim_periodically()
     work = spark_folder(settings.home, require_name(name, "pipeline"))
-    if settings.spark_start == AT_ONCE and not is_script and (until_end or not settings.small_batch_records):
+    if not is_script and (not settings.small_batch_records or (until_end and settings.spark_start == AT_ONCE)):
         jvm.launch(settings, work)
     try:
         launch_early(settings, name)

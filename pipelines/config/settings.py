@@ -253,6 +253,11 @@ class Settings(BaseSettings):
         description="Minimum time between the starts of two batches of a query that has caught up. Default: 0.1, or 0.5 "
         "for a query that writes to an external sink or has a script's watermark.",
     )
+    cpu_budget_cores: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None = Field(
+        None,
+        description="Cores that the light batches of one machine's pipelines may use together. 0 is off. Default: half "
+        "of the machine.",
+    )
     max_records_per_batch: _Positive = Field(
         4_000_000, description="Maximum number of input records in a batch. The default grows on 16 or more cores."
     )
@@ -262,7 +267,7 @@ class Settings(BaseSettings):
         "a sample for the first. The default grows on 16 or more cores.",
     )
     spark_start: Literal["at-once", "when-needed"] = Field(
-        AT_ONCE, description="Whether Spark starts with the driver, or when a batch first needs it."
+        "when-needed", description="Whether Spark starts with the driver, or when a batch first needs it."
     )
     allow_untested_spark: bool = Field(
         False, description="Run on a version of Spark that is not tested. It may fail, or give wrong results."

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import structlog
 
 from pipelines.config.settings import Settings
+from pipelines.driver.cpu_budget import PAUSE_MAX_S, CpuBudget
 from pipelines.driver.query_graph import QueryGraph, QueryNode, query_nodes
 from pipelines.driver.rounds import GroupMember, Rounds
 from pipelines.driver.services import Services
@@ -50,7 +51,13 @@ class GroupCoordinator:
     """
 
     def __init__(
-        self, pipeline: PipelineDefinition, settings: Settings, registry: Registry, *, until_end: bool
+        self,
+        pipeline: PipelineDefinition,
+        settings: Settings,
+        registry: Registry,
+        *,
+        until_end: bool,
+        budget: CpuBudget | None = None,
     ) -> None:
         self._name = pipeline.name
         self._settings = settings
@@ -67,7 +74,7 @@ class GroupCoordinator:
             upstream = {each for node in group for each in self._graph.upstream(node)}
             is_timed = any(node.first.aligns_time for node in group) and (bool(upstream) or not until_end)
             if is_timed or not upstream.isdisjoint(self._own):
-                self._rounds.append(Rounds(group, lambda: self._graph, settings, until_end=until_end))
+                self._rounds.append(Rounds(group, lambda: self._graph, settings, until_end=until_end, budget=budget))
         self._looked_up = {node.name for node in self._graph.looked_up(self._name)}
         self._warn_of_lookups()
         self._warn_of_delays()
@@ -158,11 +165,17 @@ class GroupCoordinator:
 
     def trouble(self) -> list[str]:
         """Messages that describe what has been blocking queries for more than a few seconds."""
-        found = [self._text(rounds, blocker) for rounds, blocker in self._blockers(_REPORTED_AFTER_S)]
+        found = [self._text(*each) for each in self._blockers(_REPORTED_AFTER_S) if not self._may_be_pausing(*each)]
         for rounds in self._rounds:
             if partition := rounds.gate.lagging.stalled_by:
                 found.append(f"{_queries(rounds)} waiting for partition {partition}, whose event time is behind")
         return found
+
+    def _may_be_pausing(self, rounds: Rounds, blocker: Blocker) -> bool:
+        """Whether the wait is no longer than the pauses that a CPU budget can impose on running upstream queries."""
+        upstream = {each for node in rounds.group for each in self._graph.upstream(node)}.difference(rounds.group)
+        is_short = time.monotonic() - blocker.since < _REPORTED_AFTER_S + PAUSE_MAX_S * len(upstream)
+        return is_short and not blocker.error and self._state(blocker.query) == _RUNNING
 
     def require_progress(self) -> None:
         """Raise `Unavailable` if a query has waited `upstream_wait_s` for an upstream query that is not running.

@@ -28,6 +28,7 @@ from pipelines.backfill.requests import BackfillRequests
 from pipelines.config import names
 from pipelines.config.settings import AT_ONCE, Settings
 from pipelines.driver.batch_reports import BatchDone, MergedReports, batch_writer, report_window_s
+from pipelines.driver.cpu_budget import CpuBudget, budget_cores
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.layers import GroupCoordinator
 from pipelines.driver.metrics import DriverMetrics
@@ -39,6 +40,7 @@ from pipelines.driver.sink_wait import SinkWait
 from pipelines.driver.stage import BatchAborted
 from pipelines.driver.watchdog import Watchdog
 from pipelines.engine import jit_warmup
+from pipelines.host.cpu_claims import CpuClaims
 from pipelines.host.processes import remove_left
 from pipelines.metastore.deploy import deployed_chains, deployed_stages, require_unchanged
 from pipelines.metastore.embedded import with_short_timeout
@@ -134,6 +136,8 @@ class PipelineDriver:
         self._work = names.spark_folder(settings.home, pipeline.name)
         self._servers = StoreServers.of(pipeline.name, settings, on_lost=self._cancel_jobs_at, on_opened=self._opened)
         self._watchdog = Watchdog(self._servers, answer_timeout_s=settings.answer_timeout_s)
+        cores = 0.0 if until_end else budget_cores(settings)
+        self._budget = CpuBudget(cores, CpuClaims(settings.home, self.name)) if cores else None
         self._traces = traces_of(settings, self.name)
         self._metrics = DriverMetrics(self.name, settings, self._servers, self._drivers, self._reported_state)
         self._metastore = Metastore(with_short_timeout(settings), registry.engine)
@@ -205,15 +209,24 @@ class PipelineDriver:
         self._servers.sweep()
         remove_left(self._work.parent, f"{self.name}-")
         self._watchdog.start()
+        if self._budget is not None:
+            self._budget.start()
 
     def _start(self) -> None:
         settings = self._settings
         chains = deployed_chains(self._row)
         self._prepare()
         services = Services(
-            settings, self._servers, self._spark, self._traces, is_first_revision=self._row.revision == 1
+            settings,
+            self._servers,
+            self._spark,
+            self._traces,
+            is_first_revision=self._row.revision == 1,
+            budget=self._budget,
         )
-        layers = self._layers = GroupCoordinator(self._row, settings, self._registry, until_end=self._until_end)
+        layers = self._layers = GroupCoordinator(
+            self._row, settings, self._registry, until_end=self._until_end, budget=self._budget
+        )
         for name, stages in chains.items():
             is_waiting = partial(self._heartbeat.is_requested, name)
             requests = BackfillRequests(
@@ -336,7 +349,7 @@ class PipelineDriver:
             if self._state != "running":
                 self._check_startup()
             else:
-                self._servers.keep_spare()
+                self._servers.keep_spare(is_wanted=self._wants_spare)
             # Check the threads before the errors: a failing thread sets its error before it exits.
             following = [driver.following for driver in self._drivers]
             failed = self._error()
@@ -352,6 +365,11 @@ class PipelineDriver:
                 while self._last:
                     self._last.pop().resume_and_start(until_end=True)
         return False
+
+    @property
+    def _wants_spare(self) -> bool:
+        """Whether to hold a spare store server. Light pipelines that share a machine do without, to save memory."""
+        return self._spark.is_asked or self._budget is None or not self._budget.is_shared
 
     def _poll_s(self) -> float:
         if self._state != "running":
@@ -377,6 +395,8 @@ class PipelineDriver:
             # `Fenced` takes precedence: a driver that has a successor must not be restarted.
             failed = next((each.error for each in self._drivers if isinstance(each.error, Fenced)), failed)
         self._watchdog.close()
+        if self._budget is not None:
+            self._budget.close()
         if not self._skip_waits.is_set():
             for driver in self._drivers:
                 self._attempt(driver.close)

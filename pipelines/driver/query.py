@@ -6,9 +6,9 @@
     driver.stop(); driver.join(); driver.close()
 
 Each batch takes the available records, up to the batch size limit. The next one begins at once while there is a
-backlog, and otherwise after the batch interval (`driver/pacing.py`). Without input, a batch is planned only if a stage's
-clock asks for one. Scripts, and SQL sinks with an interval, group their batches into triggers
-(`driver/triggers.py`).
+backlog, and otherwise after the batch interval (`driver/pacing.py`) and any pause for the machine's CPU budget
+(`driver/cpu_budget.py`). Without input, a batch is planned only if a stage's clock asks for one. Scripts, and SQL sinks
+with an interval, group their batches into triggers (`driver/triggers.py`).
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -27,6 +28,7 @@ from pipelines.backfill.requests import BackfillRequests
 from pipelines.driver.backfill_sliced import SlicedBackfills
 from pipelines.driver.backfill_steps import BackfillSteps
 from pipelines.driver.batch_reports import BatchDone, MergedReports, report_window_s
+from pipelines.driver.cpu_budget import BACKLOG_OFFSETS, CpuBudget, MeteredBatch
 from pipelines.driver.executor import BatchExecutor
 from pipelines.driver.lockstep import Lockstep
 from pipelines.driver.pacing import Pacing
@@ -75,6 +77,8 @@ class _Loop:
 
     goal: the source offsets at which it ends, if any.
     waits: whether triggers wait for their interval and for `minOffsetsPerTrigger`.
+    budget: the CPU budget for which the query pauses, unless it is exempt.
+    pause_s: what was left of such a pause at the start of this pass.
     live_until: until then, a query that is behind runs no backfill.
     reached_ms: when the goal was reached. Timers that are set later do not keep the query running.
     """
@@ -83,6 +87,9 @@ class _Loop:
     waits: bool
     schedule: TriggerSchedule
     maintained_at: float
+    budget: CpuBudget | None
+    pause_s: float = 0.0
+    is_backfilling: bool = False
     has_run: bool = False
     is_behind: bool = False
     live_until: float = 0.0
@@ -129,6 +136,8 @@ class QueryDriver:
         self.lockstep = Lockstep(self.stages, executor, self._admin)
         is_slow = any(isinstance(each, SinkRunner) or each.clock.has_watermarks for each in runners)
         self._pacing = Pacing(self._settings.batch_interval_s, is_slow=is_slow)
+        is_explicit = self._settings.batch_interval_s is not None or first.stage.interval_s is not None
+        self._budget = None if is_explicit else services.budget
         self._watermark = QueryWatermark(self.stages)
         self.split_warning = SplitWarning(self.stages)
         self._logged = MergedReports(self._log_done, report_window_s(self._settings))
@@ -267,7 +276,7 @@ class QueryDriver:
         stage = self._first.stage
         waits = goal is None and triggered
         schedule = TriggerSchedule(stage.interval_s if waits else None, aligned=stage.kind == SCRIPT)
-        loop = _Loop(goal, waits, schedule, maintained_at=time.monotonic())
+        loop = _Loop(goal, waits, schedule, maintained_at=time.monotonic(), budget=self._budget if waits else None)
         while not self.stopping.is_set() and not (self._member is not None and self._member.is_finished):
             started = self._between_batches(loop)
             ends = goal if goal is not None else self._stable_ends()
@@ -290,7 +299,8 @@ class QueryDriver:
         if started - loop.maintained_at > _UPKEEP_S:
             self._maintain()
             loop.maintained_at = started
-        if (loop.is_behind and started < loop.live_until) or not self._backfill(started):
+        loop.is_backfilling = not (loop.is_behind and started < loop.live_until) and self._backfill(started)
+        if not loop.is_backfilling:
             return started
         ended = time.monotonic()
         # After a backfill's step, a stream that is behind gets as much time as that step took.
@@ -299,19 +309,17 @@ class QueryDriver:
 
     def _next_batch(self, loop: _Loop, ends: dict[int, int], due_ms: int, started: float) -> _Outcome:
         """Run a batch of the input before `ends`, if the query's trigger allows one and there is work."""
-        first = self._first
         tracker = self._first.offset_tracker
-        fires = not self.is_in_trigger and not loop.schedule.wait_s
+        loop.pause_s = self._budget_pause_s(loop, ends)
+        fires = not self.is_in_trigger and not loop.schedule.wait_s and not loop.pause_s
         # Not `started`, which may still be in the previous interval.
         fired_at = time.monotonic()
         if (fires and self._replay()) or (loop.goal is None and self._misses_partitions(ends, due_ms, fires=fires)):
             return _Outcome.LOOK_AGAIN
         if fires:
             self._announce(ends, due_ms)
-        limit = ReadLimit(ends) if self._member is None else self._member.read_limit(first, ends)
-        runs = []
-        if fires or self.is_in_trigger:
-            runs = self.lockstep.run_next(limit.ends, due_ms=due_ms, prefetch=True, waits=loop.waits, whole=limit.whole)
+        limit = ReadLimit(ends) if self._member is None else self._member.read_limit(self._first, ends)
+        runs = self._run_metered(loop, limit, due_ms) if fires or self.is_in_trigger else []
         self._report(runs, started)
         loop.has_run = bool(runs)
         if fires:
@@ -323,6 +331,24 @@ class QueryDriver:
             return _Outcome.INPUT_LEFT
         return _Outcome.TIMERS_LEFT if self.lockstep.is_due(due_ms) else _Outcome.CAUGHT_UP
 
+    def _budget_pause_s(self, loop: _Loop, ends: dict[int, int]) -> float:
+        if loop.budget is None or loop.is_backfilling or (self._member is not None and self._member.has_rounds):
+            return 0.0
+        waiting = self._first.offset_tracker.left(ends)
+        return loop.budget.pause_s([self.name], waiting=waiting, batch_limit=self._first.sizer.offsets)
+
+    def _run_metered(self, loop: _Loop, limit: ReadLimit, due_ms: int) -> list[StageRun]:
+        """Run the next batch, if there is one, and charge a light one to the CPU budget."""
+        tracker = self._first.offset_tracker
+        waiting = tracker.left(limit.ends)
+        # A poll that finds nothing should stay cheap.
+        budget = loop.budget if waiting or self.lockstep.is_due(due_ms) else None
+        with nullcontext(MeteredBatch()) if budget is None else budget.metered(self.name) as batch:
+            runs = self.lockstep.run_next(limit.ends, due_ms=due_ms, prefetch=True, waits=loop.waits, whole=limit.whole)
+            is_caught_up = not tracker.left(limit.ends) and not self.lockstep.has_pending
+            batch.is_light = bool(runs) and is_caught_up and waiting < BACKLOG_OFFSETS
+        return runs
+
     def _note_caught_up(self, started: float) -> None:
         with self._changed:
             self._caught_up_at = started
@@ -331,7 +357,12 @@ class QueryDriver:
     def _await_next_batch(self, loop: _Loop, due_ms: int, started: float) -> None:
         member = self._member
         has_paused = member is not None and member.pause(self._first, is_due=self.lockstep.is_due(due_ms))
-        if not has_paused and not self.is_in_trigger:
+        if has_paused or self.is_in_trigger:
+            return
+        if loop.pause_s:
+            # The sources are polled meanwhile, because a backlog ends the pause.
+            self.stopping.wait(min(loop.pause_s, self._pacing.idle_poll_s))
+        else:
             self._pause(started, loop.schedule, ran=loop.has_run, behind=loop.is_behind)
 
     def _pause(self, started: float, schedule: TriggerSchedule, *, ran: bool, behind: bool) -> None:

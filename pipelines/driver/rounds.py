@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from pipelines.config.settings import Settings
+from pipelines.driver.cpu_budget import CpuBudget
 from pipelines.driver.input_gate import InputGate, shifted
 from pipelines.driver.pacing import Pacing
 from pipelines.driver.query_graph import QueryGraph, QueryNode
@@ -61,12 +62,19 @@ class Rounds:
     """
 
     def __init__(
-        self, group: Sequence[QueryNode], graph: Callable[[], QueryGraph], settings: Settings, *, until_end: bool
+        self,
+        group: Sequence[QueryNode],
+        graph: Callable[[], QueryGraph],
+        settings: Settings,
+        *,
+        until_end: bool,
+        budget: CpuBudget | None = None,
     ) -> None:
         self.group = group
         self.settings = settings
         self.until_end = until_end
         self.pacing = Pacing(settings.batch_interval_s)
+        self._budget = budget
         self._current_graph = graph
         self.gate = InputGate(group, graph(), settings, until_end=until_end)
         self.members = [GroupMember(self, node, sum(len(q.inputs) for q in group[:n])) for n, node in enumerate(group)]
@@ -114,8 +122,20 @@ class Rounds:
     def _is_due(self) -> bool:
         if self._is_last or any(member.at is None for member in self.members):
             return False
-        has_work = self.until_end or any(member.has_input for member in self.members)
-        return self._has_more or (has_work and time.monotonic() >= self.next_at)
+        has_work = self.until_end or any(member.waiting for member in self.members)
+        return self._has_more or (has_work and time.monotonic() >= self.next_at and not self._postpone())
+
+    def _postpone(self) -> bool:
+        """Put off the next round if a member has to pause for the CPU budget. Returns whether one has."""
+        if self._budget is None:
+            return False
+        pause_s = self._budget.pause_s(
+            (node.name for node in self.group),
+            waiting=sum(member.waiting for member in self.members),
+            batch_limit=self._size(),
+        )
+        self.next_at = time.monotonic() + min(pause_s, self.pacing.idle_poll_s)
+        return pause_s > 0
 
     def _plan(self) -> None:
         gate = self.gate
@@ -181,9 +201,9 @@ class GroupMember:
     def __init__(self, rounds: Rounds, node: QueryNode, first_input: int) -> None:
         self.node = node
         self.first_input = first_input
-        # What the query last reported: its position, whether it had more to read, and the size of its batches.
+        # What the query last reported: its position, the offsets left to read, and the size of its batches.
         self.at: dict[int, int] | None = None
-        self.has_input = False
+        self.waiting = 0
         self.size = 1
         self.woken = threading.Event()
         # Whether a run to the end of the input is over.
@@ -198,9 +218,14 @@ class GroupMember:
         """The query's argument for `StageSources.sort_by`."""
         return self._rounds.orders[self]
 
+    @property
+    def has_rounds(self) -> bool:
+        """Whether the group's rounds decide when the query runs, and so also when it pauses for the CPU budget."""
+        return self._share is not None or not self._rounds.is_single
+
     def note(self, first: StageDriver, ends: Mapping[int, int]) -> None:
         self.at = first.offset_tracker.ends
-        self.has_input = first.offset_tracker.left(ends) > 0
+        self.waiting = first.offset_tracker.left(ends)
         self.size = min(first.sizer.offsets, first.cold_start_limit or first.sizer.offsets)
 
     def read_limit(self, first: StageDriver, ends: Mapping[int, int]) -> ReadLimit:
@@ -215,7 +240,7 @@ class GroupMember:
         first.batch_runner.expect(first.offset_tracker.left(ends))
         if self._rounds.is_single:
             known = {slot: max(ends.get(slot, 0), offset) for slot, offset in at.items()}
-            return ReadLimit(self._rounds.gate.released(at, known, first.sizer.offsets) if self.has_input else ends)
+            return ReadLimit(self._rounds.gate.released(at, known, first.sizer.offsets) if self.waiting else ends)
         if share is None or not self._has_results(first, share):
             return ReadLimit(at)
         if first.offset_tracker.is_cut:
@@ -275,7 +300,7 @@ class GroupMember:
         share = self._share
         rounds = self._rounds
         poll_s = self._rounds.pacing.poll_s
-        if share is None and rounds.is_single:
+        if not self.has_rounds:
             return False
         if share is not None and share.growing:
             first.stopping.wait(self._markers_s)

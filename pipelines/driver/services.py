@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from pipelines.config.settings import Settings
 from pipelines.delivery.sql.runner import SqlSinkRunner
+from pipelines.driver.cpu_budget import CpuBudget
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.engine.runners import Runner, runner_of
 from pipelines.metrics.traces import NO_TRACES, Traces
@@ -20,7 +21,8 @@ class Services:
     """The settings, store servers, Spark and tracer of a driver. `masked` hides a script's secrets in a text.
 
     `is_first_revision` is true if the pipeline's code has never been replaced. `source_settings` reach the source
-    topics if those are in another cluster, as in a comparison with Spark.
+    topics if those are in another cluster, as in a comparison with Spark. Without `budget`, no query pauses for other
+    pipelines.
     """
 
     settings: Settings
@@ -30,6 +32,7 @@ class Services:
     masked: Callable[[str], str] = str
     is_first_revision: bool = False
     source_settings: Settings | None = None
+    budget: CpuBudget | None = None
 
     def input_settings(self, stage: Stage) -> Settings:
         """The settings with which the stage reads its input."""

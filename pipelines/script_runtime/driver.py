@@ -92,6 +92,7 @@ class ScriptDriver(PipelineDriver):
             self._traces,
             self._secrets.masked,
             is_first_revision=pipeline.revision == 1,
+            budget=self._budget,
         )
         self._launcher = Launcher(
             *(pipeline, self._script, registry, services, self._queries, self._secrets, self._drivers, self._done),

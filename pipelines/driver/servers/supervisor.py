@@ -303,13 +303,19 @@ class StoreServers:
         tasks = self._assignments.all()
         return self._local.has_dead() or any(task.opened_on is not None and not self._is_open(task) for task in tasks)
 
-    def keep_spare(self) -> None:
-        """Keep one pre-started process ready to replace a dead server, once tasks have been open for a while."""
+    def keep_spare(self, *, is_wanted: bool = True) -> None:
+        """Keep one pre-started process ready to replace a dead server, once tasks have been open for a while.
+
+        If it is not wanted, end it instead.
+        """
         is_time = not self._pool.addresses and time.monotonic() > self._spare_from
         # A thread that holds the lock is opening tasks, and will postpone the spare.
         if is_time and self._lock.acquire(blocking=False):
             try:
-                self._local.keep_spare()
+                if is_wanted:
+                    self._local.keep_spare()
+                else:
+                    self._local.release_idle()
                 self._spare_from = time.monotonic() + _SPARE_S
             finally:
                 self._lock.release()
