@@ -55,9 +55,12 @@ def parser() -> argparse.ArgumentParser:
         "--resume", action="store_true", help="keep the saved rounds, and run only those that are missing"
     )
     parser.add_argument("--run-seconds", type=float, help="after which a throughput run is stopped; default: 60")
-    parser.add_argument("--rate", type=int, help="records/s for latency and soak; default: 200 and 20,000")
-    parser.add_argument("--seconds", type=int, default=60, help="of input in latency, and of measuring in idle")
+    parser.add_argument("--rate", type=int, help="records/s for latency or light, and soak; default: 200 and 20,000")
+    parser.add_argument(
+        "--seconds", type=int, default=60, help="of input in latency and light, and of measuring in idle"
+    )
     parser.add_argument("--state-keys", type=int, default=10_000_000, help="keys in restart and large-state")
+    parser.add_argument("--pipelines", type=int, default=Options.pipelines, help="in light")
     parser.add_argument("--minutes", type=float, default=60, help="of the soak")
     parser.add_argument("--data", type=Path, help="folder in which the broker keeps the backlogs for later")
     parser.add_argument(
@@ -136,7 +139,7 @@ def run_one(
     """The metrics of one run of a workload or scenario, and their units."""
     kind = SYSTEMS[system]
     if name in SCENARIOS:
-        asked = Options(options.rate, options.seconds, options.state_keys, options.minutes)
+        asked = Options(options.rate, options.seconds, options.state_keys, options.minutes, options.pipelines)
         return SCENARIOS[name].run(broker, kind, folder, asked), SCENARIOS[name].units
     run_s = options.run_seconds or ALL[name].run_s
     found = throughput.run_workload(broker, ALL[name], kind, folder, records=options.records, run_s=run_s)

@@ -55,11 +55,11 @@ def _by_process(root: int) -> dict[psutil.Process, tuple[str, float]]:
     return found
 
 
-def allocated_bytes(root: int) -> dict[int, int]:
+def allocated_bytes(root: int, field: str = "Pss_Anon") -> dict[int, int]:
     """Anonymous resident memory by process. Pages shared after a fork are divided among the processes.
 
     File-backed pages (libraries, class archives) are excluded, because a process's share of them depends on what else
-    runs on the machine.
+    runs on the machine. The `field` "Pss" includes them.
     """
     found: dict[int, int] = {}
     for process in processes(root):
@@ -68,6 +68,6 @@ def allocated_bytes(root: int) -> dict[int, int]:
         except (FileNotFoundError, ProcessLookupError):
             continue
         # The file of a process that is ending may be empty.
-        sizes = (int(line.split()[1]) for line in rollup.splitlines() if line.startswith("Pss_Anon:"))
+        sizes = (int(line.split()[1]) for line in rollup.splitlines() if line.startswith(f"{field}:"))
         found[process.pid] = sum(sizes) * 1024
     return found

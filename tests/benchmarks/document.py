@@ -32,6 +32,8 @@ HEADINGS = {
     "p50_ms": "median",
     "p99_ms": "99th percentile",
     "cpu_percent_of_a_core": "CPU, share of one core",
+    "cpu_cores": "CPU",
+    "pss_mb": "memory, PSS",
     "driver_first_s": "kill to first result",
     "driver_fastest_s": "fastest kill",
     "driver_slowest_s": "slowest kill",

@@ -90,6 +90,7 @@ def share_of_clean_rate(rows: Sequence[Row], name: str) -> float | None:
 _SCRIPTS, _SQL, _STEADY, _EARLY = GROUPS["scripts"], GROUPS["sql"], "records_per_s", "first_minute_records"
 _TIMED_SQL = tuple(name for name in _SQL if ALL[name].can_stop)
 _LATENCY, _RESTART, _LARGE = ("latency",), ("restart",), ("state_keys", 10_000_000)
+_LIGHT, _THIRTY = ("light",), ("pipelines", 30)
 GOALS = (
     ahead(
         "built-in operators: steady rate ÷ Spark's, geometric mean", BUILT_IN_SCRIPTS, SPARK, _STEADY, 3, geometric_mean
@@ -123,6 +124,9 @@ GOALS = (
     below("script: median latency (ms)", _LATENCY, (OUR_SCRIPT,), "p50_ms", 400),
     below("script: median latency ÷ Spark's", _LATENCY, SPARK, "p50_ms", 1),
     below("SQL: CPU at 200 records/s (% of one core)", _LATENCY, (OURS,), "cpu_percent_of_a_core", 20),
+    below("thirty light pipelines: CPU (cores)", _LIGHT, (OURS,), "cpu_cores", 1.5, _THIRTY),
+    below("thirty light pipelines: memory (MiB)", _LIGHT, (OURS,), "pss_mb", 8_192, _THIRTY),
+    below("thirty light pipelines: median latency (ms)", _LIGHT, (OURS,), "p50_ms", 3_000, _THIRTY),
     below("CPU when idle (% of one core)", ("idle",), (OURS,), "cpu_percent_of_a_core", 2),
     below("records written when idle", ("idle",), (OURS,), "records_written", 0),
     below("SQL: driver kill to first result (s)", _RESTART, (OURS,), "driver_first_s", 5, _LARGE),

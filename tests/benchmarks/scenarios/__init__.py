@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from tests.benchmarks.scenarios import idle, large_state, latency, nothing, restart, soak
+from tests.benchmarks.scenarios import idle, large_state, latency, light, nothing, restart, soak
 from tests.benchmarks.scenarios.base import Options, Scenario
 
 _OURS = ("rollforward",)
@@ -44,6 +44,7 @@ SCENARIOS: dict[str, Scenario] = {
             keys=lambda options: 1,
             workload=nothing.WORKLOAD,
         ),
+        Scenario("light", "many SQL pipelines on one machine", _OURS, light.UNITS, light.measure),
         Scenario("idle", "a system without input", _BOTH, idle.UNITS, idle.measure),
         Scenario(
             "restart",

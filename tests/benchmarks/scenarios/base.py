@@ -38,6 +38,7 @@ class Options:
     seconds: int
     state_keys: int
     minutes: float
+    pipelines: int = 30
 
 
 def fill_every_key_once(bootstrap: str, topic: str, keys: int) -> None:

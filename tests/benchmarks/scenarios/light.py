@@ -1,0 +1,147 @@
+"""Many light SQL pipelines under one agent, with default settings: their CPU time, memory and latency together.
+
+Each pipeline runs the query of `latency` on the same source topic, and is measured in the same way. CPU time and
+memory are those of the agent and of all processes that it has started.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import confluent_kafka as ck
+import numpy as np
+import orjson
+import pandas as pd
+
+from ops.drivers import control
+from ops.machine.environment import driver_environment
+from ops.mailbox import client
+from pipelines.metastore.deploy import deployed_stages
+from pipelines.metastore.embedded import deploy, set_desired_state
+from pipelines.metastore.registry import RUNNING
+from tests.benchmarks import cpu, outputs, topics
+from tests.benchmarks.paced import Paced
+from tests.benchmarks.rounds import Figures, tell
+from tests.benchmarks.scenarios.base import Options, Totals, await_
+from tests.benchmarks.scenarios.latency import KEYS, LATE_S, RATE, latencies_ms
+from tests.benchmarks.systems import NotPossible, System
+from tests.benchmarks.systems.rollforward import Rollforward
+from tests.support.present import present
+from tests.support.transactions import await_ended
+
+UNITS = {"pipelines": "count", "cpu_cores": "cores", "pss_mb": "MiB", "p50_ms": "ms", "p99_ms": "ms"}
+_AGENT = "light"
+_STARTS_AT_ONCE = 3
+
+
+def measure(system: System, options: Options) -> Figures:
+    """One run."""
+    if not isinstance(system, Rollforward):
+        raise NotPossible("not implemented for this workload")
+    names = _start(system, options.pipelines)
+    tell(f"{system.name}: {len(names)} pipelines are running")
+    registry, bootstrap = system.pipeline.registry, system.broker.bootstrap
+    drivers = {name: row.pid for name, row in registry.drivers().items()}
+    outputs_of = [deployed_stages(registry.pipeline(name))[-1].stage.output.topic for name in names]
+    with closing(_Results(bootstrap, system.run, outputs_of)) as results:
+        results.await_total(system, KEYS)
+        rate, file = options.rate or RATE, system.folder / "sent.npy"
+        paced = Paced(bootstrap, system.topic, rate=rate, seconds=options.seconds, keys=KEYS, file=file)
+        try:
+            results.read_for(options.seconds / 3)
+            meter, began = system.cpu_meter(), time.monotonic()
+            while paced.running:
+                results.read_for(0.2)
+            cores = {kind: seconds / (time.monotonic() - began) for kind, seconds in meter.by_kind().items()}
+            sent = paced.sent()
+        finally:
+            paced.kill()
+        results.await_total(system, KEYS + len(sent))
+    memory = cpu.allocated_bytes(system.pid, field="Pss")
+    tell(f"{system.name}: {len(memory)} processes; cores by kind: {cores}")
+    if drivers != {name: row.pid for name, row in registry.drivers().items()}:
+        raise RuntimeError(f"a driver was restarted during the run\n{system.tail()}")
+    model = Totals(1 + np.bincount(sent["auction"], minlength=KEYS), system.key_numbers)
+    for topic in outputs_of:
+        await_ended(bootstrap, topic, partitions=topics.partition_count(bootstrap, topic))
+        model.require(topic, outputs.json_rows(bootstrap, topic))
+    known = np.ones(KEYS, np.int64)
+    measured = [latencies_ms(sent, results.seen(topic), known)[len(sent) // 3 :] for topic in outputs_of]
+    p50, p99 = np.percentile(np.concatenate(measured), [50, 99])
+    return {
+        "pipelines": len(names),
+        "cpu_cores": sum(cores.values()),
+        "pss_mb": sum(memory.values()) / 2**20,
+        "p50_ms": float(p50),
+        "p99_ms": float(p99),
+    }
+
+
+def _start(system: Rollforward, count: int) -> list[str]:
+    """Start an agent, and under it `count` pipelines, of which `prepare` has deployed the first. Returns their names."""
+    settings, registry = system.pipeline.settings.model_copy(update={"agent": _AGENT}), system.pipeline.registry
+    system.spawn([sys.executable, "-m", "ops.cli.main", "agent"], driver_environment(settings))
+    await_("the agent's start", lambda: not client.problem(registry, _AGENT), system)
+    names = [system.run, *(f"{system.run}_{number}" for number in range(1, count))]
+    sql = system.workload.sql.format(topic=system.topic)
+    with ThreadPoolExecutor(_STARTS_AT_ONCE) as starts:
+        for number, name in enumerate(names[1:], 1):
+            # The names of streams and tables are unique in an installation.
+            deploy(re.sub(r"\b(bids|totals)\b", rf"\1_{number}", sql), name, settings, registry)
+        for first in range(0, count, _STARTS_AT_ONCE):
+            some = names[first : first + _STARTS_AT_ONCE]
+            for name in some:
+                set_desired_state(name, RUNNING, settings, registry)
+            list(starts.map(lambda name: control.launch(settings, registry, name), some))
+    return names
+
+
+class _Results:
+    """Reads all pipelines' result topics from their start, as `read_committed`, and notes when each result came."""
+
+    def __init__(self, bootstrap: str, run: str, names: list[str]) -> None:
+        config = {"group.id": f"{run}-tail", "enable.auto.commit": False, "isolation.level": "read_committed"}
+        self._consumer = ck.Consumer({"bootstrap.servers": bootstrap, "fetch.wait.max.ms": 50, **config})
+        found = self._consumer.list_topics(timeout=20).topics
+        self._consumer.assign(
+            [
+                ck.TopicPartition(name, number, ck.OFFSET_BEGINNING)
+                for name in names
+                for number in found[name].partitions
+            ]
+        )
+        self._seen: dict[str, list[tuple[int, int, float]]] = {name: [] for name in names}
+        self._counts = {name: np.zeros(KEYS, np.int64) for name in names}
+
+    def read_for(self, seconds: float) -> None:
+        """Read what comes in this time."""
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            messages, now_ms = self._consumer.consume(10_000, timeout=0.02), time.time() * 1000
+            for message in messages:
+                if message.error() is not None:
+                    raise ck.KafkaException(message.error())
+                topic, auction = present(message.topic()), int.from_bytes(present(message.key()), "big")
+                count = self._counts[topic][auction] = orjson.loads(present(message.value()))["N"]
+                self._seen[topic].append((auction, count, now_ms))
+
+    def await_total(self, system: System, records: int) -> None:
+        """Read until the results of every pipeline count this many records."""
+        deadline = time.monotonic() + LATE_S
+        while late := [name for name, counts in self._counts.items() if counts.sum() < records]:
+            system.require_alive()
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"results are still missing after {LATE_S} s in {', '.join(late)}")
+            self.read_for(0.2)
+
+    def seen(self, topic: str) -> pd.DataFrame:
+        """One pipeline's results, with the times at which they were read."""
+        return pd.DataFrame(self._seen[topic], columns=["auction", "count", "ms"])
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._consumer.close()
