@@ -42,6 +42,7 @@ from pipelines.engine.task_context import AttemptContext
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.operators.base import BatchTime
 from pipelines.operators.failed_rows import Judge
+from pipelines.sources.batch_sizer import BatchSizer
 from pipelines.sources.inputs import StageSources
 from pipelines.sources.replays import ReplayReader
 from pipelines.spark.background import warm_up_in_background
@@ -99,6 +100,7 @@ class BatchRunner:
         runner: Runner,
         batch_log: BatchLogWriter,
         sources: StageSources,
+        sizer: BatchSizer,
         replays: ReplayReader,
         services: Services,
         aborted: threading.Event,
@@ -118,6 +120,7 @@ class BatchRunner:
         self._small_tasks = services.settings.small_batch_tasks
         self._small_bytes = services.settings.small_batch_bytes
         self._sources = sources
+        self._sizer = sizer
         self._replays = replays
         self._masked = services.masked
         self._servers = services.servers
@@ -226,10 +229,12 @@ class BatchRunner:
         limit = self.cold_start_limit
         if limit is None or self._warming.locked():
             return
-        self._has_backlog = offsets > limit
+        # Few records are a backlog too, if they are large.
+        small_batches = max(offsets / limit, self._sizer.bytes_of(offsets) / self._small_bytes)
+        self._has_backlog = small_batches > 1
         if self._has_backlog and self._alone is None:
             self._alone = Deadline(_SHORT_BACKLOG_S)
-        is_short = self.postpones_spark and offsets <= _SHORT_BACKLOG_BATCHES * limit
+        is_short = self.postpones_spark and small_batches <= _SHORT_BACKLOG_BATCHES
         if (self._has_backlog and not is_short) or self._has_many_tasks(self._runner, offsets):
             self._spark.ask()
             warm_up_in_background(f"warm-up of {self._stage.name}", self.warm_up)

@@ -104,7 +104,7 @@ class StageDriver:
         self.offset_tracker = OffsetTracker(self.sources, self.sizer, by_time)
         self.replays = ReplayReader(deployed.pipeline, self.stage, deployed.identity, self.admin, kafka)
         self.batch_runner = BatchRunner(
-            deployed, runner, self.batch_log, self.sources, self.replays, services, aborted, witnesses
+            deployed, runner, self.batch_log, self.sources, self.sizer, self.replays, services, aborted, witnesses
         )
         self.tasks = StageTasks(self.stage.name, self.stage.tasks, self.batch_log, services.servers, services.traces)
         self.prefetcher = Prefetcher(self.stage.name, self.batch_runner.cancel)

@@ -27,7 +27,7 @@ def test_a_backlog_does_not_wait_for_spark(settings: Settings, kafka: str, uniqu
     for number in range(COUNT):
         producer.produce(unique, json.dumps({"n": number}))
     assert producer.flush(60) == 0
-    small = settings.model_copy(update={"small_batch_records": SMALL})
+    small = settings.model_copy(update={"small_batch_records": SMALL, "spark_start": "at-once"})
     pipeline = PipelineUnderTest(small, unique, SQL.format(topic=unique))
     try:
         assert pipeline.run_until_end() == 0, pipeline.tail()

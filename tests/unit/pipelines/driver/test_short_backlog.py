@@ -33,3 +33,10 @@ def test_a_short_backlog_that_lasts_starts_spark(runner, monkeypatch):
     monkeypatch.setattr(batch_runner, "_SHORT_BACKLOG_S", 0.0)
     runner.expect(101)
     assert (False, True) == (runner.postpones_spark, runner._spark.is_asked)
+
+
+@pytest.mark.parametrize(("offsets", "postpones", "asked"), [(2, False, False), (3, True, False), (61, False, True)])
+def test_a_backlog_of_few_large_records_counts_by_its_bytes(runner, offsets, postpones, asked):
+    runner._sizer.expect(Settings().small_batch_bytes / 2)
+    runner.expect(offsets)
+    assert (postpones, asked) == (runner.postpones_spark, runner._spark.is_asked)
