@@ -15,6 +15,8 @@ from tests.support.simulation.trace import require, require_equal
 
 # What a retry of a partly committed batch must keep.
 _FIXED = ("plan", "ranges", "refused", "processing_ms", "marks", "trigger_ends")
+# A rewind leaves these fields out of its record of the finished batch.
+_EMPTY_DONE = {"progress": {}, "ends": []}
 
 
 def offsets_of(planned, side="end"):
@@ -70,7 +72,7 @@ class Ledger:
         self.chain = [log for log in self.logs if log.deployed.stage.query == "q"]
         for old, new in zip(before, self.logs, strict=False):
             if old is not new:
-                require_equal(new.done, old.done, "the finished batch after a rescale")
+                require_equal(_EMPTY_DONE | new.done, _EMPTY_DONE | old.done, "the finished batch after a rescale")
                 require_equal(offsets_of(new.planned), offsets_of(old.planned), "the offsets after a rescale")
                 require_equal(new.planned.get("floor", -1), new.done["batch"], "the oldest batch for a rewind")
                 self._results.floor = max(0, new.done["batch"])
