@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -23,19 +24,19 @@ from ops.mailbox import client
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import deploy, set_desired_state
 from pipelines.metastore.registry import RUNNING
-from tests.benchmarks import cpu, outputs, topics
+from tests.benchmarks import cpu
+from tests.benchmarks.models import WrongResult
 from tests.benchmarks.paced import Paced
 from tests.benchmarks.rounds import Figures, tell
-from tests.benchmarks.scenarios.base import Options, Totals, await_
-from tests.benchmarks.scenarios.latency import KEYS, LATE_S, RATE, latencies_ms
+from tests.benchmarks.scenarios.base import Options, await_
+from tests.benchmarks.scenarios.latency import KEYS, LATE_S, RATE, Counts, latencies_ms
 from tests.benchmarks.systems import NotPossible, System
 from tests.benchmarks.systems.rollforward import Rollforward
 from tests.support.present import present
-from tests.support.transactions import await_ended
 
 UNITS = {"pipelines": "count", "cpu_cores": "cores", "pss_mb": "MiB", "p50_ms": "ms", "p99_ms": "ms"}
 _AGENT = "light"
-_STARTS_AT_ONCE = 3
+_STARTS_AT_ONCE = 4
 
 
 def measure(system: System, options: Options) -> Figures:
@@ -65,10 +66,7 @@ def measure(system: System, options: Options) -> Figures:
     tell(f"{system.name}: {len(memory)} processes; cores by kind: {cores}")
     if drivers != {name: row.pid for name, row in registry.drivers().items()}:
         raise RuntimeError(f"a driver was restarted during the run\n{system.tail()}")
-    model = Totals(1 + np.bincount(sent["auction"], minlength=KEYS), system.key_numbers)
-    for topic in outputs_of:
-        await_ended(bootstrap, topic, partitions=topics.partition_count(bootstrap, topic))
-        model.require(topic, outputs.json_rows(bootstrap, topic))
+    results.require_counts(1 + np.bincount(sent["auction"], minlength=KEYS))
     known = np.ones(KEYS, np.int64)
     measured = [latencies_ms(sent, results.seen(topic), known)[len(sent) // 3 :] for topic in outputs_of]
     p50, p99 = np.percentile(np.concatenate(measured), [50, 99])
@@ -88,15 +86,20 @@ def _start(system: Rollforward, count: int) -> list[str]:
     await_("the agent's start", lambda: not client.problem(registry, _AGENT), system)
     names = [system.run, *(f"{system.run}_{number}" for number in range(1, count))]
     sql = system.workload.sql.format(topic=system.topic)
-    with ThreadPoolExecutor(_STARTS_AT_ONCE) as starts:
-        for number, name in enumerate(names[1:], 1):
-            # The names of streams and tables are unique in an installation.
-            deploy(re.sub(r"\b(bids|totals)\b", rf"\1_{number}", sql), name, settings, registry)
-        for first in range(0, count, _STARTS_AT_ONCE):
-            some = names[first : first + _STARTS_AT_ONCE]
-            for name in some:
+    # The agent starts every pipeline that is marked as running, so only a few are marked at a time.
+    turns = threading.Semaphore(_STARTS_AT_ONCE)
+    with ThreadPoolExecutor(_STARTS_AT_ONCE) as threads:
+        starts = []
+        for number, name in enumerate(names):
+            turns.acquire()
+            if number:
+                # The names of streams and tables are unique in an installation.
+                deploy(re.sub(r"\b(bids|totals)\b", rf"\1_{number}", sql), name, settings, registry)
                 set_desired_state(name, RUNNING, settings, registry)
-            list(starts.map(lambda name: control.launch(settings, registry, name), some))
+            starts.append(threads.submit(control.launch, settings, registry, name))
+            starts[-1].add_done_callback(lambda _: turns.release())
+    for start in starts:
+        start.result()
     return names
 
 
@@ -118,7 +121,7 @@ class _Results:
         self._counts = {name: np.zeros(KEYS, np.int64) for name in names}
 
     def read_for(self, seconds: float) -> None:
-        """Read what comes in this time."""
+        """Read what comes in this time. Raises `WrongResult` for a row that is inconsistent or repeated."""
         end = time.monotonic() + seconds
         while time.monotonic() < end:
             messages, now_ms = self._consumer.consume(10_000, timeout=0.02), time.time() * 1000
@@ -126,7 +129,12 @@ class _Results:
                 if message.error() is not None:
                     raise ck.KafkaException(message.error())
                 topic, auction = present(message.topic()), int.from_bytes(present(message.key()), "big")
-                count = self._counts[topic][auction] = orjson.loads(present(message.value()))["N"]
+                row = orjson.loads(present(message.value()))
+                count = row["N"]
+                # All prices are 1.
+                if row != {"N": count, "TOTAL": count, "TOP": 1} or count <= self._counts[topic][auction]:
+                    raise WrongResult(f"{topic}: key {auction} has {row} after {self._counts[topic][auction]} records")
+                self._counts[topic][auction] = count
                 self._seen[topic].append((auction, count, now_ms))
 
     def await_total(self, system: System, records: int) -> None:
@@ -137,6 +145,12 @@ class _Results:
             if time.monotonic() > deadline:
                 raise TimeoutError(f"results are still missing after {LATE_S} s in {', '.join(late)}")
             self.read_for(0.2)
+
+    def require_counts(self, expected: Counts) -> None:
+        """Raises `WrongResult` unless every pipeline's newest results have these counts."""
+        for topic, counts in self._counts.items():
+            if wrong := np.count_nonzero(counts != expected):
+                raise WrongResult(f"{topic}: {wrong} keys have a wrong count")
 
     def seen(self, topic: str) -> pd.DataFrame:
         """One pipeline's results, with the times at which they were read."""
