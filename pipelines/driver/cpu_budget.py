@@ -2,7 +2,7 @@
 
 A light batch costs about the same however few records it has. After one, its query pauses until the batch's CPU time
 divided by the pipeline's share of the budget has passed. A pipeline's queries pay from one share. Each driver computes
-that share itself from the others' claims (`host/cpu_claims.py`), so the budget works without a supervisor.
+that share itself from the others' claims (`driver/cpu_claims.py`), so the budget works without a supervisor.
 
 A pause changes only when a batch starts, so no result depends on the claims being right.
 """
@@ -21,7 +21,7 @@ from dataclasses import dataclass
 import structlog
 
 from pipelines.config.settings import Settings
-from pipelines.host.cpu_claims import RENEWAL_S, CpuClaims
+from pipelines.driver.cpu_claims import RENEWAL_S, CpuClaims
 from pipelines.host.cpu_time import CpuTime
 
 log = structlog.get_logger()

@@ -29,6 +29,7 @@ from pipelines.config import names
 from pipelines.config.settings import AT_ONCE, Settings
 from pipelines.driver.batch_reports import BatchDone, MergedReports, batch_writer, report_window_s
 from pipelines.driver.cpu_budget import CpuBudget, budget_cores
+from pipelines.driver.cpu_claims import CpuClaims
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.layers import GroupCoordinator
 from pipelines.driver.metrics import DriverMetrics
@@ -40,7 +41,6 @@ from pipelines.driver.sink_wait import SinkWait
 from pipelines.driver.stage import BatchAborted
 from pipelines.driver.watchdog import Watchdog
 from pipelines.engine import jit_warmup
-from pipelines.host.cpu_claims import CpuClaims
 from pipelines.host.processes import remove_left
 from pipelines.metastore.deploy import deployed_chains, deployed_stages, require_unchanged
 from pipelines.metastore.embedded import with_short_timeout

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from pipelines.driver.cpu_budget import PAUSE_MAX_S, CpuBudget
-from pipelines.host.cpu_claims import CpuClaims
+from pipelines.driver.cpu_claims import CpuClaims
 from pipelines.metastore.deploy import deployed_stages
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import BatchesLog

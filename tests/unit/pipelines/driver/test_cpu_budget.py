@@ -13,9 +13,9 @@ from structlog.testing import capture_logs
 
 from pipelines.config.settings import Settings
 from pipelines.driver.cpu_budget import BACKLOG_OFFSETS, PAUSE_MAX_S, CpuBudget, budget_cores, share_of
+from pipelines.driver.cpu_claims import EXPIRY_S, RENEWAL_S, CpuClaims
 from pipelines.driver.layers import GroupCoordinator
 from pipelines.driver.upstream_wait import Blocker
-from pipelines.host.cpu_claims import EXPIRY_S, RENEWAL_S, CpuClaims
 from pipelines.host.cpu_time import CpuTime
 from tests.support.waiting import await_
 
