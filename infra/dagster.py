@@ -42,7 +42,7 @@ PROBE_TIMEOUT_S = 2.0
 STORAGE_MARKER = "storage-version"
 # The webserver touches this file when it reloads the definitions, and the daemon then does too.
 RELOAD_MARKER = "reloaded"
-# The environment variable with the path of the asset that `infra.start_page` shows at the webserver's address.
+# The environment variable that names, as `module:function`, what returns the response for the webserver's address.
 START_PAGE = "DAGSTER_START_PAGE"
 # The interpreter's path and the marker's text are passed as arguments, so that the shell does not interpret them.
 MAKE_STORAGE = f'"$0" -m dagster instance migrate && echo "$1" > {STORAGE_MARKER}'

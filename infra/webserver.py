@@ -10,7 +10,7 @@ machines out, but not other sites' pages in a local browser. So the `Gate` middl
 Behind a proxy with its own host name, add that name to the comma-separated ROLLFORWARD_DAGSTER_HOSTS. Local programs
 are not kept out, because they can send any headers.
 
-It also serves `infra.start_page`, and on a reload ends the old code server and tells the daemon.
+It also serves the start page that its caller names, and on a reload ends the old code server and tells the daemon.
 """
 
 from __future__ import annotations
@@ -19,18 +19,19 @@ import os
 from collections.abc import Iterable
 from importlib import import_module
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any
 from urllib.parse import urlsplit
 
 from dagster._core.workspace.context import WorkspaceProcessContext
 from starlette.applications import Starlette
 from starlette.datastructures import Headers
-from starlette.responses import HTMLResponse, PlainTextResponse
+from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 from starlette.websockets import WebSocketClose
 
-from infra import ports, start_page
+from infra import ports
 from infra.dagster import RELOAD_MARKER, START_PAGE
 
 HOSTS = "ROLLFORWARD_DAGSTER_HOSTS"
@@ -106,7 +107,8 @@ def main() -> None:
         app: Starlette = make(workspace, *args, **options)
         app.add_middleware(Gate, hosts=os.environ.get(HOSTS, "").split(","))
         if page := os.environ.get(START_PAGE):
-            app.router.routes.insert(0, Route("/", lambda _: HTMLResponse(start_page.render(workspace.instance, page))))
+            # Imported at the first request, so that the webserver starts no slower.
+            app.router.routes.insert(0, Route("/", lambda _: resolve_name(page)()))
         return app
 
     cli.WorkspaceProcessContext = _Workspace

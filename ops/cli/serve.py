@@ -12,6 +12,7 @@ import typer
 from ops.cli.context import settings_of_here
 from ops.terminal.output import say
 from pipelines.config.api_token import api_token
+from pipelines.config.urls import has_login
 from statestore.errors import InvalidConfig
 
 
@@ -29,6 +30,9 @@ def serve(
         str, typer.Option(help="Address to listen on. For anything but 127.0.0.1, put a TLS proxy in front.")
     ] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=0, max=65535, help="Port to listen on. 0 picks a free port.")] = 8088,
+    dagster_url: Annotated[
+        str, typer.Option(help="Dagster's address, for the status page's links. Default: the local stack's.")
+    ] = "",
 ) -> None:
     """Serve the metastore's HTTP API, until Ctrl-C or SIGTERM.
 
@@ -40,17 +44,21 @@ def serve(
     from ops.alerts.webhook import alert_routes
     from ops.dagster.remote.routes import component_routes
     from ops.routes.lag_routes import lag_routes
+    from ops.routes.page_routes import page_routes
     from ops.routes.query_routes import query_routes
     from ops.routes.table_routes import table_routes
     from pipelines.metastore.api import create_app
 
+    if dagster_url and (not dagster_url.startswith(("http://", "https://")) or has_login(dagster_url)):
+        hint = "write it as https://dagster.example.com"
+        raise InvalidConfig("--dagster-url must be an HTTP URL without a login", hint=hint)
     settings = settings_of_here()
     settings.kafka_config()
     token, where = api_token(settings)
     routes = [alert_routes(settings), table_routes(settings), query_routes(settings), component_routes(settings)]
-    app = create_app(settings, token, *routes, lag_routes(settings))
+    app = create_app(settings, token, *routes, lag_routes(settings), page_routes(settings, dagster_url))
     with listening_on(host, port, option="--host and --port") as listening:
-        say(f"Metastore  {_url(listening)}  (docs at /docs, token in {where})")
+        say(f"Metastore  {_url(listening)}  (status page at /, docs at /docs, token in {where})")
         # On shutdown, finish requests in flight. If Kafka delays one longer, its client can look it up by idempotency
         # key.
         bound = int(settings.request_timeout_s) + 1

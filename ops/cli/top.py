@@ -12,7 +12,7 @@ from rich.text import Text
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json
 from ops.machine.registry import registry_of
-from ops.terminal.output import answer, counted, duration, grid, out, say, styled
+from ops.terminal.output import answer, counted, duration, grid, out, say, size, styled
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -77,7 +77,7 @@ def _heading(line: PipelineView) -> Text:
     colour = "green" if line.state in (line.desired, "finished") else "yellow" if line.state in _STARTING else "red"
     parts = [styled(line.pipeline, "bold"), styled(line.state, colour)]
     if line.pid is not None:
-        usage = f", {_size(line.memory_bytes)}, {counted(line.servers, 'store server')}" if line.memory_bytes else ""
+        usage = f", {size(line.memory_bytes)}, {counted(line.servers, 'store server')}" if line.memory_bytes else ""
         parts.append(styled(f"pid {line.pid}{usage}"))
     if line.trouble:
         parts.append(styled(line.trouble, "red"))
@@ -88,10 +88,10 @@ def _rows(query: QueryView, *, is_running: bool) -> Iterator[tuple[object, ...]]
     # Only a running driver measures the lag.
     lag = query.lag if is_running else None
     speed = (round(query.records_per_s), round(query.batch_seconds, 2), lag, f"{duration(query.age_s)} ago")
-    yield (styled(query.query, "bold"), query.batch, *speed, query.keys, _size(query.bytes), _BLANK, _BLANK)
+    yield (styled(query.query, "bold"), query.batch, *speed, query.keys, size(query.bytes), _BLANK, _BLANK)
     for task in query.tasks:
         state = "open" if task.open else "closed" if task.recovery is None else f"restoring {task.recovery:.0%}"
-        store = (task.keys, _size(task.bytes)) if task.open else (None, None)
+        store = (task.keys, size(task.bytes)) if task.open else (None, None)
         yield (f"  {task.task}", task.batch if task.batch >= 0 else None, *[_BLANK] * 4, *store, state, _snapshot(task))
 
 
@@ -99,12 +99,3 @@ def _snapshot(task: TaskView) -> str:
     if task.snapshot_age_s is None:
         return "none"
     return "current" if task.snapshot_age_s == 0 else f"{duration(task.snapshot_age_s)} old"
-
-
-def _size(count: int) -> str:
-    size = float(count)
-    for unit in ("B", "kB", "MB", "GB"):
-        if size < 1000:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1000
-    return f"{size:.1f} TB"

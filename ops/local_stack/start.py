@@ -14,8 +14,7 @@ if TYPE_CHECKING:
     from pipelines.config.settings import Settings
 
 DAGSTER_MODULE = "ops.dagster.definitions"
-# The asset of `ops.dagster.overview`. Its Events tab has the most room for the pipelines.
-DAGSTER_START_PAGE = "/assets/all-pipelines?view=events"
+DAGSTER_START_PAGE = "ops.status_page.page:in_dagster"
 API_COMMAND = (sys.executable, "-m", "ops.cli.main", "serve")
 WATCHER_COMMAND = (sys.executable, "-m", "ops.agent.watcher")
 

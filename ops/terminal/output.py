@@ -196,6 +196,16 @@ def duration(seconds: float | None) -> str:
     return f"{minutes} min" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
 
 
+def size(count: int) -> str:
+    """Format a number of bytes as `512 B` or `3.4 MB`."""
+    scaled = float(count)
+    for unit in ("B", "kB", "MB", "GB"):
+        if scaled < 1000:
+            return f"{scaled:.0f} {unit}" if unit == "B" else f"{scaled:.1f} {unit}"
+        scaled /= 1000
+    return f"{scaled:.1f} TB"
+
+
 def timestamp(time_ms: int | None) -> str | None:
     """Milliseconds since the epoch as a UTC time. A time outside the years 1 to 9999 stays a number."""
     if time_ms is None:

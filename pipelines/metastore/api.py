@@ -5,12 +5,16 @@ Every path except `/live`, `/ready`, `/docs` and `/openapi.json` requires `Autho
 allowed with the read-only token), 404 (not found), 409 (idempotency key used for another statement), 411 (no body
 length), 413 (body too large), 500 (bug) or 503 (unavailable or degraded).
 
+The status page at `/` also takes a token as the password of HTTP Basic, which browsers can send. No other path does,
+because a browser repeats that login in requests that other sites cause.
+
 `/live` and `/ready` run on the event loop, which nothing here blocks, because statements that wait for Kafka can occupy
 every worker thread.
 """
 
 from __future__ import annotations
 
+import base64
 import re
 import secrets
 import threading
@@ -60,7 +64,9 @@ FOLLOW_S = 0.5
 FRESH_S = 10.0
 # The paths, and the path prefix, that need no token.
 OPEN, OPEN_FOLDER = ("/live", "/ready", "/docs", "/openapi.json"), "/static/"
-# The paths that the read-only token may GET. None may return records, code or error messages, which can quote both.
+# The status page's path, and the key in its request's scope that says whether the token is the API token.
+PAGE, HAS_API_TOKEN = "/", "rollforward.has_api_token"
+# The other paths that the read-only token may GET. None may return records, code or error messages, which can quote both.
 _READ_ONLY = re.compile(r"/metrics(/[^/]+)?|/targets|/status|/incidents")
 # Only for the OpenAPI document. `_AuthMiddleware` checks the token.
 _bearer = HTTPBearer(
@@ -203,7 +209,7 @@ def create_app(settings: Settings, token: str, *more: APIRouter) -> FastAPI:
     app.include_router(_open_routes(service))
     for router in (_routes(service), *more):
         app.include_router(router, dependencies=[Depends(_bearer)])
-    protect(app, token)
+    protect(app, token, has_page=True)
     return app
 
 
@@ -212,14 +218,14 @@ def _require_long(token: str, variable: str = TOKEN_VARIABLE) -> None:
         raise InvalidConfig("token is too short", length=len(token), hint=f"use at least 16 characters in {variable}")
 
 
-def protect(app: FastAPI, token: str) -> None:
+def protect(app: FastAPI, token: str, *, has_page: bool = False) -> None:
     """Make an app require a bearer token on all paths but the open ones, and answer errors in the API's format."""
     _require_long(token)
     if read_only := read_token():
         _require_long(read_only, READ_TOKEN_VARIABLE)
     if read_only == token:
         raise InvalidConfig("the read-only token equals the API token", hint=f"change {READ_TOKEN_VARIABLE}")
-    app.add_middleware(_AuthMiddleware, token=token, read_only=read_only)
+    app.add_middleware(_AuthMiddleware, token=token, read_only=read_only, has_page=has_page)
     app.exception_handler(StarletteHTTPException)(_refused)
     app.exception_handler(RequestValidationError)(_malformed)
     app.exception_handler(RollforwardError)(_expected_error)
@@ -231,10 +237,11 @@ def protect(app: FastAPI, token: str) -> None:
 class _AuthMiddleware:
     """Checks the token and Content-Length before the body is read. FastAPI's own checks would read the body first."""
 
-    def __init__(self, app: ASGIApp, *, token: str, read_only: str) -> None:
+    def __init__(self, app: ASGIApp, *, token: str, read_only: str, has_page: bool) -> None:
         self._app = app
         self._token = token
         self._read_only = read_only
+        self._has_page = has_page
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         refused = self._refused(scope) if scope["type"] == "http" else None
@@ -244,13 +251,17 @@ class _AuthMiddleware:
         path, headers = scope["path"], Headers(scope=scope)
         if path in OPEN or path.startswith(OPEN_FOLDER):
             return None
-        if self._read_only and _has_token(headers, self._read_only):
-            if scope["method"] != "GET" or not _READ_ONLY.fullmatch(path):
+        is_page = self._has_page and (scope["method"], path) == ("GET", PAGE)
+        given = _given_token(headers, allows_basic=is_page)
+        scope[HAS_API_TOKEN] = secrets.compare_digest(given, self._token.encode())
+        if self._read_only and secrets.compare_digest(given, self._read_only.encode()):
+            if not is_page and (scope["method"] != "GET" or not _READ_ONLY.fullmatch(path)):
                 answer = _error("Refused", "this token reads only metrics and status", f"use {TOKEN_VARIABLE}")
                 return JSONResponse(answer, status.HTTP_403_FORBIDDEN)
-        elif not _has_token(headers, self._token):
-            answer = _error("Refused", "token is missing or wrong", "")
-            return JSONResponse(answer, status.HTTP_401_UNAUTHORIZED, {"WWW-Authenticate": "Bearer"})
+        elif not scope[HAS_API_TOKEN]:
+            answer = _error("Refused", "token is missing or wrong", "enter a token as the password" if is_page else "")
+            challenge = 'Basic realm="Rollforward", charset="UTF-8"' if is_page else "Bearer"
+            return JSONResponse(answer, status.HTTP_401_UNAUTHORIZED, {"WWW-Authenticate": challenge})
         if "Transfer-Encoding" in headers:
             hint = "send Content-Length"
             return JSONResponse(
@@ -262,10 +273,15 @@ class _AuthMiddleware:
         return None
 
 
-def _has_token(headers: Headers, token: str) -> bool:
+def _given_token(headers: Headers, *, allows_basic: bool) -> bytes:
+    """The request's token, or empty. It is bytes, because `compare_digest` raises on non-ASCII strings."""
     scheme, given = get_authorization_scheme_param(headers.get("Authorization"))
-    # Compare bytes, because `compare_digest` raises on non-ASCII strings.
-    return scheme.lower() == "bearer" and secrets.compare_digest(given.encode(), token.encode())
+    if allows_basic and scheme.lower() == "basic":
+        try:
+            return base64.b64decode(given).partition(b":")[2]
+        except ValueError:
+            return b""
+    return given.encode() if scheme.lower() == "bearer" else b""
 
 
 def _open_routes(service: Service) -> APIRouter:

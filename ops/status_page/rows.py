@@ -1,0 +1,112 @@
+"""Collects what the page shows about each pipeline."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+
+from ops.observability.lag import readable_definitions
+from ops.observability.top import RATE_S
+from ops.observability.verdict import NEVER_STARTED, Health, Verdict, verdicts
+from ops.status_page.charts import Chart, chart
+from ops.status_page.history import History, Window, read_histories, read_window
+from ops.status_page.snapshot_times import SnapshotTimes, Times
+from ops.terminal.output import duration, timestamp
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_stages
+from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
+
+# The lag chart has room for at least this much input, so that the usual lag of a fraction of a second looks small.
+_LAG_SCALE_S = 10.0
+
+
+@dataclass(frozen=True)
+class PipelineRow:
+    """One pipeline on the page. `newest` has each query's last batch, and `job` is its job asset's key, if it has one."""
+
+    verdict: Verdict
+    window: Window
+    history: History
+    newest: list[BatchRow]
+    deployed_at: float = 0.0
+    snapshot: str = "unknown"
+    job: str | None = None
+
+    @property
+    def silent_s(self) -> float | None:
+        """The time since the last batch, if that is too long ago to have a current rate."""
+        silent_s = min((self.window.end - batch.finished_at for batch in self.newest), default=0.0)
+        return silent_s if silent_s > RATE_S else None
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether it should be finishing batches, and is not. That shows before the verdict's limits are reached."""
+        health = self.verdict.health
+        is_due = health is Health.FAILING or (health is not Health.STOPPED and (self.verdict.lag.seconds or 0) > RATE_S)
+        return is_due and (self.silent_s is not None or not self.newest)
+
+    @property
+    def rate_chart(self) -> Chart:
+        return chart(self.history.rates, begins=self.window.share(self.deployed_at))
+
+    @property
+    def lag_chart(self) -> Chart:
+        """The lag that batches have reported, and the measured one, which also grows while none finishes."""
+        scale_min = _LAG_SCALE_S * max(self.rate_chart.peak or 0.0, 1.0)
+        begins = self.window.share(self.deployed_at)
+        return chart(self.history.lags, begins=begins, now=self.verdict.lag.offsets, scale_min=scale_min)
+
+    @property
+    def marks(self) -> list[tuple[float, str]]:
+        """The horizontal position of each recovery in percent, with its description."""
+        return [
+            (round(100 * self.window.share(moment), 1), f"{text} at {timestamp(int(moment * 1000))} UTC")
+            for moment, text in self.history.recoveries
+        ]
+
+    @property
+    def job_tab(self) -> str:
+        """The query of the link to the job asset. Its Events tab opens with the cause, its first with the operations."""
+        has_cause = self.verdict.health is not Health.OK and self.verdict.state != NEVER_STARTED
+        return "?view=events" if has_cause else ""
+
+
+def read_rows(settings: Settings, registry: Registry, snapshots: SnapshotTimes) -> tuple[Window, list[PipelineRow]]:
+    """The charts' time range, and all pipelines, most urgent first."""
+    found = verdicts(settings, registry)
+    definitions = {row.name: row for row in readable_definitions(registry, found)[0]}
+    times = snapshots.get(settings, list(definitions.values()))
+    with registry.engine.connect() as connection:
+        window = read_window(connection, time.time())
+        histories = read_histories(connection, list(definitions.values()), window)
+    rows = [PipelineRow(verdict, window, History(), []) for name, verdict in found.items() if name not in definitions]
+    for name, row in definitions.items():
+        snapshot = _snapshot_text(settings, row, times, window.end)
+        newest = registry.newest_batches(name)
+        rows.append(PipelineRow(found[name], window, histories[name], newest, row.deployed_at, snapshot, _job(row)))
+    rows.sort(key=lambda row: (list(Health).index(row.verdict.health), not row.is_stalled, row.verdict.pipeline))
+    return window, rows
+
+
+def _snapshot_text(settings: Settings, row: PipelineDefinition, times: Times, now: float) -> str:
+    if settings.snapshot_config() is None:
+        return "off"
+    if (row.name, row.deployed_at) not in times:
+        return "unknown"
+    taken_at = times[row.name, row.deployed_at]
+    return "none" if taken_at is None else f"{duration(max(0.0, now - taken_at))} ago"
+
+
+def _job(row: PipelineDefinition) -> str | None:
+    """The key that `ops.dagster.keys` gives the job asset, without importing Dagster. None for a corrupt definition."""
+    try:
+        if row.script is not None:
+            taken = {query["name"] for query in row.script["queries"]}
+        else:
+            taken = {each.stage.query for each in deployed_stages(row)}
+    except Exception:
+        return None
+    part = "job"
+    while part in taken:
+        part += "_"
+    return f"{row.name}/{part}"
