@@ -41,5 +41,5 @@ def public_cause(verdict: Verdict) -> str:
     elif letters := sum((verdict.dead_letters or {}).values()):
         cause = f"{counted(letters, 'dead letter')} in the last 24 hours."
     else:
-        cause = ""
+        cause = "Input is waiting." if verdict.lag.offsets else ""
     return f"{cause} `rollforward status` has the details.".strip()

@@ -147,7 +147,7 @@ def _restarts(connection: Connection, window: Window, names: Sequence[str]) -> l
     wanted = (
         select(RestartRow.pipeline, func.max(ended))
         .where(RestartRow.pipeline.in_(names), ended >= window.start)
-        .filter_by(action=Action.REPLACE.value, error="")
+        .where(RestartRow.action == Action.REPLACE.value, RestartRow.error == "")
         .group_by(RestartRow.pipeline, _bucket(ended, window))
     )
     return [(name, moment, "Driver restarted") for name, moment in connection.execute(wanted) if moment]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ops.observability.lag import readable_definitions
 from ops.observability.top import RATE_S
@@ -14,10 +14,12 @@ from ops.status_page.snapshot_times import SnapshotTimes, Times
 from ops.terminal.output import duration, timestamp
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_stages
-from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
+from pipelines.metastore.registry import RUNNING, BatchRow, PipelineDefinition, Registry
 
 # The lag chart has room for at least this much input, so that the usual lag of a fraction of a second looks small.
 _LAG_SCALE_S = 10.0
+# A pipeline has stalled if input has waited for this long, and no batch has finished meanwhile.
+STALL_S = 60.0
 
 
 @dataclass(frozen=True)
@@ -40,10 +42,11 @@ class PipelineRow:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether it should be finishing batches, and is not. That shows before the verdict's limits are reached."""
-        health = self.verdict.health
-        is_due = health is Health.FAILING or (health is not Health.STOPPED and (self.verdict.lag.seconds or 0) > RATE_S)
-        return is_due and (self.silent_s is not None or not self.newest)
+        """Whether it should be finishing batches, and is not."""
+        if self.verdict.health is Health.FAILING:
+            return not self.newest or self.silent_s is not None
+        is_due = self.verdict.state == RUNNING and (self.verdict.lag.seconds or 0) > STALL_S
+        return is_due and (not self.newest or (self.silent_s or 0) > STALL_S)
 
     @property
     def rate_chart(self) -> Chart:
@@ -84,8 +87,17 @@ def read_rows(settings: Settings, registry: Registry, snapshots: SnapshotTimes) 
         snapshot = _snapshot_text(settings, row, times, window.end)
         newest = registry.newest_batches(name)
         rows.append(PipelineRow(found[name], window, histories[name], newest, row.deployed_at, snapshot, _job(row)))
-    rows.sort(key=lambda row: (list(Health).index(row.verdict.health), not row.is_stalled, row.verdict.pipeline))
-    return window, rows
+    rows = [_with_stall(row) for row in rows]
+    return window, sorted(rows, key=lambda row: (list(Health).index(row.verdict.health), row.verdict.pipeline))
+
+
+def _with_stall(row: PipelineRow) -> PipelineRow:
+    """Warn of a stall that has not yet reached the verdict's limits for lag."""
+    if not row.is_stalled or row.verdict.health is not Health.OK:
+        return row
+    cause = f"Input is waiting, but no batch has finished for over {duration(STALL_S)}."
+    verdict = replace(row.verdict, health=Health.WARNING, headline="Running, no recent batch", cause=cause)
+    return replace(row, verdict=verdict)
 
 
 def _snapshot_text(settings: Settings, row: PipelineDefinition, times: Times, now: float) -> str:

@@ -28,7 +28,11 @@ RUNS = "{ runsOrError { ... on Runs { results { status stats { ... on RunStatsSn
 def dagster(tmp_path):
     (tmp_path / "changing.py").write_text(DEFINITIONS.format(name="first"))
     dagster = Dagster(home=tmp_path / "dagster", logs=tmp_path / "logs", records=tmp_path / "run")
-    env = {"PYTHONPATH": f"{tmp_path}:{ROOT}", START_PAGE: "/assets/first?view=events"}
+    env = {
+        "PYTHONPATH": f"{tmp_path}:{ROOT}",
+        START_PAGE: "ops.status_page.page:in_dagster",
+        "ROLLFORWARD_HOME": str(tmp_path),
+    }
     dagster.start(module="changing", config=ROOT / "dagster.yaml", env=env)
     yield dagster
     dagster.stop()
@@ -45,7 +49,7 @@ def code_servers(dagster, name):
 
 def test_a_reload_reaches_the_daemon_and_leaves_one_code_server_each(dagster, tmp_path):
     with urllib.request.urlopen(dagster.url, timeout=60) as answer:
-        assert b"Waiting for the first report" in answer.read()
+        assert b"<h1>Pipelines</h1>" in answer.read()
 
     # Without a queue, the dialog that launches a backfill opens with a warning.
     assert ask_graphql(dagster.url, "{ instance { runQueuingSupported } }", {}, 60)["instance"]["runQueuingSupported"]

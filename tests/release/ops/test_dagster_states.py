@@ -90,15 +90,19 @@ def row(page, label):
     return page.locator("tr", has=page.get_by_role("cell", name=label, exact=True))
 
 
+def entry(page, pipeline):
+    return page.get_by_role("article", name=pipeline, exact=True)
+
+
 def await_row(page, pipeline, pattern):
     """Wait until the overview shows this about a pipeline, and require that it needs no scrolling."""
-    expect(row(page, pipeline)).to_contain_text(re.compile(pattern), timeout=WAIT_MS)
-    expect(row(page, pipeline)).to_be_in_viewport(ratio=0.9)
+    expect(entry(page, pipeline)).to_contain_text(re.compile(pattern), timeout=WAIT_MS)
+    expect(entry(page, pipeline)).to_be_in_viewport(ratio=0.9)
 
 
 def click_for_cause(page, pipeline, pattern, picture):
-    """Click a pipeline's state, require the cause in the first row of the page that opens, and go back."""
-    row(page, pipeline).get_by_role("link").first.click()
+    """Click a pipeline's name, require the cause in the first row of the page that opens, and go back."""
+    entry(page, pipeline).get_by_role("link").first.click()
     expect(row(page, "status")).to_contain_text(re.compile(pattern), timeout=WAIT_MS)
     assert page.locator("tbody tr").first.inner_text().startswith("status")
     expect(row(page, "status")).to_be_in_viewport(ratio=0.9)
@@ -123,10 +127,10 @@ def test_five_states_show_without_a_click_and_their_causes_with_one(stack, page,
 
     # Healthy, dead letters, and failing user code.
     stack.send("payments", b"not json", SALE)
-    await_row(page, "payments", "🟡 Running, with dead letters · caught up")
-    await_row(page, "scores", r"🔴 Failing · \d+ (s|min) \(20 offsets\) behind[\s\S]*KeyError: 'price'")
-    await_row(page, "orders", "🟢 Running · caught up")
-    page.screenshot(path=tmp_path / "overview.png", clip={"x": 100, "y": 0, "width": 1200, "height": 500})
+    await_row(page, "payments", r"Running, with dead letters[\s\S]*caught up")
+    await_row(page, "scores", r"Failing[\s\S]*\d+ (s|min) behind\s+20 offsets[\s\S]*KeyError: 'price'")
+    await_row(page, "orders", r"Running\s[\s\S]*caught up")
+    page.screenshot(path=tmp_path / "overview.png")
     click_for_cause(page, "scores", r"Failing\. .*user code failed.*KeyError: 'price'", tmp_path / "user-code.png")
     click_for_cause(page, "payments", r"dead letters\. 1 dead letter in the last 24 hours", tmp_path / "letters.png")
     verdicts = stack.verdicts()
@@ -136,7 +140,7 @@ def test_five_states_show_without_a_click_and_their_causes_with_one(stack, page,
     # Stopped.
     stack.run("stop", "payments")
     stack.send("payments", *[SALE] * 7, age_s=600)
-    await_row(page, "payments", r"⚫ Stopped · 1\d min \(7 offsets\) behind")
+    await_row(page, "payments", r"Stopped[\s\S]*1\d min behind\s+7 offsets")
     page.screenshot(path=tmp_path / "stopped-overview.png")
     click_for_cause(page, "payments", r"Stopped\. It was stopped", tmp_path / "stopped.png")
 
@@ -151,11 +155,11 @@ def test_five_states_show_without_a_click_and_their_causes_with_one(stack, page,
     # Kafka down.
     page.set_viewport_size(WINDOW)
     page.goto(url)
-    await_row(page, "orders", "🟢 Running")
+    await_row(page, "orders", r"Running\s")
     [broker] = [each["pid"] for each in stack.up["components"] if each["name"] == "kafka"]
     os.kill(broker, signal.SIGKILL)
-    await_row(page, "orders", r"🔴 Failing · lag unknown\s*Kafka does not answer\.")
-    await_row(page, "payments", r"⚫ Stopped · lag unknown[\s\S]*Kafka does not answer\.")
+    await_row(page, "orders", r"Failing[\s\S]*lag unknown[\s\S]*Kafka does not answer\.")
+    await_row(page, "payments", r"Stopped[\s\S]*lag unknown[\s\S]*Kafka does not answer\.")
     page.screenshot(path=tmp_path / "kafka-down-overview.png")
     click_for_cause(page, "orders", r"Failing\. Kafka does not answer\.", tmp_path / "kafka-down.png")
     assert stack.verdicts()["orders"]["cause"].startswith("Kafka does not answer.")
