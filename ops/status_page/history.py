@@ -20,7 +20,7 @@ from ops.observability.top import RATE_S
 from pipelines.metastore.registry import ROWS_KEPT, BatchRow, PipelineDefinition, RecoveryRow, TotalsRow
 
 BUCKETS = 60
-_MINUTES_MIN, _MINUTES_MAX = 5, 60
+_MINUTES_MIN, _MINUTES_MAX = 3, 60
 
 
 @dataclass(frozen=True)

@@ -124,7 +124,7 @@ def test_the_window_covers_only_the_time_for_which_reports_are_kept(world, hour,
         return found.minutes, found.is_pruned
 
     world.deploy("sales")
-    assert (5, False) == window()
+    assert (3, False) == window()
     for age_s in (7_200, 750, 500, 10):
         report(world, hour.end - age_s, records=60)
     assert (60, False) == window()
