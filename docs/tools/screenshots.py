@@ -53,7 +53,7 @@ def _all(dagster: Dagster, folder: Path, partitions: str) -> list[Path]:
     dagster.materialize([pipeline, "snapshots"])
     dagster.page.goto(dagster.url)
     dagster.page.get_by_role("article", name=pipeline, exact=True).wait_for()
-    pictures.append(dagster.picture(folder / "overview.png", height=680))
+    pictures.append(dagster.picture(folder / "overview.png", height=620))
     dagster.asset([pipeline, "job"], "running")
     pictures.append(dagster.picture(folder / "job.png", height=1400))
     timed = dagster.asset_of(partitioned=True)
