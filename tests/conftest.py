@@ -32,9 +32,6 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("rollforward")
 
-# Spark is half of a driver's startup cost, and most tests' batches are too small to need it. Crash tests opt in.
-os.environ.setdefault("ROLLFORWARD_SPARK_START", "when-needed")
-
 # The product's pytest plugin would collect the SQL cases in there, which `test_cases.py` runs.
 collect_ignore = ["support"]
 

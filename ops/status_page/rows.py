@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from dataclasses import dataclass, replace
 
@@ -15,10 +16,11 @@ from ops.terminal.output import duration, timestamp
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.registry import RUNNING, BatchRow, PipelineDefinition, Registry
+from pipelines.scripts.deployment.definition import SPARK
 
 # The lag chart has room for at least this much input, so that the usual lag of a fraction of a second looks small.
 _LAG_SCALE_S = 10.0
-# A pipeline has stalled if input has waited for this long, and no batch has finished meanwhile.
+# A pipeline has stalled if input has waited for this much longer than its trigger interval, without a batch.
 STALL_S = 60.0
 
 
@@ -33,6 +35,7 @@ class PipelineRow:
     deployed_at: float = 0.0
     snapshot: str = "unknown"
     job: str | None = None
+    interval_s: float = 0.0
 
     @property
     def silent_s(self) -> float | None:
@@ -45,8 +48,9 @@ class PipelineRow:
         """Whether it should be finishing batches, and is not."""
         if self.verdict.health is Health.FAILING:
             return not self.newest or self.silent_s is not None
-        is_due = self.verdict.state == RUNNING and (self.verdict.lag.seconds or 0) > STALL_S
-        return is_due and (not self.newest or (self.silent_s or 0) > STALL_S)
+        limit_s = self.interval_s + STALL_S
+        is_due = self.verdict.state == RUNNING and (self.verdict.lag.seconds or 0) > limit_s
+        return is_due and (not self.newest or (self.silent_s or 0) > limit_s)
 
     @property
     def rate_chart(self) -> Chart:
@@ -86,7 +90,11 @@ def read_rows(settings: Settings, registry: Registry, snapshots: SnapshotTimes) 
     for name, row in definitions.items():
         snapshot = _snapshot_text(settings, row, times, window.end)
         newest = registry.newest_batches(name)
-        rows.append(PipelineRow(found[name], window, histories[name], newest, row.deployed_at, snapshot, _job(row)))
+        job = _job(row)
+        interval_s = 0.0 if job is None else _longest_interval_s(row)
+        rows.append(
+            PipelineRow(found[name], window, histories[name], newest, row.deployed_at, snapshot, job, interval_s)
+        )
     rows = [_with_stall(row) for row in rows]
     return window, sorted(rows, key=lambda row: (list(Health).index(row.verdict.health), row.verdict.pipeline))
 
@@ -95,9 +103,16 @@ def _with_stall(row: PipelineRow) -> PipelineRow:
     """Warn of a stall that has not yet reached the verdict's limits for lag."""
     if not row.is_stalled or row.verdict.health is not Health.OK:
         return row
-    cause = f"Input is waiting, but no batch has finished for over {duration(STALL_S)}."
+    cause = f"Input is waiting, but no batch has finished for over {duration(row.interval_s + STALL_S)}."
     verdict = replace(row.verdict, health=Health.WARNING, headline="Running, no recent batch", cause=cause)
     return replace(row, verdict=verdict)
+
+
+def _longest_interval_s(row: PipelineDefinition) -> float:
+    """The longest trigger interval. That of a query on Spark is not stored, so only the limits for lag apply to it."""
+    if row.script is not None and any(query["engine"] == SPARK for query in row.script["queries"]):
+        return math.inf
+    return max((each.stage.interval_s or 0.0 for each in deployed_stages(row)), default=0.0)
 
 
 def _snapshot_text(settings: Settings, row: PipelineDefinition, times: Times, now: float) -> str:
@@ -112,10 +127,9 @@ def _snapshot_text(settings: Settings, row: PipelineDefinition, times: Times, no
 def _job(row: PipelineDefinition) -> str | None:
     """The key that `ops.dagster.keys` gives the job asset, without importing Dagster. None for a corrupt definition."""
     try:
+        taken = {each.stage.query for each in deployed_stages(row)}
         if row.script is not None:
             taken = {query["name"] for query in row.script["queries"]}
-        else:
-            taken = {each.stage.query for each in deployed_stages(row)}
     except Exception:
         return None
     part = "job"

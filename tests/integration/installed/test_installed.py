@@ -101,7 +101,7 @@ def test_the_demo_counts_every_flight_once_on_the_bundled_java(installed, demo, 
 def test_the_demos_output_fits_on_a_screen_and_names_what_it_changed(installed, demo, tmp_path):
     output, home = demo
     assert len(output.splitlines()) <= 25
-    assert "tasks=2, spark_start=when-needed" in output
+    assert "tasks=2" in output
     assert "the schedules of snapshot_pipelines and verify_sample" in output
     url = json.loads(installed.run("status", "--json", cwd=tmp_path, **home))["stack"]["dagster_url"]
     scheduled = set(runs.running_schedules(url).values())

@@ -40,10 +40,11 @@ def test_a_step_that_fails_is_named(capsys):
 def test_the_demo_reports_the_defaults_that_it_changes_and_keeps_the_users_values(tmp_path, monkeypatch):
     for name in FASTER_SETTINGS:
         monkeypatch.delenv(f"ROLLFORWARD_{name.upper()}", raising=False)
+    settings, changed = demo_settings(tmp_path)
+    assert (2, {"tasks": 2}) == (settings.tasks, changed)
     monkeypatch.setenv("ROLLFORWARD_TASKS", "4")
     settings, changed = demo_settings(tmp_path)
-    assert {"spark_start": "when-needed"} == changed
-    assert (4, "when-needed") == (settings.tasks, settings.spark_start)
+    assert (4, {}) == (settings.tasks, changed)
 
 
 def test_the_memory_bound_leaves_out_the_forked_workers():

@@ -5,6 +5,7 @@ import re
 import socket
 import threading
 import time
+from dataclasses import replace
 from html.parser import HTMLParser
 
 import psutil
@@ -173,6 +174,20 @@ def test_the_most_urgent_come_first_and_a_stall_is_not_healthy(world, monkeypatc
     assert "1 failing 1 with a warning 1 stopped 2 healthy" in found.text
     assert re.search(r"stalled Running, no recent batch no batch for 2 min .*?2 min behind 1.2k offsets", found.text)
     assert re.search(r"busy Running 30 records/s .*?caught up 2.5 MB 12.3k keys", found.text)
+
+
+@pytest.mark.parametrize(("waited_s", "classes"), [(350, "ok"), (370, "warning stalled")])
+def test_waiting_for_a_long_trigger_interval_is_no_stall(world, monkeypatch, waited_s, classes):
+    monkeypatch.setenv("ROLLFORWARD_CHECK_OUTPUT_AGE_S_MAX", "3600")
+    lags = {"sales": PipelineLag(offsets=1_200, seconds=waited_s)}
+    monkeypatch.setattr("ops.observability.verdict.measure_lags", lambda *_: lags)
+    world.deploy("sales")
+    (deployed_stage,) = deployed_stages(world.registry.pipeline("sales"))
+    slow = replace(deployed_stage, stage=replace(deployed_stage.stage, interval_s=300))
+    monkeypatch.setattr("ops.status_page.rows.deployed_stages", lambda _: [slow])
+    report(world, time.time() - waited_s)
+    world.driver_row("sales", psutil.Process())
+    assert [classes] == shown().values("article", "class")
 
 
 @pytest.mark.parametrize("table", ["cities", "job"])
