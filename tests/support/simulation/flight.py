@@ -63,7 +63,8 @@ class Client:
     def _call(self, handle):
         travel()
         server, request, response = self._server, _Stream(), _Stream()
-        if server.process.code is not None:
+        # A server that is still starting does not listen yet.
+        if server.process.code is not None or server.service is None:
             raise flight.FlightUnavailableError("connection refused")
 
         def serve():
