@@ -43,7 +43,7 @@ from statestore.kafka.admin import Admin
 # Deployed as one pipeline, so that they share a driver.
 SQL = [job.SCRIPT.with_name(name) for name in ("flights.sql", "flights_weather.sql")]
 # These replace the defaults, but not a value that the user has set.
-FASTER_SETTINGS = {"tasks": 2}
+FASTER_SETTINGS: dict[str, object] = {"tasks": 2}
 # These jobs read from store servers, so a scheduled run would fail if a kill happened to hit it.
 PAUSED_JOBS = ("snapshot_pipelines", "verify_sample")
 MEMORY_BOUND_BYTES = 3 * 1024**3
