@@ -1,6 +1,7 @@
 """A model of a Spark job. It runs the real program in threads of the driver, and fails as Spark's tasks do."""
 
 import itertools
+import traceback
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import nullcontext
 from dataclasses import replace
@@ -53,7 +54,8 @@ class Spark:
         if not job.done():
             raise JobFailed("the job was cancelled")
         if (error := job.exception()) is not None:
-            raise JobFailed(f"{type(error).__name__}: {error}") from error
+            # The last line of a worker's traceback, in which the driver looks for the qualified name of a class.
+            raise JobFailed("".join(traceback.format_exception_only(error)).strip()) from error
         return job.result()
 
     def _with_retry(self, executor, batch, attempts):

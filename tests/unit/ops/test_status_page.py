@@ -7,6 +7,7 @@ import threading
 import time
 from dataclasses import replace
 from html.parser import HTMLParser
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -183,7 +184,7 @@ def test_waiting_for_a_long_trigger_interval_is_no_stall(world, monkeypatch, wai
     monkeypatch.setattr("ops.observability.verdict.measure_lags", lambda *_: lags)
     world.deploy("sales")
     (deployed_stage,) = deployed_stages(world.registry.pipeline("sales"))
-    slow = replace(deployed_stage, stage=replace(deployed_stage.stage, interval_s=300))
+    slow = SimpleNamespace(stage=replace(deployed_stage.stage, interval_s=300))
     monkeypatch.setattr("ops.status_page.rows.deployed_stages", lambda _: [slow])
     report(world, time.time() - waited_s)
     world.driver_row("sales", psutil.Process())
