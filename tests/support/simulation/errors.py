@@ -77,7 +77,9 @@ def _check_rejections(history, ways):
         "local store (belongs|was written)": is_rescaled,
         "tombstone retention": history.has_short_retention,
         "changelog starts after|were deleted|diverged": is_disaster,
-        "is ahead": is_disaster or history.had_rivals,
+        "(?<!snapshot )is ahead": is_disaster or history.had_rivals,
+        # The owner may commit and take a snapshot after a standby has read its commit record.
+        "snapshot is ahead": is_disaster or history.had_rivals or history.is_in_standby_round(),
         "does not match|checksum after replay": is_disaster or history.faults.has_damaged,
     }
     for reason, may_hold in is_possible.items():

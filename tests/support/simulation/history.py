@@ -144,6 +144,10 @@ class History:
         has_gaps = any(each.lone_markers > 1 for topic in topics for each in topic.partitions)
         return has_gaps or self.has_short_retention or self.faults.struck[COMPACTION] > 0
 
+    def is_in_standby_round(self):
+        """Whether the current thread brings a standby up to date. Only a pool has standbys."""
+        return False
+
     def _is_caught_up(self):
         return not self.operator.is_busy and self.ledger.is_settled and self.results.is_complete
 

@@ -95,6 +95,9 @@ class PoolHistory(History):
         self._checks = StandbyChecks(self)
         self._check_commit, self.cluster.on_commit = self.cluster.on_commit, self._on_commit
 
+    def is_in_standby_round(self):
+        return self._checks.is_following()
+
     def run(self):
         patches = (
             (transport, "client", lambda address: _Client(self.hosts[address])),

@@ -15,6 +15,9 @@ class StandbyChecks:
         # The threads that are in a standby's round.
         self._following = set()
 
+    def is_following(self):
+        return SCHEDULER.current in self._following
+
     def patches(self):
         """The attributes to replace while the history runs, each as (object, name, value)."""
         follow, objects = HostedTasks.follow, self._history.snapshots
@@ -32,7 +35,7 @@ class StandbyChecks:
 
     def _changing_only_pins(self, request):
         def checked(keys, *arguments):
-            if SCHEDULER.current in self._following:
+            if self.is_following():
                 for key in [keys] if isinstance(keys, str) else keys:
                     require("/pins/" in key, f"a standby has changed {key}")
             return request(keys, *arguments)
