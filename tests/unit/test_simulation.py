@@ -11,6 +11,7 @@ from tests import ROOT
 from tests.support.simulation import mutations
 from tests.support.simulation.bugs import BUGS
 from tests.support.simulation.draw import draw
+from tests.support.simulation.scheduler import Scheduler
 
 
 def simulate(*arguments):
@@ -44,6 +45,20 @@ def test_a_mutation_is_found_and_the_failure_says_how_to_repeat_it():
     assert done.returncode == 1
     assert "the checksum of" in done.stdout
     assert f"make simulate SIMULATE='--seed 1 --count 1 --mutation {file}:{line}:0'" in done.stdout
+
+
+def test_each_of_many_threads_can_start_the_next():
+    scheduler, started = Scheduler(), []
+
+    def work():
+        started.append(None)
+        if len(started) < sys.getrecursionlimit():
+            scheduler.spawn(work)
+        scheduler.sleep(1)
+
+    scheduler.spawn(work)
+    scheduler.sleep(3600)
+    assert ([], sys.getrecursionlimit()) == (scheduler.crashes, len(started))
 
 
 def test_a_draw_of_mutations_depends_on_its_seed_alone():

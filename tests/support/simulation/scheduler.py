@@ -66,10 +66,19 @@ class _Thread:
         process.threads.append(self)
 
 
+def _dispatch(body):
+    """Switch to each greenlet that the previous one names.
+
+    A greenlet inherits the recursion depth of the one that starts it, so threads must not start each other.
+    """
+    while True:
+        body = body.switch()
+
+
 class Scheduler:
     def __init__(self):
-        self._main = getcurrent()
-        self.current = _Thread(Process("world"), self._main)
+        self._dispatcher = greenlet(_dispatch)
+        self.current = _Thread(Process("world"), getcurrent())
         self.reset(0)
 
     def reset(self, seed):
@@ -97,7 +106,7 @@ class Scheduler:
             self.sleep(0.01)
 
     def spawn(self, work, process=None):
-        thread = _Thread(process or self.process, greenlet(lambda *_: self._run(thread, work), self._main))
+        thread = _Thread(process or self.process, greenlet(lambda: self._run(thread, work), self._dispatcher))
         self.wake(thread, self.random.uniform(0, 0.001))
 
     def _run(self, thread, work):
@@ -117,8 +126,8 @@ class Scheduler:
             except BaseException:
                 self.crashes.append(f"the exit of {process.name}: {traceback.format_exc()}")
             process.has_exited = True
-        # A greenlet that ends continues its parent.
-        thread.body.parent = self._next().body
+        # A greenlet's result goes to its parent, the dispatcher.
+        return self._next().body
 
     def wake(self, thread, after_s=0.0):
         thread.entry = next(self._order)
@@ -151,7 +160,7 @@ class Scheduler:
         if seconds != math.inf:
             # Even the shortest wait takes time, or a loop that waits for a deadline might never reach it.
             self.wake(thread, max(seconds, 1e-6))
-        self._next().body.switch()
+        self._dispatcher.switch(self._next().body)
         self.require_alive()
 
 
