@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from ops.observability.lag import readable_definitions
@@ -16,6 +17,7 @@ from ops.terminal.output import duration, timestamp
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.registry import RUNNING, BatchRow, PipelineDefinition, Registry
+from pipelines.plan.stage import Stage
 from pipelines.scripts.deployment.definition import SPARK
 
 # The lag chart has room for at least this much input, so that the usual lag of a fraction of a second looks small.
@@ -90,8 +92,11 @@ def read_rows(settings: Settings, registry: Registry, snapshots: SnapshotTimes) 
     for name, row in definitions.items():
         snapshot = _snapshot_text(settings, row, times, window.end)
         newest = registry.newest_batches(name)
-        job = _job(row)
-        interval_s = 0.0 if job is None else _longest_interval_s(row)
+        try:
+            stages = [each.stage for each in deployed_stages(row)]
+            job, interval_s = _job(row, stages), _longest_interval_s(row, stages)
+        except Exception:  # A corrupt definition may raise anything. Its pipeline is listed without a link.
+            job, interval_s = None, 0.0
         rows.append(
             PipelineRow(found[name], window, histories[name], newest, row.deployed_at, snapshot, job, interval_s)
         )
@@ -108,11 +113,11 @@ def _with_stall(row: PipelineRow) -> PipelineRow:
     return replace(row, verdict=verdict)
 
 
-def _longest_interval_s(row: PipelineDefinition) -> float:
+def _longest_interval_s(row: PipelineDefinition, stages: Sequence[Stage]) -> float:
     """The longest trigger interval. That of a query on Spark is not stored, so only the limits for lag apply to it."""
     if row.script is not None and any(query["engine"] == SPARK for query in row.script["queries"]):
         return math.inf
-    return max((each.stage.interval_s or 0.0 for each in deployed_stages(row)), default=0.0)
+    return max((stage.interval_s or 0.0 for stage in stages), default=0.0)
 
 
 def _snapshot_text(settings: Settings, row: PipelineDefinition, times: Times, now: float) -> str:
@@ -124,14 +129,12 @@ def _snapshot_text(settings: Settings, row: PipelineDefinition, times: Times, no
     return "none" if taken_at is None else f"{duration(max(0.0, now - taken_at))} ago"
 
 
-def _job(row: PipelineDefinition) -> str | None:
-    """The key that `ops.dagster.keys` gives the job asset, without importing Dagster. None for a corrupt definition."""
-    try:
-        taken = {each.stage.query for each in deployed_stages(row)}
-        if row.script is not None:
-            taken = {query["name"] for query in row.script["queries"]}
-    except Exception:
-        return None
+def _job(row: PipelineDefinition, stages: Sequence[Stage]) -> str:
+    """The key that `ops.dagster.keys` gives the job asset, without importing Dagster."""
+    if row.script is not None:
+        taken = {query["name"] for query in row.script["queries"]}
+    else:
+        taken = {stage.query for stage in stages}
     part = "job"
     while part in taken:
         part += "_"
