@@ -1,7 +1,7 @@
 """Decides how each pipeline is doing, and why, in one line. `status`, the HTTP API and Dagster all show this verdict.
 
 The state is that of the driver. The health also takes in what a running driver does not report about itself: an outage
-of Kafka, repeated restarts, dead letters and lag. A verdict is only displayed; no automatic action depends on it.
+of Kafka, repeated restarts, stalls, dead letters and lag. A verdict is only displayed; no automatic action uses it.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from ops.drivers.restarts import STEADY_S, RestartRow, Restarts
 from ops.mailbox.group import read_group
 from ops.observability.lag import PipelineLag, measure_lags, readable_definitions
 from ops.observability.recent_letters import recent_letters
+from ops.observability.stalls import STALL_S, stalled_queries
 from ops.rescaling.pending import pending_change
 from ops.terminal.output import counted, duration
 from pipelines.config.settings import Settings
@@ -64,7 +65,7 @@ class Verdict:
 
     `dead_letters` counts those of the last 24 hours that still need action, by reason; None if they cannot be read.
     `driver` is the live driver's row. `fault` is set if the cause lies with a dependency. `recovery` says how long a
-    recovery would take, if that is known.
+    recovery would take, if that is known. `stalled` are the queries that have input waiting, but finish no batch.
     """
 
     pipeline: str
@@ -77,6 +78,7 @@ class Verdict:
     driver: DriverRow | None = None
     fault: Fault | None = None
     recovery: str = ""
+    stalled: tuple[str, ...] = ()
 
     @property
     def behind(self) -> str:
@@ -132,19 +134,20 @@ def verdicts(
         reasons = letters.get(row.name)
         kafka = _kafka_problem(seen, lag, is_kafka_down=is_kafka_down)
         live = driver if seen.alive else None
+        stalled = stalled_queries(settings, registry, row, live, lag) if live and state == RUNNING else ()
         health, headline, cause = (
             _not_wanted(seen, state, cause, kafka)
             or _with_restore(_failure(seen, state, cause, restart, kafka), seen, live)
             or _unproven_restart(registry, seen, restart, lag)
             or _stuck_start(registry, row, state, seen, driver, restarts.get(row.name))
-            or _warning(settings, seen, state, cause, lag, reasons)
+            or _warning(settings, seen, state, cause, lag, reasons, stalled)
             or (Health.OK, state.capitalize(), cause)
         )
         estimate_s = estimated_s(live)
         recovery = "" if estimate_s is None else estimate_text(estimate_s, wanted_s=settings.recovery_time_s)
         line = " ".join(FAULT_FIELD.sub("", cause).split())
         found[row.name] = Verdict(
-            row.name, state, health, headline, line, lag, reasons, live, fault_in(cause), recovery
+            row.name, state, health, headline, line, lag, reasons, live, fault_in(cause), recovery, stalled
         )
     return dict(sorted(found.items()))
 
@@ -310,6 +313,7 @@ def _warning(
     cause: str,
     lag: PipelineLag,
     letters: Mapping[str, int] | None,
+    stalled: Collection[str],
 ) -> _Outcome:
     headline = state.capitalize()
     if is_up(seen) and seen.error.startswith(_THROTTLED):
@@ -322,6 +326,9 @@ def _warning(
         return Health.WARNING, headline, cause
     if state == RUNNING and seen.error:
         return Health.WARNING, "Waiting for input", cause
+    if stalled:
+        cause = f"Input is waiting, but the next batch of {', '.join(stalled)} is over {duration(STALL_S)} late."
+        return Health.WARNING, "Running, no recent batch", f"{cause} See `rollforward logs {seen.pipeline}`."
     if letters and sum(letters.values()) > settings.check_dead_letters_max:
         return Health.WARNING, f"{headline}, with dead letters", letters_cause(seen.pipeline, letters)
     is_late = (lag.seconds or 0) > settings.check_output_age_s_max or (

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from ops.observability.lag import readable_definitions
 from ops.observability.top import RATE_S
@@ -16,14 +14,10 @@ from ops.status_page.snapshot_times import SnapshotTimes, Times
 from ops.terminal.output import duration, timestamp
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_stages
-from pipelines.metastore.registry import RUNNING, BatchRow, PipelineDefinition, Registry
-from pipelines.plan.stage import Stage
-from pipelines.scripts.deployment.definition import SPARK
+from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
 
 # The lag chart has room for at least this much input, so that the usual lag of a fraction of a second looks small.
 _LAG_SCALE_S = 10.0
-# A pipeline has stalled if input has waited for this much longer than its trigger interval, without a batch.
-STALL_S = 60.0
 
 
 @dataclass(frozen=True)
@@ -37,7 +31,6 @@ class PipelineRow:
     deployed_at: float = 0.0
     snapshot: str = "unknown"
     job: str | None = None
-    interval_s: float = 0.0
 
     @property
     def silent_s(self) -> float | None:
@@ -50,9 +43,7 @@ class PipelineRow:
         """Whether it should be finishing batches, and is not."""
         if self.verdict.health is Health.FAILING:
             return not self.newest or self.silent_s is not None
-        limit_s = self.interval_s + STALL_S
-        is_due = self.verdict.state == RUNNING and (self.verdict.lag.seconds or 0) > limit_s
-        return is_due and (not self.newest or (self.silent_s or 0) > limit_s)
+        return bool(self.verdict.stalled)
 
     @property
     def rate_chart(self) -> Chart:
@@ -93,31 +84,11 @@ def read_rows(settings: Settings, registry: Registry, snapshots: SnapshotTimes) 
         snapshot = _snapshot_text(settings, row, times, window.end)
         newest = registry.newest_batches(name)
         try:
-            stages = [each.stage for each in deployed_stages(row)]
-            job, interval_s = _job(row, stages), _longest_interval_s(row, stages)
+            job = _job(row)
         except Exception:  # A corrupt definition may raise anything. Its pipeline is listed without a link.
-            job, interval_s = None, 0.0
-        rows.append(
-            PipelineRow(found[name], window, histories[name], newest, row.deployed_at, snapshot, job, interval_s)
-        )
-    rows = [_with_stall(row) for row in rows]
+            job = None
+        rows.append(PipelineRow(found[name], window, histories[name], newest, row.deployed_at, snapshot, job))
     return window, sorted(rows, key=lambda row: (list(Health).index(row.verdict.health), row.verdict.pipeline))
-
-
-def _with_stall(row: PipelineRow) -> PipelineRow:
-    """Warn of a stall that has not yet reached the verdict's limits for lag."""
-    if not row.is_stalled or row.verdict.health is not Health.OK:
-        return row
-    cause = f"Input is waiting, but no batch has finished for over {duration(row.interval_s + STALL_S)}."
-    verdict = replace(row.verdict, health=Health.WARNING, headline="Running, no recent batch", cause=cause)
-    return replace(row, verdict=verdict)
-
-
-def _longest_interval_s(row: PipelineDefinition, stages: Sequence[Stage]) -> float:
-    """The longest trigger interval. That of a query on Spark is not stored, so only the limits for lag apply to it."""
-    if row.script is not None and any(query["engine"] == SPARK for query in row.script["queries"]):
-        return math.inf
-    return max((stage.interval_s or 0.0 for stage in stages), default=0.0)
 
 
 def _snapshot_text(settings: Settings, row: PipelineDefinition, times: Times, now: float) -> str:
@@ -129,12 +100,12 @@ def _snapshot_text(settings: Settings, row: PipelineDefinition, times: Times, no
     return "none" if taken_at is None else f"{duration(max(0.0, now - taken_at))} ago"
 
 
-def _job(row: PipelineDefinition, stages: Sequence[Stage]) -> str:
+def _job(row: PipelineDefinition) -> str:
     """The key that `ops.dagster.keys` gives the job asset, without importing Dagster."""
     if row.script is not None:
         taken = {query["name"] for query in row.script["queries"]}
     else:
-        taken = {stage.query for stage in stages}
+        taken = {each.stage.query for each in deployed_stages(row)}
     part = "job"
     while part in taken:
         part += "_"

@@ -143,6 +143,7 @@ def test_a_quota_slows_a_backlog_without_a_restart(site, record_property):
 def test_an_alert_recovers_a_job_whose_own_code_hangs(site, record_property):
     with recovery_run(site, "RollforwardCommitStalled", record_property, 360) as run:
         site.hang_file.touch()
+        await_cause(site, "no recent batch")
     assert "RollforwardCommitStalled" == run["alertname"]
 
 

@@ -15,6 +15,7 @@ import dagster as dg
 import psutil
 import pytest
 from dagster._core.loader import LoadingContextForTest
+from sqlalchemy import update
 
 from ops.dagster.reconcile import reconcile
 from ops.drivers import claims
@@ -22,7 +23,7 @@ from ops.drivers.restarts import Action
 from ops.drivers.supervision import Decision
 from ops.machine.environment import settings_now
 from pipelines.metastore.embedded import metastore
-from pipelines.metastore.registry import RUNNING, STOPPED, Registry
+from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow, Registry
 from pipelines.plan import query_to_json
 from pipelines.sql import parse_pipeline
 from tests.support.batches import batch_row
@@ -109,6 +110,7 @@ class World:
         error: str = "",
         host: str = "",
         servers=(),
+        age_s: float = 0.0,
     ) -> None:
         """Write a driver row for the given process. The row may claim that it runs on another machine."""
         self.log.desire(pipeline, RUNNING)
@@ -123,6 +125,10 @@ class World:
             error=error,
             servers=list(servers),
         )
+        if age_s:
+            earlier = update(DriverRow).values(started_at=DriverRow.started_at - age_s)
+            with self.registry.engine.begin() as connection:
+                connection.execute(earlier.where(DriverRow.pipeline == pipeline))
 
     def dead_driver(self, pipeline: str, *, state: str = "running", error: str = "") -> int:
         """Record a driver that ran and was killed. Returns its pid."""

@@ -5,9 +5,7 @@ import re
 import socket
 import threading
 import time
-from dataclasses import replace
 from html.parser import HTMLParser
-from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -17,7 +15,7 @@ from fastapi.testclient import TestClient
 from ops.dagster.deployed import deployed
 from ops.drivers.restarts import Restarts
 from ops.machine.environment import settings_now
-from ops.observability.lag import PipelineLag
+from ops.observability.lag import PipelineLag, QueryLag
 from ops.observability.verdict import Health, Verdict
 from ops.routes.page_routes import page_routes
 from ops.status_page import history, page, snapshot_times
@@ -161,13 +159,13 @@ def test_a_pipeline_without_tasks_has_its_restarts_marked(world):
 
 def test_the_most_urgent_come_first_and_a_stall_is_not_healthy(world, monkeypatch):
     lags = dict.fromkeys(("busy", "dead", "idle", "new"), PipelineLag(offsets=0, seconds=0))
-    lags["stalled"] = PipelineLag(offsets=1_200, seconds=130)
+    lags["stalled"] = PipelineLag(offsets=1_200, seconds=130, queries=(QueryLag(query="cities", seconds=130),))
     monkeypatch.setattr("ops.observability.verdict.measure_lags", lambda *_: lags)
     for name in lags:
         world.deploy(name)
     for name, age_s in (("busy", 1), ("idle", 130), ("stalled", 130)):
         report(world, time.time() - age_s, pipeline=name, records=900, state_bytes=2_500_000, state_keys=12_345)
-        world.driver_row(name, psutil.Process())
+        world.driver_row(name, psutil.Process(), age_s=600)
     world.dead_driver("dead")
     found = shown()
     assert ["dead", "stalled", "new", "busy", "idle"] == found.values("article", "aria-label")
@@ -175,20 +173,6 @@ def test_the_most_urgent_come_first_and_a_stall_is_not_healthy(world, monkeypatc
     assert "1 failing 1 with a warning 1 stopped 2 healthy" in found.text
     assert re.search(r"stalled Running, no recent batch no batch for 2 min .*?2 min behind 1.2k offsets", found.text)
     assert re.search(r"busy Running 30 records/s .*?caught up 2.5 MB 12.3k keys", found.text)
-
-
-@pytest.mark.parametrize(("waited_s", "classes"), [(350, "ok"), (370, "warning stalled")])
-def test_waiting_for_a_long_trigger_interval_is_no_stall(world, monkeypatch, waited_s, classes):
-    monkeypatch.setenv("ROLLFORWARD_CHECK_OUTPUT_AGE_S_MAX", "3600")
-    lags = {"sales": PipelineLag(offsets=1_200, seconds=waited_s)}
-    monkeypatch.setattr("ops.observability.verdict.measure_lags", lambda *_: lags)
-    world.deploy("sales")
-    (deployed_stage,) = deployed_stages(world.registry.pipeline("sales"))
-    slow = SimpleNamespace(stage=replace(deployed_stage.stage, interval_s=300))
-    monkeypatch.setattr("ops.status_page.rows.deployed_stages", lambda _: [slow])
-    report(world, time.time() - waited_s)
-    world.driver_row("sales", psutil.Process())
-    assert [classes] == shown().values("article", "class")
 
 
 @pytest.mark.parametrize("table", ["cities", "job"])
