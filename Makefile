@@ -5,7 +5,6 @@ UV_VERSION := 0.13.9
 LOCKED_SPARK := pyspark==4.2.*
 VENV := .venv
 BIN := $(VENV)/bin
-PROCESSES ?= 2
 UV := $(VENV)/tools/bin/uv
 READY := $(VENV)/.ready
 CODE := statestore pipelines ops infra client tests docs/examples docs/tools
@@ -13,7 +12,7 @@ FROM ?= wheel
 MINUTES ?= 30
 CRASH_TESTS := tests/integration/crash tests/release/crash tests/release/matrix tests/release/ops/test_dagster_killed.py
 # Each process takes whole files, in their order, so that files of few and long tests do not come last.
-PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
+PYTEST = $(BIN)/python -m pytest --numprocesses $(or $(PROCESSES),2) --dist loadfile --no-loadscope-reorder
 LIST_TARGETS = awk -F ':.*\#\# ' '/^[a-z-]+:.*\#\# / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 EVERY_DAY := ^  make (demo|test|lint|types|docs)[ ]
 
@@ -52,6 +51,8 @@ demo: setup ## count and join real flights through two kills and a lost disk, an
 test: setup ## run the unit and property tests, and one pipeline on a real broker and Spark through a kill
 	@$(PYTEST) $(TESTS)
 
+# Many of these tests wait for a server, so a third process keeps two cores busy.
+test-integration: PROCESSES ?= 3
 test-integration: setup ## run the integration tests, which cover every guarantee of the README
 	@$(PYTEST) tests/integration $(TESTS)
 

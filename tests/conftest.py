@@ -19,6 +19,7 @@ from ops.machine.warm_up import warm_up
 from pipelines.config.settings import Settings
 from pipelines.spark.jvm import JAVA_OPTIONS
 from pipelines.spark.session import start_session
+from statestore.runtime.imports import permanent_imports
 from tests.support.own_broker import own_broker
 from tests.support.pipeline import settings_for
 from tests.support.s3 import MinistackServer, S3ProxyServer
@@ -37,6 +38,13 @@ collect_ignore = ["support"]
 
 SHARED_SPARK = "shared by tests"
 _sharing_spark: set[Path] = set()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Keep the imported modules and the collected tests out of garbage collection, which would scan them again and again."""
+    with permanent_imports():
+        return (yield)
 
 
 @pytest.hookimpl(trylast=True)

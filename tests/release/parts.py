@@ -99,7 +99,7 @@ def _named_tests():
             "tests/integration/differential/test_backlogs.py",
             "tests/integration/pipelines/compare/test_command.py",
         ),
-        _tests("simulation", "tests/unit/test_simulation.py"),
+        _tests("simulation", "tests/integration/test_simulation.py"),
         _tests("upgrade", "tests/integration/upgrade", "tests/release/upgrade"),
         _tests("turns", "tests/release/pipelines/delivery/test_turns.py"),
         _tests("export", "tests/release/pipelines/scripts/test_export_state.py"),

@@ -8,9 +8,9 @@ import struct
 import confluent_kafka as ck
 import pytest
 
+from tests.integration.pipelines.sql.test_limits import ROUND_TRIP, listed, nested
 from tests.support.feed import create_topic, read_topic
 from tests.support.pipeline import PipelineUnderTest
-from tests.unit.pipelines.sql.test_limits import ROUND_TRIP, listed, nested
 
 HOUR = 3_600_000
 NOON = 1_773_489_600_000  # 2026-03-14T12:00Z
