@@ -59,7 +59,7 @@ def reset(
 ) -> None:
     """Delete a stopped pipeline's state and choose where its input starts again.
 
-    Every key of a plain SQL aggregation gets a tombstone in the result topic. Earlier results of other queries stay.
+    Every key of a SQL result table gets a tombstone. Earlier results of streams and scripts stay.
     """
     from ops.actions.reset import reset_all
 

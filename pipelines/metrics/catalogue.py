@@ -192,7 +192,7 @@ Batch and recovery counters are updated as events happen. A background thread co
 seconds, so a scrape never waits for a store server or Kafka.
 
 The [lag](lag.md) of all pipelines, including stopped ones, comes from `GET /metrics` of `rollforward serve`, which needs
-the API token. A lag that is unknown has no series.
+the API token or the read-only token. A lag that is unknown has no series.
 """
 
 

@@ -1,4 +1,4 @@
-"""Prints the numbers for docs/reference/sinks.md: `python -m tests.support.delivery.measure`.
+"""Prints timings of the sinks: `python -m tests.support.delivery.measure`.
 
 They are medians of alternating rounds.
 """
