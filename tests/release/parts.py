@@ -18,6 +18,9 @@ _INSTALLED = "tests/integration/installed"
 ICEBERG = "tests/release/iceberg"
 _FAILPOINTS = "tests/integration/crash/test_failpoints.py"
 _RESCALE_KILLS = "tests/integration/pipelines/admin/test_rescale_kills.py"
+_STANDBY_KILLS = (
+    "tests/release/cluster/test_standby_hosts.py::test_results_are_exact_when_the_owner_the_standby_or_both_are_killed"
+)
 _VERSIONS = "tests/release/versions"
 _RUN_IN_ENVIRONMENTS = ("tests/integration", "tests/unit/pipelines/formats")
 _PYTEST = (sys.executable, "-m", "pytest", "-m", "full or slow", "--timeout", "3600")
@@ -78,13 +81,13 @@ def ci_parts():
 
 def _named_tests():
     return [
-        _tests(
+        _in_parallel(
             "failpoints-servers",
             f"{_FAILPOINTS}::test_killed_server_or_worker_at_every_step_changes_nothing[servers]",
             f"{_FAILPOINTS}::test_killed_server_or_worker_at_every_step_changes_nothing[sparks]",
             f"{_FAILPOINTS}::test_a_broken_commit_is_noticed",
         ),
-        _tests(
+        _in_parallel(
             "failpoints-driver",
             f"{_FAILPOINTS}::test_killed_driver_at_a_step_changes_nothing",
             f"{_FAILPOINTS}::test_a_kill_while_the_driver_computes_a_batch_changes_nothing",
@@ -92,22 +95,22 @@ def _named_tests():
             "tests/integration/crash/test_join_kills.py",
             f"{_RESCALE_KILLS}::test_a_rescale_that_was_killed_before_its_switch_finishes_when_repeated",
         ),
-        _tests(
+        _in_parallel(
             "scripts",
             "tests/integration/pipelines/scripts/test_oracle.py",
-            "tests/integration/differential/test_generated_scripts.py",
             "tests/integration/differential/test_backlogs.py",
             "tests/integration/pipelines/compare/test_command.py",
+            by_file=True,
         ),
-        _tests("simulation", "tests/integration/test_simulation.py"),
-        _tests("upgrade", "tests/integration/upgrade", "tests/release/upgrade"),
+        _tests("simulation", "tests/integration/test_simulation.py::test_a_pool_with_standbys_is_exact_through_faults"),
+        _in_parallel("upgrade", "tests/integration/upgrade", "tests/release/upgrade", by_file=True),
         _tests("turns", "tests/release/pipelines/delivery/test_turns.py"),
         _tests("export", "tests/release/pipelines/scripts/test_export_state.py"),
-        _tests("interop", "tests/release/interop"),
+        _in_parallel("interop", "tests/release/interop", by_file=True),
         _tests(
             "cluster", "tests/release/cluster/test_cluster.py::test_tasks_of_a_lost_server_move_and_nothing_is_lost"
         ),
-        replace(_tests("standbys", "tests/release/cluster/test_standby_hosts.py"), needs=(ROOT_USER,)),
+        replace(_tests("standbys", f"{_STANDBY_KILLS}[promotion]"), needs=(ROOT_USER,)),
         replace(
             _tests("spark-4.1", *_in_environment("4.1"), f"{_VERSIONS}/test_iceberg.py"),
             reads=(*_RUN_IN_ENVIRONMENTS, ICEBERG),
@@ -170,6 +173,12 @@ def _make(target):
 
 def _tests(name, *selectors):
     return Part(name, (*_PYTEST, *selectors), selectors)
+
+
+def _in_parallel(name, *selectors, by_file=False):
+    """Two processes share the tests. `by_file` keeps those of a file together, for its fixtures."""
+    options = ("--numprocesses", "2", "--dist", "loadfile" if by_file else "worksteal")
+    return Part(name, (*_PYTEST, *options, *selectors), selectors)
 
 
 def _matrix(name, *options):

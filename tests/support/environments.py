@@ -48,7 +48,8 @@ def run_tests(spark, folder, *arguments):
     """Run pytest in the environment with this version of Spark, and require that it passes."""
     # The options name this run's report.
     environment = {name: value for name, value in os.environ.items() if name != "PYTEST_ADDOPTS"}
-    command = [python_with(spark), "-m", "pytest", "--basetemp", folder, *arguments]
+    options = ("--numprocesses", "2", "--dist", "loadfile", "--junitxml", folder / "report.xml")
+    command = [python_with(spark), "-m", "pytest", "--basetemp", folder, *options, *arguments]
     subprocess.run(command, cwd=ROOT, env=environment, check=True)
 
 
