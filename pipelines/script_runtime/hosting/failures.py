@@ -6,6 +6,7 @@ import logging
 import re
 import sys
 import traceback
+from contextlib import suppress
 
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import AnalysisException
@@ -46,7 +47,9 @@ def failure_of(error: BaseException, message: str, secrets: Secrets, **fields: s
         lines = ["Traceback (most recent call last):\n", *traceback.format_tb(frames)]
     else:
         lines = traceback.format_exception(type(error), error, frames)
-    sys.stderr.write(secrets.masked("".join(lines)))
+    # The error of a full disk under the log must not replace this one.
+    with suppress(OSError):
+        sys.stderr.write(secrets.masked("".join(lines)))
     return with_ansi_hint(ScriptFailed(message, **fields, error=text, hint=missing and package_hint(missing)))
 
 
