@@ -17,6 +17,7 @@ from tests.release.matrix.faults import CHAINS_ONLY, FAULTS, SQL_ONLY
 from tests.release.parts import (
     ICEBERG,
     MATRIX,
+    REHEARSAL,
     ROOT_USER,
     Part,
     ci_parts,
@@ -53,7 +54,7 @@ def test_every_test_is_in_the_release_check_or_else_in_the_rotation(tests):
     checked |= {test.id for test in tests if test.is_within([ICEBERG])}
     rotated = selected(rotation_parts(tests), tests)
     assert set() == {test.id for test in tests} - checked - rotated
-    assert set() == checked & rotated
+    assert {REHEARSAL} == {test.file for test in tests if test.id in checked and test.id in rotated}
     assert tests[-1].id in rotated
 
 

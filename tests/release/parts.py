@@ -14,7 +14,7 @@ RELEASE_SEED = 7
 # A need is the name of a program on PATH, or this.
 ROOT_USER = "root"
 _INSTALLED = "tests/integration/installed"
-# These need Spark 4.1, so a test of the part `spark-4.1` runs them in its environment.
+# These need Spark 4.1, so `versions/test_iceberg.py` runs them in that environment.
 ICEBERG = "tests/release/iceberg"
 _FAILPOINTS = "tests/integration/crash/test_failpoints.py"
 _RESCALE_KILLS = "tests/integration/pipelines/admin/test_rescale_kills.py"
@@ -22,6 +22,17 @@ _STANDBY_KILLS = (
     "tests/release/cluster/test_standby_hosts.py::test_results_are_exact_when_the_owner_the_standby_or_both_are_killed"
 )
 _VERSIONS = "tests/release/versions"
+_ICEBERG_KILLS = f"{_VERSIONS}/test_iceberg.py::test_icebergs_tests_pass_on_spark_4_1[kills]"
+# Its last test checks what the others have done, so the rotation runs the whole file.
+REHEARSAL = "tests/release/production/test_rehearsal.py"
+_SHORT_REHEARSAL = (
+    "test_the_installation_is_healthy_on_the_tested_spark",
+    "test_a_full_disk_heals_when_it_has_room",
+    "test_results_keep_coming_without_the_database_and_s3",
+    "test_the_printed_acls_and_the_s3_policy_suffice",
+    "test_a_withdrawn_acl_is_named",
+    "test_the_totals_are_exact_and_no_log_has_a_secret",
+)
 _RUN_IN_ENVIRONMENTS = ("tests/integration", "tests/unit/pipelines/formats")
 _PYTEST = (sys.executable, "-m", "pytest", "-m", "full or slow", "--timeout", "3600")
 
@@ -112,13 +123,13 @@ def _named_tests():
         ),
         replace(_tests("standbys", f"{_STANDBY_KILLS}[promotion]"), needs=(ROOT_USER,)),
         replace(
-            _tests("spark-4.1", *_in_environment("4.1"), f"{_VERSIONS}/test_iceberg.py"),
+            _tests("spark-4.1", *_in_environment("4.1"), _ICEBERG_KILLS),
             reads=(*_RUN_IN_ENVIRONMENTS, ICEBERG),
         ),
         replace(_tests("spark-4.3", *_in_environment("4.3")), reads=_RUN_IN_ENVIRONMENTS),
         _tests("spark-change", f"{_VERSIONS}/test_change.py"),
         replace(
-            _tests("production", "tests/release/production"),
+            _tests("production", *(f"{REHEARSAL}::{test}" for test in _SHORT_REHEARSAL)),
             needs=(ROOT_USER, "systemd-analyze"),
         ),
         _tests("game-day-short", "tests/unit/game_day/test_game_day.py::test_a_short_day_ends_with_exact_results"),
@@ -155,7 +166,7 @@ def rotation_parts(tests):
             by_file[test.file].append(test)
     parts = []
     for file, long_tests in sorted(by_file.items()):
-        if left := [test.id for test in long_tests if not is_in_release_check(test)]:
+        if left := [test.id for test in long_tests if file == REHEARSAL or not is_in_release_check(test)]:
             name = file.removeprefix("tests/").removesuffix(".py").replace("/", ".")
             parts.append(_tests(name, *([file] if len(left) == len(long_tests) else left)))
     matrices = [

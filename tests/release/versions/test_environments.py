@@ -9,9 +9,11 @@ from tests.support.environments import SPARK_VERSIONS, python_with, run_tests
 pytestmark = [pytest.mark.timeout(7200), pytest.mark.parametrize("spark", SPARK_VERSIONS)]
 
 _PIPELINES = "tests/integration/pipelines"
-# Spark's private API, and each function that Arrow computes in Spark's place.
+# Spark's private API.
+_PRIVATE_API = (f"{_PIPELINES}/scripts/test_catalyst.py", f"{_PIPELINES}/delivery/test_arrow_batches.py")
+# Each function that Arrow computes in Spark's place.
 _FUNCTIONS = (
-    *(f"{_PIPELINES}/scripts/{name}" for name in ("test_catalyst.py", "lowering")),
+    f"{_PIPELINES}/scripts/lowering",
     *(f"{_PIPELINES}/sql/test_{name}.py" for name in ("arrow_expressions", "spark", "time_patterns")),
 )
 # What uses the other libraries that have a range. Dagster's private parts are among it.
@@ -23,7 +25,7 @@ _LIBRARIES = (
 _COMPARISONS = (
     *(f"{_PIPELINES}/scripts/{name}" for name in ("test_oracle.py", "spark_state")),
     *(
-        *(f"{_PIPELINES}/delivery/test_{name}.py" for name in ("sinks", "lake", "lake_queries", "arrow_batches")),
+        *(f"{_PIPELINES}/delivery/test_{name}.py" for name in ("sinks", "lake", "lake_queries")),
         f"{_PIPELINES}/testing/test_cases.py",
         "tests/integration/differential",
     ),
@@ -39,9 +41,9 @@ def test_the_demo_is_exact(spark, tmp_path):
 
 
 def test_the_short_selection_passes(spark, tmp_path):
-    run_tests(spark, tmp_path, *_FUNCTIONS, *_LIBRARIES)
+    run_tests(spark, tmp_path, *_PRIVATE_API, *_LIBRARIES)
 
 
 @pytest.mark.slow
 def test_all_comparisons_with_spark_pass(spark, tmp_path):
-    run_tests(spark, tmp_path, "-m", "not slow", *_FUNCTIONS, *_COMPARISONS)
+    run_tests(spark, tmp_path, "-m", "not slow", *_PRIVATE_API, *_FUNCTIONS, *_COMPARISONS)

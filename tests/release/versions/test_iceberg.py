@@ -7,5 +7,6 @@ from tests.support.environments import run_tests
 
 
 @pytest.mark.timeout(3600)
-def test_icebergs_tests_pass_on_spark_4_1(tmp_path):
-    run_tests("4.1", tmp_path, "-m", "", ICEBERG)
+@pytest.mark.parametrize("path", [f"{ICEBERG}/test_kills.py", ICEBERG], ids=["kills", "all"])
+def test_icebergs_tests_pass_on_spark_4_1(tmp_path, path):
+    run_tests("4.1", tmp_path, "-m", "", path)
