@@ -14,6 +14,7 @@ import logging
 import re
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 
 # A connection that fails in one of these states has carried no request of a transaction.
 _NEVER_USED = re.compile(r"in state (INIT|DOWN|TRY_CONNECT|CONNECT|SSL_HANDSHAKE|APIVERSION_QUERY)\b")
@@ -42,4 +43,6 @@ class LostRequests:
         if facility == "REQTMOUT" or (facility == "FAIL" and not _NEVER_USED.search(text)):
             self.seen = True
         if level >= self._shown:
-            sys.stderr.write(template % (facility, client, text) + "\n")
+            # The client would raise a full disk's error from its current call, which may be a commit.
+            with suppress(OSError):
+                sys.stderr.write(template % (facility, client, text) + "\n")

@@ -2,12 +2,14 @@
 
 import io
 import json
+import logging
 from collections.abc import Iterator
 from contextlib import redirect_stderr
 
 import pytest
 import structlog
 
+from statestore.kafka.lost_requests import LostRequests
 from statestore.runtime import logs
 
 
@@ -54,5 +56,8 @@ def test_a_failed_log_write_raises_nothing() -> None:
         logs.json_to_stderr()
         for _ in range(1_000):
             structlog.get_logger().error("something happened")
+        kafka_logger = LostRequests({"log_level": 7})
+        kafka_logger.log(logging.ERROR, "%s [%s] %s", "REQTMOUT", "producer", "a request timed out")
+        assert kafka_logger.seen
     with pytest.raises(OSError, match="No space left"):
         full.close()
