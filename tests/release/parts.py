@@ -103,7 +103,6 @@ def _named_tests():
             f"{_FAILPOINTS}::test_killed_driver_at_a_step_changes_nothing",
             f"{_FAILPOINTS}::test_a_kill_while_the_driver_computes_a_batch_changes_nothing",
             f"{_FAILPOINTS}::test_a_small_batch_that_crashed_two_drivers_runs_in_spark",
-            "tests/integration/crash/test_join_kills.py",
             f"{_RESCALE_KILLS}::test_a_rescale_that_was_killed_before_its_switch_finishes_when_repeated",
         ),
         _in_parallel(

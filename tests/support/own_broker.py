@@ -14,9 +14,13 @@ from infra.broker import JVM_OPTIONS
 from infra.stack import Stack
 
 
+def quick_compiler():
+    """Start brokers without the optimizing compiler, which would take most of a test broker's CPU time."""
+    return patch("infra.broker.JVM_OPTIONS", (*JVM_OPTIONS, "-XX:TieredStopAtLevel=1"))
+
+
 def _up(stack: Stack) -> None:
-    # A test's broker moves little data, and the optimizing compiler would take most of its CPU time.
-    with patch("infra.broker.JVM_OPTIONS", (*JVM_OPTIONS, "-XX:TieredStopAtLevel=1")):
+    with quick_compiler():
         stack.up(components=["kafka"])
 
 

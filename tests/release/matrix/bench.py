@@ -34,6 +34,7 @@ from tests.release.matrix import check, joins, script
 from tests.release.matrix.auditor import Auditor
 from tests.release.matrix.workload import SQL, Workload
 from tests.support.network import Network, ProxiedBroker
+from tests.support.own_broker import quick_compiler
 from tests.support.small_disk import SmallDisk
 from tests.support.waiting import TooLate
 
@@ -78,6 +79,7 @@ class Bench:
         self.stack, proxy, proxied = Stack(home / "stack"), ports.free_port(), ports.free_port()
         self.stack.broker = ProxiedBroker(**vars(self.stack.broker), proxy=proxy, proxied=proxied)
         ends.callback(self.stack.down, wipe=True)
+        ends.enter_context(quick_compiler())
         self.stack.up(components=["kafka"])
         self.network = Network(proxy=proxy, proxied=proxied)
         ends.callback(self.network.close)
