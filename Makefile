@@ -56,7 +56,7 @@ test-integration: PROCESSES ?= 3
 test-integration: setup ## run the integration tests, which cover every guarantee of the README
 	@$(PYTEST) tests/integration $(TESTS)
 
-test-release: setup ## run the release check: CI, kills, each fault, upgrades; 90 minutes, needs root, resumes (RELEASE="--only PART")
+test-release: setup ## run the release check: CI, kills, faults, upgrades; needs root, resumes (RELEASE="--only PART")
 	@$(BIN)/python -m tests.release $(RELEASE)
 
 test-long: setup ## run the other long tests in rotation, with fresh seeds, for MINUTES=30 (LONG="--only PART --seed 7")

@@ -19,6 +19,7 @@ from tests.release.parts import (
     MATRIX,
     REHEARSAL,
     ROOT_USER,
+    SLOW_FAULTS,
     Part,
     ci_parts,
     is_in_release_check,
@@ -70,12 +71,12 @@ def test_the_release_check_kills_at_every_failpoint_of_the_commit_protocol(tests
     assert set() == {*SERVER_POINTS, *DRIVER_POINTS, *WORKER_POINTS} - armed
 
 
-def test_the_release_check_has_each_kind_of_fault_once_on_a_workload_that_can_meet_it():
+def test_the_release_check_has_each_quick_kind_of_fault_once_on_a_workload_that_can_meet_it():
     def kind(fault):
         return re.sub(r"-\d+s$", "", fault)
 
     commands = [part.command for part in release_parts() if "tests.release.matrix" in part.command]
-    chosen = []
+    chosen = list(SLOW_FAULTS)
     for command in commands:
         faults = command[command.index("--only") + 1].split(",")
         excluded = SQL_ONLY if {"--script", "--joins"} & set(command) else CHAINS_ONLY

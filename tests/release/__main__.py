@@ -11,7 +11,7 @@ from tests.release.listing import collect
 from tests.release.parts import release_parts, rotation_parts
 from tests.release.runner import PASSED, Runner
 
-BUDGET_MINUTES = 90
+BUDGET_MINUTES = 100
 
 
 def main():

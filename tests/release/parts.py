@@ -36,15 +36,17 @@ _SHORT_REHEARSAL = (
 _RUN_IN_ENVIRONMENTS = ("tests/integration", "tests/unit/pipelines/formats")
 _PYTEST = (sys.executable, "-m", "pytest", "-m", "full or slow", "--timeout", "3600")
 
-# Each kind of fault once, by the options of the workload that meets it. With --small, settings are the defaults.
+# Left to the rotation: each restarts the driver twice, and resembles a fault below.
+SLOW_FAULTS = ("zombie-driver-alone", "zombie-jvm", "zombie-worker", "second-driver")
+# Each other kind of fault once, by the options of the workload that meets it. With --small, settings are the defaults.
 MATRIX = {
     "sql": (
         ("--small",),
-        "zombie-driver-alone zombie-server stop-driver graceful-stop network-silent disk-full home-full deleted-records",
+        "zombie-server stop-driver graceful-stop network-silent disk-full home-full deleted-records",
     ),
     "script": (
         ("--small", "--script"),
-        "kill-driver kill-server second-driver delete-stores broker-away-10s sleep-of-everything",
+        "kill-driver kill-server delete-stores broker-away-10s sleep-of-everything",
     ),
     "joins": (
         ("--small", "--joins"),
@@ -54,8 +56,7 @@ MATRIX = {
     # These faults test little unless Spark computes the batches.
     "spark": (
         (),
-        "kill-jvm kill-worker stop-jvm stop-worker zombie-jvm zombie-worker retried-attempts duplicated-attempts "
-        "other-cores delete-spark-folder",
+        "kill-jvm kill-worker stop-jvm stop-worker retried-attempts duplicated-attempts other-cores delete-spark-folder",
     ),
 }
 
