@@ -114,7 +114,7 @@ def _named_tests():
             by_file=True,
         ),
         _tests("simulation", "tests/integration/test_simulation.py::test_a_pool_with_standbys_is_exact_through_faults"),
-        _in_parallel("upgrade", "tests/integration/upgrade", "tests/release/upgrade", by_file=True),
+        _tests("upgrade", "tests/integration/upgrade", "tests/release/upgrade"),
         _tests("turns", "tests/release/pipelines/delivery/test_turns.py"),
         _tests("export", "tests/release/pipelines/scripts/test_export_state.py"),
         _in_parallel("interop", "tests/release/interop", by_file=True),
