@@ -29,7 +29,7 @@ import sys
 from itertools import count
 from pathlib import Path
 from time import sleep
-from tests.integration.statestore.test_committed import KEYS, MINUTE_MS, opened
+from tests.unit.statestore.test_committed import KEYS, MINUTE_MS, opened
 from statestore.taskstores import TaskStores
 task = TaskStores(Path(sys.argv[1]), uncommitted_bytes_max=2_000, copy_bytes_max=1_000)
 values, windows = opened(task, sys.argv[2])
