@@ -6,10 +6,10 @@ import sys
 from contextlib import contextmanager, suppress
 
 import psutil
-from deltalake import DeltaTable
 
 from ops.machine.environment import driver_environment, script_jars
 from tests.support.databases import MARIADB_DRIVER, PASSWORD, POSTGRES_DRIVER
+from tests.support.delivery.delta_reader import read_delta
 from tests.support.scripts import ScriptWorld
 from tests.support.sinks import DELTA
 from tests.support.waiting import await_
@@ -56,7 +56,7 @@ class Job(ScriptWorld):
         return [n for (n,) in self.postgres.sql(f"SELECT n FROM {self.name}_{query} ORDER BY n")]
 
     def in_delta(self, query):
-        return sorted(DeltaTable(self.lake / query).to_pyarrow_table(engine="datafusion")["n"].to_pylist())
+        return sorted(read_delta(self.lake / query)["n"].to_pylist())
 
     def on_rollforward(self):
         """Deploys the script. Gives the arguments of `running`."""

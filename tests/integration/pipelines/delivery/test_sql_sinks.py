@@ -8,7 +8,6 @@ from decimal import Decimal
 
 import pyarrow.dataset
 import pytest
-from deltalake import DeltaTable
 
 from pipelines.config import names
 from pipelines.config.settings import Settings
@@ -20,6 +19,7 @@ from statestore.kafka.producer import TransactionalProducer
 from tests.support.backfill.clock_changes import BERLIN, NEW_YORK, changes_s, process_zone
 from tests.support.chains import ChainWorld
 from tests.support.databases import PASSWORD
+from tests.support.delivery.delta_reader import read_delta
 from tests.support.waiting import await_
 
 KINDS = ("postgres", "delta", "parquet")
@@ -59,7 +59,7 @@ class SinkWorld(ChainWorld):
             found = [tuple(bytes(each) if isinstance(each, memoryview) else each for each in row) for row in found]
             return sorted(found, key=repr)
         if self.sink == "delta":
-            table = DeltaTable(self.folder / "d" / self.name).to_pyarrow_table(engine="datafusion")
+            table = read_delta(self.folder / "d" / self.name)
         else:
             table = pyarrow.dataset.dataset(self.folder / "p" / self.name).to_table()
         return sorted((tuple(row.values()) for row in table.to_pylist(maps_as_pydicts="strict")), key=repr)
