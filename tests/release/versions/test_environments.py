@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.timeout(7200), pytest.mark.parametrize("spark", SPARK_
 
 _PIPELINES = "tests/integration/pipelines"
 # Spark's private API.
-_PRIVATE_API = (f"{_PIPELINES}/scripts/test_catalyst.py", f"{_PIPELINES}/delivery/test_arrow_batches.py")
+_PRIVATE_API = (f"{_PIPELINES}/scripts/test_catalyst.py",)
 # Each function that Arrow computes in Spark's place.
 _FUNCTIONS = (
     f"{_PIPELINES}/scripts/lowering",
@@ -25,7 +25,7 @@ _LIBRARIES = (
 _COMPARISONS = (
     *(f"{_PIPELINES}/scripts/{name}" for name in ("test_oracle.py", "spark_state")),
     *(
-        *(f"{_PIPELINES}/delivery/test_{name}.py" for name in ("sinks", "lake", "lake_queries")),
+        *(f"{_PIPELINES}/delivery/test_{name}.py" for name in ("sinks", "lake", "lake_queries", "arrow_batches")),
         f"{_PIPELINES}/testing/test_cases.py",
         "tests/integration/differential",
     ),
