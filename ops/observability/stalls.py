@@ -6,7 +6,6 @@ import time
 
 from ops.observability.lag import PipelineLag
 from pipelines.config.settings import Settings
-from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.registry import DriverRow, PipelineDefinition, Registry
 
 # A query has stalled if input has waited for this much longer than its trigger interval, without a batch.
@@ -23,6 +22,9 @@ def stalled_queries(
     waiting = {query.query: query.seconds for query in lag.queries if query.seconds and query.seconds > STALL_S}
     if not waiting:
         return ()
+    # Loading Dagster's definitions must not load Kafka's library.
+    from pipelines.metastore.deploy import deployed_stages
+
     intervals: dict[str, float] = {}
     for stage in (each.stage for each in deployed_stages(row)):
         # A query's first stage starts its triggers.

@@ -29,7 +29,7 @@ def judged(world, monkeypatch):
         (stage,) = (each.stage for each in deployed_stages(world.registry.pipeline("sales")))
         stages = [replace(stage, query="busy"), replace(stage, interval_s=interval_s)]
         deployed = [SimpleNamespace(stage=each) for each in stages]
-        monkeypatch.setattr("ops.observability.stalls.deployed_stages", lambda _: deployed)
+        monkeypatch.setattr("pipelines.metastore.deploy.deployed_stages", lambda _: deployed)
         queries = (QueryLag(query="busy", offsets=1, seconds=1), QueryLag(query="cities", offsets=9, seconds=waited_s))
         lags = {"sales": PipelineLag(offsets=10, seconds=waited_s, queries=queries)}
         monkeypatch.setattr("ops.observability.verdict.measure_lags", lambda *_: lags)
