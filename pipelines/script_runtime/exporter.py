@@ -246,5 +246,5 @@ def main() -> None:
         fields = {name: exporter.secrets.masked(str(value)) for name, value in error.fields.items()}
         pickle.dump(type(error)(error.message, **fields, hint=error.hint), replies)
     except Exception:
-        sys.stderr.write(exporter.secrets.masked(traceback.format_exc()))
+        logs.write_text(exporter.secrets.masked(traceback.format_exc()))
     child_process.end(exporter.work)

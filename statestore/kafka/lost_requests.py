@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import logging
 import re
-import sys
 from collections.abc import Mapping
-from contextlib import suppress
+
+from statestore.runtime import logs
 
 # A connection that fails in one of these states has carried no request of a transaction.
 _NEVER_USED = re.compile(r"in state (INIT|DOWN|TRY_CONNECT|CONNECT|SSL_HANDSHAKE|APIVERSION_QUERY)\b")
@@ -43,6 +43,4 @@ class LostRequests:
         if facility == "REQTMOUT" or (facility == "FAIL" and not _NEVER_USED.search(text)):
             self.seen = True
         if level >= self._shown:
-            # The client would raise a full disk's error from its current call, which may be a commit.
-            with suppress(OSError):
-                sys.stderr.write(template % (facility, client, text) + "\n")
+            logs.write_text(template % (facility, client, text) + "\n")

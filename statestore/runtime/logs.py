@@ -55,6 +55,11 @@ def only_warnings() -> Iterator[None]:
         structlog.configure(processors=steps)
 
 
+def write_text(text: str) -> None:
+    """Write `text` to stderr as it is. Like a log event, it is lost without an error if the disk is full."""
+    _Lossy(sys.stderr).write(text)
+
+
 def _masked(value: Any, masked: Callable[[str], str]) -> Any:
     if isinstance(value, dict):
         return {name: _masked(each, masked) for name, each in value.items()}

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-import sys
 import traceback
-from contextlib import suppress
 
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import AnalysisException
@@ -17,6 +15,7 @@ from pipelines.scripts.deployment.definition import ScriptFailed
 from pipelines.scripts.deployment.missing_packages import missing_name, package_hint
 from pipelines.scripts.deployment.variables import Secrets
 from statestore.errors import RollforwardError, text_of
+from statestore.runtime import logs
 
 _SUMMARY_MAX = 1000
 _LAST_FRAME = re.compile(r'.*^ +File "[^\n]*", line \d+[^\n]*\n(?: [^\n]*\n)*(?=\S)', re.DOTALL | re.MULTILINE)
@@ -47,9 +46,7 @@ def failure_of(error: BaseException, message: str, secrets: Secrets, **fields: s
         lines = ["Traceback (most recent call last):\n", *traceback.format_tb(frames)]
     else:
         lines = traceback.format_exception(type(error), error, frames)
-    # The error of a full disk under the log must not replace this one.
-    with suppress(OSError):
-        sys.stderr.write(secrets.masked("".join(lines)))
+    logs.write_text(secrets.masked("".join(lines)))
     return with_ansi_hint(ScriptFailed(message, **fields, error=text, hint=missing and package_hint(missing)))
 
 

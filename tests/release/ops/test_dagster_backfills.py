@@ -13,6 +13,7 @@ from deltalake import DeltaTable
 from docs.tools.dagster_pages import Dagster, browser_page
 from ops.dagster.reload import ask_graphql
 from ops.demo.flights import load_flights, load_tables, records
+from tests.support.delivery.delta_reader import read_delta
 from tests.support.feed import create_topic, read_topic
 from tests.support.needs import require_program
 from tests.support.ops.default_stack import commands_in
@@ -133,7 +134,7 @@ class DeltaJob(Job):
     def rows(self):
         if not DeltaTable.is_deltatable(str(self.folder / "lake")):
             return []
-        found = DeltaTable(self.folder / "lake").to_pyarrow_table(engine="datafusion").to_pylist()
+        found = read_delta(self.folder / "lake").to_pylist()
         return sorted((row["carrier"], hour(row["hour"]), row["flights"], row["miles"]) for row in found)
 
 

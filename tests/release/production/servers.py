@@ -16,6 +16,7 @@ from infra import broker, jars, packages, ports, tools
 from infra.java import find_java
 from infra.monitoring import ALERTMANAGER, PROMETHEUS, Monitored, Monitoring
 from tests.support import certificates, conda, guarded_broker
+from tests.support.own_broker import quick_compiler
 from tests.support.waiting import await_
 
 _TOOLS = {"kafka-acls.sh": "org.apache.kafka.tools.AclCommand", "kafka-configs.sh": "kafka.admin.ConfigCommand"}
@@ -65,8 +66,7 @@ class Kafka:
                 return True
             return False
 
-        # The broker moves little data, and the optimizing compiler would take most of its CPU time.
-        with patch.multiple(broker, answers=shakes_hands, JVM_OPTIONS=(*broker.JVM_OPTIONS, "-XX:TieredStopAtLevel=1")):
+        with patch.object(broker, "answers", shakes_hands), quick_compiler():
             self._broker.start(self._java, self._jars)
 
     def stop(self):

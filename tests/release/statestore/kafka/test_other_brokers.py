@@ -15,7 +15,7 @@ from confluent_kafka import ElectionType, KafkaException
 from confluent_kafka.admin import AdminClient
 
 from infra import jars, ports
-from infra.broker import JVM_OPTIONS, Broker
+from infra.broker import Broker
 from infra.java import find_java
 from ops.actions import drift
 from pipelines.metastore.deploy import CHANGELOG_SETTINGS
@@ -30,6 +30,7 @@ from statestore.log.batch_log import StreamProgress
 from tests import ROOT
 from tests.support.brokers import tokens
 from tests.support.feed import SQL, Feed, differences
+from tests.support.own_broker import quick_compiler
 from tests.support.pipeline import PipelineUnderTest, settings_for
 from tests.support.task import TaskWorld, commit_rows, state_rows
 from tests.support.waiting import await_
@@ -56,8 +57,7 @@ MANAGED = {
 
 @pytest.fixture(scope="module")
 def java():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("infra.broker.JVM_OPTIONS", (*JVM_OPTIONS, "-XX:TieredStopAtLevel=1"))
+    with quick_compiler():
         yield find_java(jars.default_cache())
 
 
