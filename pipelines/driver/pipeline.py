@@ -181,11 +181,19 @@ class PipelineDriver:
 
         Raises the error that stopped the driver, or `Unavailable` if a run to the end of the input was stopped early.
         """
-        self._heartbeat.start(metrics_port=self._metrics.start())
+        port, metrics_error = None, None
+        try:
+            port = self._metrics.start()
+        except OSError as error:
+            # Raised once the driver has a row, from which `status` and Dagster take the cause.
+            metrics_error = error
+        self._heartbeat.start(metrics_port=port)
         self._heartbeat.hold_lease(self._settings, self._is_unfenced)
         reached = False
         failed = None
         try:
+            if metrics_error is not None:
+                raise metrics_error
             self._start()
             reached = self._watch()
         except BaseException as error:

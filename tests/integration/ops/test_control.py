@@ -567,6 +567,20 @@ def test_the_row_of_an_earlier_driver_with_the_same_pid_is_not_mistaken_for_the_
     )
 
 
+def test_status_names_a_full_disk_that_stops_the_drivers_first_write(world, monkeypatch):
+    # It would kill the JVMs that the tests share.
+    monkeypatch.setattr("pipelines.spark.jvm.end", lambda: None)
+    settings = settings_now().model_copy(update={"bootstrap_servers": "127.0.0.1:1"})
+    world.deploy("sales")
+    (world.home / "metrics").mkdir()
+    (world.home / "metrics" / f"sales.{os.getpid()}.tmp").symlink_to("/dev/full")
+    driver = PipelineDriver(world.registry.pipeline("sales"), settings, world.registry, until_end=False)
+    with pytest.raises(OSError, match="No space left"):
+        driver.run()
+    assert "failed" == control.status(world.registry, "sales").state
+    assert "No space left" in " ".join(CliRunner().invoke(app, ["status"]).output.split())
+
+
 def test_a_launch_fails_when_its_driver_hangs_while_it_starts(world, living_driver, monkeypatch):
     world.deploy("sales")
     world.driver_row("sales", living_driver, state="recovering")
