@@ -571,7 +571,7 @@ def test_status_names_a_full_disk_that_stops_the_drivers_first_write(world, monk
     # It would kill the JVMs that the tests share.
     monkeypatch.setattr("pipelines.spark.jvm.end", lambda: None)
     settings = settings_now().model_copy(update={"bootstrap_servers": "127.0.0.1:1"})
-    world.deploy("sales")
+    world.deploy("sales", desired=RUNNING)
     (world.home / "metrics").mkdir()
     (world.home / "metrics" / f"sales.{os.getpid()}.tmp").symlink_to("/dev/full")
     driver = PipelineDriver(world.registry.pipeline("sales"), settings, world.registry, until_end=False)
