@@ -9,6 +9,7 @@ killed.
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import socket
@@ -402,6 +403,7 @@ class PipelineDriver:
         if failed is not None:
             # `Fenced` takes precedence: a driver that has a successor must not be restarted.
             failed = next((each.error for each in self._drivers if isinstance(each.error, Fenced)), failed)
+            failed = _named_if_disk_full(failed)
         self._watchdog.close()
         if self._budget is not None:
             self._budget.close()
@@ -573,3 +575,10 @@ def cpu_seconds() -> float:
             continue
         total += times.user + times.system + times.children_user + times.children_system
     return total
+
+
+def _named_if_disk_full(error: BaseException) -> BaseException:
+    """Report a full disk in the same words as the stores do, whichever write has met it."""
+    if not isinstance(error, OSError) or error.errno != errno.ENOSPC:
+        return error
+    return Unavailable("disk is full", error=str(error), hint="free space for the data directory and the state folder")

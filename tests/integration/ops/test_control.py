@@ -575,10 +575,10 @@ def test_status_names_a_full_disk_that_stops_the_drivers_first_write(world, monk
     (world.home / "metrics").mkdir()
     (world.home / "metrics" / f"sales.{os.getpid()}.tmp").symlink_to("/dev/full")
     driver = PipelineDriver(world.registry.pipeline("sales"), settings, world.registry, until_end=False)
-    with pytest.raises(OSError, match="No space left"):
+    with pytest.raises(Unavailable, match="disk is full"):
         driver.run()
     assert "failed" == control.status(world.registry, "sales").state
-    assert "No space left" in " ".join(CliRunner().invoke(app, ["status"]).output.split())
+    assert "Disk is full" in " ".join(CliRunner().invoke(app, ["status"]).output.split())
 
 
 def test_a_launch_fails_when_its_driver_hangs_while_it_starts(world, living_driver, monkeypatch):
