@@ -163,8 +163,8 @@ def test_the_most_urgent_come_first_and_a_stall_is_not_healthy(world, monkeypatc
     monkeypatch.setattr("ops.observability.verdict.measure_lags", lambda *_: lags)
     for name in lags:
         world.deploy(name)
-    for name, age_s in (("busy", 1), ("idle", 130), ("stalled", 130)):
-        report(world, time.time() - age_s, pipeline=name, records=900, state_bytes=2_500_000, state_keys=12_345)
+    for name, age_s, keys in (("busy", 1, 12_345), ("idle", 130, 1), ("stalled", 130, 0)):
+        report(world, time.time() - age_s, pipeline=name, records=900, state_bytes=2_500_000, state_keys=keys)
         world.driver_row(name, psutil.Process(), age_s=600)
     world.dead_driver("dead")
     found = shown()
@@ -173,6 +173,7 @@ def test_the_most_urgent_come_first_and_a_stall_is_not_healthy(world, monkeypatc
     assert "1 failing 1 with a warning 1 stopped 2 healthy" in found.text
     assert re.search(r"stalled Running, no recent batch no batch for 2 min .*?2 min behind 1.2k offsets", found.text)
     assert re.search(r"busy Running 30 records/s .*?caught up 2.5 MB 12.3k keys", found.text)
+    assert "2.5 MB 1 key " in found.text
 
 
 @pytest.mark.parametrize("table", ["cities", "job"])
