@@ -88,16 +88,10 @@ def kafka(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="session")
 def machine() -> Settings:
-    """Settings with Java and its class archive found, for a JVM without the optimizing compiler.
-
-    Tests mostly start Spark and plan queries, on which that compiler spends more CPU time than it saves. A process
-    keeps the JVM of its first session, so all sessions need the option.
-    """
+    """Settings with Java and its class archive found."""
     settings = Settings(bootstrap_servers="unused:1")
     warm_up(settings)
-    # The first option would also shrink the code cache from its usual size.
-    options = f"{JAVA_OPTIONS} -XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
-    return with_spark(settings).model_copy(update={"spark_conf": {"spark.driver.extraJavaOptions": options}})
+    return with_spark(settings)
 
 
 @pytest.fixture(scope="module")
@@ -129,7 +123,8 @@ def settings(tmp_path: Path, kafka: str, machine: Settings) -> Settings:
         java_home=machine.java_home,
         class_archive=machine.class_archive,
         batch_interval_s=0.2,
-        spark_conf=dict(machine.spark_conf),
+        # Tests start many short drivers: the quick compiler alone halves the CPU of a start.
+        spark_conf={"spark.driver.extraJavaOptions": f"{JAVA_OPTIONS} -XX:TieredStopAtLevel=1"},
     )
 
 

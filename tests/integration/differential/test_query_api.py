@@ -37,6 +37,7 @@ _MORE_ENTRIES = ("symmetricHashJoin", "dedupeWithin", "sessionWindow", "transfor
 
 @pytest.fixture(scope="module")
 def session(machine, tmp_path_factory):
+    machine = machine.model_copy(update={"spark_conf": {"spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1"}})
     return start_script_session(machine, "query API", tmp_path_factory.mktemp("spark"), script_jars(), _OPTIONS)
 
 
