@@ -12,7 +12,8 @@ FROM ?= wheel
 MINUTES ?= 30
 CRASH_TESTS := tests/integration/crash tests/release/crash tests/release/matrix tests/release/ops/test_dagster_killed.py
 # Each process takes whole files, in their order, so that files of few and long tests do not come last.
-PYTEST = $(BIN)/python -m pytest --numprocesses $(or $(PROCESSES),2) --dist loadfile --no-loadscope-reorder
+# A crashed process ends the run: after replacing one, xdist can wait forever.
+PYTEST = $(BIN)/python -m pytest --numprocesses $(or $(PROCESSES),2) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 LIST_TARGETS = awk -F ':.*\#\# ' '/^[a-z-]+:.*\#\# / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 EVERY_DAY := ^  make (demo|test|lint|types|docs)[ ]
 
