@@ -568,8 +568,9 @@ def test_the_row_of_an_earlier_driver_with_the_same_pid_is_not_mistaken_for_the_
 
 
 def test_status_names_a_full_disk_that_stops_the_drivers_first_write(world, monkeypatch):
-    # It would kill the JVMs that the tests share.
+    # These would kill the JVMs that the tests share, and delete their sockets.
     monkeypatch.setattr("pipelines.spark.jvm.end", lambda: None)
+    monkeypatch.setattr("pipelines.spark.jvm.remove_files", lambda _: None)
     settings = settings_now().model_copy(update={"bootstrap_servers": "127.0.0.1:1"})
     world.deploy("sales", desired=RUNNING)
     (world.home / "metrics").mkdir()
