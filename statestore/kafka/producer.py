@@ -539,6 +539,11 @@ class TransactionalProducer:
         if self._begun and abort_within_s > 0:
             with suppress(RollforwardError):
                 self._abort(abort_within_s)
+        if self._begun and not self.delivered:
+            # librdkafka 2.16 fails an assertion, and ends the process, if it is destroyed just as it sends the first
+            # AddPartitionsToTxn request of a transaction. Once a record is delivered, that request has been answered.
+            with suppress(RollforwardError):
+                self._flush_some()
         self._producer.purge()
         # Purged records become delivery reports, which are freed only when they are polled.
         self._poll_all()
