@@ -188,7 +188,7 @@ def _tests(name, *selectors):
 
 def _in_parallel(name, *selectors, by_file=False):
     """Two processes share the tests. `by_file` keeps those of a file together, for its fixtures."""
-    options = ("--numprocesses", "2", "--dist", "loadfile" if by_file else "worksteal")
+    options = ("--numprocesses", "2", "--max-worker-restart", "0", "--dist", "loadfile" if by_file else "worksteal")
     return Part(name, (*_PYTEST, *options, *selectors), selectors)
 
 
