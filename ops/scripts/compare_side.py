@@ -28,7 +28,7 @@ from pipelines.scripts.deployment.definition import Inspection
 from pipelines.spark import child_process
 from statestore.errors import RollforwardError
 from statestore.kafka.admin import Admin
-from statestore.runtime.logs import only_warnings
+from statestore.runtime.logs import only_warnings, write_text
 
 
 def main() -> None:
@@ -46,7 +46,7 @@ def main() -> None:
     except RollforwardError as error:
         outcome = error
     except Exception:
-        traceback.print_exc()
+        write_text(traceback.format_exc())
         child_process.end(work)
     result.write_bytes(pickle.dumps(outcome))
     child_process.end(work)
