@@ -91,9 +91,11 @@ def read_rows(settings: Settings, registry: Registry, snapshots: SnapshotTimes) 
     return window, sorted(rows, key=lambda row: (list(Health).index(row.verdict.health), row.verdict.pipeline))
 
 
-def _snapshot_text(settings: Settings, row: PipelineDefinition, times: Times, now: float) -> str:
+def _snapshot_text(settings: Settings, row: PipelineDefinition, times: Times | None, now: float) -> str:
     if settings.snapshot_config() is None:
         return "off"
+    if times is None:
+        return "loading"
     if (row.name, row.deployed_at) not in times:
         return "unknown"
     taken_at = times[row.name, row.deployed_at]

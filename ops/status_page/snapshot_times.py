@@ -31,12 +31,15 @@ class SnapshotTimes:
     """Caches the listings. They are renewed only while the page is requested. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._times: Times = {}
+        self._times: Times | None = None
         self._due_at = 0.0
         self._thread: threading.Thread | None = None
 
-    def get(self, settings: Settings, pipelines: Sequence[PipelineDefinition]) -> Times:
-        """The times that are known. A pipeline is missing if its snapshots could not be listed, or not yet."""
+    def get(self, settings: Settings, pipelines: Sequence[PipelineDefinition]) -> Times | None:
+        """The times that are known, or None until the first listing has ended.
+
+        A pipeline is missing if its snapshots could not be listed, or if it is newer than the listing.
+        """
         config = settings.snapshot_config()
         is_listing = self._thread is not None and self._thread.is_alive()
         if config is not None and not is_listing and time.monotonic() >= self._due_at:

@@ -252,7 +252,7 @@ def test_storage_that_hangs_is_listed_once_and_does_not_block_the_page(world, mo
     world.deploy("sales")
     status_page = page.StatusPage(settings_now)
     try:
-        assert all("none unknown" in shown(status_page).text for _ in range(2))
+        assert all("none loading" in shown(status_page).text for _ in range(2))
     finally:
         released.set()
     for thread in threading.enumerate():
