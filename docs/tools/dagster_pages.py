@@ -28,7 +28,7 @@ _POLL_S = 1.0
 _ASSETS = "{ assetNodes { assetKey { path } groupName isPartitioned repository { name location { name } } } }"
 _BACKFILLS = "{ partitionBackfillsOrError(limit: 20) { ... on PartitionBackfills { results { id status } } } }"
 _RUNS = """query Runs($filter: RunsFilter!) { runsOrError(filter: $filter, limit: 100) {
-  ... on Runs { results { runId status jobName } } } }"""
+  ... on Runs { results { runId status jobName tags { key } } } } }"""
 _ARGUMENTS = (
     "--no-sandbox",
     "--disable-gpu",
@@ -131,9 +131,9 @@ class Dagster:
         row = self.page.locator("tr", has=self.page.get_by_text(label, exact=True))
         row.filter(has=self.page.get_by_text(str(value), exact=True)).first.wait_for()
 
-    def runs(self, **wanted: Any) -> list[dict[str, str]]:
+    def runs(self, **wanted: Any) -> list[dict[str, Any]]:
         """The runs that match a GraphQL `RunsFilter`, newest first."""
-        found: list[dict[str, str]] = self._ask(_RUNS, filter=wanted)["runsOrError"]["results"]
+        found: list[dict[str, Any]] = self._ask(_RUNS, filter=wanted)["runsOrError"]["results"]
         return found
 
     def text_of_run(self, run: str, entry: str) -> Locator:
@@ -167,8 +167,16 @@ class Dagster:
         """The id of a job's newest successful run."""
         found = self.runs(pipelineName=job, statuses=["SUCCESS"])
         if not found:
-            raise InfraError("this job has no successful run", job=job, url=self.url, hint="kill the driver, and wait")
+            raise InfraError("this job has no successful run", job=job, url=self.url, hint="launch it, and wait")
         return str(found[0]["runId"])
+
+    def newest_recovery(self) -> str:
+        """The id of the newest run that restarted the pipeline. An alert's run may have found nothing to do."""
+        tags = [{"key": "rollforward/pipeline", "value": self.pipeline}]
+        for run in self.runs(pipelineName="recover_pipeline", statuses=["SUCCESS"], tags=tags):
+            if {"key": "rollforward/restarted_by"} in run["tags"]:
+                return str(run["runId"])
+        raise InfraError("no run has recovered this pipeline", url=self.url, hint="kill the driver, and wait")
 
     # Launching runs.
 
