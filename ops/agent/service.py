@@ -63,7 +63,7 @@ class Agent:
         self._working: dict[int, threading.Thread] = {}
         self._is_leaving = False
         self._due: dict[Callable[[], None], float] = {}
-        self._looped_at, self._beat_at = time.monotonic(), -SILENT_S
+        self._looped_at, self._supervised_at = time.monotonic(), -SILENT_S
 
     @property
     def is_live(self) -> bool:
@@ -72,8 +72,8 @@ class Agent:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the agent holds its name, has recently written a heartbeat, and is not shutting down."""
-        return not self._is_leaving and time.monotonic() < self._beat_at + SILENT_S
+        """Whether the agent has recently written its heartbeat and checked its pipelines, and is not shutting down."""
+        return not self._is_leaving and time.monotonic() < self._supervised_at + SILENT_S
 
     def run(self, stop: threading.Event, *, stop_drivers: bool = False) -> None:
         """Serve until `stop` is set. Raises `InvalidConfig` if the name is in use, and `Fenced` if it is taken over."""
@@ -92,8 +92,10 @@ class Agent:
                     if time.monotonic() >= self._due.get(step, 0.0):
                         step()
                         self._due[step] = time.monotonic() + every_s
+                self._supervised_at = time.monotonic()
             except SQLAlchemyError as error:
-                log.warning("database is unreachable", agent=self.name, error=unavailable(error).fields["error"])
+                cause = unavailable(error).fields["error"]
+                log.warning("cannot supervise pipelines: the database is unavailable", agent=self.name, error=cause)
                 stop.wait(_RETRY_S)
             stop.wait(POLL_S)
         self._is_leaving = True
@@ -136,10 +138,7 @@ class Agent:
 
     def _beat(self, *, stopped: bool = False) -> AgentRow | None:
         """Write the agent's heartbeat. If another process holds its name, return that process's row instead."""
-        other = self._mailbox.heartbeat(stopped=stopped, group=self._group, url=self._url)
-        if other is None:
-            self._beat_at = time.monotonic()
-        return other
+        return self._mailbox.heartbeat(stopped=stopped, group=self._group, url=self._url)
 
     def _heartbeat(self) -> None:
         if (other := self._beat()) is not None:

@@ -66,6 +66,7 @@ ROUTES = (
     _named("RollforwardRecomputeSlow", NONE),
     _named("RollforwardDeadLetters", NONE),
     _named("RollforwardMetricsStale", NONE),
+    _named("RollforwardAgentNotSupervising", NONE),
 )
 
 

@@ -103,7 +103,7 @@ def agent(
             public_host = socket.gethostname() if public_host in _ANY_HOST else public_host
             url = f"{'https' if tls else 'http'}://{public_host}:{public_port or listening.getsockname()[1]}"
             service = Agent(settings, registry, name=name, url=url)
-            routers = metrics_routes(settings, registry), store_routes(settings, registry)
+            routers = metrics_routes(settings, registry, service), store_routes(settings, registry)
             stack.enter_context(serving(create_app(service, api_token(settings)[0], *routers), listening, tls=tls))
         else:
             service = Agent(settings, registry, name=name)

@@ -12,6 +12,14 @@ groups:
         annotations:
           summary: "The driver of {{ $labels.pipeline }} cannot be scraped"
           runbook_url: docs/runbooks/RollforwardDriverDown.md
+      - alert: RollforwardAgentNotSupervising
+        # Two minutes outlast an agent's restart and a database's failover.
+        expr: min by (service, agent) (rollforward_agent_supervising) == 0 or up{job="rollforward-agent"} == 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "Agent {{ or $labels.agent $labels.instance }} is not supervising, so a driver that fails stays down"
+          runbook_url: docs/runbooks/RollforwardAgentNotSupervising.md
       - alert: RollforwardCommitStalled
         # The stream waits during a backfill slice, so the two minutes count from the end of the slice.
         expr: |

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, Protocol
 from urllib.parse import urlsplit
 
 from fastapi import APIRouter, Response
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import CollectorRegistry, Gauge, generate_latest
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
@@ -18,6 +18,7 @@ from ops.mailbox.group import read_group
 from ops.observability.top import scrape
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry
+from pipelines.metrics.catalogue import AGENT_SUPERVISING
 from pipelines.metrics.endpoint import local_targets
 from statestore.errors import Unavailable
 
@@ -25,19 +26,37 @@ _TEXT_FORMAT = "text/plain; version=0.0.4; charset=utf-8"
 _SCRAPES_AT_ONCE = 16
 
 
-def metrics_routes(settings: Settings, registry: Registry) -> APIRouter:
+class Supervisor(Protocol):
+    """The agent that serves the routes."""
+
+    name: str
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether it supervises its pipelines."""
+
+
+def metrics_routes(settings: Settings, registry: Registry, agent: Supervisor | None = None) -> APIRouter:
     """Build an agent's routes for its drivers' metrics, and for the discovery of all drivers of its group.
 
-    Scraping needs no database, so the metrics stay available while that is down.
+    Scraping needs no database, so the metrics stay available while that is down. Every page has the agent's own metric,
+    so that a Prometheus that scrapes only drivers gets it too.
     """
     routes = APIRouter()
 
+    def own_metrics() -> CollectorRegistry:
+        own = CollectorRegistry()
+        if agent is not None:
+            gauge = Gauge(AGENT_SUPERVISING.name, AGENT_SUPERVISING.text, AGENT_SUPERVISING.labels, registry=own)
+            gauge.labels(service=settings.service, agent=agent.name).set(agent.is_ready)
+        return own
+
     @routes.get("/metrics")
-    def all_metrics() -> Response:
-        urls = local_targets(settings.home)
+    def all_metrics(drivers: bool = True) -> Response:
+        urls = local_targets(settings.home) if drivers else {}
         with ThreadPoolExecutor(_SCRAPES_AT_ONCE) as threads:
             pages = {name: page for name, (page, _) in zip(urls, threads.map(scrape, urls.values()), strict=True)}
-        merged = CollectorRegistry()
+        merged = own_metrics()
         merged.register(_Merged(pages))
         return Response(generate_latest(merged), media_type=_TEXT_FORMAT)
 
@@ -46,7 +65,7 @@ def metrics_routes(settings: Settings, registry: Registry) -> APIRouter:
         page, error = scrape(local_targets(settings.home).get(pipeline))
         if error:
             raise Unavailable(error, pipeline=pipeline)
-        return Response(page, media_type=_TEXT_FORMAT)
+        return Response(page + generate_latest(own_metrics()).decode(), media_type=_TEXT_FORMAT)
 
     @routes.get("/targets")
     def targets() -> list[dict[str, Any]]:

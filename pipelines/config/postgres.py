@@ -7,3 +7,6 @@ DROP_SILENT_CLIENT = """SELECT set_config(name, value, false)
 FROM (VALUES ('tcp_keepalives_idle', '2'), ('tcp_keepalives_interval', '1'), ('tcp_keepalives_count', '3'),
     ('tcp_user_timeout', '5000')) AS wanted (name, value)
 WHERE current_setting(name, true) IS NOT NULL"""
+
+# A libpq setting. After a failover, the address or the first of several hosts may be that of a standby.
+PRIMARY_ONLY = {"target_session_attrs": "read-write"}

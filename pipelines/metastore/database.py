@@ -4,8 +4,8 @@ It is SQLite by default, or any SQLAlchemy URL; SQLite and PostgreSQL are tested
 metrics, because definitions are rebuilt from the command log. The first process to open it runs the migrations in
 `pipelines/migrations`, under a lock.
 
-A long-lived process survives a temporary loss of the database. Connections to a restarted server or a deleted file are
-discarded, and `prepare` recreates the tables if the database comes back empty.
+A long-lived process survives a temporary loss of the database. Connections to a restarted or demoted server, or to a
+deleted file, are discarded, and `prepare` recreates the tables if the database comes back empty.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Any
 
 from sqlalchemy import Connection, Engine, Executable, create_engine, event, inspect, text
-from sqlalchemy.engine import URL, make_url
+from sqlalchemy.engine import URL, ExceptionContext, make_url
 from sqlalchemy.exc import ArgumentError, DisconnectionError, InvalidRequestError, NoSuchModuleError, SQLAlchemyError
 from sqlalchemy.orm import DeclarativeBase
 
-from pipelines.config.postgres import DROP_SILENT_CLIENT
+from pipelines.config.postgres import DROP_SILENT_CLIENT, PRIMARY_ONLY
 from pipelines.config.urls import ENCODE_HINT, has_login
 from statestore.errors import Fault, FormatUnsupported, InvalidConfig, Unavailable
 
@@ -59,6 +59,8 @@ _POSTGRES = {
     "keepalives_count": 3,
     "tcp_user_timeout": 20_000,
 }
+# The SQLSTATE of a write to a server that is read-only.
+_READ_ONLY = "25006"
 
 
 class Base(DeclarativeBase):
@@ -115,6 +117,7 @@ def _engine(url: URL) -> Engine:
         engine = create_engine(url, connect_args=_connect_args(url), pool_pre_ping=True)
         if url.get_backend_name() == "postgresql":
             event.listen(engine, "connect", _prepare_postgres)
+            event.listen(engine, "handle_error", _leave_demoted_server)
         return engine
     engine = create_engine(url, connect_args={"timeout": 30})
     event.listen(engine, "connect", _prepare_sqlite)
@@ -133,7 +136,9 @@ def prepare(engine: Engine) -> None:
 
 
 def _connect_args(url: URL) -> dict[str, Any]:
-    return _POSTGRES if url.get_backend_name() == "postgresql" else {}
+    if url.get_backend_name() != "postgresql":
+        return {}
+    return {name: value for name, value in {**_POSTGRES, **PRIMARY_ONLY}.items() if name not in url.query}
 
 
 def _watch_file(engine: Engine, path: Path) -> None:
@@ -201,6 +206,14 @@ def _prepare_postgres(connection: Any, _record: Any) -> None:
     # A silent holder of the advisory lock would block all writers.
     connection.cursor().execute(DROP_SILENT_CLIENT)
     connection.commit()
+
+
+def _leave_demoted_server(context: ExceptionContext) -> None:
+    """Discard all pooled connections when the server has become read-only. It would still answer their pings."""
+    error = context.original_exception
+    # The attributes of psycopg 2 and 3.
+    if _READ_ONLY in (getattr(error, "pgcode", None), getattr(error, "sqlstate", None)):
+        context.is_disconnect = True
 
 
 def _prepare_sqlite(connection: Any, _record: Any) -> None:

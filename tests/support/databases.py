@@ -96,6 +96,14 @@ class Postgres(_Server):
         listen = ["-h", self._host, "-p", str(self.port), "-k", ""]
         self._launch([self._bin / "postgres", "-D", "data", *listen, "-c", "shared_buffers=32MB"], **self._as_user)
 
+    def follow(self, primary):
+        """Restart as a streaming standby of `primary`, from a copy of its data."""
+        self.stop()
+        shutil.rmtree(self.folder / "data")
+        copy = [self._bin / "pg_basebackup", "-d", primary.url, "-D", "data", "-R", "-c", "fast", "--no-sync"]
+        subprocess.run(copy, cwd=self.folder, check=True, **self._as_user)
+        self.start()
+
     def _answers(self):
         try:
             return self.sql("SELECT 1")

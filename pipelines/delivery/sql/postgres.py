@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 from psycopg2.extensions import parse_dsn
 from pyarrow import csv
 
-from pipelines.config.postgres import DROP_SILENT_CLIENT
+from pipelines.config.postgres import DROP_SILENT_CLIENT, PRIMARY_ONLY
 from pipelines.delivery.ledger import COLUMNS, Ledger, WriteKey
 from pipelines.delivery.sql.postgres_schema import column_type, fit, quoted
 from pipelines.delivery.sql.target import (
@@ -85,7 +85,7 @@ class PostgresTarget(Target):
         self.require_fit(
             [f"the name '{name}' must have 1 to 63 bytes" for name in names if not 0 < len(name.encode()) < 64]
         )
-        self._connection = psycopg2.connect(**{**_CONNECTION, **parse_dsn(self._url)})
+        self._connection = psycopg2.connect(**{**_CONNECTION, **PRIMARY_ONLY, **parse_dsn(self._url)})
         with self._connection:
             self.query(DROP_SILENT_CLIENT)
             self.query("SELECT pg_advisory_xact_lock(?)", _CREATION_LOCK)

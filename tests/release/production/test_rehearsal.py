@@ -86,7 +86,7 @@ def recovery_run(site, cause, record_property, timeout_s=180):
 def test_the_installation_is_healthy_on_the_tested_spark(site):
     assert any(site.root.glob(f"opt/rollforward/lib/*/site-packages/pyspark-{installed_spark()}.dist-info"))
     assert "rollforward up" not in site.run("rollforward status")
-    wait(site, "a scrape of the driver and of the API", lambda: site.prometheus.value_of("up") == 2)
+    wait(site, "a scrape of the driver, the agent and the API", lambda: site.prometheus.value_of("up") == 3)
 
 
 def test_a_restarted_agent_starts_its_pipeline(site, record_property):

@@ -63,7 +63,8 @@ def test_only_the_health_checks_need_no_token(world):
 
 def test_prometheus_finds_every_driver_and_sees_which_is_down(world):
     settings, rows = settings_now(agent="main"), Rows(world.registry, world.log)
-    with served(metrics_routes(settings, world.registry)) as address, ExitStack() as stack:
+    agent = SimpleNamespace(name="a", is_ready=False)
+    with served(metrics_routes(settings, world.registry, agent)) as address, ExitStack() as stack:
         rows.beat("a", url=f"http://{address}")
         rows.beat("b", url="https://b.example:8089")
         for name in "pqr":
@@ -81,10 +82,13 @@ def test_prometheus_finds_every_driver_and_sees_which_is_down(world):
         assert {"targets": ["b.example:8089"], "labels": labels | where} == q
         status, page = get(*p["targets"], p["labels"]["__metrics_path__"])
         assert 200 == status and 'rollforward_records_total{pipeline="p"} 3.0' in page
+        own = f'rollforward_agent_supervising{{agent="a",service="{world.service}"}} 0.0'
+        assert own in page.splitlines()
+        assert [own] == re.findall(r"(?m)^\w.*", get(address, "/metrics?drivers=false")[1])
         assert 503 == get(*r["targets"], r["labels"]["__metrics_path__"])[0]
 
         families = list(text_string_to_metric_families(get(address, "/metrics")[1]))
-        values = {each.name: {one.labels["pipeline"]: one.value for one in each.samples} for each in families}
+        values = {each.name: {one.labels.get("pipeline"): one.value for one in each.samples} for each in families}
         assert len(values) == len(families)
         assert {"p": 1, "q": 1, "r": 0} == values["rollforward_driver_up"]
         assert {"p": 3, "q": 3} == values["rollforward_records"]

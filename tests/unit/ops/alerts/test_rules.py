@@ -16,13 +16,14 @@ from ops import observability
 from ops.alerts.routes import ROUTES
 from ops.dagster.health import CHECKS
 from ops.observability.runbooks import page_of
-from pipelines.metrics.catalogue import METRICS, document
+from pipelines.metrics.catalogue import AGENT_SUPERVISING, METRICS, document
 from statestore import errors
 from tests import ROOT
 
 FOLDER = Path(observability.__file__).parent
 RULES = FOLDER / "rules.yml"
 LABELS = 'pipeline="sales",query="cities"'
+SUPERVISING = 'rollforward_agent_supervising{agent="a"}'
 # One sample per minute.
 CALM = {
     f'rollforward_source_lag_records{{{LABELS},partition="0"}}': "10x60",
@@ -37,8 +38,10 @@ CALM = {
     'rollforward_state_disk_size_bytes{pipeline="sales"}': "100x60",
     'rollforward_gathered_timestamp_seconds{pipeline="sales"}': "0+60x60",
     'up{job="rollforward",pipeline="sales"}': "1x60",
+    SUPERVISING: "1x60",
 }
 TROUBLE = {
+    "RollforwardAgentNotSupervising": {SUPERVISING: "0x60"},
     "RollforwardDriverDown": {'up{job="rollforward",pipeline="sales"}': "0x60"},
     "RollforwardCommitStalled": {f"rollforward_last_commit_timestamp_seconds{{{LABELS}}}": "0x60"},
     "RollforwardRecomputeSlow": {f"rollforward_recompute_running{{{LABELS}}}": "1x60"},
@@ -139,6 +142,14 @@ def test_a_backfill_of_less_than_an_hour_is_not_slow(fetched: None, computing: s
     assert 0 == done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("series", [SUPERVISING, 'up{job="rollforward-agent"}'])
+def test_an_agent_pages_only_if_it_is_out_for_longer_than_a_restart(fetched: None, series: str) -> None:
+    for minutes, expected in ((11, set()), (12, {"RollforwardAgentNotSupervising"})):
+        done = firing_after(minutes, CALM | {series: "1x9 0x50"}, expected)
+        assert 0 == done.returncode, done.stdout + done.stderr
+
+
 def test_every_alert_has_a_test_a_route_and_a_runbook() -> None:
     assert set(TROUBLE) == set(rules()) == {route.match["alertname"] for route in ROUTES}
     for name, rule in rules().items():
@@ -147,7 +158,7 @@ def test_every_alert_has_a_test_a_route_and_a_runbook() -> None:
 
 
 def test_rules_and_dashboards_use_only_metrics_that_exist() -> None:
-    known = {metric.name for metric in METRICS}
+    known = {metric.name for metric in (*METRICS, AGENT_SUPERVISING)}
     known |= {f"{m.name}_{part}" for m in METRICS if m.kind == "histogram" for part in ("bucket", "sum", "count")}
     texts = {path: path.read_text() for path in [RULES, *(FOLDER / "dashboards").glob("*.json")]}
     assert len(texts) >= 2
