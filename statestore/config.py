@@ -86,7 +86,10 @@ class UncommittedConfig:
 
 @dataclass(frozen=True)
 class TaskSpec:
-    """Everything a store server needs to run one task. `folder` belongs to this task alone."""
+    """Everything a store server needs to run one task. `folder` belongs to this task alone.
+
+    `deployment` goes into its dead letters, to distinguish them from those of an earlier query of the same name.
+    """
 
     pipeline: str
     query: str
@@ -97,6 +100,7 @@ class TaskSpec:
     dead_letter_topic: str
     store: StoreSpec
     folder: Path
+    deployment: str = field(default="", compare=False)
 
     @property
     def name(self) -> str:

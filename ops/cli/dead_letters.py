@@ -54,7 +54,8 @@ def dead_letters(
         ),
     ] = None,
     every: Annotated[
-        bool, typer.Option("--all", help="Also list or export the letters that were replayed or backfilled.")
+        bool,
+        typer.Option("--all", help="Also list or export the letters that were replayed, superseded or backfilled."),
     ] = False,
     json: Json = False,
 ) -> None:

@@ -13,24 +13,20 @@ from __future__ import annotations
 import json
 from base64 import b64decode
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from itertools import chain, pairwise
 from typing import Any
 
 from pipelines.config import names
 from pipelines.config.settings import Settings
-from pipelines.formats.value_decoder import NULL_VALUE
-from pipelines.metastore.deploy import DEAD_LETTER_SETTINGS, DeployedStage, deployed_chains, log_of
+from pipelines.metastore.deploy import DeployedStage, create_replay_topic, deployed_chains, log_of
 from pipelines.metastore.registry import PipelineDefinition
-from pipelines.operators.aggregate.keying import TOO_FAR_AHEAD
-from pipelines.operators.dead_letters import LATE, NO_KEY
-from pipelines.plan.sink import sink_plan
 from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage
-from pipelines.reads.dead_letters import Letter, read_letters
+from pipelines.reads.dead_letters import Letter, only_reader, read_letters
+from pipelines.sources.replayable import NO_QUERY, inputs_of, obstacle, reads_as_table
 from pipelines.sources.replays import Address
-from pipelines.sources.resolve import record_size
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -40,20 +36,14 @@ from statestore.log.batch_log import slot_of
 
 # Why a letter is not replayed.
 ALREADY = "already replayed"
-_LATE = "late record: backfill its time range instead"
-_NO_RECORD = "no single source record caused it"
-_NO_QUERY = "no query of the pipeline can be identified as the one that rejected it"
-_IN_STATE = "the query's state may already hold the record"
-_READ_TWICE = "the query reads the topic in two ways, and one may have accepted the record"
 _NEWER_LETTER = "a newer dead letter exists for the same record"
 _NOT_REACHED = "the query was reset or rewound, and will read the record again"
+_SUPERSEDED = "superseded: the query has gone back to read the record again, or was deployed anew"
 _CUT = "the letter was truncated: put the whole value into the file"
 _NEWER_ROW = "the table has a newer record with this key"
 # Across a larger gap between offsets, a new read is faster than reading on.
 _GAP_MAX = 20_000
 _NO_HEADERS = "the query reads headers, and Kafka has deleted the source record"
-# Prefixes of the reasons for which a record is rejected before it reaches any operator.
-_UNREAD = ("value does not fit the columns", "key does not fit column", "timestamp column", "record has no time")
 _POSITION_FIELDS = ("source_topic", "source_partition", "source_offset")
 
 
@@ -139,8 +129,7 @@ def replay(
         chosen = _with_sources(_choose(row, corrections, settings, wanted, result), Reader(kafka), result)
         if not chosen:
             return result
-        wanted_settings = DEAD_LETTER_SETTINGS | record_size([letters_topic], admin)
-        admin.create(topic, partitions=1, settings=wanted_settings, replication=settings.replication_factor)
+        create_replay_topic(row.name, admin, settings)
         letters_id = admin.describe([letters_topic])[letters_topic].topic_id
         producer.begin()
         for each in chosen:
@@ -171,7 +160,7 @@ def _choose(
     letters: dict[int, Letter] = {}
     newest: dict[tuple[Any, ...], int] = {}
     for letter in read_letters(row, settings.kafka_config(), settled=True):
-        letter["query"] = letter["query"] or _only_reader(firsts.values(), letter["source_topic"])
+        letter["query"] = letter["query"] or only_reader(firsts.values(), letter["source_topic"])
         if letter["offset"] in corrections:
             letters[letter["offset"]] = letter
         if letter["offset"] in corrections or _record_of(letter) in newest:
@@ -183,19 +172,24 @@ def _choose(
     ends = {
         name: _ends(firsts[name], settings) for name in firsts.keys() & {each["query"] for each in letters.values()}
     }
+    plans = {name: sql_plan_of(firsts[name].stage) for name in ends}
     chosen = []
     for offset, letter in letters.items():
         if not wanted(letter):
             continue
         given, first = corrections[offset], firsts.get(letter["query"])
         key, value = (_payload(given, name, _payload(letter, name)) for name in ("key", "value"))
-        why = ALREADY if letter["replayed"] else _NO_QUERY if first is None else obstacle(letter, first.stage)
+        why = NO_QUERY if first is None else obstacle(letter, first.stage, plans[letter["query"]])
+        if letter["replayed"]:
+            why = ALREADY
         if not why and newest[_record_of(letter)] != offset:
             why = _NEWER_LETTER
+        if not why and letter["superseded"]:
+            why = _SUPERSEDED
         if not why and letter["cut_from_bytes"] and value == _payload(letter, "value"):
             why = _CUT
         if first is not None and not why:
-            slot = slot_of(_inputs(first.stage, letter["source_topic"])[0], letter["source_partition"])
+            slot = slot_of(inputs_of(first.stage, letter["source_topic"])[0], letter["source_partition"])
             if letter["source_offset"] < ends[letter["query"]].get(slot, 0):
                 chosen.append(_Chosen(letter, first, key, value, (letter | given)["time_ms"]))
                 continue
@@ -207,52 +201,16 @@ def _record_of(letter: Letter) -> tuple[Any, ...]:
     return letter["query"], *(letter[name] for name in _POSITION_FIELDS)
 
 
-def _inputs(stage: Stage, topic: str) -> list[int]:
-    return [number for number, each in enumerate(stage.inputs) if each.topic == topic]
-
-
-def _only_reader(firsts: Iterable[DeployedStage], topic: str) -> str | None:
-    """The name of the only query that reads the topic; None if there is not exactly one.
-
-    Needed because dead letters of release 0.1.0 do not name their query.
-    """
-    readers = [first.stage.query for first in firsts if _inputs(first.stage, topic)]
-    return readers[0] if len(readers) == 1 else None
-
-
 def _ends(first: DeployedStage, settings: Settings) -> dict[int, int]:
     planned = log_of(first, settings).driver_log(uncommitted=True).planned
     return {} if planned is None else {r.slot: r.end for r in planned.ranges}
-
-
-def obstacle(letter: Letter, first: Stage) -> str:
-    """Why a dead letter cannot be replayed to the query that begins with this stage; empty if it can."""
-    reason, topic, plan = letter["reason"], letter["source_topic"], sql_plan_of(first)
-    if reason.startswith(LATE):
-        return _LATE
-    if letter["source_offset"] is None:
-        return _NO_RECORD
-    if not _inputs(first, topic):
-        return _NO_QUERY
-    if len(_inputs(first, topic)) > 1 or (plan is not None and plan.reads_in_several_ways(topic)):
-        return _READ_TWICE
-    if plan is None or not plan.stateful or reason.startswith((*_UNREAD, NULL_VALUE, TOO_FAR_AHEAD)):
-        return ""
-    # A row that fails after a join, say, names a record that the join has stored and may have matched with others.
-    return "" if reason == NO_KEY and len(plan.sources) == len(plan.stateful) == 1 else _IN_STATE
-
-
-def _is_table(stage: Stage, topic: str) -> bool:
-    if (plan := sql_plan_of(stage)) is not None:
-        return topic in plan.tables
-    return (sink := sink_plan(stage)) is not None and sink.is_table
 
 
 def _reads_headers(stage: Stage, topic: str) -> bool:
     """Whether the query uses the topic's record headers as columns. Only copying them to results does not count."""
     if (plan := sql_plan_of(stage)) is not None:
         return topic in plan.topics_with_headers
-    own = stage.inputs[_inputs(stage, topic)[0]]
+    own = stage.inputs[inputs_of(stage, topic)[0]]
     return own.headers if own.source is None else bool(own.source.headers)
 
 
@@ -274,7 +232,7 @@ def _with_sources(chosen: list[_Chosen], reader: Reader, result: Replayed) -> li
     kept = []
     for (_, topic, partition), group in groups.items():
         stage = group[0].first.stage
-        is_table, has_headers = _is_table(stage, topic), stage.inputs[_inputs(stage, topic)[0]].headers
+        is_table, has_headers = reads_as_table(stage, topic), stage.inputs[inputs_of(stage, topic)[0]].headers
         offsets, keys = {each.letter["source_offset"] for each in group}, {each.key for each in group} - {None}
         headers: dict[int, Headers] = {}
         newest: dict[bytes | None, int] = {}

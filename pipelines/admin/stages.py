@@ -14,11 +14,12 @@ from functools import partial
 from pipelines.config import names
 from pipelines.config.settings import Settings
 from pipelines.engine.flow.program import flow_program
-from pipelines.metastore.deploy import DeployedStage, deployed_chains, log_of
+from pipelines.metastore.deploy import DeployedStage, create_replay_topic, deployed_chains, log_of
 from pipelines.metastore.registry import Registry
 from pipelines.operators.flow.stored import Stores, named_stores
 from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.reads.as_of import PastVersion
+from pipelines.sources.rereads import Reread
 from statestore.errors import Unavailable, Unrecoverable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -184,6 +185,7 @@ class QueryRewrite:
     def last_first(self, first: Planned) -> Iterator[tuple[int, Rewrite, Planned]]:
         """Yield, last stage first, each stage's index, the object that replaces its state, and the batch to commit."""
         admin = Admin(self._settings.kafka_config())
+        self._supersede_letters(first, admin)
         for number in range(len(self._stages) - 1, 0, -1):
             deployed = self._stages[number]
             ranges = internal_end(deployed, admin)
@@ -192,6 +194,17 @@ class QueryRewrite:
         before = self.before[0]
         # Keep the position in the replay topic, so that corrected dead letters are not processed twice.
         yield 0, self._rewrites[0], replace(first, replay=None if before is None else before.next_replay)
+
+    def _supersede_letters(self, first: Planned, admin: Admin) -> None:
+        """Have the first stage's transaction supersede the dead letters of the records that follow the batch `first`."""
+        pipeline, query = self._stages[0].pipeline, self._stages[0].stage.query
+        letters = names.dead_letter_topic(pipeline)
+        topic = admin.describe([letters]).get(letters)
+        # The tasks are fenced, so all of the query's letters are before this end.
+        if topic is not None and (end := admin.ends(letters, partitions=1)[0]):
+            create_replay_topic(pipeline, admin, self._settings)
+            reread = Reread.of(query, topic.topic_id, end, first.ranges)
+            self._rewrites[0].add_marker(names.replay_topic(pipeline), reread.header())
 
     def close(self) -> None:
         """Release the transactional ids and the locks on the tasks' folders."""

@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import TYPE_CHECKING
@@ -43,14 +44,14 @@ _PAGE_MAX = 50_000
 class _Live:
     """The `LiveQuery` of a query's stage drivers."""
 
-    def __init__(self, drivers: Sequence[StageDriver], folder: Path) -> None:
+    def __init__(self, drivers: Sequence[StageDriver], folder: Path, *, in_place: bool) -> None:
         first = drivers[0]
         settings = drivers[0].services.settings
         self._drivers = drivers
         self.folder = folder
         self.stages: Sequence[Stage] = [each.services.with_defaults(each.stage) for each in drivers]
         self.page = min(_PAGE_MAX, settings.max_records_per_batch)
-        topics = KafkaTopics(first.stage, settings, self.positions, first.replays.corrected)
+        topics = KafkaTopics(first.stage, settings, self.positions, partial(first.replays.corrected, in_place=in_place))
         topics.sources.sort_by(first.sources.orders)
         self.topics: Topics = topics
 
@@ -161,7 +162,8 @@ class BackfillSteps:
             request = Request(asked.next_ms, asked.to_ms, asked.dry_run, BackfillOptions(**asked.options))
             # A name of its own, so that a fenced driver does not delete its successor's files.
             folder = Path(mkdtemp(prefix=f"{self._folder.name}.", dir=self._folder.parent))
-            self._begun = _Begun(asked.id, basis, folder, self._backfill(request, _Live(self._drivers, folder)))
+            live = _Live(self._drivers, folder, in_place=not request.options.destination)
+            self._begun = _Begun(asked.id, basis, folder, self._backfill(request, live))
         return self._begun
 
     def _failed(self, asked: RecomputeRow, error: Exception) -> list[StageRun]:

@@ -121,6 +121,7 @@ class DeployedStage:
                 dead_letter_topic=names.dead_letter_topic(self.pipeline),
                 store=store,
                 folder=names.task_folder(states, self.pipeline, stage.name, number),
+                deployment=self.identity,
             )
             for number in range(stage.tasks)
         ]
@@ -398,6 +399,12 @@ def require_unchanged(deployed: DeployedStage, admin: Admin) -> None:
                 recorded_topic_id=topic_id,
                 hint="restore it from a backup, or deploy the pipeline under another name",
             )
+
+
+def create_replay_topic(pipeline: str, admin: Admin, settings: Settings) -> None:
+    """Create the pipeline's replay topic, unless it exists. Its dead-letter topic must exist."""
+    wanted = DEAD_LETTER_SETTINGS | record_size([names.dead_letter_topic(pipeline)], admin)
+    admin.create(names.replay_topic(pipeline), partitions=1, settings=wanted, replication=settings.replication_factor)
 
 
 def log_of(deployed: DeployedStage, settings: Settings) -> BatchesLog:

@@ -3,6 +3,9 @@
 `rollforward dead-letters --replay` writes them to the pipeline's replay topic, each addressed to one query. That query's
 driver takes them in batches of their own, whose plans name a range of the topic. A correction has the partition and offset
 of the source record that it stands for, so it is routed as that record would have been.
+
+A record counts once. So a correction is ignored if its letter is superseded (`rereads.py`), and a backfill leaves out
+the records whose letters can still be replayed.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, replace
+from functools import cached_property
 from itertools import chain, groupby
 from typing import Any
 
@@ -20,8 +24,11 @@ import structlog
 
 from pipelines.config import names
 from pipelines.formats.records import GivenRecords, Records
+from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage
+from pipelines.sources.letters import letter_of, source_of
 from pipelines.sources.parts import InMemoryPart, Part, SourcePart
+from pipelines.sources.rereads import Reread, read_rereads
 from statestore.config import KafkaConfig
 from statestore.errors import FormatUnsupported, RollforwardError, Unrecoverable
 from statestore.kafka.admin import Admin, Topic, is_same_id
@@ -97,6 +104,12 @@ class ReplayReader:
         self._passed: dict[str, int] = {}
         self._polled_at, self._has_warned = -_POLL_S, False
         self._held: tuple[Range, list[Correction]] | None = None
+        self._letters_topic = names.dead_letter_topic(pipeline)
+        # How far backfills have read that topic, by its id.
+        self._letters_read: dict[str, int] = {}
+        # By source topic, partition and offset: the offset and time of the record's newest letter, if it is replayable.
+        self._replayable: dict[tuple[str, int, int], tuple[int, int]] = {}
+        self._logged_count = 0
 
     def advance_to(self, planned: Planned) -> None:
         """Move the read position to the end of a planned batch."""
@@ -149,8 +162,19 @@ class ReplayReader:
         for each in read_corrections(Reader(self._kafka), self._topic, start=start, end=end):
             to = each.address
             is_ours = to.stage == self._stage.name and is_same_id(to.batches_topic_id, self._batches_topic_id)
-            if is_ours and to.topic in self._inputs:
+            source = to.topic, to.partition, to.offset
+            if is_ours and to.topic in self._inputs and not self._is_superseded(to.letters_topic_id, to.letter, source):
                 yield each
+
+    def _is_superseded(self, letters_topic_id: str, letter: int, source: tuple[str, int, int]) -> bool:
+        return any(each.supersedes(letters_topic_id, letter, *source) for each in self._rereads)
+
+    @cached_property
+    def _rereads(self) -> list[Reread]:
+        """They are read once, because whatever writes another has fenced this driver."""
+        if not self._admin.describe([self._topic]):
+            return []
+        return read_rereads(Reader(self._kafka), self._topic, start=self._begin(), end=None).get(self._stage.query, [])
 
     def corrections(self, wanted: Range) -> list[Correction]:
         """Read the corrected dead letters resubmitted to this stage, within an offset range of the replay topic.
@@ -187,30 +211,83 @@ class ReplayReader:
             )
         )
 
-    def corrected(self, parts: Iterable[SourcePart]) -> tuple[SourcePart, ...]:
-        """Wrap a backfill's input so that rejected records are replaced by their replayed corrections."""
-        if self.taken is None:
-            return tuple(parts)
-        if not self._exists(self.taken):
-            log.warning("the replay topic was deleted; its corrections are left out", topic=self._topic)
-            return tuple(parts)
+    def corrected(self, parts: Iterable[SourcePart], *, in_place: bool = True) -> tuple[SourcePart, ...]:
+        """Wrap a backfill's input so that rejected records are replaced by their replayed corrections.
+
+        A backfill `in_place` changes the query's own results, so it also leaves out the records that await a replay.
+        """
+        corrections = self._taken_corrections()
         found: dict[tuple[int, int], dict[int, Record]] = {}
-        for each in self.corrections(replace(self.taken, start=min(self._begin(), self.taken.end))):
+        for each in corrections:
             found.setdefault((self.input_of(each), each.address.partition), {})[each.address.offset] = _in_place(each)
+        excluded = self._awaiting_replay(corrections) if in_place else {}
         return tuple(
-            replace(each, part=_Corrected(each.part, mine))
-            if (mine := found.get((each.input, each.partition)))
+            replace(each, part=_Corrected(each.part, found.get(slot, {}), excluded.get(slot, {})))
+            if (slot := (each.input, each.partition)) in found or slot in excluded
             else each
             for each in parts
         )
 
+    def _taken_corrections(self) -> list[Correction]:
+        if self.taken is None:
+            return []
+        if not self._exists(self.taken):
+            log.warning("the replay topic was deleted; its corrections are left out", topic=self._topic)
+            return []
+        return self.corrections(replace(self.taken, start=min(self._begin(), self.taken.end)))
+
+    def _awaiting_replay(self, taken: Iterable[Correction]) -> dict[tuple[int, int], dict[int, int]]:
+        """The timestamps of the records that a later replay can add, by input and partition, and then by offset."""
+        self._read_new_letters()
+        replayed = {each.address.letter for each in taken}
+        found: dict[tuple[int, int], dict[int, int]] = {}
+        for (topic, partition, offset), (letter, time_ms) in self._replayable.items():
+            if letter not in replayed:
+                found.setdefault((self._inputs[topic], partition), {})[offset] = time_ms
+        if (count := sum(map(len, found.values()))) not in (0, self._logged_count):
+            log.warning(
+                "backfills leave out dead letters until they are replayed", query=self._stage.query, letters=count
+            )
+        self._logged_count = count
+        return found
+
+    def _read_new_letters(self) -> None:
+        # Imported at the first backfill, because a driver's imports delay its first batch after a crash.
+        from pipelines.sources.replayable import obstacle, reads_as_table
+
+        topic = self._admin.describe([self._letters_topic]).get(self._letters_topic)
+        if topic is None:
+            return
+        reader = Reader(self._kafka)
+        # Not the stable end: brokers write a transaction's markers after its commit has returned.
+        begin, end = reader.begin_and_end(topic.name, 0)
+        chunks = reader.read(topic.name, 0, start=max(begin, self._letters_read.get(topic.topic_id, 0)), end=end)
+        # A table's record that counts twice changes nothing.
+        streams = {name for name in self._inputs if not reads_as_table(self._stage, name)}
+        plan = sql_plan_of(self._stage)
+        for letter in map(letter_of, chain.from_iterable(chunks)):
+            # Earlier releases recorded no deployment, and no rereads. So the records of their letters may be in the results.
+            is_ours = (letter["stage"], letter["deployment"]) == (self._stage.name, self._batches_topic_id)
+            if not is_ours or letter["source_topic"] not in streams:
+                continue
+            source = source_of(letter)
+            if obstacle(letter, self._stage, plan) or self._is_superseded(topic.topic_id, letter["offset"], source):
+                self._replayable.pop(source, None)
+            else:
+                self._replayable[source] = letter["offset"], letter["time_ms"]
+        self._letters_read[topic.topic_id] = end
+
 
 @dataclass(frozen=True)
 class _Corrected:
-    """Reads a partition's records, and replaces those at certain offsets by their corrected versions."""
+    """Reads a partition's records, and replaces those at certain offsets by their corrected versions.
+
+    `excluded` has the timestamps of the records to leave out, by offset.
+    """
 
     part: Part
     by_offset: Mapping[int, Record]
+    excluded: Mapping[int, int]
 
     @property
     def size(self) -> int:
@@ -219,13 +296,20 @@ class _Corrected:
     def records(self) -> Iterator[Records]:
         for block in self.part.records():
             offsets = block.offsets.to_pylist()
-            if self.by_offset.keys().isdisjoint(offsets):
+            if self.by_offset.keys().isdisjoint(offsets) and self.excluded.keys().isdisjoint(offsets):
                 yield block
                 continue
             columns = (block.keys.to_pylist(), block.values.to_pylist(), offsets, block.times.to_pylist())
             headers: Sequence[Any] = block.record_headers or [()] * len(offsets)
             originals = map(Record, *columns, headers)
-            yield _block(block.partition, (self.by_offset.get(each.offset, each) for each in originals))
+            corrected = (self.by_offset.get(each.offset, each) for each in originals)
+            if kept := [each for each in corrected if not self._is_excluded(each)]:
+                yield _block(block.partition, kept)
+
+    def _is_excluded(self, record: Record) -> bool:
+        # After a truncation the offset holds another record. A letter keeps only a positive timestamp.
+        time_ms = self.excluded.get(record.offset)
+        return time_ms is not None and (record.timestamp_ms == time_ms or record.timestamp_ms <= 0)
 
 
 def _covers(outer: Range, inner: Range) -> bool:

@@ -92,6 +92,9 @@ class RecordSender:
 
     def dead_letters(self, staged: StagedAttempt) -> None:
         """Queue the dead letters, truncated to fit. The source topic may allow larger records, or compress better."""
+        writer = [("query", self._spec.query.encode())]
+        if self._spec.deployment:
+            writer.append(("deployment", self._spec.deployment.encode()))
         for rows in self._with_backpressure(staged.dead):
             fits = min(_SAFE_RECORD_BYTES, message_bytes(self._admin.config) // 2)
             for whole in map(dead_letter, rows.column(0).to_pylist()):
@@ -101,7 +104,7 @@ class RecordSender:
                     key=dead.key,
                     value=dead.value,
                     timestamp_ms=dead.timestamp_ms,
-                    headers=[*dead.headers, ("query", self._spec.query.encode())],
+                    headers=[*dead.headers, *writer],
                 )
 
     @cached_property

@@ -77,6 +77,8 @@ def task_to_fields(spec: TaskSpec) -> dict[str, Any]:
         "topic_id": spec.store.changelog_topic_id,
         "retention_ms": spec.store.retention_ms,
         "mechanisms": spec.store.mechanisms,
+        # Here, because the servers of earlier releases reject unknown fields of a task.
+        "deployment": spec.deployment,
     }
     return {
         "pipeline": spec.pipeline,
@@ -100,5 +102,6 @@ def task_from_fields(fields: dict[str, Any]) -> TaskSpec:
             **fields,
             "store": StoreSpec(store["name"], store["topic"], store["topic_id"], store["retention_ms"], mechanisms),
             "folder": Path(fields["folder"]),
+            "deployment": store.get("deployment", ""),
         }
     )

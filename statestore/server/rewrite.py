@@ -106,6 +106,7 @@ class Rewrite:
         self._tombstones = self._clears_topic = False
         self._key_header = b""
         self._partitions: int | None = None
+        self._markers: list[tuple[str, tuple[str, bytes]]] = []
 
     def take(self) -> None:
         """Initialize the driver's transactional id, which aborts any open transaction of it (step 0).
@@ -170,6 +171,10 @@ class Rewrite:
     def _require_newest(self) -> None:
         require_newest_nonblocking(self._log, self._epoch, self._driver_id)
 
+    def add_marker(self, topic: str, header: tuple[str, bytes]) -> None:
+        """Have the transaction of step 3 also write a record with only this header to the topic's first partition."""
+        self._markers.append((topic, header))
+
     def commit(
         self,
         versions: Mapping[int, Iterator[Entry]],
@@ -211,6 +216,8 @@ class Rewrite:
                 topic = self.specs[0].output_topic
                 self._producer.produce(topic, key=key, value=value, partition=partition, timestamp_ms=time_ms)
                 reach("rewrite.in-produce")
+            for topic, header in self._markers:
+                self._producer.produce(topic, key=None, value=None, partition=0, headers=[header])
             if self._clears_topic:
                 self._clear_topic(self.specs[0].output_topic)
             self._to_driver({PLANNED: encode(planned), DONE: encode_fields(batch=planned.batch), **records})

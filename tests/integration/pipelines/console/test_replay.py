@@ -6,11 +6,14 @@ from dataclasses import replace
 import pytest
 
 from ops.cli.dead_letters import _source_position
-from pipelines.admin.replay import obstacle, parse_corrections
-from pipelines.admin.reset import LATEST, Target, reset
+from pipelines.admin.replay import parse_corrections
+from pipelines.admin.reset import EARLIEST, LATEST, Target, reset
+from pipelines.admin.rewind import rewind
 from pipelines.driver.poison_records import replay_without_poison_records
 from pipelines.metastore.deploy import deployed_stages
+from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import stage_of
+from pipelines.sources.replayable import obstacle
 from pipelines.sql import parse_pipeline
 from statestore import failpoints
 from statestore.errors import InvalidInput
@@ -56,6 +59,77 @@ def results(desk, query):
     return [((each.key() or b"").decode(), *json.loads(each.value()).values()) for each in records]
 
 
+def backfill_input(desk, end, **options):
+    """The values of `n` that a backfill would read from the first partition."""
+    driver = desk.chains["totals"].stages[0]
+    parts = driver.replays.corrected(driver.sources.parts((driver.sources.range(0, 0, end),)), **options)
+    values = [value for each in parts for block in each.part.records() for value in block.values.to_pylist()]
+    return [json.loads(value)["n"] for value in values]
+
+
+def go_back(desk, how):
+    """Rewind the only query to its first batch, reset it to an edge of the topic, or deploy it anew."""
+    (totals,) = deployed_stages(desk.registry.pipeline(desk.name))
+    if how == "rewind":
+        rewind(totals, desk.settings, desk.registry, batch=0, at_ms=None)
+    elif how == "drop":
+        desk.cli("drop", "@")
+        desk.deploy(ORDERS + TOTALS)
+    else:
+        reset(totals, desk.settings, desk.registry, Target(edge=how), dry_run=False)
+
+
+def open_letters(desk):
+    return [json.loads(line)["source_offset"] for line in desk.cli("dead-letters", "@", "--export", "-").splitlines()]
+
+
+@pytest.mark.parametrize(
+    ("how", "read_again"),
+    [
+        ("rewind", [1]),
+        pytest.param(EARLIEST, [0, 1], marks=pytest.mark.full),
+        pytest.param(LATEST, [], marks=pytest.mark.full),
+    ],
+)
+def test_a_queued_correction_is_ignored_if_its_record_is_read_again(desk, tmp_path, how, read_again):
+    send(desk, {"shop": "a", "n": "x"})
+    desk.deploy(ORDERS + TOTALS)
+    desk.run(keep_servers=True)
+    send(desk, {"shop": "a", "n": "y"})
+    desk.run()
+    assert ({"totals": 2}, {}) == replayed(desk, corrected(desk, tmp_path / "old.jsonl", {"n": 1}))
+    go_back(desk, how)
+    desk.run(keep_servers=True)
+    assert read_again == open_letters(desk)
+    kept = [1] * (2 - len(read_again))
+    assert kept == backfill_input(desk, 2)
+    assert kept + ["xy"[offset] for offset in read_again] == backfill_input(desk, 2, in_place=False)
+    replayed(desk, corrected(desk, tmp_path / "new.jsonl", {"n": 10}, "--all"))
+    desk.run()
+    counted = kept + [10] * len(read_again)
+    assert ("a", sum(counted)) == results(desk, "totals")[-1]
+    assert counted == backfill_input(desk, 2)
+
+
+@pytest.mark.full
+def test_letters_are_superseded_exactly_when_a_reset_commits_or_the_pipeline_is_new(desk, tmp_path, monkeypatch):
+    def die(_signal):
+        raise Killed
+
+    monkeypatch.setattr(failpoints, "FOLDER", str(tmp_path))
+    monkeypatch.setattr(failpoints, "die", die)
+    send(desk, {"shop": "a", "n": "x"})
+    desk.deploy(ORDERS + TOTALS)
+    desk.run()
+    for point, expected in (("rewrite.before-commit", [0]), ("rewrite.committed", [])):
+        failpoints.arm(tmp_path, point)
+        with pytest.raises(Killed):
+            go_back(desk, EARLIEST)
+        assert expected == open_letters(desk)
+    desk.run()
+    assert [0] == open_letters(desk)
+
+
 def test_a_correction_has_its_headers_and_needs_them_only_if_the_query_reads_them(desk, tmp_path, monkeypatch):
     monkeypatch.setattr("pipelines.admin.replay._GAP_MAX", 0)
     send(desk, *[{"n": "x"}] * 5, headers=[("h", b"kept")])
@@ -94,11 +168,7 @@ def test_a_correction_reaches_only_the_query_that_rejected_it(desk, tmp_path):
     assert "No dead letters." in desk.cli("dead-letters", "@")
     assert 5 == json.loads(desk.cli("dead-letters", "@", "--all", "--json"))["letters"]
 
-    # What a backfill reads.
-    driver = desk.chains["totals"].stages[0]
-    parts = driver.replays.corrected(driver.sources.parts((driver.sources.range(0, 0, 2),)))
-    values = [value for each in parts for block in each.part.records() for value in block.values.to_pylist()]
-    assert [1, 4] == [json.loads(value)["n"] for value in values]
+    assert [1, 4] == backfill_input(desk, 2)
 
     desk.services.pop(desk.name).servers.close()
     totals, _ = deployed_stages(desk.registry.pipeline(desk.name))
@@ -163,7 +233,7 @@ def test_a_chain_takes_corrections_of_both_inputs_but_no_outdated_row_of_a_table
 def test_letters_whose_record_could_count_twice_are_not_replayed(query, change, why):
     plan = parse_pipeline((ORDERS + SHOPS + query).replace("@", ""), pipeline="p").plans[0]
     letter = {"reason": "value does not fit the columns: n", "source_topic": "in", "source_offset": 0} | change
-    found = obstacle(letter, stage_of(plan))
+    found = obstacle(letter, stage_of(plan), sql_plan_of(stage_of(plan)))
     assert why in found and bool(why) == bool(found)
 
 
