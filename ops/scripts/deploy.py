@@ -31,7 +31,7 @@ from pipelines.metastore.replacement import retired_stages, stage_changes
 from pipelines.metastore.schedules import BackfillSchedule
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.replacement import QueryChange
-from pipelines.script_runtime.queries.old_rows import require_recomputable
+from pipelines.script_runtime.queries.old_rows import has_undelivered, require_recomputable
 from pipelines.script_runtime.queries.unfinished import codes_in_use
 from pipelines.scripts.deployment import shared_variables, variables
 from pipelines.scripts.deployment.definition import STATE, Inspection, Request, Script
@@ -101,9 +101,14 @@ def _register(
     pipeline = require_name(request.pipeline, "pipeline")
     changes: tuple[QueryChange, ...] = ()
     keep: frozenset[str] = frozenset()
+    is_changed = False
     if before is not None and request.replaces:
         body = current_body(settings, registry, pipeline)
-        _require_recomputable(request, found, settings, registry)
+        _require_recomputable(request, settings, registry)
+        saved = _saved_variables(settings, pipeline, Script.from_json(body["script"]))
+        is_changed = any(saved.get(name, value) != value for name, value in found.variables.items())
+        # Libraries and static data may have changed too, which only computing those rows again can show.
+        is_changed |= has_undelivered(before, body, settings, is_running=_is_healthy(registry, pipeline))
         changes, keep = tuple(stage_changes(body, found.stages)), frozenset(codes_in_use(before, body, settings))
     # Save these first, because a driver may start as soon as the pipeline is registered.
     variables.save(settings.home, pipeline, found.script.code, found.variables)
@@ -111,6 +116,7 @@ def _register(
         shared_variables.save(settings, pipeline, found.script.code, found.variables)
     imports = frozenset(name for query in found.imports for name in query.stages)
     job = Job(found.script.to_json(), found.stages, base64.b64encode(found.archive).decode(), keep, imports)
+    job = replace(job, is_changed=is_changed, keeps_undelivered=request.keeps_undelivered)
     outcome = execute(deploy_job(pipeline, job, replaces=request.replaces, backfill=backfill), settings)
     row = registry.pipeline(pipeline)
     assert row.script is not None
@@ -119,16 +125,18 @@ def _register(
     return replace(done, export_obstacles=found.export_obstacles)
 
 
-def _require_recomputable(request: Request, found: Inspection, settings: Settings, registry: Registry) -> None:
-    """Reject new code that could not compute the deployed code's undelivered rows again, unless those are to be kept."""
+def _require_recomputable(request: Request, settings: Settings, registry: Registry) -> None:
+    """Reject a replacement that could not compute the undelivered rows again, unless those are to be kept."""
     row = registry.find(request.pipeline)
-    if row is None or row.script is None or row.script["code"] == found.script.code or request.keeps_undelivered:
-        return
-    driver = registry.driver(row.name)
-    body = current_body(settings, registry, row.name)
-    # A driver that reports a fault may be retrying its sink, however long it lives.
-    is_healthy = driver is not None and is_alive(driver) and not driver.error
-    require_recomputable(row, body, found.script.code, settings, is_running=is_healthy)
+    if row is not None and row.script is not None and not request.keeps_undelivered:
+        body = current_body(settings, registry, row.name)
+        require_recomputable(row, body, settings, is_running=_is_healthy(registry, row.name))
+
+
+def _is_healthy(registry: Registry, pipeline: str) -> bool:
+    """A driver that reports a fault may be retrying its sink, however long it lives."""
+    driver = registry.driver(pipeline)
+    return driver is not None and is_alive(driver) and not driver.error
 
 
 def _environment_notices(found: Inspection, settings: Settings) -> Iterator[str]:
@@ -159,7 +167,7 @@ def dry_run_script(request: Request, settings: Settings, registry: Registry) -> 
     if body["sql"]:
         require_same_code(request.pipeline, None, {})
     found = _inspect(replace(request, replaces=True), with_spark(settings), registry)
-    _require_recomputable(request, found, settings, registry)
+    _require_recomputable(request, settings, registry)
     return found, stage_changes(body, found.stages)
 
 

@@ -1,9 +1,12 @@
-"""Finds the point at which Spark can take over a script's query: the end of its last trigger. It only reads."""
+"""Finds the point at which Spark can take over a script's query: the end of its last trigger. It fences nobody."""
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
+from pathlib import Path
 
 from pipelines.config.settings import Settings
 from pipelines.delivery.stage import DELIVERY, identity_of, sink_identity
@@ -11,14 +14,23 @@ from pipelines.engine.clock import is_unfinished
 from pipelines.metastore.deploy import DeployedStage, log_of, require_unchanged
 from pipelines.operators.base import REPEAT, TRIGGER
 from pipelines.operators.rerouting.tasks import Page
-from pipelines.reads.as_of import past_version
+from pipelines.reads.as_of import temporary_folder
 from pipelines.reads.store_reader import entries_of
 from pipelines.scripts.compiler.task_counts import definition_of
 from pipelines.scripts.compiler.watermark_clock import USED, WATERMARK
 from pipelines.sources.replays import ReplayReader
-from statestore.errors import InvalidInput
+from statestore.checksums.checksum import digest_of
+from statestore.config import RocksConfig, TaskSpec
+from statestore.errors import DataCorrupted, InvalidInput, Unavailable, Unrecoverable
 from statestore.kafka.admin import Admin
+from statestore.kafka.reader import Reader
+from statestore.listener import RestoreListener
+from statestore.local.checkpoint import TaskDatabase, wipe
+from statestore.local.placement import Placement
 from statestore.log.batch_log import Planned
+from statestore.runtime.clock import Moment
+from statestore.server.opening import TaskRecovery
+from statestore.snapshots.service import Snapshots
 
 
 @dataclass(frozen=True)
@@ -69,11 +81,41 @@ def export_point(chain: Sequence[DeployedStage], settings: Settings) -> ExportPo
 
 
 def stored_pages(chain: Sequence[DeployedStage], point: ExportPoint, settings: Settings) -> Iterator[Page]:
-    """Yield the entries of all stages at the point. They are rebuilt from snapshots and changelogs, in a temporary folder."""
+    """Yield the entries of all stages at the point. One task at a time is recovered into a temporary folder."""
     for deployed in chain:
-        if deployed.stage.stores:
-            with past_version(deployed, settings, batch=point.planned.batch) as version:
-                for spec in deployed.task_specs(settings.states):
-                    for entries in entries_of(version.task(spec), spec.store):
+        for local in deployed.task_specs(settings.states) if deployed.stage.stores else ():
+            with temporary_folder(settings) as folder:
+                spec = deployed.task_specs(folder)[local.number]
+                with closing(_recovered(deployed, spec, local.folder, point, settings)) as store:
+                    for entries in entries_of(store, spec.store):
                         yield entries.column(0), entries.column(1)
-                    version.close()
+
+
+def _recovered(
+    deployed: DeployedStage, spec: TaskSpec, local: Path, point: ExportPoint, settings: Settings
+) -> TaskDatabase:
+    """Recover a task from its snapshots and changelog, or as a last resort from a copy of its `local` store."""
+    read_at = Moment()
+    progress = log_of(deployed, settings).task_progress(spec.number)
+    commit = progress.position
+    if commit is not None and commit.batch > point.planned.batch:
+        raise InvalidInput("the pipeline has run during the export", hint="stop it, and export again")
+    kafka, config = settings.kafka_config(), settings.snapshot_config()
+    snapshots = None if config is None else Snapshots(config)
+    recovery = TaskRecovery(
+        spec, progress.newest_epoch, RocksConfig(), Reader(kafka), Admin(kafka), snapshots, settings.transactions
+    )
+    spec.folder.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        return recovery.run(progress, read_at, RestoreListener())[0].database
+    except (Unrecoverable, Unavailable):
+        if commit is None or commit.digest is None or not local.exists():
+            raise
+    wipe(spec.folder)
+    shutil.copytree(local, spec.folder, dirs_exist_ok=True)
+    store = recovery.run(progress, read_at, RestoreListener())[0].database
+    # The store was copied without its lock, and may be a standby's.
+    if digest_of(Placement(spec.store).scan(store.database))[0] != commit.digest:
+        store.close()
+        raise DataCorrupted("local store does not have the committed checksum", task=spec.name, folder=local)
+    return store

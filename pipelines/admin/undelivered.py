@@ -4,7 +4,7 @@ For an external sink those are the rows of the open trigger. A Kafka sink is wri
 there they are the rows of the open batch.
 
     1 own      fence the drivers and tasks, which settles what they have committed
-    2 build    rebuild each stage's stores as of its `RollbackPoint`, as a rewind does
+    2 build    rebuild the stores that have changed since their stage's `RollbackPoint`
     3 commit   one transaction per stage, the last stage first, which skips the rows in the internal topics
 
 The new batch has the mark `REPEAT`. The driver then runs the trigger with its original number, end offsets and time, since
@@ -14,33 +14,34 @@ the sink may hold it already. After a kill in step 3, the next call commits the 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 
 from pipelines.admin.stages import QueryRewrite, StageState, content_of
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedStage, log_of
 from pipelines.operators.base import PLANNED_MS, REPEAT, TRIGGER
-from pipelines.reads.as_of import PastVersion, past_version
+from pipelines.reads.as_of import past_version, temporary_folder
 from pipelines.sources.inputs import StageSources
 from statestore.errors import InvalidConfig, Unrecoverable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
-from statestore.log.batch_log import Done, DriverLog, Planned, RollbackPoint
+from statestore.kafka.reader import Reader
+from statestore.local.placement import Placement
+from statestore.log.batch_log import Done, DriverLog, Planned, RollbackPoint, StreamProgress
+from statestore.snapshots.service import Snapshots
+from statestore.store import Entry
+from statestore.timetravel.recorded_version import rebuild_version
 from statestore.timetravel.task_version import OutOfReach
 
 
 @dataclass(frozen=True)
 class _Target:
-    """What one stage goes back to. Without a `version`, its stores are empty."""
+    """What one stage goes back to. `content` has the entries by task; a task that it lacks keeps those that it has."""
 
     point: RollbackPoint
-    version: PastVersion | None
-
-    def state(self, settings: Settings) -> StageState:
-        if self.version is None:
-            return StageState(progress=self.point.progress)
-        return StageState.of(self.version, settings, self.point.progress)
+    state: StageState
+    content: dict[int, Iterator[Entry]]
 
 
 def is_interrupted(logs: Sequence[DriverLog]) -> bool:
@@ -60,10 +61,8 @@ def check_rollback(chain: Sequence[DeployedStage], logs: Sequence[DriverLog], se
         if now.rollback is not None:
             _require_input(chain[0], now, now.rollback, settings)
         return
-    with _targets(chain, logs, settings) as targets:
-        for target in targets:
-            if target.version is not None:
-                target.version.check()
+    with ExitStack() as stack:
+        _targets(chain, logs, settings, stack)
 
 
 def _has_open_transaction(deployed: DeployedStage, admin: Admin) -> bool:
@@ -77,8 +76,8 @@ def roll_back(
     """Take steps 2 and 3 for a query that `rewrite` owns. Raises `OutOfReach` before it changes anything."""
     now = logs[0].planned
     assert now is not None
-    with _targets(chain, logs, settings) as targets:
-        contents = [content_of(target.version, each.stage.tasks) for each, target in zip(chain, targets, strict=False)]
+    with ExitStack() as stack:
+        targets = _targets(chain, logs, settings, stack)
         reach("undelivered.built")
         starts = [targets[0].point.offset_of(r.slot) for r in now.ranges]
         planned = Planned(
@@ -92,15 +91,17 @@ def roll_back(
         )
         for number, of_stage, its_plan in rewrite.last_first(planned):
             if number < len(targets):
-                state = targets[number].state(settings)
+                target = targets[number]
+                content = {spec.number: of_stage.entries(spec.number) for spec in of_stage.specs} | target.content
                 ends = now.trigger_ends if number == 0 else None
-                state.commit(of_stage, chain[number], contents[number], replace(its_plan, trigger_ends=ends), {})
+                target.state.commit(of_stage, chain[number], content, replace(its_plan, trigger_ends=ends), {})
     reach("undelivered.rolled-back")
 
 
-@contextmanager
-def _targets(chain: Sequence[DeployedStage], logs: Sequence[DriverLog], settings: Settings) -> Iterator[list[_Target]]:
-    """The targets of the stages that are yet to be rolled back, from the first stage on."""
+def _targets(
+    chain: Sequence[DeployedStage], logs: Sequence[DriverLog], settings: Settings, stack: ExitStack
+) -> list[_Target]:
+    """Build the targets of the stages that are yet to be rolled back, from the first on. `stack` deletes their stores."""
     now = logs[0].planned
     assert now is not None
     if not settings.transactions:
@@ -108,20 +109,42 @@ def _targets(chain: Sequence[DeployedStage], logs: Sequence[DriverLog], settings
     start = _point_of(chain[0], now, settings)
     if not is_interrupted(logs):
         _require_input(chain[0], now, start, settings)
-    with ExitStack() as stack:
-        targets = []
-        for deployed, past in zip(chain, logs, strict=True):
-            if past.done > now.batch:
-                break
-            if past.planned is None or past.planned.batch == start.batch:
-                point = RollbackPoint(start.batch, past.finished.progress, {})
-            else:
-                point = _point_of(deployed, past.planned, settings)
-            version = None
-            if start.batch >= 0 and not deployed.stage.stateless:
-                version = stack.enter_context(past_version(deployed, settings, batch=start.batch))
-            targets.append(_Target(point, version))
-        yield targets
+    targets = []
+    for deployed, past in zip(chain, logs, strict=True):
+        if past.done > now.batch:
+            break
+        if past.planned is None or past.planned.batch == start.batch:
+            point = RollbackPoint(start.batch, past.finished.progress, {})
+        else:
+            point = _point_of(deployed, past.planned, settings)
+        targets.append(_target(deployed, point, settings, stack))
+    return targets
+
+
+def _target(deployed: DeployedStage, point: RollbackPoint, settings: Settings, stack: ExitStack) -> _Target:
+    if point.batch < 0 or deployed.stage.stateless:
+        return _Target(point, StageState(progress=point.progress), content_of(None, deployed.stage.tasks))
+    batches = log_of(deployed, settings)
+    commits = {task: commit for task in range(deployed.stage.tasks) if (commit := batches.position(task)) is not None}
+    changed = [task for task, commit in commits.items() if commit.batch > point.batch]
+    if changed and not point.tasks:
+        version = stack.enter_context(past_version(deployed, settings, batch=point.batch))
+        content = content_of(version, deployed.stage.tasks)
+        return _Target(point, StageState.of(version, settings, point.progress), content)
+    progress_by_task = {task: commit.order for task, commit in commits.items() if commit.order is not None}
+    notes = {task: commit.notes for task, commit in commits.items() if commit.notes}
+    specs = deployed.task_specs(stack.enter_context(temporary_folder(settings)))
+    reader, config = Reader(settings.kafka_config()), settings.snapshot_config()
+    snapshots = None if config is None else Snapshots(config)
+    content = {}
+    for task in changed:
+        then = point.tasks[task]
+        store = rebuild_version(specs[task], then, reader, snapshots, deployed.batches_topic_id)
+        stack.enter_context(closing(store))
+        content[task] = Placement(specs[task].store).scan(store.database)
+        progress_by_task[task] = StreamProgress(then.stream_time_ms, then.dropped)
+        notes[task] = then.notes
+    return _Target(point, StageState(progress_by_task, notes, point.progress), content)
 
 
 def _point_of(deployed: DeployedStage, planned: Planned, settings: Settings) -> RollbackPoint:

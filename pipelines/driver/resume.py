@@ -63,6 +63,8 @@ def run_again(executor: BatchExecutor, driver: StageDriver, planned: Planned, ve
             runner = earlier_runner(driver, planned.plan, planned.batch)
         else:
             planned = replace(planned, plan=version.plan, refused=(), restarts=0)
+    if planned.build != driver.build and not driver.tasks.may_have_committed(planned, "was planned by another build"):
+        planned = replace(planned, build=driver.build, refused=())
     limit = driver.services.settings.max_records_per_batch
     is_over_limit = driver.may_shorten and count_offsets(planned.ranges) > limit
     if is_over_limit and not driver.tasks.may_have_committed(planned, "exceeds max_records_per_batch"):

@@ -30,7 +30,7 @@ from pipelines.sources.offset_tracker import OffsetTracker
 from pipelines.sources.replays import ReplayReader
 from pipelines.sources.time_alignment import TimeCut
 from statestore.kafka.admin import Admin
-from statestore.log.batch_log import Done, Planned, Range, Recompute
+from statestore.log.batch_log import Done, Planned, QueryBuild, Range, Recompute, TaskPoint
 from statestore.runtime.clock import now_ms
 
 log = structlog.get_logger()
@@ -86,6 +86,10 @@ class StageDriver:
         # The newest planned batch and the newest finished one.
         self.newest: Planned | None = None
         self.done = Done()
+        # The tasks' metrics after the batch `done`, if this driver has finished it.
+        self._done_metrics: TaskMetrics = []
+        # Recorded with each batch. A script's driver sets it before the query starts.
+        self.build: QueryBuild | None = None
         # The offsets at which this driver's first batch began, by slot.
         self.began_at: dict[int, int] = {}
         self.services = services
@@ -199,6 +203,27 @@ class StageDriver:
             processing_ms=max(now_ms(), newest.processing_ms) if processing_ms is None else processing_ms,
             marks=version.runner.clock.marks_in(trigger or {}, self.done.progress, upstream),
             replay=replay or newest.next_replay,
+            build=self.build,
+        )
+
+    def task_points(self) -> tuple[TaskPoint, ...]:
+        """Each task's last commit, between two batches. Empty if the stage has no state or no checksums."""
+        if self.stage.stateless:
+            return ()
+        tasks = self._done_metrics or self.tasks.running("a trigger begins")
+        # A pool's server of an earlier release does not report its offset.
+        if any(task["digest"] is None or "changelog_offset" not in task for task in tasks):
+            return ()
+        return tuple(
+            TaskPoint(
+                task["batch"],
+                task["changelog_offset"],
+                task["digest"],
+                task["stream_time_ms"],
+                task["dropped"],
+                task["notes"],
+            )
+            for task in tasks
         )
 
     def plan(self, planned: Planned) -> None:
@@ -223,7 +248,7 @@ class StageDriver:
             progress = job.runner.clock.progress(self.done.progress, planned.all_marks, notes)
             done = Done(planned.batch, progress, self._internal_ends())
             self.batch_log.finish(planned, done)
-        self.done = done
+        self.done, self._done_metrics = done, task_metrics
         return task_metrics
 
     def _internal_ends(self) -> tuple[int, ...]:

@@ -84,10 +84,12 @@ class TriggerPlanner:
         """Add to a stage's next batch the point from which a new version of the script would compute it again."""
         if self._first.stage.kind != SCRIPT or len(self._stages) == 1:
             return planned
-        # An external sink gets no rows before the end of the trigger.
-        if PLANNED_MS in planned.marks and self._stages[-1].batch_runner.is_sink and driver.newest is not None:
-            return replace(planned, rollback=driver.newest.rollback)
-        return replace(planned, rollback=RollbackPoint.before(planned, driver.done))
+        newest = driver.newest or Planned(-1, "", ())
+        # An external sink gets no rows before the end of the trigger. A rewind or rollback into one leaves none waiting.
+        has_rows = PLANNED_MS in planned.marks and TRIGGER in newest.marks and REPEAT not in newest.marks
+        if has_rows and self._stages[-1].batch_runner.is_sink:
+            return replace(planned, rollback=newest.rollback)
+        return replace(planned, rollback=RollbackPoint.before(planned, driver.done, driver.task_points()))
 
 
 def following_marks(before: StageDriver) -> dict[str, int]:

@@ -171,7 +171,8 @@ def _replaced(
         require_writable(topic, snapshot)
     body = _with_queries(pipeline, old, stage_changes(old, job.stages), job, resources)
     same = _with_backfills(old["script"], job.script)
-    if body == old and all(same.get(field) == value for field, value in job.script.items() if field != "queries"):
+    is_same_script = all(same.get(field) == value for field, value in job.script.items() if field != "queries")
+    if body == old and is_same_script and not job.is_changed:
         return Accepted(() if same == old["script"] else (put(PIPELINE, pipeline, {**old, "script": same}),))
     records = [*records, *(query for name, query in before.items() if name not in names and not query["stages"])]
     read = sorted({topic for query in records for topic in query["topics"]})
@@ -180,6 +181,7 @@ def _replaced(
     earlier = [each for each in earlier if each["script"]["code"] != job.script["code"]]
     script = {**_with_learned(job.script, old["script"]), "queries": records}
     body = next_revision({**body, "sources": _sources(read), "script": script, "earlier": earlier})
+    body["replacement"] = {"revision": revision_of(body), "keeps_undelivered": job.keeps_undelivered}
     kept = {_archive_name(snapshot, pipeline, each["script"]["code"]) for each in earlier}
     new = f"{pipeline}/{script['code']}"
     unused = [name for name in snapshot.names(CODE) if is_code_of(pipeline, name) and name not in (*kept, new)]

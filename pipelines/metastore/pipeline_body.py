@@ -64,6 +64,13 @@ class EarlierVersion(TypedDict):
     revision: int
 
 
+class Replacement(TypedDict):
+    """A script's latest `deploy --replace`: the revision that it created, and whether it had `--keep-undelivered`."""
+
+    revision: int
+    keeps_undelivered: bool
+
+
 class PipelineBody(TypedDict):
     """A deployed pipeline. `queries` has the stages of all its queries, and `retired` those that a replacement removed.
 
@@ -79,6 +86,7 @@ class PipelineBody(TypedDict):
     revision: NotRequired[int]
     retired: NotRequired[list[StageEntry]]
     earlier: NotRequired[list[EarlierVersion]]
+    replacement: NotRequired[Replacement]
     generation: NotRequired[int]
     next: NotRequired[PendingGeneration]
 

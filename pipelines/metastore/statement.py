@@ -51,6 +51,8 @@ class Job:
     archive: at deploy, the script's files as a ZIP archive in base64.
     keep: when replacing a script, the code fingerprints of earlier versions that may still have a batch to finish.
     imports: the stages that must not run until they have their state from a Spark checkpoint.
+    is_changed: a replacement is a new revision even if its code and plans are the deployed ones.
+    keeps_undelivered: the sink may get those undelivered rows that the replacement cannot compute again.
     """
 
     script: dict[str, Any]
@@ -58,6 +60,8 @@ class Job:
     archive: str = field(default="", repr=False)
     keep: frozenset[str] = frozenset()
     imports: frozenset[str] = frozenset()
+    is_changed: bool = False
+    keeps_undelivered: bool = False
 
 
 @dataclass(frozen=True)

@@ -161,7 +161,7 @@ def past_version(
     )
     if deployed.generation or deployed.origin:
         _require_in_history(deployed, cut)
-    with _own_folder(settings) as folder:
+    with temporary_folder(settings) as folder:
         version = PastVersion(deployed, settings, folder, cut, on_progress)
         try:
             yield version
@@ -232,7 +232,8 @@ def require_point_in_time_reads(deployed: DeployedStage, settings: Settings, *, 
 
 
 @contextmanager
-def _own_folder(settings: Settings) -> Iterator[Path]:
+def temporary_folder(settings: Settings) -> Iterator[Path]:
+    """A folder for rebuilt stores. If this process is killed, the next caller deletes it."""
     parent = in_home(settings.home, "past")
     remove_left(parent)
     with TemporaryDirectory(dir=parent, suffix=f"-{os.getpid()}") as name:

@@ -159,6 +159,7 @@ class ScriptDriver(PipelineDriver):
         values = deployed_variables(self._settings, self.name, script)
         self._secrets.learn(values)
         os.environ.update(values)
+        self._launcher.variables.update(variables.mentioned(bundle, os.environ))
         use_zone(script.time_zone)
         folder = self._folder / script.code[:16]
         archives = program.unpack(bundle, folder)

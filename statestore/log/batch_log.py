@@ -139,21 +139,46 @@ class Recompute:
 
 
 @dataclass(frozen=True)
+class QueryBuild:
+    """Identifies a script's query as one driver built it.
+
+    `revision` is the pipeline's. `fingerprint` covers what can differ within a revision, such as variables.
+    """
+
+    revision: int
+    fingerprint: str = ""
+
+
+@dataclass(frozen=True)
+class TaskPoint:
+    """What a rollback needs of a task's commit record. `offset` is the changelog's next offset."""
+
+    batch: int
+    offset: int
+    digest: str
+    stream_time_ms: int
+    dropped: int
+    notes: dict[str, int]
+
+
+@dataclass(frozen=True)
 class RollbackPoint:
     """Where a stage was before it computed the rows that its query's sink has yet to receive.
 
     It repeats what compaction may remove: the last `batch` before those rows, the clock's `progress` after that batch,
-    and the input `offsets`, keyed by slot as a string.
+    the input `offsets`, keyed by slot as a string, and the commits of its `tasks`. Those are missing for a stage without
+    state or checksums, and in the records of release 0.5.0.
     """
 
     batch: int
     progress: dict[str, int]
     offsets: dict[str, int]
+    tasks: tuple[TaskPoint, ...] = ()
 
     @classmethod
-    def before(cls, planned: Planned, done: Done) -> RollbackPoint:
+    def before(cls, planned: Planned, done: Done, tasks: tuple[TaskPoint, ...] = ()) -> RollbackPoint:
         """The point between the finished batch `done` and the next one, `planned`."""
-        return cls(done.batch, done.progress, {str(r.slot): r.start for r in planned.ranges})
+        return cls(done.batch, done.progress, {str(r.slot): r.start for r in planned.ranges}, tasks)
 
     def offset_of(self, slot: int) -> int:
         """An input partition's offset; 0 for one that was added later."""
@@ -181,6 +206,7 @@ class Planned:
     - `trigger_ends`: the source offsets at which the batch's trigger ends, keyed by slot as a string. Only the first
       stage of a query with triggers has them.
     - `rollback`: where new code begins again. Only a script's query with several stages has it.
+    - `build`: what computed the batch. Only the first stage of such a query has it.
     """
 
     batch: int
@@ -198,6 +224,7 @@ class Planned:
     replay: Range | None = None
     trigger_ends: dict[str, int] | None = None
     rollback: RollbackPoint | None = None
+    build: QueryBuild | None = None
 
     @property
     def all_marks(self) -> dict[str, int]:
@@ -376,8 +403,14 @@ def _planned(record: Record, topic: str) -> Planned:
     fields["refused"] = tuple(PoisonRecord(**r) for r in fields.get("refused", ()))
     fields["recompute"] = _recompute(fields.get("recompute"))
     fields["replay"] = Range(**fields["replay"]) if "replay" in fields else None
-    fields["rollback"] = RollbackPoint(**fields["rollback"]) if "rollback" in fields else None
+    fields["rollback"] = _rollback(fields["rollback"]) if "rollback" in fields else None
+    fields["build"] = QueryBuild(**fields["build"]) if "build" in fields else None
     return Planned(**{"text_routing": version == 1, **fields})
+
+
+def _rollback(fields: dict[str, Any]) -> RollbackPoint:
+    tasks = tuple(TaskPoint(**each) for each in fields.pop("tasks", ()))
+    return RollbackPoint(**fields, tasks=tasks)
 
 
 def _done(record: Record, topic: str) -> Done:
@@ -422,6 +455,10 @@ class BatchesLog:
     def position(self, task: int, *, uncommitted: bool = False) -> CommitRecord | None:
         """The task's commit record, or None if it never committed. Call after `init_transactions` of the task's id."""
         return self._position_in(self._newest(task, {POSITION}, uncommitted=uncommitted))
+
+    def planned(self, *, uncommitted: bool = False) -> Planned | None:
+        """The newest planned batch, if there is one."""
+        return self._driver_log_of(self._newest(self.driver_partition, {PLANNED}, uncommitted=uncommitted)).planned
 
     def done(self, *, uncommitted: bool = False) -> int:
         """The newest finished batch; -1 if there is none."""

@@ -635,6 +635,7 @@ class Task:
                     "stream_time_ms": stream_progress.stream_time_ms,
                     "dropped": stream_progress.dropped,
                     "notes": self.notes,
+                    "changelog_offset": self.changelog_offset(),
                 }
             return metrics
         finally:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
@@ -29,7 +30,7 @@ from pipelines.host.processes import own_agent
 from pipelines.metastore.agents import record_checkpoint
 from pipelines.metastore.deploy import DeployedStage, deployed_chains
 from pipelines.metastore.embedded import execute
-from pipelines.metastore.pipeline_body import empty_body
+from pipelines.metastore.pipeline_body import empty_body, revision_of
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages
@@ -41,10 +42,12 @@ from pipelines.script_runtime.queries.delivery import query_sink
 from pipelines.script_runtime.queries.exported import require_not_continued
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import default_checkpoints, require_shared_query
+from pipelines.script_runtime.queries.old_rows import discard_rows_of_other_builds, query_build
 from pipelines.script_runtime.queries.redirects import redirected
 from pipelines.script_runtime.queries.running import EngineQuery, SparkQuery
 from pipelines.script_runtime.queries.unfinished import find_unfinished
 from pipelines.script_runtime.queries.writes import WriteReports
+from pipelines.scripts.compiler.catalyst.keys import shape_fingerprint
 from pipelines.scripts.compiler.latest import Ends, engine_starts
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner, is_recoverable, own_checkpoint
 from pipelines.scripts.compiler.session import job_session
@@ -53,6 +56,7 @@ from pipelines.scripts.deployment.variables import Secrets
 from pipelines.spark.session import SparkStart
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
+from statestore.log.batch_log import QueryBuild
 
 log = structlog.get_logger()
 
@@ -97,6 +101,8 @@ class Launcher:
         self.backfills = ScriptBackfills(row, script, registry, self._settings, secrets)
         self.writes = WriteReports(row.name, script, self._settings)
         self.reports_writes = True
+        # The names of the environment variables on which the script's queries may depend.
+        self.variables = set(script.variables)
         # The queries on Spark's own engine whose checkpoints are on this machine only.
         self._local: set[str] = set()
         self._has_batches, self._has_waited = bool(registry.newest_batches(row.name)), False
@@ -220,12 +226,14 @@ class Launcher:
         name, writer = planned.record.name, planned.writer
         require_not_continued(frame.sparkSession, planned, self._row.name, self._script)
         require_checkpoint(frame.sparkSession, planned, self._deployed[name][0], self._settings)
+        build = self._discard_old_rows(frame, self._deployed[name])
         identity = f"{self._row.name}/{self._deployment}/{name}"
         query = EngineQuery(self._queries, planned, frame.sparkSession, identity, self._on_batch)
         backfill = self.backfills.on_engine(
             frame, planned, self._deployed[name][-1], lambda: query_driver.require_newest()
         )
         query_driver: QueryDriver = self._query_driver(frame.sparkSession, planned, query.batch_done, backfill=backfill)
+        query_driver.stages[0].build = build
         self._query_drivers.append(query_driver)
 
         def close() -> None:
@@ -238,6 +246,19 @@ class Launcher:
         mode = {"until_end": "availableNow" in writer.trigger, "once": "once" in writer.trigger}
         query.run(query_driver, close, self._secrets, **mode, triggered=not self._ignores_intervals)
         return query
+
+    def _discard_old_rows(self, frame: DataFrame, chain: list[DeployedStage]) -> QueryBuild | None:
+        """Roll back undelivered rows of another build of the query, and return this one. One stage has no such rows."""
+        if len(chain) == 1:
+            return None
+        variables = {name: os.environ.get(name) for name in self.variables}
+        build = query_build(chain[0], self._row.revision, shape_fingerprint(frame), variables)
+        with self._registry.engine.connect() as connection:
+            body = deployed_body(Snapshot(connection), self._row.name)
+        # An earlier version runs only to finish its own batches.
+        if revision_of(body) == self._row.revision:
+            discard_rows_of_other_builds(chain, body, build, self._settings)
+        return build
 
     def _on_spark(self, frame: DataFrame, planned: PlannedQuery, native: DataStreamWriter) -> LiveQuery:
         name, writer, session = planned.record.name, planned.writer, frame.sparkSession

@@ -159,7 +159,7 @@ class OnRollforward(OnSpark):
             row, body = self._definition()
             script = replace(script, queries=Script.from_json(row.script).queries)
             stored, keep = by_query(stages_of(row.queries)), frozenset(codes_in_use(row, body, self.settings))
-            require_recomputable(row, body, script.code, self.settings, is_running=False)
+            require_recomputable(row, body, self.settings, is_running=False)
         planner = Planner(self.name, script, stored, self.settings, Secrets(), replaces=replaces)
         with (
             placed_as_in_0_4() if on_engine and not replaces else nullcontext(),

@@ -89,9 +89,12 @@ class Partition:
         self.end += len(added)
         return first
 
-    def compact(self, tombstones_s):
-        """Keep each key's newest record, unless it is a tombstone that was committed more than `tombstones_s` ago."""
-        stable, horizon = self.stable_end, time.monotonic() - tombstones_s
+    def compact(self, tombstones_s, active=0):
+        """Keep each key's newest record, unless it is a tombstone that was committed more than `tombstones_s` ago.
+
+        The last `active` offsets are the active segment, which the cleaner does not read.
+        """
+        stable, horizon = min(self.stable_end, self.end - active), time.monotonic() - tombstones_s
         newest = {entry.key: entry for entry in self.entries if entry.offset < stable and entry.is_committed}
         kept = {
             each.offset for each in newest.values() if each.value is not None or each.transaction.marker_at > horizon
@@ -162,11 +165,11 @@ class Cluster:
             raise Rejected(KafkaError.UNKNOWN_TOPIC_OR_PART)
         return self.topics[topic].partitions[number]
 
-    def compact(self, name):
+    def compact(self, name, active=0):
         self.advance()
         settings = self.defaults | self.topics[name].settings
         for partition in self.topics[name].partitions if "compact" in settings["cleanup.policy"] else ():
-            partition.compact(int(settings["delete.retention.ms"]) / 1000)
+            partition.compact(int(settings["delete.retention.ms"]) / 1000, active)
 
     def advance(self):
         """Abort the transactions that have timed out, and write the markers that are due."""

@@ -7,7 +7,7 @@ from statestore.errors import Fenced, InvalidConfig, InvariantBroken, TaskCorrup
 from statestore.kafka.producer import ProducerFatal, TransactionAborted
 from statestore.rocks.errors import LockHeld
 from statestore.timetravel.task_version import OutOfReach
-from tests.support.simulation.faults import COMPACTION, DISK_ERROR, QUOTA
+from tests.support.simulation.faults import DISK_ERROR, QUOTA
 from tests.support.simulation.programs import Driver
 from tests.support.simulation.trace import require
 from tests.support.simulation.workloads.script import KEPT_ROWS
@@ -37,7 +37,12 @@ def _is_explained(history, program, error):
         return True
     if isinstance(error, Unrecoverable):
         return is_outdated or ("must be finished by the version" in error.message and history.had_rivals)
-    if isinstance(error, OutOfReach) and history.ledger.is_half_rewritten and history.faults.struck[COMPACTION]:
+    if isinstance(error, OutOfReach):
+        if not (history.ledger.has_lost_rollback_point or history.disaster.has_struck):
+            return False
+        if not history.ledger.is_half_rewritten:
+            history.operator.must_keep_rows = True
+            return True
         # Only a reset gets past this.
         history.faults.count("interrupted rollback whose history is gone")
         history.disaster.has_stopped = True
@@ -62,10 +67,8 @@ def check_log(history, level, fields):
     if fields["event"] == "recovery planned":
         _check_rejections(history, " ".join(fields["ways"]))
     if fields["event"] == KEPT_ROWS:
-        require(
-            history.may_lack_past or history.disaster.has_struck or history.metastore.row.generation,
-            f"a rollback has failed: {text}",
-        )
+        require(history.operator.has_kept_rows, "old rows are kept without --keep-undelivered")
+        require(history.ledger.has_lost_rollback_point or history.disaster.has_struck, f"a rollback has failed: {text}")
     require(level != "exception" and not any(name in text for name in _BUGS), f"an unexpected error is logged: {text}")
 
 

@@ -139,7 +139,7 @@ class History:
 
     @property
     def may_lack_past(self):
-        """Whether the product may be unable to prove what the stores held at an earlier batch."""
+        """Whether a rewind may be unable to prove what the stores held at an earlier batch."""
         topics = (self.cluster.topics[log.deployed.batches_topic] for log in self.ledger.chain)
         has_gaps = any(each.lone_markers > 1 for topic in topics for each in topic.partitions)
         return has_gaps or self.has_short_retention or self.faults.struck[COMPACTION] > 0
@@ -190,7 +190,7 @@ class History:
     def compact(self):
         for name in self.cluster.topics:
             if self._random.random() < 0.6:
-                self.cluster.compact(name)
+                self.cluster.compact(name, active=self._random.choice([0, 0, 8]))
 
     def _start_rival(self):
         """During a rescale, that may be a user who starts the pipeline."""

@@ -64,6 +64,30 @@ class Ledger:
     def is_half_rewritten(self):
         return self.chain[-1].done["batch"] > self.chain[0].planned["batch"]
 
+    @property
+    def is_partly_committed(self):
+        """Whether only some tasks of a stage have committed its unfinished batch."""
+        return any(
+            {log.batch_of(task) > log.done["batch"] for task in range(log.deployed.stage.tasks)} == {False, True}
+            for log in self.chain
+        )
+
+    @property
+    def has_lost_rollback_point(self):
+        """Whether the newest trigger spans a rescale, or Kafka no longer has a value that it has overwritten."""
+        for log in self.chain:
+            point = log.planned.get("rollback")
+            if point is None:
+                continue
+            if log.planned["floor"] > max(0, point["batch"]):
+                return True
+            for number, task in enumerate(point["tasks"]):
+                changelog = self._cluster.partition(log.deployed.changelog_topic, number)
+                needed = {entry.offset for entry in changelog.table(task["offset"]).values()}
+                if not needed <= {entry.offset for entry in changelog.entries}:
+                    return True
+        return False
+
     def on_definition(self, row):
         stages = deployed_stages(row)
         for each in [*stages, *deployed_stages(replace(row, queries=list(row.next_queries)))]:

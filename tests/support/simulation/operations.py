@@ -16,6 +16,7 @@ from pipelines.script_runtime.queries.old_rows import require_recomputable
 from statestore.errors import InvalidInput
 from statestore.snapshots.collect import collect_garbage
 from statestore.snapshots.service import Snapshots
+from tests.support.simulation.faults import COMPACTION
 from tests.support.simulation.metastore import NAME
 from tests.support.simulation.scheduler import SCHEDULER
 from tests.support.simulation.trace import require, require_equal
@@ -37,6 +38,8 @@ class Operator:
 
     def __init__(self, history):
         self.done = Counter()
+        # Whether a driver has asked for --keep-undelivered, and whether a replacement has had it.
+        self.must_keep_rows = self.has_kept_rows = False
         self._history, self._metastore, self._supervisor = history, history.metastore, history.supervisor
         self._name = self._work = self._command = None
         connect_commands(self._metastore, self._supervisor)
@@ -54,6 +57,8 @@ class Operator:
         self._command = self._supervisor.start_command(self._work)
 
     def tick(self):
+        if self.must_keep_rows and self._command is None:
+            self.begin("keep")
         if self._command is None or not self._command.has_exited:
             return
         if self._command.process.code == 0:
@@ -85,21 +90,37 @@ class Operator:
         if self._history.faults.is_on and SCHEDULER.random.random() < 0.85:
             self._history.workload.send(SCHEDULER.random.sample(range(KEYS), 3))
             points = [*SCHEDULER.random.sample(_WITHIN_BATCH, 2), "delivery.written"]
+            # The first task to reach this point has committed, and the others may not have.
+            points = SCHEDULER.random.choice([points, ["commit.committed"]])
             self._history.faults.kill_at(self._supervisor.driver, points)
             self._stop()
-        row, version = self._metastore.row, self._metastore.row.revision + 1
+            if SCHEDULER.random.random() < 0.4:
+                self._history.faults.count(COMPACTION)
+                self._history.compact()
+        row, keeps = self._metastore.row, False
         if row.script is not None:
             try:
-                require_recomputable(
-                    row, self._metastore.body, str(version), settings, is_running=not self._supervisor.driver.has_exited
-                )
+                is_running = not self._supervisor.driver.has_exited
+                require_recomputable(row, self._metastore.body, settings, is_running=is_running)
             except InvalidInput as error:
-                # The user repeats the command with --keep-undelivered.
+                keeps = True
                 require(
-                    self._history.may_lack_past or row.generation or self._supervisor.drivers,
+                    self._history.ledger.has_lost_rollback_point or self._supervisor.drivers,
                     f"a replacement was rejected: {error}",
                 )
-        self._metastore.execute(self._history.workload.deployment(version, self._chain[0].stage.tasks))
+        self._deploy_next(keeps=keeps)
+
+    def _keep(self, _settings):
+        self._deploy_next(keeps=True)
+        self.must_keep_rows = False
+
+    def _deploy_next(self, *, keeps):
+        workload = self._history.workload
+        workload.keeps_undelivered = keeps
+        self.has_kept_rows |= keeps
+        self._metastore.execute(workload.deployment(self._metastore.row.revision + 1, self._chain[0].stage.tasks))
+        if self._history.ledger.is_partly_committed:
+            self.done["replace while only some tasks have committed"] += 1
         self._start()
 
     def _rescale(self, tasks, settings):

@@ -10,11 +10,12 @@ from pipelines.driver.services import Services
 from pipelines.driver.watchdog import Watchdog
 from pipelines.metastore.deploy import deployed_chains, deployed_stages, require_unchanged
 from pipelines.metastore.registry import STOPPED
-from pipelines.script_runtime.queries.old_rows import discard_old_rows
+from pipelines.script_runtime.queries.old_rows import discard_old_rows, discard_rows_of_other_builds
 from pipelines.script_runtime.queries.unfinished import find_unfinished
 from pipelines.spark.session import SparkStart
 from statestore.errors import Unavailable
 from statestore.kafka.admin import Admin
+from statestore.log.batch_log import QueryBuild
 from tests.support.simulation.scheduler import SCHEDULER
 from tests.support.simulation.spark import Spark
 
@@ -78,6 +79,10 @@ class Driver(Program):
         services = self._services()
         self.queries = [self._query(stages, services) for stages in deployed_chains(self.row).values()]
         if self.row.script is not None:
+            build = QueryBuild(self.row.revision, self._history.workload.variables)
+            if len(self.queries[0].stages) > 1:
+                discard_rows_of_other_builds(deployed_stages(self.row), self._body, build, settings)
+            self.queries[0].stages[0].build = build
             self.queries[0].launch(**self.mode)
         else:
             take_over(self.queries, resume=lambda query: query.resume_and_start(until_end=bool(self.mode)))

@@ -5,12 +5,15 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 
+from pyspark.sql import DataFrame
+
 from pipelines.plan.stage import fingerprint_of
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Expression, Plan, Unsupported
 from pipelines.spark_compat import SORT_MAPS_RULE
 
 _EXPRESSION_ID = re.compile(r"#\d+L?")
+_LITERAL = re.compile(r"""'(?:[^'\\]|\\.)*'|-?\d[\w.-]*""")
 
 
 def grouping_key(column: Expression) -> Expression:
@@ -31,6 +34,19 @@ def grouping_key(column: Expression) -> Expression:
 def sql_fingerprint(expressions: Iterable[Expression]) -> str:
     """A fingerprint of the expressions that is the same in every run. It is a hash because literals may be secrets."""
     return fingerprint_of([_EXPRESSION_ID.sub("", each.sql()) for each in expressions])[:16]
+
+
+def shape_fingerprint(frame: DataFrame) -> str:
+    """A hash of a query's streaming operators and their expressions, without the values of strings and numbers.
+
+    Those may differ in every run, as a start time or a seed does.
+    """
+    plan = frame._jdf.queryExecution().analyzed()
+    nodes = [
+        [jvm.kind(node), *(each.sql() for each in jvm.items(node.expressions()))] for node in streaming_nodes(plan)
+    ]
+    # Sorted, because a script may take its columns from a set.
+    return fingerprint_of([sorted(_LITERAL.sub("", text) for text in node) for node in nodes])
 
 
 def keys_fingerprint(plan: Plan) -> str:

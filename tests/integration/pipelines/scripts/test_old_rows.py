@@ -21,7 +21,7 @@ from pipelines.metastore.embedded import execute
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.stage import SCRIPT, StageOutput
-from pipelines.script_runtime.queries.old_rows import discard_old_rows, require_recomputable
+from pipelines.script_runtime.queries.old_rows import discard_old_rows, has_undelivered, require_recomputable
 from statestore import failpoints
 from statestore.errors import InvalidInput
 from statestore.log.batch_log import BatchesLog
@@ -53,7 +53,7 @@ class Counting(ChainWorld):
         self.registry = Registry(settings.metastore)
         self.sink = LatestCounts()
 
-    def deploy_without(self, word):
+    def deploy_without(self, word, **job):
         def kept(blocks, reading):
             for rows in words(blocks, reading):
                 yield rows.filter([each != word.encode() for each in rows["__key"].to_pylist()])
@@ -71,14 +71,14 @@ class Counting(ChainWorld):
             runners[-1].is_local = True
         query = {"name": "q", "topic": "", "topics": self.sources, "stages": [each.name for each in stages]}
         script = {"file": "job.py", "code": word, "packages": [], "queries": [query]}
-        execute(deploy_job(self.name, Job(script, tuple(stages)), replaces=True), self.settings)
+        execute(deploy_job(self.name, Job(script, tuple(stages), **job), replaces=True), self.settings)
         self.stages = list(zip(deployed_stages(self.registry.pipeline(self.name)), runners, strict=True))
 
     def definition(self):
         return self.registry.pipeline(self.name), current_body(self.settings, self.registry, self.name)
 
     def check(self, *, is_running=False):
-        require_recomputable(*self.definition(), "new", self.settings, is_running=is_running)
+        require_recomputable(*self.definition(), self.settings, is_running=is_running)
 
     def release_stores(self):
         self.services.servers.close()
@@ -155,10 +155,24 @@ def test_a_replacement_is_rejected_if_that_is_impossible_and_keeping_the_rows_lo
     with pytest.raises(InvalidInput, match="cannot compute them again"):
         world.check(is_running=True)
     world.deploy_without("b")
+    with pytest.raises(InvalidInput, match=f"cannot compute them again.*{lost}.*--keep-undelivered"):
+        world.discard()
+    world.deploy_without("b", is_changed=True, keeps_undelivered=True)
     world.discard()
     world.send("a b")
     world.run()
     assert [(1, {"a": 2, "b": 2}), (2, {"a": 3})] == world.sink.batches[1:]
+
+
+@pytest.mark.full
+def test_a_replacement_by_the_same_code_discards_them_too(world):
+    world.fail_second_trigger("a b")
+    assert has_undelivered(*world.definition(), world.settings, is_running=False)
+    world.deploy_without("nothing", is_changed=True)
+    world.discard()
+    assert not has_undelivered(*world.definition(), world.settings, is_running=False)
+    world.run()
+    assert [(1, {"a": 2, "b": 2})] == world.sink.batches[1:]
 
 
 def test_a_query_with_undelivered_rows_is_not_exported(world):
@@ -174,7 +188,7 @@ def test_a_live_driver_that_reports_a_fault_is_not_expected_to_deliver_them(worl
     monkeypatch.setattr(world.registry, "driver", lambda _: driver)
     monkeypatch.setattr(deploy, "is_alive", lambda _: True)
     request = SimpleNamespace(pipeline=world.name, keeps_undelivered=False)
-    arguments = (request, SimpleNamespace(script=SimpleNamespace(code="new")), world.settings, world.registry)
+    arguments = (request, world.settings, world.registry)
     deploy._require_recomputable(*arguments)
     driver.error = "query q is retrying: the sink failed"
     with pytest.raises(InvalidInput, match="cannot compute them again"):

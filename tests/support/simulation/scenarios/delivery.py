@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 from py4j.protocol import Py4JJavaError
 
+from pipelines.admin.export_point import export_point, stored_pages
 from pipelines.admin.reset import Target, reset
 from pipelines.delivery.base import Delivery, SinkFailed
 from pipelines.delivery.stage import DeliveryRunner, identity_of
@@ -17,12 +18,13 @@ from pipelines.driver.lockstep import Lockstep
 from pipelines.engine.sink_runner import RetryLater
 from pipelines.operators.base import REPEAT
 from pipelines.script_runtime.queries.old_rows import require_recomputable
-from statestore.errors import Fenced, InvalidInput
+from statestore.errors import Fenced, InvalidInput, Unavailable
 from statestore.runtime.clock import Deadline
 from statestore.timetravel.task_version import OutOfReach
+from tests.support.simulation.audits import stored_form
 from tests.support.simulation.cluster import backup
 from tests.support.simulation.file_sink import FileSink, appends, delivered
-from tests.support.simulation.scenarios.world import raises, scenario, throw
+from tests.support.simulation.scenarios.world import kill, raises, scenario, throw
 
 
 def _begin(world, batch, identity="first", owner="p/q"):
@@ -116,7 +118,7 @@ def _leave_rows(world, *, is_first=False, point="delivery.before-write", **setti
 
 def _check(world, **settings):
     settings = world.settings.model_copy(update=settings)
-    require_recomputable(world.metastore.row, world.metastore.body, "2", settings, is_running=False)
+    require_recomputable(world.metastore.row, world.metastore.body, settings, is_running=False)
 
 
 @scenario("first trigger", "split trigger", "earlier release", "first of an earlier release", "interrupted")
@@ -153,6 +155,102 @@ def rollback_between_two_stages(has_files, world):
     world.replace()
     world.catch_up()
     assert [row["version"] for row in world.rows] == [1, 1, 2, 2]
+
+
+def _age(world, *, has_snapshot):
+    """Deliver four triggers of the same keys, with a snapshot after the first, and compact the changelog."""
+    world.deploy(files=True)
+    for number in range(4):
+        world.send(3)
+        _snapshot(world) if has_snapshot and not number else world.drive()
+    world.cluster.compact(world.chain[0].changelog_topic)
+
+
+def _snapshot(world):
+    driver = world.start({}, snapshot_on_stop=True)
+    assert Deadline(20).poll(lambda: len(world.rows) == len(world.workload.sent), 0.1)
+    driver.stop_requests = 1
+    world.join(driver)
+    assert world.snapshots.stored
+
+
+def _compact_batches(world):
+    for deployed in world.chain:
+        world.cluster.compact(deployed.batches_topic)
+
+
+@scenario(False, True)
+def rollback_after_compaction(has_snapshot, world):
+    _age(world, has_snapshot=has_snapshot)
+    world.send(4)
+    world.crash("delivery.before-write", max_records_per_batch=2)
+    _compact_batches(world)
+    _check(world)
+    world.replace()
+    world.catch_up()
+    assert [row["version"] for row in world.rows] == [1] * 12 + [2] * 4
+
+
+@scenario("changelog", "snapshot", "local store")
+def export_after_compaction(source, world):
+    _age(world, has_snapshot=source == "snapshot")
+    _compact_batches(world)
+    changelog = world.cluster.partition(world.chain[0].changelog_topic, 0)
+    if source != "changelog":
+        changelog.trim(1)
+    settings = world.machines["a" if source == "local store" else "b"]
+    pages = stored_pages(world.chain, export_point(world.chain, settings), settings)
+    found = {key.as_py(): value.as_py() for page in pages for key, value in zip(*page, strict=True)}
+    assert found and found == stored_form(changelog, changelog.end)
+
+
+@scenario("list", "get", "download")
+def rollback_needs_a_snapshot_during_an_outage(request, world):
+    world.deploy(files=True)
+    world.send(2)
+    _snapshot(world)
+    world.send(4)
+    world.crash("delivery.before-write")
+    world.cluster.compact(world.chain[0].changelog_topic)
+    _compact_batches(world)
+    _check(world)
+    world.replace()
+    with patch.object(world.snapshots, request, side_effect=Unavailable("it is down")), raises(Unavailable, "is down"):
+        world.drive()
+    assert len(world.rows) == 2
+    world.catch_up()
+    assert [row["version"] for row in world.rows] == [1] * 2 + [2] * 4
+
+
+@scenario(False, True)
+def replaced_while_some_tasks_have_committed(has_files, world):
+    """A Kafka sink has a part of the batch, so the version that began it writes the rest."""
+    world.deploy(tasks=2, files=has_files)
+    world.send()
+    world.drive()
+    count = len(world.rows)
+    world.send()
+    world.at("commit.before-begin", time.sleep, 5)
+    world.at("commit.committed", kill)
+    world.drive(store_servers=2)
+    commits = [each for each in world.committed(world.chain[0].batches_topic) if each.key == b"position"]
+    assert sorted(json.loads(each.value)["batch"] for each in commits) == [0, 0, 1]
+    _compact_batches(world)
+    world.replace()
+    world.catch_up()
+    assert [row["version"] for row in world.rows].count(2) == count * has_files
+
+
+@scenario("same", "changed", "restored", "uncommitted")
+def restart_with_variables(case, world):
+    """They are restored during the rollback, or after the other ones have computed a batch that was only planned."""
+    _leave_rows(world, point="driver.planned" if case == "uncommitted" else "delivery.before-write")
+    world.workload.variables = "" if case == "same" else "other"
+    if case in ("restored", "uncommitted"):
+        world.crash("rewrite.between-stages" if case == "restored" else "delivery.before-write")
+        world.workload.variables = ""
+    world.catch_up()
+    assert sum(REPEAT in plan["marks"] for plan in world.plans) == (case != "same")
 
 
 @scenario()

@@ -39,7 +39,8 @@ KEPT_ROWS = "keeping the undelivered rows of the previous version"
 
 class Script(Workload):
     operations = (*Workload.operations, "replace", "replace", "replace")
-    has_processor = False
+    has_processor = keeps_undelivered = False
+    variables = ""
 
     def __init__(self, history):
         super().__init__(history)
@@ -74,7 +75,9 @@ class Script(Workload):
         stages = self._stages(version, tasks)
         query = {"name": "q", "topic": "", "topics": ["in"], "stages": [each.name for each in stages], "columns": []}
         script = {"file": "job.py", "code": str(version), "packages": [], "queries": [query]}
-        job = Job(script, tuple(stages), keep=frozenset(map(str, range(version))))
+        job = Job(
+            script, tuple(stages), keep=frozenset(map(str, range(version))), keeps_undelivered=self.keeps_undelivered
+        )
         return deploy_job(NAME, job, replaces=version > 1)
 
     def rescaled(self, stages, tasks):
@@ -96,7 +99,7 @@ class Script(Workload):
         return ProgramRunner(stage, replace(program, runs_user_code=self.has_processor))
 
     def _check_version(self, rows):
-        """A new version delivers no row of an earlier one, unless it has warned of that or the two have overlapped."""
+        """A new version delivers no row of an earlier one, unless the user has allowed that or the two have overlapped."""
         if not self._history.trace.logged[KEPT_ROWS] and not self._history.had_rivals:
             versions = {json.loads(row).get("version") for row in rows}
             current = int(SCHEDULER.process.program.row.script["code"])

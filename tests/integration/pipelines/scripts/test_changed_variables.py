@@ -1,0 +1,49 @@
+"""A restart computes an undelivered trigger again if the script builds another query."""
+
+from contextlib import closing
+
+import pytest
+from pyspark.errors import StreamingQueryException
+from pyspark.sql import functions as F
+
+from pipelines.scripts.compiler.catalyst.keys import shape_fingerprint
+from tests.support.script_driver import ScriptPipeline
+
+
+def test_each_change_reaches_the_undelivered_row(settings, unique, script_spark, monkeypatch):
+    seen = []
+
+    def run(expression, *, fails):
+        def save(frame, batch_id):
+            seen.append((batch_id, [row.card for row in frame.collect()]))
+            if fails:
+                raise ValueError("the sink fails")
+
+        with pipeline.driver():
+            cards = pipeline.read(script_spark).dropDuplicates().selectExpr(f"{expression} AS card")
+            query = cards.writeStream.foreachBatch(save).trigger(availableNow=True).start(queryName="cards")
+            assert query.awaitTermination(120)
+
+    with closing(ScriptPipeline(settings, unique, variables=("MASK",))) as pipeline:
+        pipeline.send("111111")
+        run("id", fails=False)
+        pipeline.send("111111", "123456")
+        for expression, expected in (("id", "123456"), ("concat('#', right(id, 2))", "#56")):
+            with pytest.raises(StreamingQueryException, match="the sink fails"):
+                run(expression, fails=True)
+            assert (1, [expected]) == seen[-1]
+        monkeypatch.setenv("MASK", "****")
+        run("concat('****', right(id, 2))", fails=False)
+        assert (1, ["****56"]) == seen[-1]
+
+
+def test_what_differs_in_every_run_is_no_change(script_spark):
+    def shape(started):
+        rows = script_spark.readStream.format("rate").load().withWatermark("timestamp", "1 minute")
+        rows = rows.withColumn("j", F.from_json(F.udf(str)("value"), "a array<int>"))
+        rows = rows.select("*", F.explode(F.transform("j.a", lambda a: a + 1)), F.rand(), F.expr("uuid()"))
+        rows = rows.join(script_spark.range(3), F.col("id") == F.col("value")).dropDuplicates(["value", "timestamp"])
+        counts = rows.groupBy(F.window("timestamp", "1 minute", "30 seconds")).count()
+        return shape_fingerprint(counts.withColumns({"run": F.lit(started), "at": F.current_timestamp()}))
+
+    assert shape("monday") == shape("it's tuesday")
