@@ -1,4 +1,4 @@
-"""Moves the pipelines of a lost agent to the other agents of its group.
+"""Moves the pipelines of a lost agent to the other agents of its group, as far as their memory allows.
 
 Every agent watches the others. A pipeline moves when neither its agent's heartbeat nor its driver's row has changed for
 `agent_timeout_s`. The observer measures that on its own clock, so no two machines' clocks are compared. One transaction
@@ -97,8 +97,11 @@ class Takeover:
             self._own_beat, self._own_seen_at = own.heartbeat_at, now
 
     def _take(self, group: AgentGroup, name: str, driver: DriverRow | None, silence: _Silence) -> None:
+        # An operator's choice of the next agent holds, whatever its memory.
+        is_chosen = group.agent_of(name) != _holder(group, name, driver).name
+        lack = "" if is_chosen else group.lack_of_memory(name)
         try:
-            if reason := local_checkpoints(self._registry, group, name):
+            if reason := local_checkpoints(self._registry, group, name) or lack:
                 self._log_once(name, silence, reason)
             elif not self._renews_in_kafka(driver, silence):
                 reach("takeover.decided")
@@ -133,7 +136,8 @@ class Takeover:
                 return False
             assigned = group.assignments[name]
             # An operator may have chosen the next agent already.
-            agent = assigned.agent if assigned.agent != lost.name else group.least_loaded(without=lost.name)
+            is_chosen = assigned.agent != lost.name
+            agent = assigned.agent if is_chosen else group.least_loaded(without=lost.name, room_for=name)
             if not agent:
                 return False
             how = "was stopped, and did not return" if lost.stopped else "and its driver sent no heartbeat"

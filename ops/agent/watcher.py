@@ -22,11 +22,13 @@ from sqlalchemy.exc import SQLAlchemyError
 from infra.stack import Stack
 from ops.drivers import claims, control, driver_logs
 from ops.drivers.driver_processes import kill_all, leftover_servers, reap
+from ops.drivers.memory_kills import memory_cause
 from ops.drivers.restarts import Action, Restarts
 from ops.drivers.supervision import Observer, Situation, decide
 from ops.machine.environment import on_local_stack, settings_now
 from ops.mailbox.group import assign
 from pipelines.config.settings import Settings
+from pipelines.host.out_of_memory import KernelKills
 from pipelines.host.processes import own_agent
 from pipelines.metastore.agents import find_assignment
 from pipelines.metastore.database import unavailable
@@ -72,6 +74,7 @@ class Watcher:
         self._name = f"agent {self._agent}" if self._agent else "the watcher"
         self._started_at = time.time()
         self._lock = threading.Lock()
+        self._kernel_kills = KernelKills()
         # By pipeline, the start times of drivers whose exit is recorded, and of those that were meant to end.
         self._exited: dict[str, float] = {}
         self._unwanted: dict[str, float] = {}
@@ -114,6 +117,7 @@ class Watcher:
         """Mark this machine's drivers whose process has disappeared as dead, and return every pipeline's driver."""
         with self._lock:
             drivers = self._registry.drivers()
+            self._kernel_kills.poll()
             for name, driver in drivers.items():
                 if driver.agent != self._agent or self._exited.get(name) == driver.started_at:
                     continue
@@ -124,7 +128,8 @@ class Watcher:
                     or control.is_launching(self._settings, name)
                 ):
                     continue
-                cause = _exit_cause(driver.pid)
+                ended = _exit_cause(driver.pid)
+                cause = memory_cause(name, driver.pid, ended, self._kernel_kills) or ended
                 if driver.state not in control.LIVING:
                     self._exited[name] = driver.started_at
                 elif self._registry.driver_died(driver, cause):

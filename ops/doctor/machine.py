@@ -10,8 +10,6 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import psutil
-
 from infra.errors import InfraError
 from infra.java import find_java
 from infra.stack import Stack
@@ -21,6 +19,7 @@ from ops.observability.runbooks import pointer
 from pipelines.config.settings import Settings
 from pipelines.config.urls import redact
 from pipelines.metastore.registry import Registry
+from statestore.runtime.limits import Limits
 
 OPEN_FILES_MIN = 4096
 FREE_WARNING, FREE_ERROR = 0.2, 0.05
@@ -54,7 +53,7 @@ def _java(settings: Settings) -> Iterator[Finding]:
 
 def _memory(settings: Settings) -> Finding:
     wanted = _bytes(settings.spark_driver_memory)
-    total = psutil.virtual_memory().total
+    total = Limits().memory().limit_bytes
     text = f"{total >> 20} MiB in total; each driver's JVM heap may use {wanted >> 20} MiB"
     if wanted * 2 > total:
         return warning(

@@ -40,12 +40,14 @@ from ops.drivers.driver_status import (
     status,
     statuses,
 )
+from ops.drivers.memory_kills import memory_cause
 from ops.drivers.recovery_status import running_restore
 from ops.machine.environment import Progress, driver_environment, with_jars, with_spark
 from ops.mailbox import client, group
 from ops.mailbox.tables import END, LAUNCH
 from pipelines.config.home import in_home
 from pipelines.config.settings import Settings
+from pipelines.host.out_of_memory import KernelKills
 from pipelines.host.processes import runs
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, Registry
@@ -252,6 +254,7 @@ def _await_running(
     before = None if earlier is None else earlier.started_at
     deadline = Deadline(timeout_s)
     log = driver_log(settings, name)
+    kernel_kills = KernelKills()
     while not deadline.has_passed:
         # Poll the process first, because a driver writes its final state before it exits.
         code, driver = process.poll(), registry.driver(name)
@@ -267,9 +270,11 @@ def _await_running(
                 raise Unavailable("driver stopped sending heartbeats while it started", pipeline=name, log=log)
         if code is not None:
             reason = "" if driver is None else driver.error
+            ended = exit_text(code) if isinstance(code, int) else ""
+            reason = reason or memory_cause(name, process.pid, ended, kernel_kills)
             if not reason:
                 # The log of a killed process does not say that it was killed.
-                reason = exit_text(code) if isinstance(code, int) and code < 0 else _tail(settings, name)
+                reason = ended if isinstance(code, int) and code < 0 else _tail(settings, name)
             raise Unavailable("driver did not start", pipeline=name, exit_code=code, error=reason, log=log)
         time.sleep(0.1)
     raise Unavailable("driver is not running yet", pipeline=name, seconds=timeout_s, log=log)

@@ -81,7 +81,7 @@ def ask_group(
     agent = agents.agent_of(pipeline)
     if reason := agents.problem(pipeline):
         local = local_checkpoints(registry, agents, pipeline)
-        if local or pipeline not in agents.wanted or not agents.least_loaded():
+        if local or pipeline not in agents.wanted or not agents.least_loaded(room_for=pipeline):
             raise Unavailable(reason, pipeline=pipeline, **({"cannot_move": local} if local else {}), hint=START_HINT)
     return _answer(registry, agent, action, pipeline, on_progress, arguments)
 

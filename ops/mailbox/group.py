@@ -49,16 +49,31 @@ class AgentGroup:
         """The agent's pipelines that are marked as running. Their number is its load."""
         return sorted(name for name, row in self.assignments.items() if row.agent == agent and name in self.wanted)
 
-    def least_loaded(self, *, without: str = "") -> str:
-        """The running agent with the fewest running pipelines, or empty if none runs."""
+    def least_loaded(self, *, without: str = "", room_for: str = "") -> str:
+        """The running agent with the fewest running pipelines that has memory for the pipeline `room_for`, or empty."""
         running = [row for row in self.members.values() if row.is_running and row.name != without]
+        running = [row for row in running if self._fits(room_for, row)]
         ranks = [(row.silent_s > _PROMPT_S, len(self.pipelines_of(row.name)), row.name) for row in running]
         return min(ranks)[-1] if ranks else ""
+
+    def _fits(self, pipeline: str, agent: AgentRow) -> bool:
+        if agent.capacity_bytes is None or pipeline not in self.wanted or pipeline not in self.assignments:
+            return True
+        together = {pipeline, *self.pipelines_of(agent.name)}
+        return sum(self.assignments[name].memory_bytes for name in together) <= agent.capacity_bytes
+
+    def lack_of_memory(self, pipeline: str) -> str:
+        """Says so if other agents run, but none has the memory to take the pipeline over. Otherwise empty."""
+        own = self.agent_of(pipeline)
+        if not self.least_loaded(without=own) or self.least_loaded(without=own, room_for=pipeline):
+            return ""
+        return "no other agent has enough free memory for the pipeline"
 
     def problem(self, pipeline: str = "") -> str:
         """Why no agent can start a driver of this pipeline, or of a new one. Empty if one can, or none is configured."""
         agent = self.agent_of(pipeline)
-        return problem_of(agent, self.members.get(agent)) if self.name else ""
+        problem = problem_of(agent, self.members.get(agent)) if self.name else ""
+        return f"{problem}, and {lack}" if problem and (lack := self.lack_of_memory(pipeline)) else problem
 
     def to_json(self) -> dict[str, Any]:
         members = [

@@ -11,7 +11,7 @@ Batch metrics cannot show how evenly keys are spread, or what other pipelines ta
 
 from __future__ import annotations
 
-import os
+import math
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
@@ -22,6 +22,7 @@ from pipelines.config.cores import spark_cores
 from pipelines.config.settings import TASKS_MAX, Settings
 from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
 from pipelines.plan.stage import SCRIPT, Stage, stage_from_json
+from statestore.runtime.limits import Limits
 
 _WINDOW_S = 120.0
 _BATCHES_MIN = 4
@@ -51,7 +52,7 @@ def suggest_rescale(settings: Settings, registry: Registry, row: PipelineDefinit
     driver = registry.driver(row.name)
     if driver is None or driver.state != "running" or not control.is_alive(driver):
         return None
-    cores = spark_cores(settings, None if control.is_elsewhere(driver) else os.cpu_count())
+    cores = spark_cores(settings, None if control.is_elsewhere(driver) else math.ceil(Limits().cores()))
     chains: dict[str, list[Stage]] = {}
     for stage in (stage_from_json(each["plan"]) for each in row.queries):
         chains.setdefault(stage.query, []).append(stage)

@@ -4,13 +4,15 @@ A light batch costs about the same however few records it has. After one, its qu
 divided by the pipeline's share of the budget has passed. A pipeline's queries pay from one share. Each driver computes
 that share itself from the others' claims (`driver/cpu_claims.py`), so the budget works without a supervisor.
 
+CPU time is known only for the driver's whole process tree. What that uses between metered batches, as for an exempt query
+or a backlog, is taken to go on during them, and is not charged.
+
 A pause changes only when a batch starts, so no result depends on the claims being right.
 """
 
 from __future__ import annotations
 
 import math
-import os
 import threading
 import time
 from collections import deque
@@ -23,6 +25,7 @@ import structlog
 from pipelines.config.settings import Settings
 from pipelines.driver.cpu_claims import RENEWAL_S, CpuClaims
 from pipelines.host.cpu_time import CpuTime
+from statestore.runtime.limits import Limits
 
 log = structlog.get_logger()
 # The longest time from the start of a batch to the end of its pause, even if the budget is then exceeded.
@@ -33,11 +36,15 @@ BACKLOG_OFFSETS = 10_000
 _RENEWALS_AVERAGED = 6
 # A pipeline may grow to this multiple of its claim before it takes CPU time that was given to others.
 _HEADROOM = 2.0
+# A shorter gap between batches is mostly the query's own polling, and CPU time advances in steps of 10 ms.
+_GAP_MIN_S = 0.05
+# How long the load that was measured in a gap is assumed to last.
+_BACKGROUND_S = 60.0
 
 
 def budget_cores(settings: Settings) -> float:
     """The budget of all pipelines together; 0 if it is off."""
-    return len(os.sched_getaffinity(0)) / 2 if settings.cpu_budget_cores is None else settings.cpu_budget_cores
+    return Limits().cores() / 2 if settings.cpu_budget_cores is None else settings.cpu_budget_cores
 
 
 def share_of(cores: float, others: Sequence[float]) -> float:
@@ -83,6 +90,10 @@ class CpuBudget:
         # The number of running batches, and the CPU time up to which batches have been accounted for.
         self._running = 0
         self._accounted_s = 0.0
+        self._accounted_at: float | None = None
+        # The cores that were busy in the latest gap between batches, and when that figure expires.
+        self._background_cores = 0.0
+        self._background_until = -math.inf
         # The CPU time of all light batches, and its value at the latest renewals.
         self._charged_s = 0.0
         self._history: deque[tuple[float, float]] = deque(maxlen=_RENEWALS_AVERAGED)
@@ -137,7 +148,7 @@ class CpuBudget:
         started = self._clock()
         with self._lock:
             if not self._running:
-                self._accounted_s = self._cpu_s()
+                self._measure_background(started)
             self._running += 1
             self._paused_until.pop(query, None)
         try:
@@ -146,10 +157,23 @@ class CpuBudget:
             with self._lock:
                 self._running -= 1
                 # Of batches that overlap, the one that ends first pays for both so far.
-                spent_s = self._cpu_s() - self._accounted_s
-                self._accounted_s += spent_s
+                spent_s, elapsed_s = self._account()
                 if batch.is_light:
-                    self._charge(query, spent_s, started)
+                    self._charge(query, max(0.0, spent_s - self._background_cores * elapsed_s), started)
+
+    def _account(self) -> tuple[float, float]:
+        """The CPU time and the wall time since the previous call."""
+        cpu_s, now = self._cpu_s(), self._clock()
+        since = cpu_s - self._accounted_s, 0.0 if self._accounted_at is None else now - self._accounted_at
+        self._accounted_s, self._accounted_at = cpu_s, now
+        return since
+
+    def _measure_background(self, now: float) -> None:
+        spent_s, gap_s = self._account()
+        if gap_s >= _GAP_MIN_S:
+            self._background_cores, self._background_until = spent_s / gap_s, now + _BACKGROUND_S
+        elif now > self._background_until:
+            self._background_cores = 0.0
 
     def _charge(self, query: str, spent_s: float, started: float) -> None:
         self._charged_s += spent_s

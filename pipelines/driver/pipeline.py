@@ -414,6 +414,7 @@ class PipelineDriver:
             self._attempt(self._last_snapshot)
         self._attempt(lambda: self._metrics.close(planned=failed is None))
         self._attempt(lambda: self._servers.close(_SERVERS_S[min(self._stop_requests, 3)]))
+        cause = "" if failed is None else self._watchdog.describe(failed)
         self._attempt(jvm.end)
         self._attempt(self._traces.close)
         jvm.remove_files(self._work)
@@ -421,7 +422,7 @@ class PipelineDriver:
             self._heartbeat.end(self._final_state(), "")
         else:
             state = "fenced" if isinstance(failed, Fenced) else "failed"
-            self._heartbeat.end(state, text_of(failed), is_transient=fault_of(failed) is not None)
+            self._heartbeat.end(state, cause, is_transient=fault_of(failed) is not None)
         return failed
 
     def _is_unfenced(self) -> bool:

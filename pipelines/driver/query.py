@@ -341,12 +341,12 @@ class QueryDriver:
         """Run the next batch, if there is one, and charge a light one to the CPU budget."""
         tracker = self._first.offset_tracker
         waiting = tracker.left(limit.ends)
-        # A poll that finds nothing should stay cheap.
-        budget = loop.budget if waiting or self.lockstep.is_due(due_ms) else None
+        # A poll that finds nothing should stay cheap. Other queries' batches would pay for a backlog that is metered.
+        budget = loop.budget if waiting < BACKLOG_OFFSETS and (waiting or self.lockstep.is_due(due_ms)) else None
         with nullcontext(MeteredBatch()) if budget is None else budget.metered(self.name) as batch:
             runs = self.lockstep.run_next(limit.ends, due_ms=due_ms, prefetch=True, waits=loop.waits, whole=limit.whole)
             is_caught_up = not tracker.left(limit.ends) and not self.lockstep.has_pending
-            batch.is_light = bool(runs) and is_caught_up and waiting < BACKLOG_OFFSETS
+            batch.is_light = bool(runs) and is_caught_up
         return runs
 
     def _note_caught_up(self, started: float) -> None:

@@ -18,6 +18,7 @@ import psutil
 import structlog
 
 from pipelines.driver.servers.supervisor import StoreServers
+from pipelines.host.out_of_memory import KernelKills, failure_text
 from statestore.errors import Unavailable
 
 log = structlog.get_logger()
@@ -35,6 +36,7 @@ class Watchdog:
         self._gateway: Any = None
         self._jvm: subprocess.Popen[bytes] | None = None
         self._stopped: dict[psutil.Process, int] = {}
+        self._kernel_kills = KernelKills()
         self._jvm_calls = ThreadPoolExecutor(max_workers=1, thread_name_prefix="jvm-ping")
         self._thread = threading.Thread(target=self._run, daemon=True, name="watch")
 
@@ -55,6 +57,10 @@ class Watchdog:
                 "the driver's JVM died", exit_code=code, hint="see the driver's log for the JVM's last output"
             )
 
+    def describe(self, error: BaseException) -> str:
+        """The text of the error that ends the driver, which names a lack of memory. Call it before ending the JVM."""
+        return failure_text(error, None if self._jvm is None else self._jvm.poll(), self._kernel_kills)
+
     def close(self) -> None:
         """Stop the watchdog's monitoring of the driver's processes."""
         self._closed.set()
@@ -68,6 +74,7 @@ class Watchdog:
                 log.error("watchdog check failed", error=str(error), kind=type(error).__name__)
 
     def _check(self) -> None:
+        self._kernel_kills.poll()
         self._servers.kill_unresponsive()
         # Skipped before the JVM has started and after it was killed.
         if self._gateway is not None and self._jvm is not None:

@@ -3,20 +3,38 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 
-from sqlalchemy import JSON, Boolean, ColumnElement, Double, Engine, Integer, String, cast, func, literal, select
+from sqlalchemy import (
+    JSON,
+    BigInteger,
+    Boolean,
+    ColumnElement,
+    Double,
+    Engine,
+    Integer,
+    String,
+    case,
+    cast,
+    func,
+    literal,
+    select,
+    update,
+)
 from sqlalchemy.orm import Mapped, Session, mapped_column
 
-from pipelines.metastore.database import Base, writing
+from pipelines.metastore.database import Base, execute_alone, writing
 
 SILENT_S = 15.0
+_PEAK_KEPT_PERCENT = 97
 
 
 class AgentRow(Base):
     """The latest process of the agent with this name.
 
     Agents with the same `group_name` share pipelines. `heartbeat_at` is by the database's clock, and `stopped` is set
-    on a clean exit. `url` is the agent's HTTP endpoint, if it has one.
+    on a clean exit. `url` is the agent's HTTP endpoint, if it has one. `capacity_bytes` is the memory that its
+    pipelines may use together, if it has reported that.
     """
 
     __tablename__ = "agents"
@@ -28,6 +46,7 @@ class AgentRow(Base):
     stopped: Mapped[bool] = mapped_column(Boolean)
     group_name: Mapped[str] = mapped_column(String(100), default="", server_default="")
     url: Mapped[str] = mapped_column(String(300), default="", server_default="")
+    capacity_bytes: Mapped[int | None] = mapped_column(BigInteger, default=None)
     # The heartbeat's age when `read_agents` loaded the row.
     silent_s = 0.0
 
@@ -41,7 +60,8 @@ class AssignmentRow(Base):
     """The agent that runs a pipeline. No other agent's driver can register for it.
 
     `portable` names the queries on Spark's own engine whose checkpoints any machine can reach. `taken_over` is set by a
-    takeover: the lost driver may return and fence its successor, which is then restarted once.
+    takeover: the lost driver may return and fence its successor, which is then restarted once. `memory_bytes` is the
+    recent peak of the pipeline's memory.
     """
 
     __tablename__ = "assignments"
@@ -49,6 +69,7 @@ class AssignmentRow(Base):
     agent: Mapped[str] = mapped_column(String(100))
     portable: Mapped[list[str]] = mapped_column(JSON, default=list)
     taken_over: Mapped[bool] = mapped_column(Boolean, default=False)
+    memory_bytes: Mapped[int] = mapped_column(BigInteger, default=0, server_default="0")
 
 
 def database_time(dialect: str) -> ColumnElement[float]:
@@ -87,3 +108,15 @@ def record_checkpoint(engine: Engine, pipeline: str, query: str, *, is_portable:
         if row is not None:
             row.portable = sorted({*row.portable, query} if is_portable else set(row.portable) - {query})
             session.flush()
+
+
+def record_memory(engine: Engine, agent: str, capacity_bytes: int | None, sizes: Mapping[str, int]) -> None:
+    """Record an agent's memory capacity, and the bytes that its pipelines use now.
+
+    A pipeline's figure falls only a little with each call, so it keeps its room while it restarts or is taken over.
+    """
+    execute_alone(engine, update(AgentRow).filter_by(name=agent).values(capacity_bytes=capacity_bytes))
+    now = case(dict(sizes), value=AssignmentRow.pipeline, else_=0) if sizes else literal(0)
+    kept = AssignmentRow.memory_bytes * _PEAK_KEPT_PERCENT // 100
+    peak = case((now > kept, now), else_=kept)
+    execute_alone(engine, update(AssignmentRow).filter_by(agent=agent).values(memory_bytes=peak))

@@ -18,6 +18,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from statestore.config import ObjectsConfig
+from statestore.runtime.limits import Limits
 
 FILE = "rates.json"
 # A changelog with fewer records is replayed with ordinary writes, which is faster than opening a second database.
@@ -106,7 +107,7 @@ class Rates:
 
 def core_share_of(servers: int) -> float:
     """The part of a core that each of this many store servers gets on this machine. One cannot use more than a core."""
-    return min(1.0, len(os.sched_getaffinity(0)) / max(1, servers))
+    return min(1.0, Limits().cores() / max(1, servers))
 
 
 def shared_s(alone_s: float, all_s: Iterable[float], core_share: float) -> float:

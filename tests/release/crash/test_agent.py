@@ -4,21 +4,35 @@ import json
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import dagster as dg
 import pytest
+import requests
 
 from ops.drivers import control
-from pipelines.metastore.embedded import deploy
+from pipelines.config.api_token import TOKEN_VARIABLE
+from pipelines.metastore.agents import find_assignment
+from pipelines.metastore.embedded import deploy, set_desired_state
+from pipelines.metastore.registry import RUNNING
 from statestore.failpoints import AGENT_POINTS, arm
 from statestore.kafka.admin import Admin
 from tests import ROOT
 from tests.support.agent import AgentWorld, end_container
 from tests.support.command_log.fixtures import database, postgres
+from tests.support.failover import ReplicatedPostgres
 from tests.support.feed import SQL, Feed, create_topic, differences
 
 __all__ = ["database", "postgres"]
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
+# The JVM rejects an array that is larger than its heap, without using any memory.
+GREEDY = """
+from pyspark.sql import SparkSession
+
+spark = SparkSession.builder.getOrCreate()
+rows = spark.readStream.format("rate").load()
+rows.writeStream.foreachBatch(lambda *_: spark._jvm.java.nio.ByteBuffer.allocate(2**31 - 100)).start().awaitTermination()
+"""
 
 
 @pytest.fixture
@@ -86,6 +100,44 @@ def test_a_killed_agent_loses_no_request_and_starts_no_second_driver(make_world,
     world.await_("the end of the restart", lambda: not world.mailbox.open_requests())
     assert 1 == len(world.drivers())
     assert [] == differences(feed.bootstrap, name, feed)
+
+
+def test_a_driver_that_is_killed_after_a_database_failover_is_restarted(make_world, feed, monkeypatch):
+    def get(path):
+        return requests.get(url + path, headers={"Authorization": f"Bearer {token}"}, timeout=60)
+
+    def is_supervising():
+        return get(f"/metrics/{name}").text.endswith(f'{{agent="main",service="{world.settings.service}"}} 1.0\n')
+
+    monkeypatch.setenv(TOKEN_VARIABLE, token := "the token of this test")
+    with closing(ReplicatedPostgres()) as servers:
+        world, name = make_world(metastore_url=servers.url, spark_start="when-needed"), feed.topic
+        world.start("--listen", "127.0.0.1:0")
+        url, first = world.mailbox.process().url, control.start(world.settings, world.registry, name)
+        process(world, feed)
+
+        servers.fail_over()
+        world.await_("the failed readiness check", lambda: get("/ready").status_code == 503)
+        assert get("/live").ok and not is_supervising() and "cannot supervise" in world.tail()
+        servers.move_address()
+        world.await_("the agent's return", is_supervising)
+        process(world, feed)
+        assert [first] == world.drivers()
+
+        os.kill(first, signal.SIGKILL)
+        process(world, feed)
+        assert [] == differences(feed.bootstrap, name, feed)
+
+
+def test_a_script_that_exhausts_its_heap_says_so_and_its_memory_is_recorded(make_world):
+    world = make_world()
+    (world.folder / "greedy.py").write_text(GREEDY)
+    world.start()
+    world.command("deploy", "greedy.py", "--pipeline", "greedy")
+    set_desired_state("greedy", RUNNING, world.settings, world.registry)
+    error = world.await_("the failure", lambda: (row := world.registry.driver("greedy")) and row.error)
+    assert error.startswith("out of memory: "), error
+    world.await_("its size", lambda: find_assignment(world.registry.engine, "greedy").memory_bytes > 100 << 20)
 
 
 def test_commands_need_only_the_database(make_world, feed, database):

@@ -21,7 +21,7 @@ from pipelines.config.settings import Settings
 from pipelines.delivery.local_paths import is_shared
 from pipelines.driver.lease import KafkaRenewals
 from pipelines.host.processes import UNDER_AGENT
-from pipelines.metastore.agents import record_checkpoint
+from pipelines.metastore.agents import find_assignment, record_checkpoint, record_memory
 from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow, Registry
 from statestore.errors import Fenced, InvalidInput, Unavailable
 from tests.support.command_log.fixtures import database, postgres
@@ -73,6 +73,35 @@ def test_a_silent_agents_pipelines_are_spread_over_the_others_and_do_not_return(
     assert not seen.alive and seen.needs_recovery.endswith("agent a and its driver sent no heartbeat for 8 s")
     rows.wait(20, "a", "b", "c")
     assert {"p": "c", "q": "b", "r": "b"} == rows.places()
+
+
+def test_only_pipelines_that_fit_are_taken_over(rows):
+    engine = rows.registry.engine
+    assert ["a", "b", "a", "b", "a"] == [rows.run(name) for name in "pqrst"]
+    rows.beat("c")
+    record_memory(engine, "a", 9 << 30, {"p": 3 << 30, "r": 3 << 30, "t": 1 << 30})
+    record_memory(engine, "b", 6 << 30, {"q": 1 << 30, "s": 1 << 30})
+    record_memory(engine, "c", 2 << 30, {})
+    rows.wait(10, "b", "c")
+    [left] = [name for name, agent in rows.places().items() if agent == "a"]
+    assert {"p": "b", "q": "b", "r": "b", "s": "b", "t": "c"} | {left: "a"} == rows.places() and left != "t"
+
+    # The pipeline that has moved keeps its room before its driver is up.
+    record_memory(engine, "b", 6 << 30, {"q": 1 << 30, "s": 1 << 30})
+    rows.beat("a", age_s=60)
+    rows.wait(10, "b", "c")
+    with pytest.raises(Unavailable, match="no other agent has enough free memory"):
+        control.launch(rows.settings, rows.registry, left)
+    group.move(rows.registry, "main", left, "c")
+    rows.wait(2, "b", "c")
+    assert ("c", "dead") == (rows.places()[left], rows.registry.driver(left).state)
+
+
+def test_an_old_peak_of_memory_is_forgotten(rows):
+    rows.run("p")
+    for size in [4 << 30] + [1 << 30] * 50:
+        record_memory(rows.registry.engine, "a", 6 << 30, {"p": size})
+    assert 1 << 30 == find_assignment(rows.registry.engine, "p").memory_bytes
 
 
 def test_a_driver_that_returns_after_a_takeover_can_write_nothing(rows):

@@ -74,7 +74,7 @@ def run(registry, monkeypatch, *, for_s=200, seconds=10.0, records=10**6, lag=10
         earlier.setattr(time, "time", lambda: now - for_s - 1)
         registry.driver_started("p", **process, host=socket.gethostname())
     registry.driver_seen("p", **process, host=socket.gethostname(), state="running")
-    monkeypatch.setattr(os, "cpu_count", lambda: machine)
+    monkeypatch.setattr("statestore.runtime.limits.Limits.cores", lambda _: machine)
     for number, age in enumerate(range(200, -1, -10)):
         figures = {"seconds": seconds, "records": records, "lag": lag + gained * age // 10}
         registry.add_batch(batch_row("p", "q", number, finished_at=now - age, **figures))

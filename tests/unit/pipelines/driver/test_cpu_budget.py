@@ -46,7 +46,7 @@ def one_of_ten(tmp_path):
 
 @pytest.mark.parametrize(("configured", "expected"), [(None, 3), (0, 0), (0.25, 0.25)])
 def test_the_default_budget_is_half_of_the_machine(monkeypatch, configured, expected):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(6)))
+    monkeypatch.setattr("statestore.runtime.limits.Limits.cores", lambda _: 6)
     assert expected == budget_cores(Settings(cpu_budget_cores=configured))
 
 
@@ -103,6 +103,22 @@ def test_queries_pay_from_one_share_and_overlapping_batches_count_once(one_of_te
         batch.is_light = True
     assert [2, 3, 0] == pytest.approx([one_of_ten.pause_s(query) for query in ("inner", "outer", "exempt")])
     assert 3 == pytest.approx(one_of_ten.pause_s("inner", "outer"))
+
+
+@pytest.mark.parametrize("own_s", [0.005, 0.1])
+def test_a_batch_does_not_pay_for_an_exempt_query_beside_it(one_of_ten, own_s):
+    def wait(seconds, cores):
+        one_of_ten.time.now += seconds
+        one_of_ten.cpu_s += seconds * cores
+
+    one_of_ten.run(0)
+    for exempt_cores in (0, 6, 6, 0):
+        wait(2, exempt_cores)
+        with one_of_ten.budget.metered("q") as batch:
+            wait(0.05, exempt_cores)
+            one_of_ten.cpu_s += own_s
+            batch.is_light = True
+        assert own_s * 10 - 0.05 == pytest.approx(one_of_ten.pause_s(), abs=1e-9)
 
 
 @pytest.mark.parametrize("count", [2, 7, 30])

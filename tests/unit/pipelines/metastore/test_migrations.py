@@ -163,11 +163,31 @@ def test_an_upgrade_that_fails_changes_nothing(url: str) -> None:
         assert [] == compare_metadata(MigrationContext.configure(connection), Base.metadata)
 
 
+def drop_memory_columns(connection):
+    connection.execute(text("ALTER TABLE agents DROP COLUMN capacity_bytes"))
+    connection.execute(text("ALTER TABLE assignments DROP COLUMN memory_bytes"))
+
+
+def test_the_agents_of_revision_0012_keep_their_pipelines(url):
+    engine = open_database(url)
+    with engine.begin() as connection:
+        drop_memory_columns(connection)
+        connection.execute(text("INSERT INTO agents VALUES ('a', 'host', 1, 1, 1, false, 'main', '')"))
+        connection.execute(text("INSERT INTO assignments VALUES ('p', 'a', '[]', false)"))
+        connection.execute(text("UPDATE alembic_version SET version_num = '0012'"))
+    engine.dispose()
+    with closing(pipelines.metastore.registry.Registry(url)) as registry:
+        group = read_group(registry, "main")
+    assert ("a", 0) == (group.agent_of("p"), group.assignments["p"].memory_bytes)
+    assert group.members["a"].capacity_bytes is None
+
+
 def test_the_restarts_of_revision_0011_still_count(url):
     engine = open_database(url)
     with engine.begin() as connection:
         for column in ("action", "in_outage"):
             connection.execute(text(f"ALTER TABLE restarts DROP COLUMN {column}"))
+        drop_memory_columns(connection)
         connection.execute(text("INSERT INTO restarts VALUES (1, 'p', 1, 3, 'a', 'died', '', 2, 3, '', true, false)"))
         connection.execute(text("UPDATE alembic_version SET version_num = '0011'"))
     engine.dispose()

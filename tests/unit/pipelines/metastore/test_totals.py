@@ -92,6 +92,8 @@ def test_a_query_s_late_records_add_up_through_the_migration_and_pruning_but_not
             connection.execute(text(f"ALTER TABLE batches DROP COLUMN {column}"))
         for column in ("action", "in_outage"):
             connection.execute(text(f"ALTER TABLE restarts DROP COLUMN {column}"))
+        connection.execute(text("ALTER TABLE agents DROP COLUMN capacity_bytes"))
+        connection.execute(text("ALTER TABLE assignments DROP COLUMN memory_bytes"))
         connection.execute(text("UPDATE alembic_version SET version_num = '0010'"))
     monkeypatch.setattr(registry_module, "ROWS_KEPT", 1)
     monkeypatch.setattr(registry_module, "_ROWS_GO", 1)

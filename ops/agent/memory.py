@@ -1,0 +1,106 @@
+"""Measures the memory of an agent's pipelines, and kills one of them before their container is full.
+
+At the limit, Kubernetes on cgroup v2 kills every process of the container. Elsewhere the kernel kills the largest one,
+which may belong to a healthy pipeline. A pipeline cannot get a cgroup of its own without privileges, so the agent polls.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+import structlog
+
+from ops.drivers.driver_processes import detached_drivers, end_process
+from ops.drivers.memory_kills import record_kill
+from statestore.runtime.clock import Deadline
+from statestore.runtime.limits import Limits
+
+log = structlog.get_logger()
+_POLL_S, _MEASURE_S = 0.1, 5.0
+# The reserve holds the kernel's own memory, and what a pipeline allocates between two polls.
+_RESERVE_SHARE, _RESERVE_BYTES_MAX = 0.1, 512 << 20
+# Growth counts from the last time that this many reserves were free.
+_AMPLE_RESERVES = 3
+
+
+@dataclass(frozen=True)
+class _Usage:
+    pipeline: str
+    pid: int
+    size_bytes: int
+
+
+class MemoryGuard:
+    """Watches the drivers of one data directory. It needs no database.
+
+    sizes: the bytes that each pipeline's processes used at the last measurement.
+    capacity_bytes: what all pipelines together may use; None before the first measurement.
+    """
+
+    def __init__(self, home: Path, limits: Limits) -> None:
+        self.sizes: dict[str, int] = {}
+        self.capacity_bytes: int | None = None
+        self._home = home
+        self._limits = limits
+        self._measurement = Deadline(0)
+        # The sizes from which growth counts, by the driver's pid.
+        self._baseline: dict[int, int] = {}
+        self._is_filled_by_others = False
+
+    def run(self, stop: threading.Event) -> None:
+        """Check the memory until `stop` is set."""
+        while not stop.wait(_POLL_S):
+            try:
+                self.check()
+            except (psutil.Error, OSError) as error:
+                log.warning("could not check the pipelines' memory", error=str(error))
+                stop.wait(_MEASURE_S)
+
+    def check(self) -> None:
+        """Measure the pipelines if that is due. If only the reserve is left, kill the one that has grown the most."""
+        memory = self._limits.memory()
+        reserve = min(int(memory.limit_bytes * _RESERVE_SHARE), _RESERVE_BYTES_MAX)
+        is_full = memory.is_hard and memory.free_bytes < reserve
+        is_urgent = is_full and not self._is_filled_by_others
+        if not (is_urgent or self._measurement.has_passed):
+            return
+        usages = _measure(self._home)
+        self._measurement = Deadline(_MEASURE_S)
+        total = sum(usage.size_bytes for usage in usages)
+        self.sizes = {usage.pipeline: usage.size_bytes for usage in usages}
+        self.capacity_bytes = total + memory.free_bytes - reserve
+        self._is_filled_by_others = is_full and total <= memory.used_bytes / 2
+        if memory.free_bytes >= _AMPLE_RESERVES * reserve:
+            self._baseline = {usage.pid: usage.size_bytes for usage in usages}
+        elif is_full and not self._is_filled_by_others:
+            grown = max(usages, key=lambda usage: usage.size_bytes - self._baseline.get(usage.pid, 0))
+            self._kill(grown, memory.limit_bytes)
+
+    def _kill(self, usage: _Usage, limit_bytes: int) -> None:
+        detail = f"it used {usage.size_bytes >> 20} MiB when its agent's {limit_bytes >> 20} MiB were nearly full"
+        record_kill(usage.pipeline, usage.pid, detail)
+        end_process(usage.pid, timeout_s=0)
+        log.error("killed a pipeline that is out of memory", pipeline=usage.pipeline, cause=detail)
+
+
+def _measure(home: Path) -> list[_Usage]:
+    """The memory of each driver and its descendants, without mapped files."""
+    # One pass for all drivers: `Process.children` would read every process of the machine for each.
+    children: dict[int, list[int]] = defaultdict(list)
+    for pid in psutil.pids():
+        with suppress(psutil.Error):
+            children[psutil.Process(pid).ppid()].append(pid)
+
+    def size_of(pid: int) -> int:
+        size = sum(map(size_of, children.pop(pid, [])))
+        with suppress(psutil.Error):
+            memory = psutil.Process(pid).memory_info()
+            size += memory.rss - memory.shared
+        return size
+
+    return [_Usage(name, driver.pid, size_of(driver.pid)) for name, driver in detached_drivers(home)]
