@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 from pipelines.config.settings import load_settings
+from pipelines.config.urls import with_brackets
 from statestore.config import RocksConfig, ServerConfig
 from statestore.errors import RollforwardError
 from statestore.runtime import logs
@@ -24,10 +25,15 @@ def main() -> None:
     """Parse the command line and run a store server in this process."""
     parser = argparse.ArgumentParser(prog="rollforward-store-server", description=__doc__)
     parser.add_argument(
-        "--listen", required=True, help="the address that drivers and Spark workers connect to, as tls://host:port"
+        "--listen",
+        type=with_brackets,
+        required=True,
+        help="the address that drivers and Spark workers connect to, as tls://host:port",
     )
     parser.add_argument("--states", type=Path, required=True, help="the directory for this machine's stores")
-    parser.add_argument("--health-port", type=int, help="answer HTTP health checks at /healthz on this port")
+    parser.add_argument(
+        "--health-port", type=int, help="answer HTTP health checks at /healthz and /readyz on this port"
+    )
     arguments = parser.parse_args()
     logs.json_to_stderr()
     try:

@@ -69,13 +69,14 @@ def agent(
     pipelines of lost agents. Its drivers keep running when it exits, and the next agent carries out the requests that it
     left unfinished.
     """
+    from pipelines.config.urls import with_brackets
     from statestore.errors import InvalidConfig
     from statestore.runtime import logs
 
     name = _own_name(name, from_host=name_from_host)
     if (advertise or tls) and not listen:
         raise typer.BadParameter("--advertise and --tls need --listen")
-    host, port = _address(listen, "--listen") if listen else ("", 0)
+    host, port = _address(with_brackets(listen), "--listen") if listen else ("", 0)
     if port is None:
         raise typer.BadParameter("--listen needs a port, as in 0.0.0.0:8089")
     public_host, public_port = _address(advertise, "--advertise") if advertise else (host, None)

@@ -112,3 +112,8 @@ def _splits(url: str) -> bool:
         return urlsplit(url).port != 0
     except ValueError:
         return False
+
+
+def with_brackets(address: str) -> str:
+    """Put the IPv6 host of `[scheme://]host:port` in brackets. Kubernetes inserts a pod's address without them."""
+    return re.sub(r"^(\w+://)?((?:[0-9A-Fa-f]*:){2,7}[0-9A-Fa-f]+)(:\d+)$", r"\1[\2]\3", address)

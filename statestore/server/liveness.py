@@ -21,8 +21,8 @@ _HANDSHAKE_SHARE = 0.4
 _HANDSHAKES = 2
 
 
-def ping(client: StoreClient, *, silent_s: float, busy_s: float) -> dict[str, Any]:
-    """Ping a standalone server, and return its reply.
+def ping(client: StoreClient, *, silent_s: float, busy_s: float, settled_on: list[str] | None = None) -> dict[str, Any]:
+    """Ping a standalone server, and return its reply. `settled_on` is a driver's report for `readiness.py`.
 
     Raises `Unavailable` if the server refuses the call, shows no sign of life for `silent_s`, or runs but does not reply
     within `busy_s`. The call may then still be pending, so drop the client instead of closing it. Raises
@@ -32,7 +32,7 @@ def ping(client: StoreClient, *, silent_s: float, busy_s: float) -> dict[str, An
 
     def call() -> None:
         try:
-            reply.set_result(client.query_status("ping", timeout_s=busy_s))
+            reply.set_result(client.query_status("ping", timeout_s=busy_s, settled_on=settled_on))
         except Exception as error:
             reply.set_exception(error)
 

@@ -58,6 +58,7 @@ from statestore.server import folders, key_filter, protocol, transport
 from statestore.server.estimates import OPEN_S, RecoveryEstimates
 from statestore.server.health import serve_health
 from statestore.server.hosted import HostedTasks
+from statestore.server.readiness import Readiness
 from statestore.server.snapshotter import Snapshotter
 from statestore.server.staging import SCANNED
 from statestore.server.task import Task
@@ -89,6 +90,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         self._config = config
         # Lets a driver notice that the server was restarted between two pings.
         self._instance = secrets.token_hex(8)
+        self.readiness = Readiness()
         self._is_drained = config.states is not None and folders.is_drained(config.states)
         self._reader = Reader(config.kafka)
         self._snapshots = None if config.snapshots is None else Snapshots(config.snapshots)
@@ -260,6 +262,8 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             case "requests":
                 return dict(self._requests)
             case "ping":
+                if (instances := command.get("settled_on")) is not None:
+                    self.readiness.report(pipeline, is_settled=self._instance in instances)
                 return self._ping(pipeline)
             case "restoring":
                 return {"restoring": self._tasks.restoring(pipeline), "recovery_s": self._recovery_s(pipeline)}
@@ -439,7 +443,7 @@ def serve(config: ServerConfig, until: Callable[[], object] | None = None, *, he
     signal.signal(signal.SIGTERM, lambda *_: ended.put(None))
     server = StoreServer(config)
     if health_port is not None:
-        serve_health(transport.host_of(config.address) or "127.0.0.1", health_port)
+        serve_health(transport.host_of(config.address) or "127.0.0.1", health_port, server.readiness.is_ready)
 
     def end() -> None:
         assert until is not None

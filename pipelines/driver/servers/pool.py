@@ -46,6 +46,8 @@ class ServerPool:
         self.servers: list[RemoteServer | None] = [None] * len(self.addresses)
         # When a server last appeared or was lost, on the monotonic clock.
         self.changed_at = time.monotonic()
+        # Sent with every ping: the server instances among which the tasks have settled. None while there is no task.
+        self.settled_on: list[str] | None = None
         self._pipeline = pipeline
         self._on_lost = on_lost
         self._silent_s = silent_s
@@ -129,7 +131,7 @@ class ServerPool:
             self._closed.wait(interval_s - time.monotonic() % interval_s)
 
     def _ping(self, number: int, silent_s: float) -> tuple[StoreClient, dict[str, Any]]:
-        ping = partial(liveness.ping, silent_s=silent_s, busy_s=self._busy_s)
+        ping = partial(liveness.ping, silent_s=silent_s, busy_s=self._busy_s, settled_on=self.settled_on)
         if (known := self.servers[number]) is not None:
             started = time.monotonic()
             try:

@@ -73,6 +73,11 @@ class Rebalancer:
         """The stages with a move in progress."""
         return set(self._moving)
 
+    @property
+    def is_balanced(self) -> bool:
+        """Whether no move is in progress, or waits for `rejoin_s` or a retry."""
+        return not self._moving and not any(map(self._needed, self._assignments.by_stage().values()))
+
     def poll(self) -> None:
         """Start the moves that are due, and close tasks on servers that no longer own them. Never waits."""
         for stage, moving in list(self._moving.items()):
@@ -92,6 +97,12 @@ class Rebalancer:
                     run_in_background(f"close of {task.spec.name}", partial(server.release, task.spec, task.epoch))
 
     def _due(self, tasks: list[Assignment], stored: placement.Stored | None = None) -> list[_Move]:
+        """Those of the needed moves that may start now."""
+        needed = self._needed(tasks, stored)
+        is_settled = time.monotonic() - self._pool.changed_at >= self._rejoin_s
+        return [(task, old, new) for task, old, new in needed if is_settled or old.is_drained]
+
+    def _needed(self, tasks: list[Assignment], stored: placement.Stored | None = None) -> list[_Move]:
         """The moves that a stage needs, each with its old and new server. None while one of its tasks is not open."""
         servers = {server.address: server for server in self._pool.answering()}
         usable = [address for address, server in servers.items() if not server.is_drained]
@@ -99,11 +110,9 @@ class Rebalancer:
         if not usable or len(current) < len(tasks):
             return []
         moves = placement.moves([task.spec for task in tasks], usable, current, stored or {})
-        is_settled = time.monotonic() - self._pool.changed_at >= self._rejoin_s
-        found = [
+        return [
             (task, servers[current[name]], servers[moves[name]]) for task in tasks if (name := task.spec.name) in moves
         ]
-        return [(task, old, new) for task, old, new in found if is_settled or old.is_drained]
 
     def _move_stage(self, stage: str) -> None:
         try:

@@ -94,6 +94,19 @@ class Standbys:
         standbys = self._standbys.get(task.spec.name, [])
         return [each for each in standbys if each.server.exit_code() is None and each.server is not task.opened_on]
 
+    def are_ready(self) -> bool:
+        """Whether the standbys are placed for the present servers and tasks, and have caught up."""
+        if not self.replicas:
+            return True
+        if self._placing is None or not self._placing.done():
+            return False
+        tasks = self._assignments.all()
+        is_placed = self._placed_for == (self._followers(), tasks, set())
+        return is_placed and all(standby.state == "ready" for task in tasks for standby in self._usable(task))
+
+    def _followers(self) -> list[RemoteServer]:
+        return [server for server in self._pool.answering() if server.can_follow and not server.is_drained]
+
     def poll(self, moving: Set[str]) -> None:
         """Start what is due. Never waits. The stages in `moving` have further followers, which must stay."""
         self._start_rounds()
@@ -101,7 +114,7 @@ class Standbys:
             if not self._placing.done():
                 return
             self._placing.result()
-        servers = [server for server in self._pool.answering() if server.can_follow and not server.is_drained]
+        servers = self._followers()
         layout = servers, self._assignments.all(), set(moving)
         if layout != self._placed_for:
             self._placed_for = layout

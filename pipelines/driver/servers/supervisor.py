@@ -294,6 +294,15 @@ class StoreServers:
         if self._pool.addresses:
             self._rebalancer.poll()
             self._standbys.poll(self._rebalancer.moving)
+            self._report_settling()
+
+    def _report_settling(self) -> None:
+        """Tell the pool's servers whether a rolling update may stop the next one."""
+        # Read first, so that the verdict does not cover a server that appears meanwhile.
+        instances = [server.instance for server in self._pool.answering()]
+        if tasks := self._assignments.all():
+            is_settled = all(map(self._is_open, tasks)) and self._rebalancer.is_balanced and self._standbys.are_ready()
+            self._pool.settled_on = instances if is_settled else []
 
     def _needs_replacement(self) -> bool:
         """Whether a local server has died, or some task has not been reopened since its server was lost.

@@ -1,14 +1,19 @@
 """Pipelines on a shared pool of store servers, which join, fall silent, return and are drained. Spark never starts."""
 
+import re
 import signal
 import time
 from contextlib import ExitStack, closing
 
 import pytest
+import requests
 
+from infra.ports import free_port
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import STOPPED
 from statestore.failpoints import MOVE_POINTS, arm, is_armed
+from statestore.server.readiness import DISCOVERY_S
+from tests.support.kubernetes.files import CHART
 from tests.support.pipeline import settings_for
 from tests.support.pooled_pipeline import Running
 from tests.support.server_pool import Pool
@@ -107,4 +112,21 @@ def test_a_kill_at_each_step_of_a_move_loses_nothing(pool, unique, points, clean
     pool.serve(2)
     running.pipeline.await_("a server's end", restart_the_dead, 60)
     running.await_spread(0, 1, 2)
+    running.require_exact()
+
+
+def test_a_restarted_server_passes_the_charts_readiness_probe_only_with_its_tasks(pool, unique, cleanup):
+    [path] = re.findall(r"readinessProbe: {httpGet: {path: (/\w+)", (CHART / "templates/store.yaml").read_text())
+    # So the server has to wait for the driver, and not only for its own clock.
+    pool.settings = pool.settings.model_copy(update={"store_server_rejoin_s": DISCOVERY_S + 5})
+    pool.serve(0, 1)
+    running = cleanup.enter_context(closing(Running(pool, unique, 0)))
+    running.await_spread(0, 1)
+    pool.servers[1].terminate()
+    pool.servers[1].wait()
+    running.await_spread(0)
+    pool.serve(1, flags=("--health-port", str(port := free_port())))
+    running.await_spread(0)
+    running.pipeline.await_("readiness", lambda: requests.get(f"http://127.0.0.1:{port}{path}", timeout=60).ok, 120)
+    assert TASKS // 2 == len(pool.member(1).tasks[unique])
     running.require_exact()

@@ -33,7 +33,8 @@ spec:
             - {name: flight, containerPort: 9400}
             - {name: health, containerPort: 9401}
           startupProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 90}
-          readinessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 5, timeoutSeconds: 5}
+          # A rolling update waits until this server has its tasks back. Drivers reach it before it is ready.
+          readinessProbe: {httpGet: {path: /readyz, port: health}, periodSeconds: 5, timeoutSeconds: 5}
           # A restore can delay the answer.
           livenessProbe: {httpGet: {path: /healthz, port: health}, periodSeconds: 15, timeoutSeconds: 10, failureThreshold: 8}
           resources: {{ toJson .Values.store.resources }}

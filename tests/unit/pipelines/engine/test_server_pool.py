@@ -31,7 +31,8 @@ class Server(StoreClient):
         self.awake = threading.Event()
         self.awake.set()
 
-    def ping(self, *, silent_s, busy_s):
+    def ping(self, *, silent_s, busy_s, settled_on):
+        self.settled_on = settled_on
         if not self.awake.is_set():
             raise self.errors.get("ping", Unavailable("store server is not responding"))
         reply = {"instance": self.instance, "drained": self.is_drained, "tasks": {"p": list(self.open)}}
@@ -266,6 +267,41 @@ def test_a_new_driver_keeps_the_owners_and_deletes_standbys_that_are_no_longer_w
     assert before == second.sockets("q")
     await_("the deletions", lambda: second.replace_dead() or not any(each.followed for each in following.servers))
     assert [1] * 4 == [len(server.stores) for server in following.servers]
+
+
+def await_report(driver, server, *, is_settled):
+    def has_arrived():
+        driver.replace_dead()
+        return server.instance in (server.settled_on or ()) if is_settled else server.settled_on == []
+
+    await_("the driver's report", has_arrived, 20)
+
+
+@pytest.mark.parametrize("rejoin_s", [0, 600])
+def test_a_driver_reports_that_it_has_settled_only_when_a_returning_server_has_its_tasks(world, rejoin_s):
+    driver, returning = world.start(12, rejoin_s), world.servers[0]
+    returning.awake.clear()
+    world.await_shares(driver, 0, 4, 4, 4)
+    await_report(driver, world.servers[1], is_settled=True)
+    with driver.pinned("q"):
+        returning.open, returning.instance = {}, "second"
+        returning.awake.set()
+        await_report(driver, world.servers[1], is_settled=False)
+    if not rejoin_s:
+        await_report(driver, returning, is_settled=True)
+    assert (0 if rejoin_s else 3) == len(returning.open)
+
+
+def test_a_driver_has_not_settled_until_its_standbys_have_caught_up(following):
+    for server in following.servers:
+        server.errors["follow"] = Unavailable("the disk is full")
+    driver = following.start(1, standby_replicas=1)
+    await_standbys(driver, "failing")
+    await_report(driver, following.servers[0], is_settled=False)
+    for server in following.servers:
+        server.errors.clear()
+    await_report(driver, following.servers[0], is_settled=True)
+    assert ["ready"] == [standby["state"] for standby in driver.standbys()]
 
 
 def test_a_move_catches_up_while_batches_go_on(following):
