@@ -6,7 +6,8 @@ import time
 from typing import Any
 
 from pipelines.config.settings import Settings
-from pipelines.driver.pipeline import PipelineDriver, cpu_seconds
+from pipelines.driver.pipeline import PipelineDriver
+from pipelines.host.cpu_time import cpu_seconds
 from pipelines.metastore.embedded import refresh, with_short_timeout
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.reads.dead_letters import count_reasons

@@ -21,7 +21,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-import psutil
 import structlog
 from pyspark.sql import SparkSession
 
@@ -564,18 +563,6 @@ class PipelineDriver:
 
     def _write_batch_row(self, done: BatchDone) -> None:
         self._heartbeat.report(batch_writer(self.name, self._row.deployed_at, done))
-
-
-def cpu_seconds() -> float:
-    """CPU time of this process and of all its descendants so far, ended ones included."""
-    total = 0.0
-    for process in [psutil.Process(), *psutil.Process().children(recursive=True)]:
-        try:
-            times = process.cpu_times()
-        except psutil.NoSuchProcess:
-            continue
-        total += times.user + times.system + times.children_user + times.children_system
-    return total
 
 
 def _named_if_disk_full(error: BaseException) -> BaseException:

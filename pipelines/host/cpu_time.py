@@ -1,4 +1,4 @@
-"""The CPU time of this process and its descendants, cheap enough to read around every batch."""
+"""The CPU time of this process and its descendants."""
 
 from __future__ import annotations
 
@@ -12,8 +12,23 @@ from statestore.runtime.clock import Deadline
 _SEARCH_S = 10.0
 
 
+def cpu_seconds() -> float:
+    """CPU time of this process and of all its descendants so far, ended ones included."""
+    total = 0.0
+    for process in [psutil.Process(), *psutil.Process().children(recursive=True)]:
+        try:
+            times = process.cpu_times()
+        except psutil.NoSuchProcess:
+            continue
+        total += times.user + times.system + times.children_user + times.children_system
+    return total
+
+
 class CpuTime:
-    """Counts the CPU seconds of a driver, its own store servers, its JVM and Spark's workers. Not thread-safe."""
+    """Counts the CPU seconds of a driver, its own store servers, its JVM and Spark's workers. Not thread-safe.
+
+    Unlike `cpu_seconds`, it is cheap enough to read around every batch, and does not jump when a process comes or goes.
+    """
 
     def __init__(self) -> None:
         self._seconds = 0.0
