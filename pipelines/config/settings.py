@@ -256,7 +256,7 @@ class Settings(BaseSettings):
     cpu_budget_cores: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None = Field(
         None,
         description="Cores that the light batches of one machine's pipelines may use together. 0 is off. Default: half "
-        "of the machine.",
+        "of the machine or container.",
     )
     max_records_per_batch: _Positive = Field(
         4_000_000, description="Maximum number of input records in a batch. The default grows on 16 or more cores."
