@@ -61,6 +61,7 @@ class CompiledQuery:
     plan: the Catalyst plan that was cut into `nodes`, which are the stateful operators and last the sink.
     origins: the node of `plan` that each operator was cut from.
     observations: the query's calls of `observe`.
+    analyzed: the Catalyst plan before any rule of the optimizer.
     """
 
     stages: tuple[tuple[Stage, Program], ...]
@@ -70,6 +71,7 @@ class CompiledQuery:
     nodes: tuple[Node, ...] = field(default=(), repr=False, compare=False)
     origins: Mapping[Node, Any] = field(default_factory=dict, repr=False, compare=False)
     observations: tuple[Observation, ...] = field(default=(), repr=False, compare=False)
+    analyzed: Any = field(default=None, repr=False, compare=False)
 
     @property
     def evaluation(self) -> str:

@@ -1,6 +1,7 @@
 """Moves the state of a script's query from a Spark checkpoint and into a new one.
 
 Each operator has one module with both directions: `aggregates`, `deduplicate`, `joins` and `processors`.
+Both directions begin with a `comparison` of our plan and Spark's `optimized` one.
 
 The import, for `rollforward deploy --start-from state`, only reads the checkpoint:
 
@@ -14,6 +15,7 @@ The import, for `rollforward deploy --start-from state`, only reads the checkpoi
 The export, for `rollforward export-state`:
 
     exportable      says why a query cannot be exported, from its plan alone
+    pushed_filters  leaves out the rows that Spark's plan filters before an operator
     exporters       the registry of the functions that describe an operator's entries as Spark's column families
     export          the steps of an export, and its checks
     export_tables   passes the entries to Spark as Parquet files

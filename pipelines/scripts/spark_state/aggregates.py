@@ -30,6 +30,7 @@ from pipelines.scripts.spark_state.buffers import (
 )
 from pipelines.scripts.spark_state.exporters import Export, Family, Table, all_columns, exports
 from pipelines.scripts.spark_state.importers import Destination, Load, imports
+from pipelines.scripts.spark_state.pushed_filters import PushedFilter
 from pipelines.scripts.spark_state.sessions import stored_sessions
 from pipelines.scripts.spark_state.stored import StoredOperator, columns_of, fields_of, pages, require_columns
 
@@ -107,5 +108,8 @@ def export_aggregate(plan: Plan, node: Node, stored: StoredOperator) -> Export:
             key = F.struct(*keys.values()) if keys or not groups else F.struct(F.lit(0))
             yield Family(rows, key, key, F.struct(*fields))
 
+    def filtered(frames: Mapping[str, DataFrame], pushed: PushedFilter) -> dict[str, DataFrame]:
+        return {buffers.store: pushed.passing(frames[buffers.store], dict(enumerate(groups[at] for at in order)))}
+
     table = Table(lambda keys, values: buffers.rows(keys, values).columns)
-    return Export({buffers.store: table}, families, derived=node.stores[1:])
+    return Export({buffers.store: table}, families, derived=node.stores[1:], filtered=filtered)

@@ -34,6 +34,13 @@ def buffer_fields(aggregate: Plan) -> list[Attribute]:
     return [field for call in _calls(aggregate) for field in _fields(call)]
 
 
+def require_buffers(aggregate: Plan, optimized: Plan) -> None:
+    """Raise `NotCovered` unless the `optimized` form of `aggregate` has a convertible buffer for each of its calls."""
+    theirs = _calls(optimized)
+    for call, at in zip(_calls(aggregate), _positions(aggregate, optimized), strict=True):
+        _dropped_scale(call, theirs[at])
+
+
 def buffer_columns(aggregate: Plan, optimized: Plan, stored: Sequence[Column]) -> list[Column]:
     """The columns of the buffers of `aggregate`, computed from the `stored` fields of its `optimized` form."""
     buffers = _by_call(optimized, stored)

@@ -61,10 +61,12 @@ def _state(stored: StoredOperator, kind: str, value: str) -> DataFrame:
 
 def _by_name(fields: Sequence[StructField], wanted: Sequence[Attribute]) -> list[int]:
     """The positions of the stored key's fields in the order of the columns `wanted`. Spark orders them by a hash."""
-    free = {at: field.name.lower() for at, field in enumerate(fields)}
+    free = {at: field.name for at, field in enumerate(fields)}
     order = []
     for column in wanted:
-        at = next((at for at, name in free.items() if name == column.name().lower()), None)
+        alike = [at for at, name in free.items() if name.lower() == column.name().lower()]
+        # In a case-sensitive session, `id` and `ID` are two columns.
+        at = next((at for at in alike if free[at] == column.name()), alike[0] if alike else None)
         if at is not None:
             del free[at]
         order.append(at)

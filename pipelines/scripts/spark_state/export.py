@@ -1,10 +1,10 @@
 """Writes the state of a script's query as a Spark checkpoint, and checks it.
 
     1 plan     Spark runs the query for one empty batch. Importers and exporters check the schemas that it writes
-    2 read     our entries are decoded into tables
+    2 read     our entries are decoded into tables, without those that Spark would have filtered out
     3 write    Spark encodes, partitions and stores each operator's column families
     4 check    every stored row is the one that was given, in the partition of its key
-    5 check    an import of the checkpoint gives the entries and watermarks that the export began with
+    5 check    an import of the checkpoint gives those entries and the pipeline's watermarks
 
 Spark accepts a key in the wrong partition, and then computes wrong results. So no draft is published without steps 4 and 5.
 """
@@ -29,11 +29,14 @@ from pipelines.scripts.compiler.query import CompiledQuery
 from pipelines.scripts.compiler.session import job_session
 from pipelines.scripts.compiler.watermark_clock import USED, WATERMARK
 from pipelines.scripts.spark_state import rewriter
+from pipelines.scripts.spark_state.comparison import PlanComparison
 from pipelines.scripts.spark_state.export_tables import Checksums, TableFiles
 from pipelines.scripts.spark_state.exporters import EXPORTERS, Export, Family
 from pipelines.scripts.spark_state.importers import IMPORTERS
 from pipelines.scripts.spark_state.new_checkpoint import LastBatch, NewCheckpoint
-from pipelines.scripts.spark_state.query import QueryImport, optimized_operator, root_cause
+from pipelines.scripts.spark_state.optimized import operator_in
+from pipelines.scripts.spark_state.pushed_filters import PushedFilter
+from pipelines.scripts.spark_state.query import QueryImport, root_cause
 from pipelines.scripts.spark_state.rewriter import FAMILY, KEY, PARTITION, VALUE, StoreId
 from pipelines.scripts.spark_state.stored import Mismatch, NotCovered, StoredOperator
 from statestore.errors import InvalidInput, InvariantBroken, Unavailable
@@ -64,17 +67,22 @@ class QueryExport:
         self._files = CheckpointFiles(self._session, checkpoint.draft.url())
 
     def run(self, output_mode: str, batch: LastBatch, pages: Iterable[Page]) -> int:
-        """Complete the draft with the entries of all stages, which `pages` has in their stored form. Returns their number.
+        """Complete the draft with the entries of all stages, which `pages` has in their stored form.
 
-        Raises `InvalidInput` if the query cannot be exported, and `InvariantBroken` if a check fails.
+        Returns how many were exported. Raises `InvalidInput` if the query cannot be, and `InvariantBroken` if a check fails.
         """
         with jvm.active(self._session), self._spark_errors():
-            operators = self._plan(output_mode)
+            operators, filters = self._plan(output_mode)
             self._checkpoint.begin(batch)
             if not operators:
                 self._checkpoint.commit(batch)
                 return 0
             frames, checksums = self._read(operators, pages)
+            for export, pushed in filters:
+                assert export.filtered is not None, "the operator lets no filter pass"
+                for store, rows in export.filtered(frames, pushed).items():
+                    frames[store] = rows
+                    checksums.narrow(store, rows)
             reach("export.read")
             self._write(operators, frames, batch)
             self._check_import(operators, batch, checksums)
@@ -89,26 +97,29 @@ class QueryExport:
                 "Spark could not write the checkpoint", query=self._name, error=root_cause(error)
             ) from None
 
-    def _plan(self, output_mode: str) -> list[Export]:
-        """Returns the export of each operator, in the order of Spark's ids."""
+    def _plan(self, output_mode: str) -> tuple[list[Export], list[tuple[Export, PushedFilter]]]:
+        """Returns the export of each operator, in the order of Spark's ids, and the filters that their rows must pass."""
         self._on_step(1, "running an empty batch on Spark")
         files, compiled = self._files, self._compiled
         optimized = rewriter.run_empty_batch(self._session, self._frame, output_mode, files.location)
         nodes, first = compiled.nodes[-1].stateful_upstream(), CommittedBatch.read(files, 0)
         if files.numbers("state") != list(range(len(nodes))):
             raise not_exportable(self._name, "Spark's optimizer adds or removes a stateful operator")
-        operators = []
+        plans = PlanComparison(self._frame.sparkSession, compiled)
+        operators, filters = [], []
         for number, node in enumerate(nodes):
             plan = compiled.origins[node]
-            stored = StoredOperator(files, first, number, partial(optimized_operator, optimized, compiled, node))
+            stored = StoredOperator(files, first, number, partial(operator_in, optimized, compiled, node))
             try:
+                pushed = plans.check_export(node)
                 IMPORTERS[jvm.kind(plan)](plan, node, stored)
                 export = EXPORTERS[jvm.kind(plan)](plan, node, stored)
             except (Mismatch, NotCovered) as error:
                 raise not_exportable(self._name, f"{node.label}: {error}") from None
             assert set(node.stores) <= {*export.tables, *export.derived}, "a store would be left out"
             operators.append(export)
-        return operators
+            filters += [(export, each) for each in pushed]
+        return operators, filters
 
     def _read(self, operators: Sequence[Export], pages: Iterable[Page]) -> tuple[dict[str, DataFrame], Checksums]:
         tables = {store: table for each in operators for store, table in each.tables.items()}

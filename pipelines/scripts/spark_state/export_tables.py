@@ -15,12 +15,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
 
 from pipelines.delivery.hadoop import Folder, glob_escaped
 from pipelines.operators.rerouting.routes import by_store, own_keys
 from pipelines.operators.rerouting.tasks import Page
 from pipelines.scripts.compiler.catalyst import wire
-from pipelines.scripts.spark_state.exporters import Table
+from pipelines.scripts.spark_state.exporters import HASH, Table
 from pipelines.spark_compat import from_arrow_schema
 from statestore.checksums.column_hashes import column_hashes
 from statestore.layouts import timestamped
@@ -49,6 +50,11 @@ class Checksums:
             hashes = column_hashes(*self._tables[store].comparable(*entries))
             self.counts[store] += len(hashes)
             self._sums[store] = (self._sums[store] + int(hashes.sum())) % 2**64
+
+    def narrow(self, store: str, rows: DataFrame) -> None:
+        """Keep only the entries of a table that are among these `rows` of its `TableFiles`."""
+        ((count, total),) = rows.agg(F.count("*"), F.sum(F.col(HASH).cast("decimal(28,0)"))).collect()
+        self.counts[store], self._sums[store] = count, int(total or 0) % 2**64
 
     def differing(self, other: Checksums) -> list[str]:
         """The stores whose entries are not those of `other`."""
@@ -89,8 +95,9 @@ class TableFiles:
         return frames
 
     def _decoded(self, store: str, entries: Page) -> pa.RecordBatch:
-        columns = list(self._tables[store].decode(*entries))
-        return pa.record_batch(columns, names=[wire.column_name(at) for at in range(len(columns))])
+        table = self._tables[store]
+        columns = {wire.column_name(at): column for at, column in enumerate(table.decode(*entries))}
+        return pa.record_batch({**columns, HASH: pa.array(column_hashes(*table.comparable(*entries)).view("int64"))})
 
     def _subfolder(self, store: str) -> str:
         """A number, since a store's name has that of a variable, which may be any text."""

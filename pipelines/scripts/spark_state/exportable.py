@@ -7,6 +7,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
 from pipelines.config.spark_version import installed_spark
@@ -24,7 +26,9 @@ from pipelines.scripts.compiler.lake import keeps_checkpoint
 from pipelines.scripts.compiler.query import CompiledQuery
 from pipelines.scripts.spark_state import aggregates, deduplicate, joins, processors  # noqa: F401
 from pipelines.scripts.spark_state.buffers import buffer_fields
+from pipelines.scripts.spark_state.comparison import PlanComparison
 from pipelines.scripts.spark_state.exporters import EXPORTERS
+from pipelines.scripts.spark_state.stored import NotCovered
 from pipelines.spark_compat import EXPORT_LINE, LINE
 
 # The types with which the export is tested. A processor's key passes through Python, which may change its bytes.
@@ -57,6 +61,19 @@ def why_not_exportable(session: SparkSession, compiled: CompiledQuery, writer: W
         for node in compiled.nodes[-1].stateful_upstream():
             if reason := _obstacle(compiled.origins[node], node):
                 return f"its {node.label} {reason}"
+    return _difference(session, compiled)
+
+
+def _difference(session: SparkSession, compiled: CompiledQuery) -> str:
+    plans = PlanComparison(session, compiled)
+    for node in compiled.nodes[-1].stateful_upstream():
+        try:
+            plans.check_export(node)
+        except NotCovered as error:
+            return f"of its {node.label}: {error}"
+        except (Py4JJavaError, PySparkException) as error:
+            # That must not fail a deploy. The message may hold a secret literal.
+            return f"Spark's optimizer fails on it with {type(error).__name__}"
     return ""
 
 

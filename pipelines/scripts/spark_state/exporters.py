@@ -18,10 +18,13 @@ from pyspark.sql import functions as F
 from pipelines.operators.rerouting.tasks import Page
 from pipelines.scripts.compiler.catalyst.jvm import Plan
 from pipelines.scripts.compiler.catalyst.nodes import Node
+from pipelines.scripts.spark_state.pushed_filters import PushedFilter
 from pipelines.scripts.spark_state.stored import StoredOperator
 
 # Spark's name for an operator's only store, and for a store's only column family.
 DEFAULT = "default"
+# The last column of a table's rows: the entry's share of the table's checksum.
+HASH = "entry_hash"
 
 
 @dataclass(frozen=True)
@@ -58,11 +61,13 @@ class Export:
     """One operator's export. `families` gets the rows of each of the `tables`, by the name of its store.
 
     `derived` are the operator's other stores, such as indexes, whose content follows from the tables.
+    `filtered` gets the same rows, and returns the tables that a filter changes, without the rows that fail it.
     """
 
     tables: Mapping[str, Table]
     families: Callable[[Mapping[str, DataFrame]], Iterable[Family]]
     derived: Sequence[str] = ()
+    filtered: Callable[[Mapping[str, DataFrame], PushedFilter], Mapping[str, DataFrame]] | None = None
 
 
 # Gets the Catalyst node, the node that was cut from it, and Spark's operator without state. Raises `NotCovered`.
@@ -82,7 +87,7 @@ def exports(*kinds: str) -> Callable[[Exporter], Exporter]:
 
 def all_columns(rows: DataFrame) -> list[Column]:
     """The columns of a table's rows, in the order in which it decodes them."""
-    return [F.col(name) for name in rows.columns]
+    return [F.col(name) for name in rows.columns if name != HASH]
 
 
 def no_value() -> Column:

@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
-from pyspark.sql.types import StructField, StructType, _parse_datatype_json_value
+from pyspark.sql.types import StructField, StructType
 
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.columns import KEY
@@ -28,9 +28,9 @@ from pipelines.operators.row_codec import flat
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Attribute, Expression, Plan
 from pipelines.scripts.compiler.catalyst.nodes import Feed, Node
-from pipelines.scripts.spark_state.exporters import Export, Family, Table, all_columns, exports
+from pipelines.scripts.spark_state.exporters import HASH, Export, Family, Table, all_columns, exports
 from pipelines.scripts.spark_state.importers import Destination, Load, imports
-from pipelines.scripts.spark_state.rewriter import retyped
+from pipelines.scripts.spark_state.pushed_filters import PushedFilter, with_computed
 from pipelines.scripts.spark_state.stored import (
     JOIN,
     Mismatch,
@@ -82,7 +82,7 @@ def _as_input(frame: DataFrame, side: str, child: Plan, feed: Feed) -> DataFrame
     """
     values, fields = columns_of(frame, "value"), fields_of(frame, "value")
     matched, fields = values[-1], fields[:-1]
-    output, constants = _stored_columns(child, fields)
+    output, constants = stored_columns(child, [each.name for each in fields])
     positions = _positions(side, fields, output)
     rows = frame.select(*(values[at] for at in positions), F.monotonically_increasing_id(), matched)
     below = rows._jdf.queryExecution().analyzed()
@@ -93,9 +93,9 @@ def _as_input(frame: DataFrame, side: str, child: Plan, feed: Feed) -> DataFrame
     return jvm.frame_of(frame.sparkSession, plan)
 
 
-def _stored_columns(child: Plan, fields: Sequence[StructField]) -> tuple[list[Attribute], list[Expression]]:
-    """The columns of a join's input that Spark stores in these `fields`, and the `_constants` that it does not."""
-    names = {each.name.lower() for each in fields}
+def stored_columns(child: Plan, fields: Sequence[str]) -> tuple[list[Attribute], list[Expression]]:
+    """The columns of a join's input that Spark stores in the named `fields`, and the `_constants` that it does not."""
+    names = {each.lower() for each in fields}
     constants = [each for each in _constants(child) if each.name().lower() not in names]
     left_out = set(map(jvm.identity, constants))
     return [each for each in jvm.items(child.output()) if jvm.identity(each) not in left_out], constants
@@ -150,12 +150,26 @@ def export_join(plan: Plan, node: Node, stored: StoredOperator) -> Export:
         tables[own.store] = Table(partial(_decode_rows, own), lambda ids, rows: (pc.binary_slice(ids, -16, -8), rows))
         tables[own.stores[1]] = Table(lambda ids, _: [ids], lambda ids, empty: (pc.binary_slice(ids, 0, -8), empty))
     indexes = [side.stores[2] for side in find.join.sides]
-    return Export(tables, lambda frames: [family for side in sides for family in side(frames)], derived=indexes)
+
+    def families(frames: Mapping[str, DataFrame]) -> list[Family]:
+        return [family for side in sides for family in side(frames)]
+
+    return Export(tables, families, derived=indexes, filtered=partial(_filtered, plan, find))
+
+
+def _filtered(
+    plan: Plan, find: FindTimelyPairs, frames: Mapping[str, DataFrame], pushed: PushedFilter
+) -> dict[str, DataFrame]:
+    """The rows of one side that pass a filter, and their flags. The first column of both is the row's id."""
+    buffered, flags, _ = find.join.sides[pushed.side].stores
+    output = jvm.items(plan.children().apply(pushed.side).output())
+    rows = pushed.passing(frames[buffered], dict(enumerate(output, start=2)))
+    return {buffered: rows, flags: frames[flags].join(rows, wire.column_name(0), "left_semi")}
 
 
 def _sources(side: str, child: Plan, fields: Sequence[StructField]) -> list[int]:
     """For each of the `fields` that Spark stores of a side, its position among the columns that we store."""
-    output, _ = _stored_columns(child, fields)
+    output, _ = stored_columns(child, [each.name for each in fields])
     ours = [jvm.identity(each) for each in jvm.items(child.output())]
     by_field = dict(zip(_positions(side, fields, output), output, strict=True))
     if len(by_field) < len(fields):
@@ -177,11 +191,11 @@ def _families(
     frames: Mapping[str, DataFrame],
 ) -> Iterator[Family]:
     """Spark's two stores of one side. `keys` are expressions over `child`, the side in its optimized plan."""
-    buffered, flags = frames[side.store], frames[side.stores[1]].toDF("matched_id")
+    buffered, flags = frames[side.store], frames[side.stores[1]].drop(HASH).toDF("matched_id")
     row_id, serial, *columns = all_columns(buffered)
     flagged = buffered.join(flags, row_id == flags.matched_id, "left")
     plain = flagged.select(*(columns[at] for at in sources), serial, flags.matched_id.isNotNull())
-    rows = _with_keys(plain, jvm.items(child.output()), keys)
+    rows = with_computed(plain, dict(enumerate(jvm.items(child.output()))), keys)
     columns = all_columns(rows)
     key, (*values, serial, matched) = columns[: len(keys)], columns[len(keys) :]
     indexed = rows.withColumn("index", (F.row_number().over(Window.partitionBy(*key).orderBy(serial)) - 1).cast("long"))
@@ -189,15 +203,3 @@ def _families(
     yield Family(indexed, F.struct(*key), F.struct(*key, "index"), stored, store=f"{name}-{_STORES['2']}")
     counts = rows.groupBy(*key).count()
     yield Family(counts, F.struct(*key), F.struct(*key), F.struct("count"), store=f"{name}-keyToNumValues")
-
-
-def _with_keys(plain: DataFrame, output: Sequence[Attribute], keys: Sequence[Expression]) -> DataFrame:
-    """The join `keys`, and then the columns of `plain`, which begin with those of `output` in the types of `wire`."""
-    kinds = [_parse_datatype_json_value(wire.type_json(each)) for each in output]
-    kinds += [each.dataType for each in plain.schema.fields[len(output) :]]
-    typed = retyped(plain, StructType([StructField(wire.column_name(at), kind) for at, kind in enumerate(kinds)]))
-    below = typed._jdf.queryExecution().analyzed()
-    given = jvm.items(below.output())
-    named = [jvm.alias(each, own.name(), own) for each, own in zip(given, output, strict=False)]
-    columns = [jvm.alias(each, wire.column_name(at)) for at, each in enumerate([*keys, *given])]
-    return jvm.frame_of(plain.sparkSession, jvm.project(columns, jvm.project([*named, *given], below)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import cached_property, partial
+from functools import partial
 
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
@@ -20,7 +20,9 @@ from pipelines.scripts.compiler.query import CompiledQuery
 from pipelines.scripts.compiler.session import job_session
 from pipelines.scripts.compiler.watermark_clock import USED, WATERMARK, WatermarkClock
 from pipelines.scripts.spark_state import aggregates, deduplicate, joins, processors  # noqa: F401
+from pipelines.scripts.spark_state.comparison import PlanComparison
 from pipelines.scripts.spark_state.importers import IMPORTERS, Destination, Load
+from pipelines.scripts.spark_state.optimized import operator_in
 from pipelines.scripts.spark_state.stored import Mismatch, NotCovered, StoredOperator
 from statestore.errors import InvalidInput
 
@@ -37,12 +39,16 @@ class QueryImport:
     """
 
     def __init__(self, frame: DataFrame, name: str, compiled: CompiledQuery, location: str, batch: int) -> None:
-        self._frame, self._name, self._compiled = frame, name, compiled
+        self._name, self._compiled = name, compiled
         self._files = CheckpointFiles(job_session(frame.sparkSession), location)
         self.batch = CommittedBatch.read(self._files, batch)
         # Spark's reader takes all other settings from the checkpoint.
         self._files.session.conf.set(_FORMAT, "2" if self.batch.has_state_ids else "1")
         nodes, numbers = compiled.nodes[-1].stateful_upstream(), self._files.numbers("state")
+        self._plans = PlanComparison(frame.sparkSession, compiled)
+        for node in nodes:
+            with self._reading(node):
+                self._plans.check_import(node)
         if numbers != list(range(len(nodes))):
             raise InvalidInput(
                 "the script does not have as many stateful operators as its checkpoint",
@@ -61,13 +67,8 @@ class QueryImport:
             hint = f"set {_POLICY} to {stored} in the script"
             raise InvalidInput("the checkpoint has another policy for several watermarks", query=self._name, hint=hint)
 
-    @cached_property
-    def _optimized_plan(self) -> Plan:
-        optimizer = self._files.session._jsparkSession.sessionState().optimizer()
-        return optimizer.execute(self._frame._jdf.queryExecution().analyzed())
-
     def _optimized(self, node: Node) -> Plan:
-        return optimized_operator(self._optimized_plan, self._compiled, node)
+        return operator_in(self._plans.spark_plan, self._compiled, node)
 
     def _checked(self, node: Node, number: int) -> Load:
         plan = self._compiled.origins[node]
@@ -113,24 +114,6 @@ class QueryImport:
                 with self._reading(node):
                     load(Destination(tasks, batch.time_ms, watermark_ms))
         return program.clock.progress({WATERMARK: batch.next_watermark_ms}, marks, tasks.notes)
-
-
-def optimized_operator(optimized: Plan, compiled: CompiledQuery, node: Node) -> Plan:
-    """The node of a stateful operator in the query's `optimized` plan. Raises `NotCovered`."""
-    kind = jvm.kind(compiled.origins[node])
-    ours = [each for each in compiled.nodes[-1].stateful_upstream() if jvm.kind(compiled.origins[each]) == kind]
-    theirs = [each for each in _streaming(optimized) if jvm.kind(each) == kind]
-    if len(theirs) != len(ours):
-        raise NotCovered("Spark's optimizer adds or removes such an operator")
-    return theirs[ours.index(node)]
-
-
-def _streaming(plan: Plan) -> Iterator[Plan]:
-    """The streaming nodes of a Catalyst plan, each before its children."""
-    if plan.isStreaming():
-        yield plan
-        for child in jvm.items(plan.children()):
-            yield from _streaming(child)
 
 
 def root_cause(error: Py4JJavaError | PySparkException) -> str:

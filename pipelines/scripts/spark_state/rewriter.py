@@ -20,6 +20,7 @@ from pyspark.sql.types import BinaryType, StructField, StructType
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Plan
 from pipelines.scripts.spark_state.exporters import Family
+from pipelines.scripts.spark_state.stored import retyped
 
 PARTITION, KEY, VALUE, FAMILY = "partition_key", "key_bytes", "value_bytes", "column_family_name"
 _POSITION = "position"
@@ -58,14 +59,6 @@ def run_empty_batch(session: SparkSession, frame: DataFrame, output_mode: str, l
     query = writer.format("noop").outputMode(output_mode).trigger(once=True).start(checkpointLocation=location)
     query.awaitTermination()
     return query._jsq.streamingQuery().lastExecution().optimizedPlan()
-
-
-def retyped(frame: DataFrame, schema: StructType) -> DataFrame:
-    """The frame's rows, read without a conversion as rows of `schema`. It must have the same layout."""
-    session = frame.sparkSession
-    parsed = session._jsparkSession.parseDataType(schema.json())
-    rows = frame._jdf.queryExecution().toRdd()
-    return DataFrame(session._jsparkSession.internalCreateDataFrame(rows, parsed, False), session)
 
 
 def raw_rows(families: Sequence[Family], partitions: int) -> DataFrame:

@@ -115,6 +115,14 @@ def _listed(columns: Sequence[tuple[str, Any]]) -> str:
     )
 
 
+def retyped(frame: DataFrame, schema: StructType) -> DataFrame:
+    """The frame's rows, read without a conversion as rows of `schema`. It must have the same layout."""
+    session = frame.sparkSession
+    parsed = session._jsparkSession.parseDataType(schema.json())
+    rows = frame._jdf.queryExecution().toRdd()
+    return DataFrame(session._jsparkSession.internalCreateDataFrame(rows, parsed, False), session)
+
+
 def pages(frame: DataFrame) -> Iterator[pa.Table]:
     """Yield a frame's rows in no particular order, some megabytes at a time, as `wire.schema_of` its columns says.
 

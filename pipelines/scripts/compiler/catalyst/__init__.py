@@ -74,4 +74,4 @@ def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> Comp
     options = tuple(source.options for _, source in layout.inputs)
     observations = tuple(cutter.observations.values())
     delivered = None if to_kafka else request.frame.schema
-    return CompiledQuery(stages, options, delivered, plan, tuple(cutter.nodes), cutter.origins, observations)
+    return CompiledQuery(stages, options, delivered, plan, tuple(cutter.nodes), cutter.origins, observations, analyzed)

@@ -49,7 +49,7 @@ def cut_join(plan: Plan, cutter: Cutter) -> Fragment:
 
     feeds, columns, payloads, offsets = [], [], [], []
     for side, (child, output) in enumerate(zip(children, outputs, strict=True)):
-        own = _own_conditions(condition, child) if _KINDS[kind][side] else []
+        own = own_conditions(condition, child) if _KINDS[kind][side] else []
         flags = [reduce(partial(jvm.expression, "And"), own)] if own else []
         at = tuple(range(len(output), len(output) + len(keys[side])))
         feed = cutter.feed(child, [*output, *map(grouping_key, keys[side]), *flags])
@@ -100,14 +100,20 @@ def _is_timed(key: Expression) -> bool:
     return jvm.kind(key) == "AttributeReference" and jvm.watermark_delay_ms(key) is not None
 
 
-def _own_conditions(condition: Expression, child: Plan) -> list[Expression]:
+def own_conditions(condition: Expression, child: Plan) -> list[Expression]:
     """The deterministic conjuncts of a join condition that read only one side of the join."""
+    columns = child.outputSet()
+    return [each for each in conjuncts(condition) if each.deterministic() and each.references().subsetOf(columns)]
+
+
+def conjuncts(condition: Expression) -> list[Expression]:
+    """The operands of the ANDs of a condition, which is a Scala `Option`."""
     pending, found = [condition.get()] if condition.isDefined() else [], []
     while pending:
         each = pending.pop()
         if jvm.kind(each) == "And":
             pending += jvm.items(each.children())
-        elif each.deterministic() and each.references().subsetOf(child.outputSet()):
+        else:
             found.append(each)
     return found
 

@@ -72,6 +72,21 @@ def check(plan: Plan, output_mode: str) -> None:
 
 def prepared(session: SparkSession, plan: Plan) -> Plan:
     """The analysed plan, with filters pushed down and columns pruned by Spark's own rules. Static sides are unchanged."""
+    plan = with_batch_time(plan)
+    static = StaticSides()
+    # A cached side has no constraints from which to infer filters.
+    with jvm.active(session):
+        plan = with_ctes_inlined(with_cached_data(static.marked(plan)))
+    for name in _ONCE:
+        plan = jvm.sql_object(name).apply(plan)
+    plan = _settled(plan)
+    for name in _INFERRING:
+        plan = jvm.sql_object(_OPTIMIZER + name).apply(plan)
+    return static.restored(_settled(plan))
+
+
+def with_batch_time(plan: Plan) -> Plan:
+    """Replace the current time by a placeholder for `at_time`, which the optimizer does not take for a constant."""
     times = {
         each: jvm.expression(
             "CurrentBatchTimestamp",
@@ -82,21 +97,10 @@ def prepared(session: SparkSession, plan: Plan) -> Plan:
         for each in jvm.expressions_of(plan, "CURRENT_LIKE")
         if jvm.kind(each) in _TIME_TYPES
     }
-    if times:
-        plan = plan.transformAllExpressions(jvm.substitution(times))
-    static = StaticSides()
-    # A cached side has no constraints from which to infer filters.
-    with jvm.active(session):
-        plan = with_ctes_inlined(_with_cached_data(static.marked(plan)))
-    for name in _ONCE:
-        plan = jvm.sql_object(name).apply(plan)
-    plan = _settled(plan)
-    for name in _INFERRING:
-        plan = jvm.sql_object(_OPTIMIZER + name).apply(plan)
-    return static.restored(_settled(plan))
+    return plan.transformAllExpressions(jvm.substitution(times)) if times else plan
 
 
-def _with_cached_data(plan: Plan) -> Plan:
+def with_cached_data(plan: Plan) -> Plan:
     """Replace the parts of a resolved logical plan that are in Spark's cache now."""
     plan.setAnalyzed()
     session = jvm.sql_object("classic.SparkSession").active()
@@ -117,7 +121,7 @@ def at_time(plan: Plan, processing_ms: int) -> Plan:
     """Return the Catalyst plan for one batch, with `processing_ms` as the current time and new random seeds."""
     if jvm.contains(plan, _SEEDED) and jvm.is_instance(plan, "catalyst.plans.logical.LogicalPlan"):
         # With a new seed, a static side would no longer match its cached plan.
-        plan = _with_cached_data(plan)
+        plan = with_cached_data(plan)
     changes = {
         each: jvm.expression("CurrentBatchTimestamp", processing_ms, each.dataType(), each.timeZoneId()).toLiteral()
         for each in jvm.expressions_of(plan, "CURRENT_LIKE")

@@ -231,3 +231,44 @@ def test_kills_an_agent_and_the_refusal_to_start_once_spark_has_continued(
         refusal = error_of("run", unique, "--until-end")
         assert "Spark has continued" in refusal and "--start-from state" in refusal
         assert len((world.folder / "batches").read_text().splitlines()) == 2
+
+
+PAID_ORDERS = """
+import os
+from pyspark.sql import SparkSession, functions as F
+spark = SparkSession.builder.getOrCreate()
+spark.conf.set("spark.sql.shuffle.partitions", 2)
+
+def stream(topic, schema):
+    kafka = {"kafka.bootstrap.servers": os.environ["BROKERS"], "subscribe": topic, "startingOffsets": "earliest"}
+    return spark.readStream.format("kafka").load(**kafka).select(F.from_csv(F.expr("string(value)"), schema).alias("r")).select("r.*")
+
+def save(frame, batch_id):
+    with open("rows", "a") as file:
+        file.writelines(f"{tuple(row)}\\n" for row in frame.collect())
+
+orders = stream(os.environ["TOPIC"], "id int, kind string")
+payments = stream(os.environ["TOPIC"] + "-payments", "id int, amount int")
+paid = orders.join(payments, "id").where("NOT (kind = 'test' OR amount = 0)")
+writer = paid.writeStream.foreachBatch(save).trigger(availableNow=True)
+writer.start(checkpointLocation=os.path.abspath("checkpoint")).awaitTermination()
+"""
+
+
+@pytest.mark.usefixtures("session")
+def test_spark_does_not_join_a_row_that_its_plan_filters_before_the_join(settings, unique, tmp_path):
+    with closing(ScriptWorld(settings, unique, tmp_path / "project")) as world:
+        world.admin.create(f"{unique}-payments", partitions=1, settings={})
+        world.write("job.py", PAID_ORDERS)
+        assert json.loads(world.deploy("--json").stdout)["queries"][0]["export"] == {"possible": True, "reason": ""}
+        world.send("1,real", "2,test")
+        world.run_until_end()
+        done = world.command("export-state", unique, "--to", str(world.folder / "checkpoint"), "--json")
+
+        producer = Producer({"bootstrap.servers": settings.bootstrap_servers})
+        for payment in (b"1,10", b"2,20"):
+            producer.produce(f"{unique}-payments", payment)
+        assert producer.flush(60) == 0
+        run_on_spark(world)
+        assert ["(1, 'real', 10)"] == (world.folder / "rows").read_text().splitlines()
+        assert 1 == json.loads(done.stdout)["entries"]
