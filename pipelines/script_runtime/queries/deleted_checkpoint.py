@@ -1,11 +1,13 @@
 """Notices that the checkpoint of a query on the engine was deleted. On Spark that makes a query start afresh.
 
 The engine has its offsets and state in Kafka, so it would silently continue. An empty location therefore gets a marker
-file, and the script's folder on this machine records that it has one. That record holds only until the machine or the
-container restarts, because a local location may be lost then without anybody's intent.
+file, and the script's folder on this machine records that it has one. If a restart of the machine or the container can
+empty the location and keep that record, as with `/tmp`, the record holds only until then: nobody intends such a loss.
 """
 
 from __future__ import annotations
+
+from pathlib import Path
 
 import psutil
 import structlog
@@ -18,6 +20,7 @@ from pipelines.delivery.base import without_secrets
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder
 from pipelines.delivery.stage import identity_of
 from pipelines.host.processes import started_of
+from pipelines.host.volumes import temporary_root
 from pipelines.metastore.deploy import DeployedStage, log_of
 from pipelines.operators.base import TRIGGER
 from pipelines.scripts.compiler.offsets import named_start
@@ -36,10 +39,11 @@ def require_checkpoint(session: SparkSession, planned: PlannedQuery, first: Depl
     record = script_folder(settings.home, first.pipeline) / f"checkpoint-{identity_of(first.identity)}"
     try:
         folder = Folder(session, location)
-        seen = identity_of(folder.url(), f"{started_of(1):.0f}")
+        until_restart = identity_of(folder.url(), f"{started_of(1):.0f}")
+        seen = until_restart if _may_vanish_without(folder.url(), record) else identity_of(folder.url())
         # `rm folder/*` leaves Hadoop's hidden checksum files.
         if all(name.startswith(".") for name in folder.names("")):
-            if record.exists() and record.read_text() == seen and _has_run(first, settings):
+            if record.exists() and record.read_text() in (seen, until_restart) and _has_run(first, settings):
                 raise _deleted(planned, first.pipeline, folder)
             # The location may be the folder of a file sink, which also keeps files in ours.
             folder.write(f"{OWN_FOLDER}/checkpoint")
@@ -49,6 +53,13 @@ def require_checkpoint(session: SparkSession, planned: PlannedQuery, first: Depl
         return
     record.parent.mkdir(parents=True, exist_ok=True)
     record.write_text(seen)
+
+
+def _may_vanish_without(url: str, record: Path) -> bool:
+    """Whether a restart can empty the location at `url` and keep the `record`."""
+    if not url.startswith("file:"):
+        return False
+    return temporary_root(Path(url.removeprefix("file:"))) not in (None, temporary_root(record))
 
 
 def _has_run(first: DeployedStage, settings: Settings) -> bool:
