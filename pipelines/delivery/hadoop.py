@@ -96,11 +96,6 @@ class Folder:
         """Delete a file, or a folder with all that is in it, if it exists."""
         self._fs.delete(self._path(name), True)
 
-    def delete_matching(self, pattern: str) -> None:
-        """Delete the files whose names match a glob pattern."""
-        for status in self._fs.globStatus(self._path_class(f"{glob_escaped(self._root)}/{pattern}")) or ():
-            self._fs.delete(status.getPath(), False)
-
 
 def glob_escaped(path: str) -> str:
     """The Hadoop glob pattern that matches only this path."""

@@ -187,13 +187,19 @@ class RowSteps:
             try:
                 results, undecided = self.evaluate(rows, time)
             except Undecided:
-                yield pa.record_batch([*rows.columns, every, pa.nulls(len(rows), schema.types[-1])], schema=schema)
+                yield self.all_undecided(rows)
                 continue
             decided = results.drop_columns(POSITION.name).to_struct_array()
             if len(results) < len(rows):
                 decided = decided.take(pc.index_in(every, results.column(POSITION.name)))
             positions = pc.if_else(pc.is_in(every, undecided), every, None)
             yield pa.record_batch([*rows.take(positions).columns, positions, decided], schema=schema)
+
+    def all_undecided(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        """The rows of `aligned` that leave every input row to Spark."""
+        schema = self.aligned_schema
+        every = pa.array(np.arange(len(rows), dtype=np.int32))
+        return pa.record_batch([*rows.columns, every, pa.nulls(len(rows), schema.types[-1])], schema=schema)
 
     @property
     def split_schema(self) -> pa.Schema:

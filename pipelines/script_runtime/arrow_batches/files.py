@@ -1,19 +1,22 @@
 """Writes a micro-batch to a Parquet or Delta sink from Spark's Python workers.
 
     1 begin      leave the batch to the sink if its log holds it
-    2 write      each task uploads its files, and returns the few records that Arrow cannot decide
+    2 write      each task uploads a manifest and the files in it, and returns the few records that Arrow cannot decide
     3 complete   Spark evaluates those, and the driver uploads their files
     4 commit     one entry in the sink's log lists all files, under Spark's query id and batch id
 
-A failure before step 4 deletes the files. A crash can leave files that the log never lists, as with Spark's writer.
+A failure before step 4 deletes the files in the manifests, without listing the table. A crash of the driver can leave
+files that the log never lists, as with Spark's writer.
 """
 
 from __future__ import annotations
 
+import json
 import pickle
 import tempfile
 import uuid
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -23,7 +26,7 @@ from pyspark.sql.types import StructType
 
 from pipelines.delivery.base import Delivery
 from pipelines.delivery.file_log import FileLog
-from pipelines.delivery.hadoop import Folder
+from pipelines.delivery.hadoop import OWN_FOLDER, Folder
 from pipelines.delivery.lake.logs import Commit, DeltaAppends
 from pipelines.delivery.lake.parquet import DataFile, NeedsSparkWriter, ParquetFiles
 from pipelines.delivery.lake.support import DELTA
@@ -45,38 +48,37 @@ _UNDECIDED_BYTES_MAX = 32 * 1024 * 1024
 class BatchFiles:
     """The sink of a query whose rows have `schema`. `why_workers_cannot_write` must have found no reason."""
 
-    def __init__(self, session: SparkSession, schema: StructType, writer: Writer) -> None:
+    def __init__(self, session: SparkSession, schema: StructType, writer: Writer, query_id: str) -> None:
         path = writer.options["path"]
         self._session = session
-        self._levels = len(writer.partition_by)
+        self._query_id = query_id
+        self._is_partitioned = bool(writer.partition_by)
         self._folder = Folder(session, path)
         self._upload = uploader_of(session, path)
+        # Several queries may append to one Delta table.
+        self._manifests = f"{OWN_FOLDER}/uploads-{query_id}"
+        self._upload_manifest = uploader_of(session, self._folder.url(self._manifests))
         self._files = ParquetFiles.of_sink(session, schema, writer)
         self._typed = wire.Typed(arrow_schema(schema))
         self._log = DeltaAppends(session, schema, writer) if writer.format.lower() == DELTA else FileLog(session, path)
 
-    def write(
-        self, query_id: str, batch_id: int, source: BatchSource, whole: Translation, time: BatchTime
-    ) -> int | None:
+    def write(self, batch_id: int, source: BatchSource, whole: Translation, time: BatchTime) -> int | None:
         """Write and commit the batch, and return its number of records; None if the log holds it already."""
-        if (commit := self._begin(query_id, batch_id)) is None:
+        if (commit := self._begin(batch_id)) is None:
             return None
         attempt = uuid.uuid4().hex[:12]
         room = _UNDECIDED_BYTES_MAX // len(source.ranges)
-        writer = FileWriter(whole.steps, time, self._typed, self._files, self._upload, attempt, room)
+        writer = FileWriter(
+            whole.steps, time, self._typed, self._files, self._upload, self._upload_manifest, attempt, room
+        )
         try:
             results = source.frame(whole.columns, writer, WRITTEN).collect()
-        except Exception:
-            # A failed job returns no names.
-            self._folder.delete_matching("*=*/" * self._levels + f"part-*-{attempt}*")
-            raise
-        tasks: list[Written] = [pickle.loads(row[0]) for row in results]
-        files = [file for task in tasks for file in task.files]
-        try:
+            tasks: list[Written] = [pickle.loads(row[0]) for row in results]
+            files = [file for task in tasks for file in task.files]
             self._complete(tasks, writer, whole, files)
+            self._folder.delete(self._manifests)
         except Exception:
-            for file in files:
-                self._folder.delete(file.name)
+            self._delete_files(attempt)
             raise
         reach("arrow.before-commit")
         # A commit that raises may still have reached the log, so its files must stay.
@@ -84,9 +86,18 @@ class BatchFiles:
         reach("arrow.committed")
         return sum(task.records for task in tasks)
 
-    def _begin(self, query_id: str, batch_id: int) -> Commit | None:
+    def _delete_files(self, attempt: str) -> None:
+        for manifest in self._folder.names(self._manifests):
+            if manifest.startswith(attempt):
+                # A worker that died while it wrote a manifest has uploaded none of its files.
+                with suppress(json.JSONDecodeError):
+                    for name in json.loads(self._folder.read(f"{self._manifests}/{manifest}") or b""):
+                        self._folder.delete(name)
+        self._folder.delete(self._manifests)
+
+    def _begin(self, batch_id: int) -> Commit | None:
         if isinstance(self._log, DeltaAppends):
-            return self._log.begin(Delivery(query_id, batch_id, ()))
+            return self._log.begin(Delivery(self._query_id, batch_id, ()))
         return partial(self._log.add, batch_id) if batch_id > self._log.last() else None
 
     def _complete(
@@ -105,7 +116,7 @@ class BatchFiles:
                 lambda rows: wire.sent(whole.over(rows, writer.time.processing_ms), whole.steps.schema.names),
             )
             writer.write(batches_of(results), files)
-        if not files and not self._levels and isinstance(self._log, FileLog):
+        if not files and not self._is_partitioned and isinstance(self._log, FileLog):
             with tempfile.TemporaryDirectory() as work:
                 files.append(self._files.write_empty(Path(work)))
                 self._upload(files[0])

@@ -6,17 +6,19 @@ They exist only in the driver. The second replaces a private field of the query.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
 from pyspark.java_gateway import ensure_callback_server_started
-from pyspark.sql import SparkSession
+from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Plan
 
+_STATUS_TIMEOUT_S = 60
 _SOURCE = """
 import java.util.function.BiFunction;
 import org.apache.spark.sql.Dataset;
@@ -117,6 +119,36 @@ def precede_sink(session: SparkSession, query: Any, write: Callable[[int, Any], 
 def count_input(rows: Any, records: int) -> None:
     """Report the records of a batch whose `rows` Spark has not computed, as the progress report's `numInputRows`."""
     rows.queryExecution().executedPlan().collectLeaves().head().metrics().apply("numOutputRows").add(records)
+
+
+def query_error(session: SparkSession, query: Any) -> str:
+    """The error that has ended the JVM's query, with its causes; empty if there is none."""
+    java: Any = session._jvm
+    error = query.exception()
+    return str(java.org.apache.spark.util.Utils.exceptionString(error.get())) if error.isDefined() else ""
+
+
+def stage_errors(batch: DataFrame) -> list[str]:
+    """The errors of the failed Spark stages that have computed a `foreachBatch` function's rows, in any thread."""
+    java: Any = batch.sparkSession._jvm
+    context = batch.sparkSession.sparkContext._jsc.sc()
+    for queue in context.listenerBus().queues().toArray():
+        # The other queues may wait for the script's listeners.
+        if queue.name() == "appStatus":
+            queue.waitUntilEmpty(round((time.time() + _STATUS_TIMEOUT_S) * 1000))
+    store = context.statusStore()
+    no_quantiles = getattr(store, "stageList$default$4")()
+    failed = store.stageList([java.org.apache.spark.status.api.v1.StageStatus.FAILED], False, False, no_quantiles, [])
+    if failed.isEmpty():
+        return []
+    own = set(_lineage(batch._jdf.queryExecution().analyzed().collectLeaves().head().rdd()))
+    return [each.failureReason().get() for each in jvm.items(failed) if own & set(each.rddIds().mkString(" ").split())]
+
+
+def _lineage(rdd: Any) -> Iterator[str]:
+    yield str(rdd.id())
+    for dependency in jvm.items(rdd.dependencies()):
+        yield from _lineage(dependency.rdd())
 
 
 def _new(session: SparkSession, name: str, *arguments: object) -> Any:

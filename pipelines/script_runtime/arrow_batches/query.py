@@ -5,28 +5,35 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import structlog
-from pyspark.errors import PythonException
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import PySparkException, PythonException
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.config.settings import Settings
+from pipelines.delivery.base import without_secrets
 from pipelines.delivery.lake.parquet import NeedsSparkWriter
 from pipelines.delivery.writer import Writer
 from pipelines.engine.data_errors import cause_of
 from pipelines.engine.variants import FALLBACK_BATCHES
 from pipelines.operators.base import BatchTime
 from pipelines.script_runtime.arrow_batches import hooks
+from pipelines.script_runtime.arrow_batches.failures import MARKER, Failures, worker_error_in
 from pipelines.script_runtime.arrow_batches.files import BatchFiles
 from pipelines.script_runtime.arrow_batches.source import BatchSource, OwnClient, offsets_in
-from pipelines.script_runtime.arrow_batches.workers import can_connect
+from pipelines.script_runtime.arrow_batches.workers import ArrowWorkerFailed, HandOver, can_connect
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Plan
 from pipelines.scripts.compiler.catalyst.lowering.micro_batches import BatchPlan, Translation
 from pipelines.scripts.compiler.catalyst.lowering.scope import StaysInSpark
-from pipelines.scripts.compiler.stateless import why_all_in_spark, why_spark_reads, why_workers_cannot_write
+from pipelines.scripts.compiler.stateless import (
+    arrow_settings,
+    why_all_in_spark,
+    why_spark_reads,
+    why_workers_cannot_write,
+)
 from pipelines.spark.cluster import is_cluster
 from pipelines.spark.streams import active_query
 
@@ -68,6 +75,10 @@ class ArrowBatches:
         self._logged: set[object] = set()
         self._offsets = 0
         self._query: Any = None
+        self._spark_settings = arrow_settings(frame.sparkSession)
+        self._failures: Failures | None = None
+        # Whether the running batch's plan has our workers.
+        self._has_workers = False
         self._is_open = False
         self._client: OwnClient | None = None
         self._files: BatchFiles | None = None
@@ -75,14 +86,48 @@ class ArrowBatches:
         # The batch that workers may write, by its id, and the first id for which they may after a failure.
         self._writable: dict[int, tuple[BatchSource, Translation, BatchTime]] = {}
         self._writes_from = 0
+        self._fallback_batches = FALLBACK_BATCHES
 
-    def starting(self) -> AbstractContextManager[None]:
-        """The block in which to start the query."""
+    def starting(self, checkpoint: str | None = None) -> AbstractContextManager[None]:
+        """The block in which to start the query. Its failures are remembered in the folder `checkpoint`."""
         if not self._settings.script_arrow or why_all_in_spark(self._frame, self._writer):
+            return nullcontext()
+        try:
+            self._failures = Failures(self._frame.sparkSession, checkpoint) if checkpoint else None
+        except (Py4JJavaError, PySparkException):
+            # If the cause lasts, Spark raises its own error next.
+            self._log.warning("Spark computes all batches of this run, because the checkpoint could not be listed")
+            return nullcontext()
+        if self._failures and self._failures.is_recent:
+            marker = self._masked(without_secrets(f"{checkpoint}/{MARKER}"))
+            hint = f"to try Arrow again, delete {marker} and restart the pipeline"
+            self._log.warning("Spark computes all batches of this run, because one failed with Arrow", hint=hint)
             return nullcontext()
         return hooks.rewriting_plans(self._frame.sparkSession, self._rewrite)
 
+    def checked(self, function: Callable[[DataFrame, int], None]) -> Callable[[DataFrame, int], None]:
+        """Wrap a `foreachBatch` function, so that it cannot lose a batch by catching an error of our workers."""
+
+        def call(batch: DataFrame, batch_id: int) -> None:
+            try:
+                function(batch, batch_id)
+            finally:
+                if self._has_workers and self._query.isActive():
+                    cause = self._masked(worker_error_in("\n".join(hooks.stage_errors(batch))))
+                    if cause:
+                        raise ArrowWorkerFailed(f"Spark will compute this batch at the query's next start: {cause}")
+
+        return call
+
+    def ended(self) -> None:
+        """Record the error that has ended the query, if our workers may have caused it."""
+        error = hooks.query_error(self._frame.sparkSession, self._query) if self._has_workers else ""
+        if self._failures and worker_error_in(error):
+            self._log.warning("a batch failed with Arrow; Spark computes it at the query's next start")
+            self._failures.record()
+
     def _rewrite(self, plan: Plan, relation: Plan) -> Plan | None:
+        self._has_workers = False
         if self._query is None:
             session = self._frame.sparkSession
             self._query = active_query(session, str(session.sparkContext.getLocalProperty("sql.streaming.queryId")))
@@ -95,7 +140,7 @@ class ArrowBatches:
             return plan if self._query.isActive() else None
 
     def _large_source(self, relation: Plan) -> BatchSource | None:
-        """The batch's source, or None if Arrow would gain nothing."""
+        """The batch's source, or None if Arrow would gain nothing or must not run."""
         known = self._translated
         if (known and not known.hand_over and not known.whole) or (
             size := offsets_in(relation)
@@ -104,26 +149,36 @@ class ArrowBatches:
         self._offsets += size
         if self._offsets < self.thresholds.start:
             return None
+        if self._failures and self._failures.is_replay(self._batch_id()):
+            self._log_once("leaving a batch to Spark", because="an earlier attempt did not finish")
+            return None
         if not self._is_open:
             self._open()
+        # Spark has copied some of the earlier values into the plan's expressions, so a new translation would not do.
+        if changed := dict(arrow_settings(self._frame.sparkSession).items() - self._spark_settings.items()):
+            self._log_once("leaving a batch to Spark", because=f"{min(changed)} has changed since the query started")
+            return None
         source = BatchSource(self._frame.sparkSession, relation)
         return source if source.ranges and size >= self.thresholds.task * len(source.ranges) else None
+
+    def _batch_id(self) -> int:
+        return int(str(self._frame.sparkSession.sparkContext.getLocalProperty("streaming.sql.batchId")))
 
     def _open(self) -> None:
         context = self._frame.sparkSession.sparkContext
         # The query's own session has the settings that the script's had at the start.
         session = SparkSession(context, self._query.sparkSessionForStream())
         self._frame = frame = DataFrame(self._frame._jdf, session)
-        if not why_spark_reads(frame, self._settings.is_service_kafka):
-            kafka = self._settings.kafka_config()
-            # Executors may reach the cluster only at the script's address.
-            if (
-                not is_cluster(self._settings)
-                or context.range(1, numSlices=1).map(lambda _: can_connect(kafka)).first()
-            ):
-                self._client = OwnClient(kafka)
+        kafka = None if why_spark_reads(frame, self._settings.is_service_kafka) else self._settings.kafka_config()
+        # Executors may reach the cluster only at the script's address. This job also fails if they cannot run our code.
+        is_reachable = (
+            not is_cluster(self._settings)
+            or context.range(1, numSlices=1).map(lambda _: kafka is not None and can_connect(kafka)).first()
+        )
+        if kafka is not None and is_reachable:
+            self._client = OwnClient(kafka)
         if not why_workers_cannot_write(frame, self._writer):
-            self._files = BatchFiles(session, frame.schema, self._writer)
+            self._files = BatchFiles(session, frame.schema, self._writer, self._query.id().toString())
             self.precede_sink(self._query)
         self._is_open = True
 
@@ -142,14 +197,16 @@ class ArrowBatches:
         self._log_once("using Arrow in large batches", reads=reads, writes="Arrow" if known.whole else "Spark")
         time = BatchTime(batch.processing_ms)
         if known.whole is not None:
-            batch_id = int(str(source.session.sparkContext.getLocalProperty("streaming.sql.batchId")))
-            self._writable = {batch_id: (source, known.whole, time)}
+            self._writable = {self._batch_id(): (source, known.whole, time)}
         if (first := known.hand_over) is None:
             return plan
-        rows = source.frame(first.columns, partial(first.steps.aligned, time=time), first.steps.aligned_schema)
+        rows = source.frame(
+            first.columns, HandOver(first.steps, time, self._spark_settings), first.steps.aligned_schema
+        )
         top = batch.path[first.depth]
         result = wire.received(first.over(source.scan(rows, first.leaf), time.processing_ms), jvm.items(top.output()))
         stage = jvm.sql_class("execution.adaptive.LogicalQueryStage")(top, result)
+        self._has_workers = True
         return plan.transformDown(jvm.substitution({top: stage}))
 
     def _translate(self, batch: BatchPlan) -> _Translated:
@@ -172,13 +229,19 @@ class ArrowBatches:
         if batch is None or self._files is None or batch_id < self._writes_from:
             return None
         try:
-            return self._files.write(self._query.id().toString(), as_batch, *batch)
+            records = self._files.write(as_batch, *batch)
         except NeedsSparkWriter as reason:
             self._log_once("using Spark's writer", because=str(reason))
+            self._writes_from = batch_id + FALLBACK_BATCHES
         except Exception as error:
             # The sink checks its log first, and raises its own error if it fails too.
             self.failed("Spark writes the batch", error)
-        self._writes_from = batch_id + FALLBACK_BATCHES
+            self._writes_from = batch_id + self._fallback_batches
+            # The cause may last, such as a certificate that only Java trusts.
+            self._fallback_batches *= 2
+        else:
+            self._fallback_batches = FALLBACK_BATCHES
+            return records
         return None
 
     def failed(self, consequence: str, error: Exception) -> None:

@@ -9,7 +9,7 @@ from functools import cache
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.script_runtime.arrow_batches.workers import OffsetRange, RangeReader
+from pipelines.script_runtime.arrow_batches.workers import OffsetRange, RangeReader, marking_errors
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Plan
 from pipelines.scripts.compiler.catalyst.lowering.micro_batches import physical
@@ -71,11 +71,11 @@ class BatchSource:
         if self._kafka is not None:
             read = RangeReader(self._kafka, self.ranges, columns, self._accepts_loss)
             positions = self.session.range(0, len(self.ranges), 1, len(self.ranges))
-            return positions.mapInArrow(lambda rows: step(read(rows)), result)
+            return positions.mapInArrow(lambda rows: marking_errors(step(read(rows))), result)
         wanted = [each for each in jvm.items(self._relation.output()) if each.name() in columns.names]
         scan = wire.sent(wire.projected(wanted, physical(self.session, self._relation)), columns.schema.names)
         records = DataFrame(as_dataset(self.session, scan), self.session)
-        return records.mapInArrow(lambda rows: step(map(with_offsets, rows)), result)
+        return records.mapInArrow(lambda rows: marking_errors(step(map(with_offsets, rows))), result)
 
     def scan(self, frame: DataFrame, like: Plan) -> Plan:
         """The physical plan of a `frame` with one row per record, from which Spark counts the source's input.

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import pickle
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+import uuid
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -29,6 +31,20 @@ from statestore.kafka.offsets import OffsetsGone
 
 log = structlog.get_logger()
 WRITTEN = pa.schema([("written", pa.binary())])
+# Files wait on a task's disk until they have this size together, so that one manifest covers many.
+_GROUP_BYTES = 64 * 1024 * 1024
+
+
+class ArrowWorkerFailed(Exception):
+    """An error of this module's code. The driver finds the class's name in the text of Spark's error."""
+
+
+def marking_errors(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Yield the batches, and turn any error into `ArrowWorkerFailed`."""
+    try:
+        yield from batches
+    except Exception as error:
+        raise ArrowWorkerFailed(f"{type(error).__name__}: {error}") from error
 
 
 class OffsetRange(NamedTuple):
@@ -76,6 +92,23 @@ class RangeReader:
                 start = int(str(gone.fields["first"]))
 
 
+@dataclass(frozen=True)
+class HandOver:
+    """Yields `RowSteps.aligned` for a task's records. The steps were translated for these Spark `settings`."""
+
+    steps: RowSteps
+    time: BatchTime
+    settings: Mapping[str, str | None]
+
+    def __call__(self, records: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        context = TaskContext.get()
+        assert context is not None
+        # A `foreachBatch` function can change a setting before each action. Spark's expressions read it from here too.
+        if all(context.getLocalProperty(name) == value for name, value in self.settings.items()):
+            return self.steps.aligned(records, self.time)
+        return map(self.steps.all_undecided, records)
+
+
 @dataclass
 class Written:
     """A task's uploaded files, and the records that it has left to Spark. `failure` says why it gave up, if it did."""
@@ -88,13 +121,17 @@ class Written:
 
 @dataclass(frozen=True)
 class FileWriter:
-    """Turns a task's records into files whose names hold the `attempt`, and yields one row with its `Written`."""
+    """Turns a task's records into files whose names hold the `attempt`, and yields one row with its `Written`.
+
+    A failed job returns no names, so each file is named in a manifest before its upload begins.
+    """
 
     steps: RowSteps
     time: BatchTime
     typed: Typed
     files: ParquetFiles
     upload: Upload
+    upload_manifest: Upload
     attempt: str
     undecided_bytes_max: int
 
@@ -103,7 +140,7 @@ class FileWriter:
         try:
             self.write(self._decided(records, written), written.files)
         except (NeedsSparkWriter, Undecided) as error:
-            written = Written(files=written.files, failure=str(error))
+            written = Written(failure=str(error))
         yield pa.record_batch([[pickle.dumps(written)]], schema=WRITTEN)
 
     def write(self, results: Iterable[pa.RecordBatch], uploaded: list[DataFile]) -> None:
@@ -111,10 +148,14 @@ class FileWriter:
         context = TaskContext.get()
         task = context.partitionId() if context else 0
         with tempfile.TemporaryDirectory(dir=SparkFiles.getRootDirectory()) as work:
-            for file in self.files.write(self.typed(results, self.time), Path(work), task, self.attempt):
-                self.upload(file)
-                uploaded.append(file)
-                reach("arrow.uploaded")
+            for group in _grouped(self.files.write(self.typed(results, self.time), Path(work), task, self.attempt)):
+                manifest = Path(work, f"{self.attempt}-{uuid.uuid4().hex}")
+                size = manifest.write_text(json.dumps([file.name for file in group]))
+                self.upload_manifest(DataFile(manifest, {}, 0, size, ""))
+                for file in group:
+                    self.upload(file)
+                    uploaded.append(file)
+                    reach("arrow.uploaded")
 
     def _decided(self, records: Iterable[pa.RecordBatch], written: Written) -> Iterator[pa.RecordBatch]:
         room = self.undecided_bytes_max
@@ -127,3 +168,17 @@ class FileWriter:
             if room < 0:
                 raise Undecided("many records need Spark")
             yield results.drop_columns(POSITION.name)
+
+
+def _grouped(files: Iterable[DataFile]) -> Iterator[list[DataFile]]:
+    group: list[DataFile] = []
+    size = 0
+    for file in files:
+        group.append(file)
+        size += file.size
+        if size >= _GROUP_BYTES:
+            yield group
+            group = []
+            size = 0
+    if group:
+        yield group

@@ -52,7 +52,7 @@ from pipelines.scripts.compiler.latest import Ends, engine_starts
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner, is_recoverable, own_checkpoint
 from pipelines.scripts.compiler.session import job_session
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
-from pipelines.scripts.deployment.variables import Secrets
+from pipelines.scripts.deployment.variables import Secrets, script_folder
 from pipelines.spark.session import SparkStart
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
@@ -283,11 +283,12 @@ class Launcher:
         if own_agent():
             self._record_checkpoint(name, location)
         callback = GuardedCallback(writer.function, **self._guarding(name)) if is_callback(writer) else None
+        arrow = ArrowBatches(name, frame, writer, self._settings, self._secrets.masked)
         if callback is not None:
-            native.foreachBatch(callback)
+            native.foreachBatch(arrow.checked(callback))
         if self._ignores_intervals and "processingTime" in writer.trigger:
             native.trigger(processingTime="0 seconds")
-        with ArrowBatches(name, frame, writer, self._settings, self._secrets.masked).starting():
+        with arrow.starting(location or f"file:{script_folder(self._settings.home, self._row.name).absolute()}"):
             if writer.table is None:
                 started = native.start()
             else:
@@ -297,7 +298,13 @@ class Launcher:
         limit_s = math.inf if writer.is_continuous else self._settings.check_output_age_s_max
         context = session.sparkContext
         query = SparkQuery(self._queries, planned.record, started, context, self._secrets, long_batch_s=limit_s)
-        query.run(self._on_batch, callback.close if callback else lambda: None)
+
+        def close() -> None:
+            if callback is not None:
+                callback.close()
+            arrow.ended()
+
+        query.run(self._on_batch, close)
         self.backfills.on_spark(frame, planned, started, lambda: query.isActive)
         return query
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
-from pyspark.sql import DataFrame
+from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.delivery.lake.parquet import NeedsSparkWriter
 from pipelines.delivery.lake.support import FORMATS
@@ -16,7 +16,7 @@ from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst import jvm, kafka_sources
 from pipelines.scripts.compiler.catalyst.keys import streaming_nodes
 from pipelines.scripts.compiler.catalyst.lowering.micro_batches import BatchPlan
-from pipelines.scripts.compiler.catalyst.lowering.scope import StaysInSpark, translating
+from pipelines.scripts.compiler.catalyst.lowering.scope import SETTINGS, StaysInSpark, translating
 from pipelines.scripts.compiler.catalyst.nodes import CUTS
 from pipelines.scripts.compiler.kafka_options import ISOLATION, SERVERS
 from pipelines.scripts.compiler.lake import why_spark_writes_now
@@ -24,6 +24,13 @@ from pipelines.scripts.compiler.query import ALL_IN_ARROW, QueryRequest
 from pipelines.scripts.deployment.definition import ALL_IN_SPARK
 
 _LARGE_TYPES = "spark.sql.execution.arrow.useLargeVarTypes"
+# It limits a worker's address space, of which native libraries and their threads reserve far more than they use.
+_WORKER_MEMORY = "spark.executor.pyspark.memory"
+
+
+def arrow_settings(session: SparkSession) -> dict[str, str | None]:
+    """The session's values of the settings that Arrow's rows depend on; None for one that is not set."""
+    return {name: session.conf.get(name, None) for name in (*SETTINGS, _LARGE_TYPES)}
 
 
 def why_all_in_spark(frame: DataFrame, writer: Writer) -> str:
@@ -38,6 +45,8 @@ def why_all_in_spark(frame: DataFrame, writer: Writer) -> str:
     # With one source, a join has a static side.
     if set(map(jvm.kind, nodes)) & {*CUTS, "Distinct"} - {"Join"}:
         return "Spark keeps its state"
+    if frame.sparkSession.conf.get(_WORKER_MEMORY, None):
+        return f"{_WORKER_MEMORY} is set"
     return f"{_LARGE_TYPES} is set" if str(frame.sparkSession.conf.get(_LARGE_TYPES)).lower() == "true" else ""
 
 

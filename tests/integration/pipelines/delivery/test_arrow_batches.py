@@ -1,20 +1,25 @@
 """A query without state gives Spark's rows, partitions, reports and errors, whatever share of a batch Arrow has."""
 
 import json
+import os
 import shutil
 import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 
 import pyarrow.parquet as pq
 import pytest
 from confluent_kafka import Producer
-from pyspark.errors import StreamingQueryException
+from pyspark.errors import PythonException, StreamingQueryException
 from pyspark.sql import functions as F
 from structlog.testing import capture_logs
 
 from pipelines.script_runtime.arrow_batches import files
+from pipelines.script_runtime.arrow_batches.failures import MARKER
 from pipelines.script_runtime.arrow_batches.query import ArrowBatches, Thresholds
+from pipelines.script_runtime.arrow_batches.workers import HandOver
 from pipelines.spark_compat import LINE
 from statestore.kafka.admin import Admin
 from tests.support.delivery.lake import data_files
@@ -30,6 +35,7 @@ ODD = [
     None,
 ]
 READS, SPARK_READS = "Kafka in Arrow", "MapInArrow"
+OMITS_NULLS = "spark.sql.jsonGenerator.ignoreNullFields"
 full = pytest.mark.full
 
 
@@ -242,7 +248,8 @@ def test_the_current_time_is_the_batchs_also_in_a_replay(job, more):
     rows = [json.loads(text) for text in job.stored().elements()]
     assert {first: 8, second: 2} == Counter(row["ms"] for row in rows)
     assert (10 if more else 1) == len({row.get("id") for row in rows})
-    assert {"Spark" if more else "Arrow"} == job.writers()
+    assert {"Spark", "Spark" if more else "Arrow"} == job.writers()
+    assert "an earlier attempt did not finish" in [each.get("because") for each in job.events]
 
 
 def test_a_failing_row_gives_sparks_error_and_a_filter_repairs_it(job):
@@ -253,6 +260,7 @@ def test_a_failing_row_gives_sparks_error_and_a_filter_repairs_it(job):
     with pytest.raises(StreamingQueryException, match="MALFORMED_RECORD_IN_PARSING"):
         job.here(strict)
     assert [] == [each for each in data_files(job.folder / "here") if b"cpp-arrow" in each.read_bytes()]
+    assert not (job.folder / "here-checkpoint" / MARKER).exists()
     job.here(lambda records: strict(records.where("string(value) <> '{broken'")))
     assert 2 == job.stored().total()
 
@@ -265,20 +273,176 @@ def test_spark_writes_a_batch_in_which_many_records_need_it(job, monkeypatch):
     assert "many records need Spark" in [each.get("because") for each in job.events]
 
 
-def test_a_failed_job_leaves_no_file_for_readers_that_list_the_folder(job, monkeypatch):
+def worker_fault(kind):
+    def fail(*_):
+        if kind == "crash":
+            os._exit(1)
+        raise OSError("no reply")
+
+    return fail
+
+
+def break_reader(monkeypatch, fail):
+    monkeypatch.setattr("pipelines.script_runtime.arrow_batches.source.RangeReader", lambda *_: partial(map, fail))
+
+
+@pytest.mark.parametrize(
+    ("fault", "after"), [("error", "file"), ("crash", "file"), pytest.param("crash", "manifest", marks=full)]
+)
+def test_a_failed_job_leaves_no_file_for_readers_that_list_the_folder(job, monkeypatch, fault, after):
     def failing(session, path, uploader_of=files.uploader_of):
         def upload(file, real=uploader_of(session, path)):  # noqa: B008
             real(file)
-            raise OSError("no reply")
+            if after == ("file" if file.name.endswith(".parquet") else "manifest"):
+                fail()
 
         return upload
 
+    fail = worker_fault(fault)
     monkeypatch.setattr(files, "uploader_of", failing)
     job.send_orders(1)
     with job.driver(), capture_logs() as events:
         job.on_spark(lambda records: to_parquet(records).partitionBy("shop"), "a[b]")
     assert ({"Spark"}, 1) == (job.writers("a[b]"), len(data_files(job.folder / "a[b]")))
-    assert ["no reply" in each["error"] for each in events if "could not" in each["event"]] == [True]
+    assert [] == list(job.folder.rglob("uploads-*"))
+    assert [fault == "error"] == ["no reply" in each["error"] for each in events if "could not" in each["event"]]
+
+
+@full
+def test_a_write_that_keeps_failing_is_tried_ever_more_rarely(job, monkeypatch):
+    def fail(_files, batch_id, *_):
+        tried.append(batch_id)
+        raise OSError("unknown certificate")
+
+    tried = []
+    monkeypatch.setattr("pipelines.script_runtime.arrow_batches.query.FALLBACK_BATCHES", 1)
+    monkeypatch.setattr(files.BatchFiles, "write", fail)
+    job.send_orders(10)
+    with job.driver():
+        job.on_spark(lambda records: records.select("offset").writeStream, "here", maxOffsetsPerTrigger=2)
+    assert ([0, 1, 3], 10) == (tried, job.stored().total())
+
+
+@pytest.mark.parametrize("fault", ["crash", pytest.param("error", marks=full)])
+def test_spark_takes_over_after_a_failure_of_our_workers(job, monkeypatch, fault):
+    def run():
+        return job.here(to_parquet, maxOffsetsPerTrigger=2)
+
+    job.send_orders(4)
+    with monkeypatch.context() as broken:
+        break_reader(broken, worker_fault(fault))
+        with pytest.raises(StreamingQueryException):
+            run()
+        assert 2 == len(reports(run()))
+    assert 4 == job.stored().total()
+    os.utime(job.folder / "here-checkpoint" / MARKER, (0, 0))
+    job.send_orders(2)
+    assert READS in last_plan(run())
+    assert 6 == job.stored().total()
+    assert [] == list(job.folder.rglob("uploads-*"))
+
+
+@full
+def test_spark_takes_over_a_query_without_a_checkpoint(job, monkeypatch):
+    def run():
+        with job.driver():
+            writer = parsed(job.records()).writeStream.format("memory").queryName(job.name)
+            assert writer.trigger(availableNow=True).start().awaitTermination(180)
+
+    break_reader(monkeypatch, worker_fault("error"))
+    job.send_orders(2)
+    with pytest.raises(StreamingQueryException, match="no reply"):
+        run()
+    run()
+    assert 2 == job.session.table(job.name).count()
+
+
+@pytest.mark.parametrize("fault", ["error", pytest.param("crash", marks=full)])
+def test_a_function_that_ignores_errors_loses_no_batch_to_our_workers(job, monkeypatch, fault):
+    def save(batch, _batch_id):
+        with ThreadPoolExecutor() as pool:
+            pool.submit(lambda: seen.extend(row.n for row in batch.collect()))
+
+    def run():
+        job.here(lambda records: parsed(records).writeStream.foreachBatch(save), maxOffsetsPerTrigger=2)
+
+    seen = []
+    break_reader(monkeypatch, worker_fault(fault))
+    job.send_orders(4)
+    with pytest.raises(StreamingQueryException, match=r"Spark will compute this batch.*(no reply|worker exited)"):
+        run()
+    run()
+    assert [0, 1, 2, 3] == sorted(seen)
+
+
+def test_a_function_may_catch_its_own_errors(job):
+    def save(batch, _batch_id):
+        with pytest.raises(PythonException, match="ZeroDivisionError"):
+            batch.select(F.udf(lambda n: 1 // n)("n")).collect()
+
+    job.send_orders(1)
+    assert READS in last_plan(job.here(lambda records: parsed(records).writeStream.foreachBatch(save)))
+
+
+def as_json(records):
+    return records.selectExpr("to_json(from_json(string(value), 'id long, email string')) AS text")
+
+
+def test_each_action_follows_the_settings_that_its_function_has_changed(job):
+    def run(where):
+        def save(batch, _batch_id):
+            seen.append(batch.first().text)
+            batch.sparkSession.conf.set(OMITS_NULLS, "false")
+            seen.append(batch.first().text)
+
+        seen = []
+        where(lambda records: as_json(records).writeStream.foreachBatch(save), maxOffsetsPerTrigger=1)
+        return seen
+
+    # A batch takes one record from each of up to three partitions.
+    job.send(*['{"id": 1, "email": null}'] * 4)
+    expected = run(job.on_spark)
+    assert ['{"id":1}', *['{"id":1,"email":null}'] * 3] == expected[:4]
+    assert expected == run(job.here)
+    assert "using Arrow in large batches" in [each["event"] for each in job.events]
+    assert f"{OMITS_NULLS} has changed since the query started" in [each.get("because") for each in job.events]
+
+
+def test_arrow_decides_the_rows_under_a_setting_from_before_the_start(job, monkeypatch):
+    def counting(*arguments):
+        def step(records, real=HandOver(*arguments)):  # noqa: B008
+            for rows in real(records):
+                decided.add(len(rows.columns[-1].drop_null()))
+                yield rows
+
+        return step
+
+    def save(batch, _batch_id):
+        seen.extend(row.text for row in batch.collect())
+
+    seen, decided = [], job.session.sparkContext.accumulator(0)
+    monkeypatch.setattr("pipelines.script_runtime.arrow_batches.query.HandOver", counting)
+    job.send('{"id": 1, "email": null}')
+    job.session.conf.set(OMITS_NULLS, "false")
+    try:
+        job.here(lambda records: as_json(records).writeStream.foreachBatch(save))
+    finally:
+        job.session.conf.unset(OMITS_NULLS)
+    assert (['{"id":1,"email":null}'], 1) == (seen, decided.value)
+
+
+@full
+def test_a_backlog_follows_a_setting_of_its_function(job, monkeypatch):
+    def save(batch, _batch_id):
+        batch.sparkSession.conf.set(OMITS_NULLS, "false")
+        seen.extend(map(tuple, batch.groupBy("text").count().collect()))
+
+    seen = []
+    monkeypatch.setattr(ArrowBatches, "thresholds", Thresholds())
+    for _ in range(8):
+        job.send(*['{"id": 1, "email": null}'] * 50_000)
+    assert READS in last_plan(job.here(lambda records: as_json(records).writeStream.foreachBatch(save)))
+    assert [('{"id":1,"email":null}', 400_000)] == seen
 
 
 def test_spark_decides_about_deleted_records(job):

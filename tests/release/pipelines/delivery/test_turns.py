@@ -100,6 +100,8 @@ def test_no_row_is_lost_or_repeated(settings, unique, tmp_path, points):
         arm(points, UPLOADED)
         with job.running(*ours) as wait:
             wait("the replay of Spark's batch", job.has_caught_up)
+            job.send_more()
+            wait("a batch whose worker is killed", job.has_caught_up)
             assert not is_armed(points, UPLOADED)
             assert [] == job.inexact(range(job.sent))
             for kind in KINDS:

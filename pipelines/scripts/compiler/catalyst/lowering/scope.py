@@ -26,6 +26,14 @@ _DEPTH_MAX = 80
 _SPECIAL_TEXT = ("string ", "char", "varchar")
 _FLAT = ("boolean", "byte", "short", "integer", "long", "float", "double", "string", "binary")
 _TIMES = ("date", "timestamp", "timestamp_ntz")
+# The settings that translations depend on. A plan does not show them, and Spark may read them as late as in a task.
+SETTINGS = (
+    "spark.sql.avro.datetimeRebaseModeInRead",
+    "spark.sql.columnNameOfCorruptRecord",
+    "spark.sql.icu.caseMappings.enabled",
+    "spark.sql.jsonGenerator.ignoreNullFields",
+    "spark.sql.legacy.timeParserPolicy",
+)
 
 
 class StaysInSpark(Exception):
@@ -79,7 +87,8 @@ def is_flat(kind: Any) -> bool:
 
 
 def setting(name: str) -> str:
-    """The value of a Spark SQL setting in the session whose query is being compiled."""
+    """The value of one of `SETTINGS` in the session whose query is being compiled."""
+    assert name in SETTINGS
     return str(jvm.sql_object("internal.SQLConf").get().getConfString(name))
 
 
