@@ -144,7 +144,8 @@ def driver_environment(settings: Settings) -> dict[str, str]:
     """
     # Raises without a broker.
     settings.kafka_config()
-    fields = settings.model_dump(mode="json", exclude=set(SCALED_DEFAULTS) - settings.model_fields_set)
+    # For these, setting the default value is not the same as leaving them out.
+    fields = settings.model_dump(mode="json", exclude={*SCALED_DEFAULTS, "on_error"} - settings.model_fields_set)
     spelled = {
         f"ROLLFORWARD_{name.upper()}": value if isinstance(value, str) else json.dumps(value)
         for name, value in fields.items()

@@ -323,7 +323,8 @@ class Settings(BaseSettings):
     on_error: Literal["dead-letter", "stop"] = Field(
         "dead-letter",
         description="What happens when an expression fails on a record: the record goes to the dead-letter topic, or "
-        "the pipeline stops. A query's WITH clause overrides this.",
+        "the pipeline stops. A query's WITH clause overrides this. Unless either is set explicitly, a failure of code "
+        "that calls a service holds up the batch.",
     )
     poisoned_records_max: _Positive = Field(
         100, description="Maximum number of poison records in one batch. The batch ends after the last of them."

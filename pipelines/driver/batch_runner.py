@@ -42,6 +42,7 @@ from pipelines.engine.task_context import AttemptContext
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.operators.base import BatchTime
 from pipelines.operators.failed_rows import Judge
+from pipelines.operators.service_watch import WATCH, Watch, watch_jobs
 from pipelines.sources.batch_sizer import BatchSizer
 from pipelines.sources.inputs import StageSources
 from pipelines.sources.replays import ReplayReader
@@ -73,6 +74,7 @@ class BatchJob:
     corrections: what each task stages in the batch of a general backfill.
     judge: confirms the rows on which user code fails.
     after: for each task, a batch that it must have committed before a prefetch reads its state.
+    service_uses: what earlier tries at the batch have shown about its user code, as in `Watch.known`.
     """
 
     planned: Planned
@@ -80,6 +82,7 @@ class BatchJob:
     corrections: Mapping[int, Correct] = field(default_factory=dict)
     judge: Judge = field(default_factory=Judge)
     after: tuple[int, ...] = ()
+    service_uses: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def isolates(self) -> bool:
@@ -113,6 +116,7 @@ class BatchRunner:
         self._deployed = deployed
         self._stage = deployed.stage
         self._effective = services.with_defaults(self._stage)
+        self._watches_code = services.has_default_on_error(self._stage)
         self._batch_log = batch_log
         self._witnesses = witnesses
         self._input_kafka = services.input_settings(self._stage).kafka_config()
@@ -179,6 +183,10 @@ class BatchRunner:
             self._claimed.done = True
         similar_max = job.judge.similar_max if job else math.inf
         self._witnesses.hand_to(self._session, job.runner if job else self._runner, similar_max)
+        query = f"{self._deployed.pipeline}/{self._stage.query}"
+        watch = Watch(query, self._stage.output.topic, dict(job.service_uses) if job else {})
+        WATCH.set(watch if self._watches_code else None)
+        watch_jobs(self._session, watch.topic)
         return self._session
 
     def cancel(self) -> None:

@@ -21,7 +21,7 @@ from pipelines.driver.stage import BatchAborted, StageDriver
 from pipelines.engine.data_errors import cause_of, data_error
 from pipelines.engine.local import NotComputed
 from pipelines.engine.sink_runner import RetryLater
-from pipelines.engine.user_errors import NoWitness, Outage, Unconfirmed, blameless
+from pipelines.engine.user_errors import NoWitness, Outage, Unconfirmed, UsesService, blameless
 from pipelines.operators.blame import USER_CODE
 from pipelines.spark.session import SparkNotStarted
 from statestore.errors import Unavailable, text_of
@@ -111,7 +111,10 @@ class FailureHandler:
             with driver.tasks.unpinned():
                 _pause(driver, attempt.code_waits, error)
         assert driver.newest is not None
-        first = self.first_attempt(driver, replace(attempt.job, planned=driver.newest), waits)
+        job = replace(attempt.job, planned=driver.newest)
+        if isinstance(error, UsesService):
+            job = replace(job, service_uses={**job.service_uses, **error.known})
+        first = self.first_attempt(driver, job, waits)
         return replace(first, logs_plan=True, is_retry=True, finds_witnesses=no_witness, lacked_witness=no_witness)
 
     def _count_failure(

@@ -45,6 +45,10 @@ class Services:
         """
         return replace(stage, on_error=stage.on_error or self.settings.on_error)
 
+    def has_default_on_error(self, stage: Stage) -> bool:
+        """Whether neither the plan nor the settings set `on_error`. Code that uses a service then makes no dead letters."""
+        return not stage.on_error and "on_error" not in self.settings.model_fields_set
+
     def runner_of(self, stage: Stage) -> Runner:
         """Create the runner that computes a stage's batches."""
         stage = self.with_defaults(stage)

@@ -20,6 +20,7 @@ from pipelines.engine.task_steps import StepGroup, step_groups
 from pipelines.formats.decode import Count
 from pipelines.operators.base import BatchTime
 from pipelines.operators.failed_rows import FailedRows
+from pipelines.operators.service_watch import watch_jobs
 from statestore.errors import InvariantBroken, Unavailable
 
 if TYPE_CHECKING:
@@ -64,6 +65,7 @@ class LocalExecutor:
     ) -> None:
         self._program = program
         self._tasks = tasks
+        self._topic = topic
         self._session = session
         self._readers = [BranchReader.of(program, number) for number in range(len(program.branches))]
         self._groups = step_groups(program, tasks, topic)
@@ -138,4 +140,7 @@ class LocalExecutor:
     def _in_spark(self, segments: list[SparkSegment], rows: pa.Table, time: BatchTime) -> list[pa.RecordBatch]:
         if self._session is None:
             raise InvariantBroken("a program with a Spark segment was run without Spark")
-        return list(evaluate_in_spark(self._session(), segments, rows, time).to_batches())
+        session = self._session()
+        # The session may be that of another stage, or have been prepared in another thread.
+        watch_jobs(session, self._topic)
+        return list(evaluate_in_spark(session, segments, rows, time).to_batches())

@@ -29,6 +29,7 @@ from pipelines.engine.task_steps import StepGroup, step_groups
 from pipelines.formats.decode import Count
 from pipelines.operators.base import BatchTime, Inputs, Report, unreported
 from pipelines.operators.columns import TASK
+from pipelines.operators.service_watch import WORKER_TASK
 from pipelines.sources.parts import KafkaPart, SourcePart
 from pipelines.spark_compat import from_arrow_schema, with_offsets
 from statestore.config import KafkaConfig
@@ -253,12 +254,18 @@ def _numbers(session: SparkSession, count: int) -> DataFrame:
 def _mapped(frame: DataFrame, function: ArrowFunction, schema: pa.Schema | None) -> DataFrame:
     """Apply `mapInArrow`. If `schema` is None, the output has the schema of the input."""
     return frame.mapInArrow(
-        lambda batches: function(map(with_offsets, batches)),
+        lambda batches: _run_own(function, batches),
         frame.schema if schema is None else from_arrow_schema(schema),
     )
 
 
 # In the workers.
+
+
+def _run_own(function: ArrowFunction, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    # The connections that this task makes are not those of user code.
+    WORKER_TASK.end()
+    return function(map(with_offsets, batches))
 
 
 def _spark_task() -> TaskContext:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import PurePosixPath
 from typing import Any, Self
 
 from pipelines.engine.isolation import NotIsolated
 from pipelines.operators.base import UserCodeFailed
 from pipelines.operators.blame import NO_WITNESS, OUTAGE, USER_CODE, is_outage, is_outage_class
+from pipelines.operators.service_watch import CERTAIN_USES, MARK, WATCH
 from statestore.errors import InvalidInput, Unavailable
 
 PYTHON_WORKER = "org.apache.spark.api.python.PythonException"
@@ -20,6 +21,9 @@ NO_OTHER = "it has succeeded on no other record"
 MANY_ALIKE = "it fails alike on more rows than similar_failures_max"
 _RAISED = "[USER_RAISED_EXCEPTION] "
 _CONNECTION = "it is a connection error or a timeout"
+_UNOBSERVED = "runs in the JVM, where its use of the network cannot be observed"
+# The packages of Spark's ML models, which are known to call no service.
+_SPARK_ML = ("org.apache.spark.ml.", "org.apache.spark.mllib.")
 # What a processor raises for a record, and elsewhere, such as for a timer.
 _FROM_PROCESSOR = re.compile(
     rf"^(?:pipelines[\w.]+\.{UserCodeFailed.__name__}: (.*)|statestore\.errors\.InvalidInput: (the processor's .*))",
@@ -33,7 +37,9 @@ _EXCEPTION = re.compile(r"^\S.*", re.MULTILINE)
 _OURS = re.compile(
     r"(^|/)(pipelines/(engine|backfill|operators|formats|delivery)|statestore)/|/pipelines/script_runtime/hosting/workers\.py"
 )
-_SPARK = re.compile(r"(^|/)(pyspark/|pipelines/script_runtime/hosting/(worker_daemon|stored_files)\.py)|^<frozen ")
+_SPARK = re.compile(
+    r"(^|/)(pyspark/|pipelines/(script_runtime/hosting/(worker_daemon|stored_files)|host/service_use)\.py)|^<frozen "
+)
 # Faults of the installation or the machine. Every record would meet them.
 _NOT_OF_A_RECORD = ("MemoryError", "ImportError", "ModuleNotFoundError", "pyarrow.lib.ArrowMemoryError", "SystemExit")
 _MESSAGE_MAX = 240
@@ -43,16 +49,34 @@ _FRAMES_MAX = 4
 class Unconfirmed(Unavailable):
     """User code has failed, without evidence that a record is at fault. The batch is retried with backoff."""
 
+    _HINT = "repair what the code calls, or let it handle the error; no record is lost"
+
     @classmethod
     def of(cls, error: str, why: str) -> Self:
         """`error` describes the user's exception, and `why` says why no record is blamed for it."""
-        hint = "repair what the code calls, or let it handle the error; no record is lost"
         error = error.removeprefix(USER_CODE).strip()[: 3 * _MESSAGE_MAX]
-        return cls("user code failed, and no record is blamed", error=error, because=why, hint=hint)
+        return cls("user code failed, and no record is blamed", error=error, because=why, hint=cls._HINT)
 
 
 class Outage(Unconfirmed):
     """User code has failed with a connection error or a timeout."""
+
+
+class UsesService(Unconfirmed):
+    """User code that uses the network or another process has failed. `known` is for the next try's `Watch`."""
+
+    _HINT = (
+        "if the service is not the cause, handle the exception in the code, "
+        'or set on_error = "dead-letter" explicitly; no record is lost'
+    )
+    known: Mapping[str, str] = {}
+
+    @classmethod
+    def after(cls, error: str, use: str, *, function: str = "") -> Self:
+        """`use` says what the code has done. `function` is its name if it is a SQL function."""
+        made = cls.of(error, f"it {use}, so a service may have failed")
+        made.known = {function: use} if use in CERTAIN_USES else {}
+        return made
 
 
 class NoWitness(Unconfirmed):
@@ -73,14 +97,17 @@ def blameless(error: BaseException, masked: Callable[[str], str] = str) -> Uncon
     if isinstance(raised, Unconfirmed):
         return raised
     if isinstance(raised, UserCodeFailed | InvalidInput):
-        return _in_processor(masked("".join(traceback.format_exception_only(raised))), has_outage=is_outage(raised))
+        use = raised.service_use if isinstance(raised, UserCodeFailed) else ""
+        text = masked("".join(traceback.format_exception_only(raised)))
+        return _in_processor(text, use, has_outage=is_outage(raised))
     function = None
     for cause in java_causes(error):
         text = masked(str(cause.getMessage()))
         if cause.getClass().getName() == PYTHON_WORKER:
-            if OUTAGE in text and not has_own_frames(text):
-                return Outage.of(user_error(text) or text.strip().splitlines()[-1], _CONNECTION)
-            return _in_processor(text, has_outage=OUTAGE in text)
+            return _in_worker(text)
+        if text.startswith(_RAISED) and (mark := MARK.match(text, len(_RAISED))):
+            summary = _marked_error(text, mark[0])
+            return UsesService.after(summary, mark[1], function=summary.partition(":")[0])
         if text.startswith(_RAISED + OUTAGE):
             return Outage.of(_marked_error(text, OUTAGE), _CONNECTION)
         if text.startswith(_RAISED + NO_WITNESS):
@@ -90,7 +117,21 @@ def blameless(error: BaseException, masked: Callable[[str], str] = str) -> Uncon
             return Outage.of(masked(str(function.toString())), _CONNECTION)
         if function is None and text.startswith(JVM_FUNCTION):
             function = cause.getCause()
+    if function is not None and WATCH.get() is not None and not _is_from_model(function):
+        return UsesService.after(masked(str(function.toString())).partition("\n")[0], _UNOBSERVED)
     return None
+
+
+def _is_from_model(cause: Any) -> bool:
+    return any(str(frame.getClassName()).startswith(_SPARK_ML) for frame in cause.getStackTrace())
+
+
+def _in_worker(text: str) -> Unconfirmed | None:
+    use = mark[1] if (mark := MARK.search(text)) else ""
+    if OUTAGE not in text or has_own_frames(text):
+        return _in_processor(text, use, has_outage=OUTAGE in text and not use)
+    summary = user_error(text) or text.strip().splitlines()[-1]
+    return UsesService.after(summary, use) if use else Outage.of(summary, _CONNECTION)
 
 
 def _marked_error(text: str, mark: str) -> str:
@@ -104,10 +145,12 @@ def _class_names(cause: Any) -> Iterator[str]:
         kind = kind.getSuperclass()
 
 
-def _in_processor(text: str, *, has_outage: bool) -> Unconfirmed | None:
+def _in_processor(text: str, use: str, *, has_outage: bool) -> Unconfirmed | None:
     found = _FROM_PROCESSOR.search(text)
     if found and has_outage:
         return Outage.of(found[1] or found[2], _CONNECTION)
+    if found and found[1] and use:
+        return UsesService.after(found[1], use)
     return Unconfirmed.of(found[2], "it was not processing a record") if found and found[2] else None
 
 

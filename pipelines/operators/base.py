@@ -43,8 +43,12 @@ def unreported(_name: Hashable, _value: object) -> None:
 class UserCodeFailed(Exception):
     """A user's code raised an exception while it processed records.
 
-    The message is one line, and becomes the dead letter's reason.
+    The message is one line, and becomes the dead letter's reason. `service_use` says how the code has used a service.
     """
+
+    def __init__(self, message: str, service_use: str = "") -> None:
+        super().__init__(message)
+        self.service_use = service_use
 
 
 class NeedsFallback(Exception):

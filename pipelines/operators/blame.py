@@ -1,8 +1,8 @@
 """Decides whether a failure of user code is the fault of a record. Only then may the record become a dead letter.
 
-A connection error or a timeout never is. For any other failure, the suspect record must fail again while the same code
-succeeds on another record, the witness. The witness is run again too, because an expired credential also succeeded on
-every earlier record.
+A connection error or a timeout never is, and by default no failure of code that uses a service (`service_watch.py`). For
+any other failure, the suspect record must fail again while the same code succeeds on another record, the witness. The
+witness is run again too, because an expired credential also succeeded on every earlier record.
 
 A witness may not need the service that is down. So no record is blamed either if many fail alike, that is, with one class
 of exception. For a class that bad data usually raises, they must also be at least half of the records.
@@ -32,6 +32,8 @@ _HTTP_STATUSES = (408, 429, 502, 503, 504)
 _GRPC_CODES = ("UNAVAILABLE", "DEADLINE_EXCEEDED")
 # PostgreSQL's classes of connection failures, exhausted resources, and cancellations. The client's own errors have none.
 _SQLSTATE_CLASSES = ("08", "53", "57", "")
+# Clients in C that Rollforward or other libraries import too, so that their import proves nothing. `cimpl` is Kafka's.
+_CLIENT_MODULES = ("cimpl.", "pyarrow._flight.", "grpc.", "zmq.", "psycopg2.", "psycopg.")
 # What parsing, looking up and computing raise on a bad value. Spark's ML models raise `SparkException`.
 _DATA_CLASS = re.compile(
     r"(Value|Key|Index|Lookup|Type|Attribute|Assertion|Arithmetic|ZeroDivision|Overflow|Recursion|Syntax|Decode|Encode"
@@ -46,6 +48,11 @@ _FIRST_RUNS, _LATER_RUNS = (2, 3, 5, 6, 8), (1, 2, 1)
 def is_outage(error: BaseException) -> bool:
     """Whether a connection error or a timeout is anywhere in the exception's chain. Messages are not looked at."""
     return any(map(_is_outage, _chain(error)))
+
+
+def is_from_client(error: BaseException) -> bool:
+    """Whether an exception of a network client that is written in C is anywhere in the exception's chain."""
+    return any(f"{type(each).__module__}.".startswith(_CLIENT_MODULES) for each in _chain(error))
 
 
 def is_outage_class(name: str) -> bool:

@@ -28,6 +28,7 @@ from pipelines import udf
 from pipelines.config.secrets import Secrets
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.operators.blame import NO_WITNESS, OUTAGE, Survey, class_name, is_at_fault, is_outage, suggests_outage
+from pipelines.operators.service_watch import WatchedCode, mark_of
 from pipelines.plan.expressions import PythonCall
 from pipelines.spark_compat import from_arrow_type
 
@@ -39,6 +40,8 @@ _PROPERTY = "rollforward.witnesses"
 # Of one function. Every task of a job gets a copy.
 _WITNESSES_MAX, _WITNESS_BYTES = 32, 256 * 1024
 _collector: ContextVar[Accumulator[Any] | None] = ContextVar("collector", default=None)
+# By the module's name.
+_imports: dict[str, WatchedCode] = {}
 
 
 def register(session: SparkSession, calls: Iterable[PythonCall]) -> None:
@@ -82,16 +85,28 @@ def collecting(session: SparkSession) -> Iterator[Witnesses]:
 
 
 def _evaluator(name: str, outcome: pa.StructType, collector: Accumulator[Any] | None) -> Any:
-    return lambda *columns: _Calls(name, outcome, *columns).outcomes(collector)
+    module = udf.registered()[name].module
+    return lambda *columns: _Calls(name, module, outcome, *columns).outcomes(collector)
+
+
+def _import_of(name: str, module: str) -> WatchedCode:
+    """Import the function's module once. What that has fetched or opened may serve all its functions, in any query."""
+    if module not in _imports:
+        with WatchedCode(f"import of {module}") as watched:
+            udf.load(name)
+        _imports[module] = watched
+    return _imports[module]
 
 
 class _Calls:
     """The calls of one function on one Arrow batch."""
 
-    def __init__(self, name: str, outcome: pa.StructType, rows: pa.Array, *columns: pa.Array) -> None:
+    def __init__(self, name: str, module: str, outcome: pa.StructType, rows: pa.Array, *columns: pa.Array) -> None:
         self._name = name
         self._outcome = outcome
         self._type = outcome.field("value").type
+        self._module = module
+        self._import = _import_of(name, module)
         self._function = udf.load(name).function
         self._count = len(rows)
         self._columns = columns
@@ -102,17 +117,18 @@ class _Calls:
         """Call the function for each row, and return structs of its value and its error."""
         lists = [column.to_pylist(maps_as_pydicts="lossy") for column in self._columns]
         values: list[pa.Scalar] = []
-        for row in range(self._count):
-            result = self._call([each[row] for each in lists])
-            if isinstance(result, Exception):
-                self._errors[row] = result
-                result = pa.scalar(None, self._type)
-            values.append(result)
+        with self._watched() as watched:
+            for row in range(self._count):
+                result = self._call([each[row] for each in lists])
+                if isinstance(result, Exception):
+                    self._errors[row] = result
+                    result = pa.scalar(None, self._type)
+                values.append(result)
         texts: dict[int, str] = {}
         if collector is not None:
             collector.add([(self._name, list(self._passed()))])
         elif self._errors:
-            texts = self._error_texts()
+            texts = self._error_texts(watched)
         # Their tracebacks refer to this object, and workers collect no cycles during a task.
         self._errors.clear()
         errors = pa.array(map(texts.get, range(self._count)), pa.string())
@@ -135,20 +151,33 @@ class _Calls:
         passed = (self._arguments(row) for row in rows if any(column[row].is_valid for column in self._columns))
         return islice(passed, _WITNESSES_MAX)
 
-    def _error_texts(self) -> dict[int, str]:
+    def _watched(self) -> WatchedCode:
+        return WatchedCode(self._module, function=self._name)
+
+    def _service_use(self, watched: WatchedCode) -> str:
+        """How the function has used a service. Empty if it has not, or if this job does not ask."""
+        observed = (watched, self._import) if watched.is_observed else ()
+        return next(filter(None, (each.use_behind(error) for each in observed for error in self._errors.values())), "")
+
+    def _error_texts(self, watched: WatchedCode) -> dict[int, str]:
         outages = {row for row, error in self._errors.items() if is_outage(error)}
-        is_blamed = self._are_at_fault([row for row in self._errors if row not in outages])
+        is_blamed = False
+        if not (use := self._service_use(watched)):
+            with self._watched() as reruns:
+                is_blamed = self._are_at_fault([row for row in self._errors if row not in outages])
+            use = self._service_use(reruns)
+        mark = mark_of(use) if use else NO_WITNESS
         secrets = Secrets()
         secrets.learn_environment()
         texts = {}
         for row, error in self._errors.items():
-            if is_blamed and row not in outages:
+            if is_blamed and not use and row not in outages:
                 frames = error.__traceback__ and error.__traceback__.tb_next
                 whole = "".join(traceback.format_exception(type(error), error, frames))
                 text = f"{self._name}: {secrets.masked(whole)[-_TRACEBACK_MAX:]}"
             else:
                 summary = secrets.masked("".join(traceback.format_exception_only(error)))[:_TRACEBACK_MAX]
-                text = f"{OUTAGE if row in outages else NO_WITNESS}{self._name}: {summary}"
+                text = f"{OUTAGE if row in outages else mark}{self._name}: {summary}"
             texts[row] = text.rstrip().encode(errors="replace").decode()
         return texts
 

@@ -33,6 +33,7 @@ from pipelines.operators.processor.state import Handle, Variable
 from pipelines.operators.processor.tables import Wave
 from pipelines.operators.processor.timers import NEVER, Timers
 from pipelines.operators.row_codec import flat
+from pipelines.operators.service_watch import WatchedCode
 from statestore.errors import InvalidInput
 
 NO_TIME, PROCESSING_TIME, EVENT_TIME = "none", "processing", "event"
@@ -246,6 +247,7 @@ class _Run:
 
         Without a `method`, the code is processing records, and one of them may cause its error.
         """
+        watched = WatchedCode(self._spec.name)
         try:
             yield
         except (MemoryError, ImportError):
@@ -256,9 +258,10 @@ class _Run:
             if method is None:
                 if (failed := self._context.failed_rows) is not None:
                     failed.judge.note_failed_key(self._wave.group)
-                raise UserCodeFailed(_summary(error)) from error
+                raise UserCodeFailed(_summary(error), watched.use_behind(error)) from error
             raise InvalidInput(f"the processor's {method} failed", error=_summary(error)) from error
         finally:
+            watched.end()
             self._wave.group = None
         if self._wave.failure is not None:
             raise self._wave.failure

@@ -1,22 +1,38 @@
 """A failure of a script's code makes a dead letter only if the record is at fault. Each run is a new driver."""
 
-from contextlib import suppress
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from contextvars import copy_context
 from dataclasses import replace
 
+import psycopg2
 import pytest
 from py4j.protocol import Py4JJavaError
+from pyspark import TaskContext
+from pyspark.errors import PythonException
 from pyspark.sql import Row
 from pyspark.sql import functions as F
 from pyspark.sql.streaming import StatefulProcessor
 
 from pipelines.engine.data_errors import data_error
-from pipelines.engine.user_errors import Outage, Unconfirmed, blameless
+from pipelines.engine.user_errors import Outage, Unconfirmed, UsesService, blameless
+from pipelines.operators.service_watch import WATCH, Watch
+from pipelines.testing.memory import Message
+from tests.support.backfill.script_in_memory import DELTA, MemoryScript, orders
+from tests.support.delivery.fixtures import postgres
+from tests.support.http_service import countries
 from tests.support.service import ALTERNATING, DOWN, EXPIRED, RANDOM
 from tests.support.waiting import await_
 from tests.support.word_queries import world
 
-__all__ = ["world"]
+__all__ = ["countries", "postgres", "world"]
 full = pytest.mark.full
+
+
+@pytest.fixture
+def one_try(monkeypatch):
+    monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
 
 
 def processed(words, service):
@@ -106,8 +122,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize("kind", [each if each == "udf" else pytest.param(each, marks=full) for each in KINDS])
-def test_only_a_bad_record_becomes_a_dead_letter(world, kind, monkeypatch):
-    monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
+def test_only_a_bad_record_becomes_a_dead_letter(world, kind, one_try):
     world.start(KINDS[kind](world.words.select("word"), world.service))
     world.run_on("a b")
     with pytest.raises(Outage, match="LookupError: no answer"):
@@ -155,8 +170,7 @@ def test_a_driver_waits_with_a_bad_first_record_until_a_good_one_arrives(world, 
 
 
 @full
-def test_a_record_that_never_reaches_the_service_is_no_evidence(world, monkeypatch):
-    monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
+def test_a_record_that_never_reaches_the_service_is_no_evidence(world, one_try):
     service = world.service
     lookup = F.udf(lambda word: word if word == "cached" else service(word))
     world.start(world.words.where("word <> 'dropped'").select(lookup("word")))
@@ -208,8 +222,7 @@ def test_an_outage_that_spares_some_rows_costs_none(world, monkeypatch, kind, er
 
 
 @full
-def test_earlier_records_reveal_an_outage_at_its_first_row_after_a_shuffle(world, monkeypatch):
-    monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
+def test_earlier_records_reveal_an_outage_at_its_first_row_after_a_shuffle(world, one_try):
     world.start(KINDS["after an aggregate"](world.words, with_cache(world.service, RuntimeError)))
     world.run_on("a b c cached")
     with pytest.raises(Unconfirmed, match="fails alike"):
@@ -249,8 +262,7 @@ def test_a_bad_result_of_a_window_that_closes_alone_is_a_dead_letter(world):
 
 
 @full
-def test_a_timer_waits_for_its_service(world, monkeypatch):
-    monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
+def test_a_timer_waits_for_its_service(world, one_try):
     service = world.service
 
     class Timed(StatefulProcessor):
@@ -297,3 +309,127 @@ def test_a_connection_error_is_found_among_the_causes_of_a_jvm_function(script_s
         assert isinstance(blameless(failure(root)), Outage)
         assert data_error(failure(root)) is None
     assert data_error(failure(java.java.lang.NumberFormatException())).startswith("user code failed")
+
+
+def caching(function, folder):
+    """The function with a cache that all workers share."""
+
+    def cached(word):
+        path = folder / f"{word}.json"
+        if not path.exists():
+            path.write_text(json.dumps(function(word)))
+        return json.loads(path.read_text())
+
+    return cached
+
+
+def test_a_rate_limit_costs_one_refused_call_and_no_row(world, countries, one_try, tmp_path):
+    fetch, countries.quota = countries.client(), 12
+    world.start(with_udf(world.words, caching(lambda word: fetch(word)["country"], tmp_path)))
+    first = numbered("r", 10).split() * 2
+    # The new words are in one partition, because each Spark task makes a call of its own.
+    second = first.copy()
+    second[:14:2] = numbered("n", 7).split()
+    world.run_on(" ".join(first))
+    with pytest.raises(UsesService, match=r"KeyError: 'country'.*has used the network.*handle the.*set on_error"):
+        world.run_on(" ".join(second))
+    countries.renew()
+    world.run_on("")
+    assert (" ".join(sorted(first + second)).upper(), "", 1) == (*world.outcome(), countries.refused)
+
+
+@full
+@pytest.mark.parametrize("kind", KINDS)
+def test_no_kind_of_code_is_probed_after_it_has_called_a_service(world, countries, one_try, kind):
+    fetch, countries.quota = countries.client(), 0
+    world.start(KINDS[kind](world.words.select("word"), lambda word: fetch(word)["country"]))
+    with pytest.raises(UsesService, match=r"KeyError: 'country'.*has used the network"):
+        world.run_on("a")
+    countries.renew()
+    world.run_on("")
+    assert ("A", "", 1) == (*world.outcome(), countries.refused)
+
+
+@full
+def test_an_explicit_on_error_judges_code_that_calls_a_service(world, countries):
+    world.services = replace(world.services, settings=world.settings.model_copy(update={"on_error": "dead-letter"}))
+    fetch = countries.client()
+    world.start(KINDS["later processor"](world.words.select("word"), lambda word: fetch(word)["country"]))
+    world.run_on("a bad")
+    assert ("A", "bad") == world.outcome()
+
+
+@full
+def test_a_bad_answer_that_is_cached_in_a_file_keeps_holding_the_batch(world, countries, tmp_path):
+    fetch, countries.quota = caching(countries.client(), tmp_path), 2
+    world.start(with_udf(world.words, lambda word: fetch(word)["country"]))
+    with pytest.raises(UsesService):
+        world.run_on("a b c")
+    assert ("", "", 1) == (*world.outcome(), countries.refused)
+
+
+@full
+def test_a_service_that_is_first_called_in_the_search_for_a_bad_row_costs_no_row(world, countries, one_try):
+    fetch, countries.quota = countries.client(), 0
+
+    def lookup(word):
+        # Only the driver gets as far as the service.
+        if TaskContext.get() is not None:
+            raise ValueError(word)
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(fetch, word).result()["country"]
+
+    world.start(KINDS["later processor"](world.words.select("word"), lookup))
+    with pytest.raises(UsesService, match="KeyError: 'country'"):
+        world.run_on("a")
+    assert ("", "", 1) == (*world.outcome(), countries.refused)
+
+
+@full
+def test_pure_code_keeps_its_dead_letters_after_a_stage_that_calls_a_service(world, countries, one_try):
+    fetch = countries.client()
+    fetched = with_udf(world.words, lambda word: fetch("a") and word).toDF("word")
+    world.start(with_udf(fetched.dropDuplicates(), with_cache(world.service, RuntimeError)))
+    world.run_on("a bad")
+    assert ("A", "bad") == world.outcome()
+
+
+@full
+@pytest.mark.parametrize("kind", ["udf", "processor"])
+def test_a_c_library_that_has_closed_its_connection_holds_the_batch(world, postgres, one_try, kind):
+    url, table = postgres.url, f"words_of_{kind}"
+    postgres.sql(f"CREATE TABLE {table} AS SELECT 'a' AS word")
+
+    def lookup(word):
+        with closing(psycopg2.connect(url)) as connection, connection.cursor() as cursor:
+            cursor.execute(f"SELECT upper(word) FROM {table} WHERE word = %s", [word])
+            return cursor.fetchone()[0]
+
+    world.start(KINDS[kind](world.words.select("word"), lookup))
+    with pytest.raises(UsesService, match=r"TypeError.*has imported psycopg2"):
+        world.run_on("a b")
+    postgres.sql(f"INSERT INTO {table} VALUES ('b')")
+    world.run_on("")
+    assert ("A B", "") == world.outcome()
+
+
+@full
+def test_a_backfill_fails_without_probing_the_service(script_spark, countries):
+    fetch = countries.client()
+    rows = orders(script_spark).select("ts", F.udf(lambda shop: fetch(shop)["country"])("shop").alias("country"))
+    script = MemoryScript(rows, DELTA, "ts")
+    script.run([Message("orders", None, b'{"ts": "2026-01-01T00:00:00Z", "shop": "a"}')])
+    countries.quota = 0
+    driver = copy_context()
+    driver.run(WATCH.set, Watch("p/q", "", {}))
+    with pytest.raises(PythonException, match="KeyError: 'country'"):
+        driver.run(script.backfill, 1_767_225_600_000, 1_767_229_200_000)
+    assert (1, 1) == (script.rows.total(), countries.refused)
+
+
+def test_a_java_function_cannot_be_observed_so_it_holds_the_batch(script_spark):
+    java = script_spark._jvm
+    raised = java.org.apache.spark.SparkException("[FAILED_EXECUTE_UDF] f", java.java.lang.NullPointerException())
+    driver = copy_context()
+    driver.run(WATCH.set, Watch("p/q", "", {}))
+    assert isinstance(driver.run(blameless, Py4JJavaError("", raised)), UsesService)

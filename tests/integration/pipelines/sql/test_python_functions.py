@@ -6,15 +6,17 @@ import sys
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pyarrow as pa
 import pytest
+from pyspark import SparkContext
 
 from pipelines import udf
 from pipelines.backfill.requests import BackfillRequests
 from pipelines.driver.query import QueryDriver
 from pipelines.engine.segments import expression_segment
-from pipelines.engine.user_errors import NoWitness, Outage
+from pipelines.engine.user_errors import NoWitness, Outage, UsesService
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.operators.base import BatchTime
@@ -25,10 +27,12 @@ from statestore.kafka.reader import Reader
 from statestore.runtime.clock import now_ms
 from tests.support.chains import services_of
 from tests.support.console.fixtures import desk  # noqa: F401
+from tests.support.http_service import countries  # noqa: F401
 from tests.support.service import ALTERNATING, DOWN, EXPIRED, RANDOM, UP, Service
 from tests.support.waiting import await_
 
 MODULE = """
+import functools, http.client, json
 from pathlib import Path
 from pipelines.udf import sql_function
 from tests.support.service import Service
@@ -36,6 +40,16 @@ from tests.support.service import Service
 @sql_function(["STRING"], "STRING", deterministic=True)
 def lookup(word):
     return word and Service(Path(__file__).parent)(word)
+
+@functools.cache
+def fetch(port, word):
+    connection = http.client.HTTPConnection("127.0.0.1", port)
+    connection.request("GET", f"/{word}")
+    return json.load(connection.getresponse())
+
+@sql_function(["INT", "STRING"], "STRING", deterministic=True)
+def country(port, word):
+    return fetch(port, word)["country"]
 
 @sql_function(["BIGINT"], "BIGINT", deterministic=True)
 def share(n):
@@ -60,7 +74,7 @@ def installed(tmp_path, monkeypatch):
     info.mkdir()
     (info / "METADATA").write_text("Name: shop-functions\nVersion: 1\n")
     entries = "".join(
-        f"{name} = shop_functions:{name}\n" for name in ("lookup", "share", "names", "mistyped", "absent")
+        f"{name} = shop_functions:{name}\n" for name in ("lookup", "country", "share", "names", "mistyped", "absent")
     )
     (info / "entry_points.txt").write_text(f"[{udf.ENTRY_POINTS}]\n{entries}")
     monkeypatch.syspath_prepend(tmp_path)
@@ -211,6 +225,37 @@ def test_an_outage_that_spares_one_record_costs_none(lookups):
     lookups.run([])
     lookups.run(["bad"] * 20)
     assert (["", *"ABCDEFGH"], 20) == (lookups.found(), len(lookups.letters()))
+
+
+def test_a_function_that_calls_a_service_holds_the_batch_and_is_not_probed(lookups, countries):  # noqa: F811
+    lookups.deploy(f"CREATE STREAM o AS SELECT country({countries.server_port}, word) AS found FROM s")
+    countries.quota = 3
+    with pytest.raises(UsesService, match=r"COUNTRY: KeyError: 'country'.*has used the network"):
+        lookups.run("abcd")
+    countries.renew()
+    lookups.run([])
+    assert ([*"ABCD"], [], 1) == (lookups.found(), lookups.letters(), countries.refused)
+
+
+@pytest.mark.full
+def test_a_querys_own_on_error_judges_a_function_that_calls_a_service(lookups, countries):  # noqa: F811
+    found = f"country({countries.server_port}, word)"
+    lookups.deploy(f"CREATE STREAM o WITH (on_error='dead-letter') AS SELECT {found} AS found FROM s")
+    lookups.run(["a", "bad"])
+    assert (["A"], 1) == (lookups.found(), len(lookups.letters()))
+
+
+@pytest.mark.full
+def test_a_rate_limit_fails_a_backfill(lookups, countries):  # noqa: F811
+    found = f"MAX(country({countries.server_port}, word))"
+    lookups.deploy(f"CREATE TABLE o AS SELECT word, {found} AS found FROM s WINDOW TUMBLING (SIZE 1 DAY) GROUP BY word")
+    lookups.run("abc")
+    countries.quota = 2
+    # Other variables give new workers, which have no cached answers.
+    with patch.dict(SparkContext.getOrCreate().environment, NEW_WORKERS="1"):
+        failed = lookups.backfill(UP)
+    assert "failed" == failed.state and "has used the network" in failed.error
+    assert [*"ABC"] == lookups.found()
 
 
 @pytest.mark.full

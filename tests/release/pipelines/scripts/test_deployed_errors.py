@@ -118,12 +118,18 @@ def test_an_outage_fails_a_run_and_holds_up_a_driver_and_only_a_bad_record_is_a_
         assert "LookupError" in world.command("status").stdout
         state, detail = driver_state(control.status(world.registry, world.name), recovering=False)
         assert "running" == state and shown in detail
-        world.command("stop", world.name)
-        assert ("stopped", [], []) == (world.status()["state"], results_of(world), letters_of(world))
+        assert [] == results_of(world)
 
         service.listen(1_000)
+        await_("the results", lambda: 50 == len(results_of(world)))
         world.send("ConnectionError")
-        ended = world.run_until_end()
+        await_("the exception in the status", lambda: "ValueError" in world.status()["error"])
+        status = " ".join(world.command("status").stdout.split())
+        for part in ("ValueError: invalid literal", "has used the network", "handle the exception", "set on_error"):
+            assert part in status
+        world.command("stop", world.name)
+        assert ("stopped", []) == (world.status()["state"], letters_of(world))
+        ended = world.run_until_end(ROLLFORWARD_ON_ERROR="dead-letter")
     assert list(range(50)) == sorted(map(int, results_of(world)))
     reasons = {"user code failed: ValueError": 1}
     for counts in (json.loads(ended.stdout), world.status()):
