@@ -47,7 +47,7 @@ from pipelines.script_runtime.queries.redirects import redirected
 from pipelines.script_runtime.queries.running import EngineQuery, SparkQuery
 from pipelines.script_runtime.queries.unfinished import find_unfinished
 from pipelines.script_runtime.queries.writes import WriteReports
-from pipelines.scripts.compiler.catalyst.keys import shape_fingerprint
+from pipelines.scripts.compiler.catalyst.keys import query_fingerprint
 from pipelines.scripts.compiler.latest import Ends, engine_starts
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner, is_recoverable, own_checkpoint
 from pipelines.scripts.compiler.session import job_session
@@ -252,7 +252,7 @@ class Launcher:
         if len(chain) == 1:
             return None
         variables = {name: os.environ.get(name) for name in self.variables}
-        build = query_build(chain[0], self._row.revision, shape_fingerprint(frame), variables)
+        build = query_build(chain[0], self._row.revision, query_fingerprint(frame), variables)
         with self._registry.engine.connect() as connection:
             body = deployed_body(Snapshot(connection), self._row.name)
         # An earlier version runs only to finish its own batches.

@@ -35,9 +35,9 @@ _DELIVERY_MS = 10_000
 _HASH_ROUNDS = 50_000
 
 
-def query_build(first: DeployedStage, revision: int, shape: str, variables: Mapping[str, str | None]) -> QueryBuild:
-    """Identify a query by its plan's `shape` and its variables. Those may be secrets, so the hash is salted and slow."""
-    text = json.dumps([shape, variables], sort_keys=True)
+def query_build(first: DeployedStage, revision: int, plan: str, variables: Mapping[str, str | None]) -> QueryBuild:
+    """Identify a query by the fingerprint of its `plan` and its variables. Those may be secrets, so the hash is salted and slow."""
+    text = json.dumps([plan, variables], sort_keys=True)
     digest = hashlib.pbkdf2_hmac("sha256", text.encode(), first.identity.encode(), _HASH_ROUNDS, dklen=6)
     return QueryBuild(revision, digest.hex())
 

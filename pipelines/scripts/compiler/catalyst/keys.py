@@ -13,7 +13,8 @@ from pipelines.scripts.compiler.catalyst.jvm import Expression, Plan, Unsupporte
 from pipelines.spark_compat import SORT_MAPS_RULE
 
 _EXPRESSION_ID = re.compile(r"#\d+L?")
-_LITERAL = re.compile(r"""'(?:[^'\\]|\\.)*'|-?\d[\w.-]*""")
+_SEEDED = re.compile(r"\b(uuid|randn?|randstr|uniform)\(([^()]*, )?[^(),]*\)")
+_IN_LIST = re.compile(r"(?<= IN \()(?:[^()]|\([^()]*\))*")
 
 
 def grouping_key(column: Expression) -> Expression:
@@ -36,17 +37,20 @@ def sql_fingerprint(expressions: Iterable[Expression]) -> str:
     return fingerprint_of([_EXPRESSION_ID.sub("", each.sql()) for each in expressions])[:16]
 
 
-def shape_fingerprint(frame: DataFrame) -> str:
-    """A hash of a query's streaming operators and their expressions, without the values of strings and numbers.
-
-    Those may differ in every run, as a start time or a seed does.
-    """
+def query_fingerprint(frame: DataFrame) -> str:
+    """A hash of a query's streaming operators and their expressions, which is the same in every process."""
     plan = frame._jdf.queryExecution().analyzed()
     nodes = [
         [jvm.kind(node), *(each.sql() for each in jvm.items(node.expressions()))] for node in streaming_nodes(plan)
     ]
     # Sorted, because a script may take its columns from a set.
-    return fingerprint_of([sorted(_LITERAL.sub("", text) for text in node) for node in nodes])
+    return fingerprint_of([sorted(map(_stable, node)) for node in nodes])
+
+
+def _stable(sql: str) -> str:
+    """An expression without what differs between processes: ids, random seeds, and the order of a set in `isin`."""
+    sql = _SEEDED.sub(r"\1(\2)", _EXPRESSION_ID.sub("", sql))
+    return _IN_LIST.sub(lambda found: ", ".join(sorted(found[0].split(", "))), sql)
 
 
 def keys_fingerprint(plan: Plan) -> str:

@@ -1,12 +1,12 @@
 """A restart computes an undelivered trigger again if the script builds another query."""
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 from pyspark.errors import StreamingQueryException
 from pyspark.sql import functions as F
 
-from pipelines.scripts.compiler.catalyst.keys import shape_fingerprint
+from pipelines.scripts.compiler.catalyst.keys import query_fingerprint
 from tests.support.script_driver import ScriptPipeline
 
 
@@ -28,22 +28,28 @@ def test_each_change_reaches_the_undelivered_row(settings, unique, script_spark,
         pipeline.send("111111")
         run("id", fails=False)
         pipeline.send("111111", "123456")
-        for expression, expected in (("id", "123456"), ("concat('#', right(id, 2))", "#56")):
+        for expression, expected in (("right(id, 6)", "123456"), ("right(id, 2)", "56")):
             with pytest.raises(StreamingQueryException, match="the sink fails"):
                 run(expression, fails=True)
             assert (1, [expected]) == seen[-1]
-        monkeypatch.setenv("MASK", "****")
-        run("concat('****', right(id, 2))", fails=False)
-        assert (1, ["****56"]) == seen[-1]
+        # Only the variable shows that the function has changed.
+        for mask in ("##", "****"):
+            monkeypatch.setenv("MASK", mask)
+            script_spark.udf.register("masked", lambda card, mask=mask: mask + card[-2:])
+            with pytest.raises(StreamingQueryException, match="the sink fails") if mask == "##" else nullcontext():
+                run("masked(id)", fails=mask == "##")
+            assert (1, [f"{mask}56"]) == seen[-1]
 
 
-def test_what_differs_in_every_run_is_no_change(script_spark):
-    def shape(started):
+def test_a_literal_is_a_change_but_ids_seeds_and_the_order_of_a_set_are_not(script_spark):
+    def fingerprint(started, wanted):
         rows = script_spark.readStream.format("rate").load().withWatermark("timestamp", "1 minute")
         rows = rows.withColumn("j", F.from_json(F.udf(str)("value"), "a array<int>"))
         rows = rows.select("*", F.explode(F.transform("j.a", lambda a: a + 1)), F.rand(), F.expr("uuid()"))
         rows = rows.join(script_spark.range(3), F.col("id") == F.col("value")).dropDuplicates(["value", "timestamp"])
-        counts = rows.groupBy(F.window("timestamp", "1 minute", "30 seconds")).count()
-        return shape_fingerprint(counts.withColumns({"run": F.lit(started), "at": F.current_timestamp()}))
+        counts = (
+            rows.where(F.col("value").isin(*wanted)).groupBy(F.window("timestamp", "1 minute", "30 seconds")).count()
+        )
+        return query_fingerprint(counts.withColumns({"run": F.lit(started), "at": F.current_timestamp()}))
 
-    assert shape("monday") == shape("it's tuesday")
+    assert fingerprint("monday", [1, 2]) == fingerprint("monday", [2, 1]) != fingerprint("tuesday", [1, 2])
