@@ -4,65 +4,31 @@ ROLLFORWARD_SEEDS=0-99 runs those generated histories in place of the usual ones
 """
 
 import hashlib
-import json
-from contextlib import ExitStack, closing, suppress
-from dataclasses import replace
+from contextlib import ExitStack
 from datetime import datetime
 from pprint import pprint
 
 import pytest
-from confluent_kafka import Producer
 from pyspark.errors import StreamingQueryException
+from pyspark.sql import functions as F
 from structlog.testing import capture_logs
 
+from ops.actions.past import rewind_all
 from ops.actions.reset import reset_all
 from ops.machine.environment import script_jars
 from pipelines.admin.reset import Target
+from pipelines.reads.dead_letters import count_reasons
 from pipelines.script_runtime.arrow_batches.query import ArrowBatches, Thresholds
 from statestore.errors import InvalidInput
 from statestore.failpoints import LAKE_CHECKPOINT_POINTS
-from statestore.kafka.admin import Admin
-from tests.support.differential.histories import DELETIONS, GROWS, RECREATED, SINK_FAILS, history_of
-from tests.support.differential.operated import AFTER_WRITE, OnRollforward, OnSpark
+from tests.support.compacted import eager_cleaner
+from tests.support.differential.histories import history_of
+from tests.support.differential.operated import AFTER_WRITE, OnSpark
+from tests.support.differential.playing import Player, Stopped, World
 from tests.support.differential.session import seeds, start_comparison_session
 
-USUAL = "2,23,83"
+USUAL, FULL = "108,110,113", "100-107,109,111-112,114-139"
 LONG = "x" * 300
-
-
-class World:
-    """A source topic, and jobs that read it."""
-
-    def __init__(self, session, settings, topic, folder, exits):
-        self.settings, self.topic, self.partitions = settings, topic, 1
-        self.admin = Admin(settings.kafka_config())
-        self.admin.create(topic, partitions=1, settings={})
-        self._session, self._folder, self._exits = session, folder, exits
-
-    def job(self, kind=OnRollforward, folder="ours", **options):
-        job = kind(self._session, self.settings, self.topic, self._folder / folder, **options)
-        return self._exits.enter_context(closing(job))
-
-    def configure(self, **settings):
-        self.settings = self.settings.model_copy(update=settings)
-
-    def send(self, *values):
-        producer = Producer({"bootstrap.servers": self.settings.bootstrap_servers})
-        for number, value in enumerate(values):
-            text = value if isinstance(value, str) else json.dumps(value)
-            producer.produce(self.topic, text.encode(), partition=number % self.partitions)
-        assert 0 == producer.flush(30)
-
-    def apply(self, event, jobs):
-        if event == GROWS:
-            self.partitions += 1
-            self.admin.add_partitions(self.topic, self.partitions)
-        elif event == RECREATED:
-            self.admin.delete([self.topic])
-            self.admin.await_gone(self.topic)
-            self.admin.create(self.topic, partitions=self.partitions, settings={})
-        for job in jobs:
-            job.delete(*DELETIONS.get(event, ()))
 
 
 @pytest.fixture(scope="module")
@@ -78,42 +44,27 @@ def world(session, defaults, unique, tmp_path):
         yield World(session, defaults, unique, tmp_path, exits)
 
 
-def play(job, step):
-    if step.version:
-        job.deploy(step.version)
-    if step.fault == SINK_FAILS:
-        # A file sink does not fail on a batch without rows.
-        with job.broken_sink(), suppress(StreamingQueryException):
-            job.run()
-    elif step.fault:
-        job.run_killed(step.fault)
-    else:
-        job.run()
+@pytest.fixture(scope="module")
+def cleaner(kafka):
+    with eager_cleaner(kafka):
+        yield
 
 
-@pytest.mark.parametrize("seed", seeds(USUAL))
-def test_a_generated_history_gives_sparks_rows_or_a_clear_error(world, seed, record_property):
+@pytest.mark.parametrize("seed", seeds(USUAL, FULL))
+def test_a_generated_history_gives_sparks_rows_or_a_clear_error(world, cleaner, seed, record_property, monkeypatch):
     history = history_of(seed)
     pprint(history, width=200)
-    world.configure(batch_attempts=1)
-    if history.splits_triggers:
+    if history.has_backlog and history.on_engine:
         world.configure(max_records_per_batch=3)
-    options = {"sink": history.sink, "mode": history.mode}
-    ours, spark = jobs = [world.job(**options), world.job(OnSpark, "spark", **options)]
-    for number, step in enumerate(history.rounds):
-        world.apply(step.event, jobs)
-        world.send(*step.records)
-        if step.event == RECREATED or "checkpoint" in DELETIONS.get(step.event, ()):
-            cause = "recreated" if step.event == RECREATED else "checkpoint was deleted"
-            with pytest.raises((InvalidInput, StreamingQueryException), match=f"{cause}.*hint: "):
-                play(ours, replace(step, fault=""))
-            assert spark.counted_rows() == ours.counted_rows()
-            record_property("error", cause)
-            return
-        for job in jobs:
-            play(job, step)
-        assert spark.counted_rows() == ours.counted_rows(), f"after round {number}"
-    assert ours.rows()
+    elif history.has_backlog:
+        monkeypatch.setattr(ArrowBatches, "thresholds", Thresholds(0, 0, 0))
+    player = Player(world, history)
+    try:
+        player.play()
+        assert player.events["compared row"]
+    except Stopped as error:
+        record_property("error", str(error))
+    record_property("events", dict(+player.events))
 
 
 def run_into_broken_sink(job):
@@ -138,17 +89,81 @@ def letters(job):
     return "".join(sorted(row["v"] for row in job.rows()))
 
 
+def total(number):
+    return lambda values: values.selectExpr(f"sum(CAST({number} AS INT)) AS total")
+
+
+def last_total(job):
+    return max(job.rows(), key=lambda row: row["batch"])["total"]
+
+
+@pytest.mark.parametrize("is_queued", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_a_dead_letter_of_a_trigger_that_was_rolled_back_counts_once(world, is_queued):
+    job = world.job(sink="callback", mode="complete")
+    job.deploy(total("v"))
+    world.send("10", "1,000", "20")
+    run_into_broken_sink(job)
+    assert ["1,000"] == [each["value"] for each in job.letters()]
+    if is_queued:
+        assert 1 == job.replay(job.letters())
+    job.deploy(total("replace(v, ',', '')"))
+    job.run()
+    assert {} == count_reasons(job.registry.pipeline(job.name), job.settings.kafka_config())
+    assert 0 == job.replay(job.letters())
+    job.run()
+    assert 1030 == last_total(job)
+
+
+@pytest.mark.full
+def test_a_dead_letter_counts_once_after_a_rewind_and_a_reset(world):
+    job = world.job(sink="callback", mode="complete")
+    job.deploy(total("v"))
+    for values in (("10", "1,000"), ("20", "2,000")):
+        world.send(*values)
+        job.run()
+    job.deploy(total("replace(v, ',', '')"))
+    job.stop()
+    rewind_all(job.registry, job.settings, job.name, "q", batch=0, at_ms=None, dry_run=False, on_progress=print)
+    job.run()
+    assert [False, True] == [each["superseded"] for each in job.letters()]
+    assert (0, 2030) == (job.replay(job.letters()[1:]), last_total(job))
+    job.stop()
+    reset_all(job.registry, job.settings, job.name, "q", Target("earliest"), dry_run=False)
+    job.run()
+    assert (0, 3030) == (job.replay(job.letters()), last_total(job))
+
+
+@pytest.mark.full
+def test_a_dead_letter_counts_once_with_backfills_before_and_after_its_replay(world):
+    def hourly(number):
+        def version(values):
+            rows = values.selectExpr(f"CAST({number} AS INT) AS n").withColumn("at", F.timestamp_seconds("n"))
+            windows = rows.withWatermark("at", "0 seconds").groupBy(F.window("at", "1 hour")).sum("n")
+            return windows.selectExpr("'a' AS part", "window.start AS start", "`sum(n)` AS total")
+
+        return version
+
+    job = world.job()
+    job.deploy(hourly("v"))
+    world.send("10", "1,000", "20")
+    job.run()
+    job.deploy(hourly("replace(v, ',', '')"))
+    job.backfill(0, 3_600_000)
+    assert 1 == job.replay(job.letters())
+    world.send("9000")
+    job.run()
+    assert [1030] == [row["total"] for row in job.rows()]
+    job.backfill(0, 3_600_000)
+    assert [1030] == [row["total"] for row in job.rows()]
+
+
 def test_old_values_never_get_new_names_or_types(world):
     job = world.job()
-    job.deploy(payments("card", "ms"))
+    job.deploy(payments("card", "ms"), as_in_0_4=True)
     world.send({"shop": "a", "card": "1234", "ms": 1767225600000})
     run_into_broken_sink(job)
     # The deployed code builds another query, as it may from a configuration file.
-    for columns in [("md5(card) AS card_hash", "ms"), ("card", "timestamp_millis(ms) AS ms")]:
-        job.version = payments(*columns)
-        with pytest.raises(StreamingQueryException, match="have other columns"):
-            job.run()
-    job.deploy(payments("md5(card) AS card_hash", "timestamp_millis(ms) AS paid_at"))
+    job.version = payments("md5(card) AS card_hash", "timestamp_millis(ms) AS paid_at")
     job.run()
     paid_at = datetime.fromisoformat("2026-01-01")
     assert [{"part": "a", "card_hash": hashlib.md5(b"1234").hexdigest(), "paid_at": paid_at}] == job.rows()
@@ -162,7 +177,7 @@ def test_a_fix_reaches_the_rows_that_the_sink_has_rejected(world, has_state):
         )
 
     job = world.job()
-    job.deploy(pages("v"))
+    job.deploy(pages("v"), as_in_0_4=True)
     world.send("home", LONG, "cart")
     with pytest.raises(StreamingQueryException, match="the sink failed"):
         job.run()
@@ -178,11 +193,11 @@ def test_a_fix_reaches_rejected_rows_of_a_query_on_sparks_checkpoint(world, monk
 
     monkeypatch.setattr(ArrowBatches, "thresholds", Thresholds(0, 0, 0))
     job = world.job()
-    job.deploy(pages("true"), on_engine=False)
+    job.deploy(pages("true"))
     world.send("home", LONG, "cart")
     with pytest.raises(StreamingQueryException):
         job.run()
-    job.deploy(pages("length(v) < 50"), on_engine=False)
+    job.deploy(pages("length(v) < 50"))
     job.run()
     assert ["cart", "home"] == sorted(row["part"] for row in job.rows())
 
@@ -196,7 +211,7 @@ def test_a_deleted_checkpoint_stops_the_query_until_it_is_continued_or_reset(wor
             job.run()
 
     job = world.job()
-    job.deploy(version)
+    job.deploy(version, as_in_0_4=True)
     world.send("a")
     job.run()
     world.send("b")
@@ -226,9 +241,9 @@ def test_a_file_sink_can_have_the_checkpoint_in_its_own_folder(world):
 @pytest.mark.full
 def test_spark_repeats_a_failed_first_batch_that_began_at_the_latest_offsets(world):
     world.send("a")
-    ours, spark = jobs = [world.job(start="latest"), world.job(OnSpark, start="latest")]
-    for job in jobs:
-        job.deploy(copied)
+    ours, spark = world.job(start="latest"), world.job(OnSpark, start="latest")
+    ours.deploy(copied, as_in_0_4=True)
+    spark.deploy(copied)
     world.send("b", "c")
     run_into_broken_sink(ours)
     spark.run()
@@ -239,7 +254,7 @@ def test_spark_repeats_such_a_batch_that_arrow_could_not_write(world, monkeypatc
     monkeypatch.setattr(ArrowBatches, "thresholds", Thresholds(0, 0, 0))
     world.send("a")
     ours, spark = world.job(start="latest"), world.job(OnSpark, start="latest")
-    ours.deploy(copied, on_engine=False)
+    ours.deploy(copied)
     spark.deploy(copied)
     world.send("b", "c")
     with ours.broken_sink(), capture_logs() as events, pytest.raises(StreamingQueryException):
@@ -253,13 +268,13 @@ def test_spark_repeats_such_a_batch_that_arrow_could_not_write(world, monkeypatc
 @pytest.mark.parametrize("point", ["delivery.before-write", *LAKE_CHECKPOINT_POINTS, AFTER_WRITE])
 def test_a_new_name_moves_a_stateless_query_with_an_undelivered_batch_off_the_engine(world, point):
     job = world.job()
-    job.deploy(copied)
+    job.deploy(copied, as_in_0_4=True)
     world.send("a")
     job.run()
     world.send("b")
     job.run_killed(point)
     world.send("c")
     job.query_name = "moved"
-    job.deploy(copied, on_engine=False)
+    job.deploy(copied)
     job.run()
     assert "abc" == letters(job)

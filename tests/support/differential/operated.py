@@ -5,38 +5,55 @@ nothing catches.
 """
 
 import json
+import os
 import shutil
+import tempfile
 import uuid
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 from urllib.parse import unquote, urlparse
 
 import pyarrow.parquet as pq
 import pytest
 from pyspark.errors import StreamingQueryException
 
+from ops.actions.drop import delete_folders
 from ops.actions.replace import current_body
+from ops.scripts.deploy import _register
+from ops.scripts.spark_state import import_state
+from pipelines.admin.export_point import export_point
+from pipelines.admin.replay import replay
 from pipelines.delivery.hadoop import Folder
+from pipelines.driver.servers.supervisor import StoreServers
+from pipelines.driver.services import Services
+from pipelines.metastore.deploy import deployed_stages, log_of
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.pipeline_body import stages_of
+from pipelines.metastore.recomputes import DONE, Recomputes
 from pipelines.metastore.registry import Registry
-from pipelines.metastore.statement import Job, deploy_job
+from pipelines.metastore.statement import drop_pipeline
 from pipelines.plan.replacement import by_query
+from pipelines.reads.dead_letters import read_letters
+from pipelines.script_runtime.exporter import Exporter, ExportRequest
 from pipelines.script_runtime.hosting.intercept import intercept_queries
 from pipelines.script_runtime.queries.launcher import Launcher
 from pipelines.script_runtime.queries.live import Queries
-from pipelines.script_runtime.queries.old_rows import discard_old_rows, require_recomputable
-from pipelines.script_runtime.queries.unfinished import codes_in_use
+from pipelines.script_runtime.queries.old_rows import discard_old_rows
 from pipelines.scripts.compiler.planner import Planner
-from pipelines.scripts.deployment.definition import Script
+from pipelines.scripts.deployment.definition import STATE, Inspection, Request, Script
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.scripts.spark_state.exportable import why_not_exportable
+from pipelines.scripts.spark_state.script import Importing, ScriptImport
+from pipelines.spark.session import SparkStart
 from statestore import failpoints
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
-from tests.support.chains import Killed, services_of
+from tests.support.chains import Killed
 from tests.support.script_driver import placed_as_in_0_4
+from tests.support.waiting import await_
 
 AFTER_WRITE = "delivery.written"
 _WAIT_S = 120
@@ -51,12 +68,17 @@ class OnSpark:
         self.name = f"{topic}_{folder.name}"
         self.out, self.checkpoint = folder / "out", folder / "checkpoint"
         self.version, self.query_name = None, "q"
+        self.variables = {"JOB_VERSION": "first"}
         self._kafka = {"kafka.bootstrap.servers": settings.bootstrap_servers}
         if sink == "kafka":
             Admin(settings.kafka_config()).create(self.name, partitions=1, settings={})
 
-    def deploy(self, version):
+    def deploy(self, version, *, same_code=False):
         self.version = version
+
+    def change_variable(self, version):
+        """The next run builds this version, without a deploy."""
+        self.version, self.variables = version, {"JOB_VERSION": uuid.uuid4().hex}
 
     def _writer(self, version, callback=None):
         source = self.session.readStream.format("kafka")
@@ -96,18 +118,8 @@ class OnSpark:
             with pytest.raises(StreamingQueryException, match="ZeroDivisionError"):
                 self._writer(self.version, lambda *_: 1 / 0).start().awaitTermination(_WAIT_S)
 
-    @contextmanager
     def broken_sink(self):
-        """A plain file takes the place of the folder of the partition `a`."""
-        folder, aside = self.out / "part=a", self.out.with_name("aside")
-        folder.mkdir(parents=True, exist_ok=True)
-        folder.rename(aside)
-        folder.touch()
-        try:
-            yield
-        finally:
-            folder.unlink()
-            aside.rename(folder)
+        return _broken(self.out / "part=a", self.out.with_name("aside"))
 
     def delete(self, *folders):
         for name in folders:
@@ -126,11 +138,40 @@ class OnSpark:
             files = {Path(unquote(urlparse(json.loads(line)["path"]).path)) for line in lines}
         return [{"part": file.parent.name.removeprefix("part="), **row} for file in files for row in _read(file)]
 
+    def _last_commit(self):
+        return max((int(file.name) for file in self.checkpoint.glob("commits/[0-9]*")), default=-1)
+
+    def discard_uncommitted_state(self):
+        """The session's checkpoint file manager does not overwrite, so a retry would keep its failed attempt's state."""
+        name = f"{self._last_commit() + 2}.delta"
+        for file in [*self.checkpoint.rglob(name), *self.checkpoint.rglob(f".{name}.crc")]:
+            file.unlink()
+
+    def committed_offsets(self):
+        """The end of the last committed batch in Spark's checkpoint, by partition."""
+        if (batch := self._last_commit()) < 0:
+            return {}
+        ends = json.loads((self.checkpoint / "offsets" / str(batch)).read_text().splitlines()[-1])
+        return {int(partition): end for partition, end in ends[self.topic].items()}
+
     def counted_rows(self):
         return Counter(map(repr, self.rows()))
 
     def close(self):
         pass
+
+
+@contextmanager
+def _broken(folder, aside):
+    """A plain file takes the place of the folder."""
+    folder.mkdir(parents=True, exist_ok=True)
+    folder.rename(aside)
+    folder.touch()
+    try:
+        yield
+    finally:
+        folder.unlink()
+        aside.rename(folder)
 
 
 def _read(file):
@@ -151,55 +192,147 @@ class OnRollforward(OnSpark):
     def _definition(self):
         return self.registry.pipeline(self.name), current_body(self.settings, self.registry, self.name)
 
-    def deploy(self, version, *, on_engine=True):
-        """A new query without state gets `on_engine` as it did in release 0.4."""
-        script = Script("job.py", uuid.uuid4().hex * 2, tasks=2)
-        stored, keep, replaces = {}, frozenset(), self.version is not None
+    def stages(self):
+        """Empty if the query runs on Spark's checkpoint."""
+        return deployed_stages(self.registry.pipeline(self.name))
+
+    def _planned(self, planner, version):
+        """The query's frame and plan."""
+        with intercept_queries(Queries(), lambda frame, writer, _: (frame, planner.plan(frame, writer, Queries())), id):
+            return self._writer(version).start()
+
+    def deploy(self, version, *, same_code=False, as_in_0_4=False, start_from=""):
+        """With `same_code`, only a variable makes this version differ. Release 0.4 put more queries on the engine."""
+        if same_code:
+            self.change_variable(version)
+        before = self.registry.find(self.name)
+        script = Script("job.py", uuid.uuid4().hex * 2, variables=tuple(self.variables), tasks=2, start_from=start_from)
+        stored, replaces, imports = {}, before is not None, start_from == STATE
         if replaces:
-            row, body = self._definition()
-            script = replace(script, queries=Script.from_json(row.script).queries)
-            stored, keep = by_query(stages_of(row.queries)), frozenset(codes_in_use(row, body, self.settings))
-            require_recomputable(row, body, self.settings, is_running=False)
-        planner = Planner(self.name, script, stored, self.settings, Secrets(), replaces=replaces)
-        with (
-            placed_as_in_0_4() if on_engine and not replaces else nullcontext(),
-            intercept_queries(Queries(), lambda frame, writer, _: planner.plan(frame, writer, Queries()), id),
-        ):
-            planned = self._writer(version).start()
-        assert on_engine == bool(planned.stages), planned.record.reason
-        job = Job(replace(script, queries=(planned.record,)).to_json(), planned.stages, "", keep)
-        execute(deploy_job(self.name, job, replaces=replaces), self.settings)
+            deployed = Script.from_json(before.script)
+            script = deployed if same_code else replace(deployed, code=script.code)
+            stored = by_query(stages_of(before.queries))
+        request = Request(self.name, Path(script.file), start_from=start_from, replaces=replaces)
+        planner = Planner(self.name, script, stored, self.settings, Secrets(), replaces=replaces, imports=imports)
+        with placed_as_in_0_4() if as_in_0_4 else nullcontext():
+            frame, planned = self._planned(planner, version)
+        assert planned.stages or not as_in_0_4, planned.record.reason
+        with tempfile.TemporaryFile() as spool:
+            importer = ScriptImport(request, self.settings, None, stored, Importing(spool=spool))
+            importer.add(script, frame, planned)
+            script = replace(script, queries=(planned.record,))
+            found = Inspection(
+                script, planned.stages, b"", self.variables, (), imports=importer.run(script_sets_tz=True)
+            )
+            row = _register(request, found, before, self.settings, self.registry, None).row
+            if imports:
+                import_state(self.settings, self.registry, row, found, spool, print)
         self.version = version
+
+    def drop(self):
+        self.stop()
+        execute(drop_pipeline(self.name), self.settings)
+        delete_folders(self.settings, self.name)
+
+    def export(self):
+        """Export the query to its own checkpoint location."""
+        point = export_point(self.stages(), self.settings)
+        row = self.registry.pipeline(self.name)
+        exporter = Exporter(ExportRequest(row, self.settings, self.query_name, point, str(self.checkpoint)), print)
+        self.delete("checkpoint")
+        exporter._export(*self._planned(exporter._planner, self.version))
+
+    def export_obstacle(self):
+        """What a deploy of the present version predicts."""
+        row = self.registry.pipeline(self.name)
+        stored = by_query(stages_of(row.queries))
+        planner = Planner(self.name, Script.from_json(row.script), stored, self.settings, Secrets())
+        frame, planned = self._planned(planner, self.version)
+        return why_not_exportable(frame.sparkSession, planned.compiled, planned.writer)
+
+    def letters(self):
+        """What `dead-letters --export --all` writes."""
+        return list(read_letters(self.registry.pipeline(self.name), self.settings.kafka_config()))
+
+    def replay(self, letters, correct=str):
+        """Returns how many of the letters were queued."""
+        corrections = {each["offset"]: each | {"value": correct(each["value"])} for each in letters}
+        return replay(self.registry.pipeline(self.name), corrections, self.settings).queries.total()
+
+    def snapshot(self):
+        self._services.servers.snapshot()
+
+    def broken_storage(self):
+        return _broken(self.settings.home / "snapshots", self.settings.home / "aside")
+
+    def hasten_compaction(self):
+        for each in self.stages():
+            eager = {"segment.ms": "1", "min.cleanable.dirty.ratio": "0"}
+            Admin(self.settings.kafka_config()).configure(each.batches_topic, eager)
+
+    def await_compaction(self):
+        """Returns whether a task of the first stage has lost commit records."""
+        first = self.stages()[0]
+
+        def commits():
+            return [log_of(first, self.settings).positions(task) for task in range(first.stage.tasks)]
+
+        # The cleaner skips the active segment.
+        await_("compaction", lambda: all(len(each) <= 2 for each in commits()))
+        return any(not commit.follows for each in commits() for commit in each)
 
     def prepare(self):
         """What a driver does before it runs the script."""
         if self._services is None:
-            self._services = services_of(self.settings, self.name)
-            self._exits.enter_context(closing(self._services.servers)).launch()
+            servers = StoreServers.of(self.name, self.settings.model_copy(update={"store_servers": 1}))
+            self._services = Services(self.settings, servers, SparkStart(lambda: self.session))
+            self._exits.enter_context(closing(servers)).launch()
         discard_old_rows(
             *self._definition(), self.settings.model_copy(update={"state_dir": self.settings.home / "driver"})
         )
 
-    def run(self):
-        self.prepare()
+    @contextmanager
+    def _driver(self):
+        with patch.dict(os.environ, self.variables):
+            self.prepare()
+            yield from self._launching()
+
+    def _launching(self):
         row, queries = self.registry.pipeline(self.name), Queries()
         arguments = (self.registry, self._services, queries, Secrets(), [], lambda _done: None)
         launcher = Launcher(row, Script.from_json(row.script), *arguments, ignores_intervals=False)
         try:
             with intercept_queries(queries, launcher.start, id):
-                assert self._writer(self.version).trigger(availableNow=True).start().awaitTermination(_WAIT_S)
+                yield launcher
         except StreamingQueryException:
-            if isinstance(queries.all()[self.query_name].failure, Killed):
+            if self.stages() and isinstance(queries.all()[self.query_name].failure, Killed):
                 raise Killed from None
             raise
         finally:
             queries.stop_all()
             launcher.writes.close(_WAIT_S)
 
+    def run(self):
+        with self._driver():
+            assert self._writer(self.version).trigger(availableNow=True).start().awaitTermination(_WAIT_S)
+
     def run_killed(self, point):
-        failpoints.arm(Path(failpoints.FOLDER), point)
-        with pytest.raises(Killed):
-            self.run()
+        if self.stages():
+            failpoints.arm(Path(failpoints.FOLDER), point)
+            with pytest.raises(Killed):
+                self.run()
+        else:
+            with self._driver():
+                super().run_killed(point)
+
+    def backfill(self, from_ms, to_ms):
+        requests = Recomputes(self.registry.engine)
+        asked = requests.ask(self.name, self.query_name, from_ms=from_ms, to_ms=to_ms, dry_run=False)
+        with self._driver() as launcher:
+            launcher.backfills.is_requested = lambda _query: True
+            self._writer(self.version).start()
+            await_("the backfill", lambda: requests.get(asked).finished_at)
+        assert DONE == requests.get(asked).state, requests.get(asked).error
 
     def stop(self):
         self._exits.close()

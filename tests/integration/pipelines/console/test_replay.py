@@ -128,6 +128,8 @@ def test_letters_are_superseded_exactly_when_a_reset_commits_or_the_pipeline_is_
         assert expected == open_letters(desk)
     desk.run()
     assert [0] == open_letters(desk)
+    go_back(desk, "drop")
+    assert [] == open_letters(desk)
 
 
 def test_a_correction_has_its_headers_and_needs_them_only_if_the_query_reads_them(desk, tmp_path, monkeypatch):

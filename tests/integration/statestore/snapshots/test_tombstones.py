@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
 from statestore.recovery.planner import Strategy
+from tests.support.compacted import eager_cleaner
 from tests.support.task import COMPACT, TaskWorld, config_of
 
 # Longer than opening a task takes, measured from before it takes ownership.
@@ -31,18 +31,8 @@ EAGER = {
 
 @pytest.fixture
 def eager(kafka: str) -> Iterator[None]:
-    """Make the broker's log cleaner check for work every half second, instead of every fifteen."""
-    admin = AdminClient({"bootstrap.servers": kafka})
-    (broker,) = admin.list_topics(timeout=20).brokers
-
-    def wait(milliseconds: str, operation: AlterConfigOpType) -> None:
-        entry = ConfigEntry("log.cleaner.backoff.ms", milliseconds, incremental_operation=operation)
-        resource = ConfigResource(ConfigResource.Type.BROKER, str(broker), incremental_configs=[entry])
-        admin.incremental_alter_configs([resource])[resource].result(20)
-
-    wait("500", AlterConfigOpType.SET)
-    yield
-    wait("500", AlterConfigOpType.DELETE)
+    with eager_cleaner(kafka):
+        yield
 
 
 @pytest.fixture
