@@ -17,8 +17,11 @@ PYTEST = $(BIN)/python -m pytest --numprocesses $(or $(PROCESSES),2) --dist load
 LIST_TARGETS = awk -F ':.*\#\# ' '/^[a-z-]+:.*\#\# / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 EVERY_DAY := ^  make (demo|test|lint|types|docs)[ ]
 
+# Where this is set, every test process would compile the tests and their helpers again.
+unexport PYTHONDONTWRITEBYTECODE
+
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-integration test-release test-long test-full test-installed test-upgrade slow crash \
+.PHONY: help setup demo test test-integration test-release test-nightly test-long test-full test-installed test-upgrade slow crash \
 	simulate crash-matrix crash-cluster bench bench-nexmark bench-recovery bench-stores game-day monitoring lint types docs screenshots lock clean
 
 help:
@@ -60,8 +63,11 @@ test-integration: setup ## run the integration tests, which cover every guarante
 test-release: setup ## run the release check: CI, kills, faults, upgrades; needs root, resumes (RELEASE="--only PART")
 	@$(BIN)/python -m tests.release $(RELEASE)
 
-test-long: setup ## run the other long tests in rotation, with fresh seeds, for MINUTES=30 (LONG="--only PART --seed 7")
-	@$(BIN)/python -m tests.release --rotation $(MINUTES) $(LONG)
+test-nightly: setup ## run every test that CI leaves out, with a new seed; takes hours, needs root (NIGHTLY="--slice 1/8")
+	@$(BIN)/python -m tests.release --nightly $(NIGHTLY)
+
+test-long: setup ## run the nightly parts that have waited longest, for MINUTES=30 (LONG="--only PART --seed 7")
+	@$(BIN)/python -m tests.release --nightly $(MINUTES) $(LONG)
 
 test-full: setup ## run the tests of all three folders, except those that take minutes each
 	@$(PYTEST) -m "not slow" tests --ignore tests/integration/installed $(TESTS)

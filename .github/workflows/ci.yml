@@ -13,16 +13,35 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  ci:
+  # Together these run what .ci/run does on one machine.
+  part:
+    name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { name: unit, make: lint types test }
+          - { name: integration-1, make: test-integration TESTS=--slice=1/3 }
+          - { name: integration-2, make: test-integration TESTS=--slice=2/3 }
+          - { name: integration-3, make: test-integration TESTS=--slice=3/3 }
+          - { name: installed, make: test-installed }
     steps:
       - uses: actions/checkout@v4
         with:
           # The upgrade tests run the released commits.
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: ./.github/actions/setup
         with:
-          python-version: "3.11"
-      - run: .ci/run
+          cache: ${{ matrix.name }}
+      - run: make ${{ matrix.make }}
+
+  # The one check that a protected branch needs to require.
+  ci:
+    needs: part
+    if: always()
+    runs-on: ubuntu-24.04
+    steps:
+      - run: test "${{ needs.part.result }}" = success

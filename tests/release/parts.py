@@ -1,6 +1,6 @@
-"""The parts of `make test-release` and of `make test-long`. Together they run every test.
+"""The parts of the nightly tier, which has every test that CI leaves out, and those of the release check.
 
-The release check names its tests. The rotation has every other test that CI leaves out, with one part for each file.
+Named parts select their tests. The remaining tests of each file are one more part.
 """
 
 import re
@@ -10,6 +10,11 @@ from dataclasses import dataclass, replace
 
 from tests import ROOT
 
+# The named parts that a release must pass, besides CI.
+RELEASE_CHECK = (
+    *("failpoints-servers", "failpoints-driver", "simulation", "upgrade"),
+    *("spark-4.1", "spark-4.3", "production", "matrix-script"),
+)
 RELEASE_SEED = 7
 # A need is the name of a program on PATH, or this.
 ROOT_USER = "root"
@@ -23,7 +28,7 @@ _STANDBY_KILLS = (
 )
 _VERSIONS = "tests/release/versions"
 _ICEBERG_KILLS = f"{_VERSIONS}/test_iceberg.py::test_icebergs_tests_pass_on_spark_4_1[kills]"
-# Its last test checks what the others have done, so the rotation runs the whole file.
+# Its last test checks what the others have done, so its own part runs the whole file.
 REHEARSAL = "tests/release/production/test_rehearsal.py"
 _SHORT_REHEARSAL = (
     "test_the_installation_is_healthy_on_the_tested_spark",
@@ -36,7 +41,7 @@ _SHORT_REHEARSAL = (
 _RUN_IN_ENVIRONMENTS = ("tests/integration", "tests/unit/pipelines/formats")
 _PYTEST = (sys.executable, "-m", "pytest", "-m", "full or slow", "--timeout", "3600")
 
-# Left to the rotation: each restarts the driver twice, and resembles a fault below.
+# Left to the whole matrices: each restarts the driver twice, and resembles a fault below.
 SLOW_FAULTS = ("zombie-driver-alone", "zombie-jvm", "zombie-worker", "second-driver")
 # Each other kind of fault once, by the options of the workload that meets it. With --small, settings are the defaults.
 MATRIX = {
@@ -74,7 +79,12 @@ class Part:
 
 def release_parts():
     """The steps of CI first, since they are the quickest to find a fault."""
-    return [*ci_parts(), *_named_tests(), *_release_matrix()]
+    by_name = {part.name: part for part in named_parts()}
+    return [*ci_parts(), *(by_name[name] for name in RELEASE_CHECK)]
+
+
+def named_parts():
+    return [*_named_tests(), *_short_matrices()]
 
 
 def ci_parts():
@@ -141,32 +151,29 @@ def _in_environment(spark):
     return [f"{_VERSIONS}/test_environments.py::{test}[{spark}]" for test in tests]
 
 
-def _release_matrix():
+def _short_matrices():
     return [
         _matrix(f"matrix-{name}", *options, "--seed", str(RELEASE_SEED), "--only", ",".join(faults.split()))
         for name, (options, faults) in MATRIX.items()
     ]
 
 
-def is_in_release_check(test):
+def is_in_ci(test):
     if test.is_within([_INSTALLED]):
         return test.id.endswith("[wheel]")
-    if test.is_within([ICEBERG]):
-        return True
-    if not test.is_long:
-        return test.is_within(["tests/unit", "tests/integration"])
-    return test.is_within(path for part in _named_tests() for path in part.paths)
+    return not test.is_long and test.is_within(["tests/unit", "tests/integration"])
 
 
-def rotation_parts(tests):
-    """The parts for those of the collected `tests` that the release check leaves out, and for the fault runs."""
+def nightly_parts(tests):
+    """The parts for those of the collected `tests` that CI leaves out, and for the fault runs."""
     by_file = defaultdict(list)
     for test in tests:
         if test.is_long:
             by_file[test.file].append(test)
-    parts = []
+    parts = named_parts()
+    named = [ICEBERG, *(path for part in _named_tests() for path in part.paths if not path.startswith(REHEARSAL))]
     for file, long_tests in sorted(by_file.items()):
-        if left := [test.id for test in long_tests if file == REHEARSAL or not is_in_release_check(test)]:
+        if left := [test.id for test in long_tests if not is_in_ci(test) and not test.is_within(named)]:
             name = file.removeprefix("tests/").removesuffix(".py").replace("/", ".")
             parts.append(_tests(name, *([file] if len(left) == len(long_tests) else left)))
     matrices = [
@@ -175,11 +182,15 @@ def rotation_parts(tests):
         for workload in ((), ("script",), ("joins",))
     ]
     game_day = Part("game-day", _make("game-day"), ("tests/release/game_day",), (ROOT_USER,))
-    return [*parts, *matrices, game_day, Part("simulate", _make("simulate"))]
+    simulations = [
+        Part(name, _make("simulate", f"SIMULATE={options} --trace 500"))
+        for name, options in (("simulate", "--seconds 1800"), ("simulate-pool", "--pool --seconds 900"))
+    ]
+    return [*parts, *matrices, game_day, *simulations]
 
 
-def _make(target):
-    return ("make", "--no-print-directory", target)
+def _make(*words):
+    return ("make", "--no-print-directory", *words)
 
 
 def _tests(name, *selectors):

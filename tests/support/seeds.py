@@ -1,4 +1,4 @@
-"""Seeds of random tests. `make test-long` sets ROLLFORWARD_SEED to a new number in each run."""
+"""Seeds of random tests. `make test-nightly` sets ROLLFORWARD_SEED to a new number in each run."""
 
 import os
 import random

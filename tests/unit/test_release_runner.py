@@ -1,5 +1,6 @@
-"""The release check and the rotation leave no test out, keep a result while its files stay, and hide no failure."""
+"""The tiers leave no test out. The runner keeps a result while its files stay, and hides no failure."""
 
+import argparse
 import os
 import re
 import subprocess
@@ -7,6 +8,7 @@ import sys
 from itertools import count
 
 import pytest
+import yaml
 
 from statestore.failpoints import DRIVER_POINTS, SERVER_POINTS, WORKER_POINTS
 from tests import ROOT
@@ -22,13 +24,15 @@ from tests.release.parts import (
     SLOW_FAULTS,
     Part,
     ci_parts,
-    is_in_release_check,
+    named_parts,
+    nightly_parts,
     release_parts,
-    rotation_parts,
 )
 from tests.release.runner import FAILED, NOT_RUN, OUTDATED, PASSED, Runner
+from tests.support import conda
+from tests.support.slices import parse_slice
 
-# What the two commands run.
+# What the tiers run.
 
 
 @pytest.fixture(scope="module")
@@ -46,36 +50,76 @@ def selected(parts, tests):
     return {test.id for test in candidates if test.is_within(selectors)}
 
 
-def test_every_test_is_in_the_release_check_or_else_in_the_rotation(tests):
-    # A file that nobody has registered.
-    tests = [*tests, Collected("tests/release/new/test_new.py::test_it", True, "")]
-    in_ci = {test.id for test in tests if not test.is_long and test.is_within(["tests/unit", "tests/integration"])}
-    in_ci |= {test.id for test in tests if test.is_within(["tests/integration/installed"]) and "wheel" in test.id}
-    checked = in_ci | selected(release_parts(), tests)
-    checked |= {test.id for test in tests if test.is_within([ICEBERG])}
-    rotated = selected(rotation_parts(tests), tests)
-    assert set() == {test.id for test in tests} - checked - rotated
-    assert {REHEARSAL} == {test.file for test in tests if test.id in checked and test.id in rotated}
-    assert tests[-1].id in rotated
+def in_ci(tests):
+    short = {test.id for test in tests if not test.is_long and test.is_within(["tests/unit", "tests/integration"])}
+    return short | {test.id for test in tests if test.is_within(["tests/integration/installed"]) and "wheel" in test.id}
 
 
-def test_every_test_that_the_release_check_names_exists(tests):
-    named = [path for part in release_parts() if "pytest" in part.command for path in part.paths]
+def test_every_test_is_in_one_tier(tests):
+    unregistered = Collected("tests/release/new/test_new.py::test_it", True, "")
+    stray = Collected("tests/elsewhere/test_new.py::test_it", False, "")
+    tests = [*tests, unregistered, stray]
+    nightly = selected(nightly_parts(tests), tests) | {test.id for test in tests if test.is_within([ICEBERG])}
+    assert {stray.id} == {test.id for test in tests} - in_ci(tests) - nightly
+    assert set() == in_ci(tests) & nightly
+
+
+def test_pytest_collects_every_file_that_defines_a_test(tests):
+    files = (path for path in (ROOT / "tests").rglob("*.py") if not path.is_relative_to(ROOT / "tests" / "support"))
+    defining = {str(path.relative_to(ROOT)) for path in files if re.search(r"^def test_", path.read_text(), re.M)}
+    assert set() == defining - {test.file for test in tests}
+
+
+def test_the_release_check_is_a_subset_of_the_tiers(tests):
+    nightly = nightly_parts(tests)
+    assert set(release_parts()) < {*ci_parts(), *nightly}
+    assert len(nightly) == len({part.name for part in nightly})
+    assert (REHEARSAL,) in [part.paths for part in nightly]
+
+
+def matrix_of(workflow, job):
+    return yaml.safe_load((ROOT / ".github" / "workflows" / workflow).read_text())["jobs"][job]["strategy"]["matrix"]
+
+
+def test_the_workflows_run_every_step_of_ci_and_every_slice():
+    words = [word for job in matrix_of("ci.yml", "part")["include"] for word in job["make"].split()]
+    assert {part.name for part in ci_parts()} == {word for word in words if "=" not in word}
+    of_ci = [word.removeprefix("TESTS=--slice=") for word in words if "=" in word]
+    numbers = matrix_of("nightly.yml", "slice")["slice"]
+    for slices in (of_ci, [f"{number}/{len(numbers)}" for number in numbers]):
+        assert list(range(50)) == sorted(item for text in slices for item in range(50)[parse_slice(text)])
+
+
+@pytest.mark.parametrize("text", ["0/3", "4/3", "1/0", "2", "-1/2", ""])
+def test_a_slice_that_does_not_exist_is_rejected(text):
+    with pytest.raises(argparse.ArgumentTypeError, match="such as 2/3"):
+        parse_slice(text)
+
+
+@pytest.mark.full
+def test_actionlint_accepts_the_workflows():
+    done = subprocess.run([conda.installed("actionlint=1.7") / "actionlint"], cwd=ROOT, capture_output=True, text=True)
+    assert (0, "") == (done.returncode, done.stdout + done.stderr)
+
+
+def test_every_test_that_a_part_names_exists(tests):
+    named = [path for part in named_parts() if "pytest" in part.command for path in part.paths]
     assert named
     assert [] == [path for path in named if not any(test.is_long and test.is_within([path]) for test in tests)]
 
 
 def test_the_release_check_kills_at_every_failpoint_of_the_commit_protocol(tests):
-    kills = [test for test in tests if test.file.endswith("crash/test_failpoints.py") and is_in_release_check(test)]
+    checked = in_ci(tests) | selected(release_parts(), tests)
+    kills = [test for test in tests if test.file.endswith("crash/test_failpoints.py") and test.id in checked]
     armed = {point for test in kills for point in re.findall(r"'([\w.-]+)'", test.parameters)}
     assert set() == {*SERVER_POINTS, *DRIVER_POINTS, *WORKER_POINTS} - armed
 
 
-def test_the_release_check_has_each_quick_kind_of_fault_once_on_a_workload_that_can_meet_it():
+def test_the_short_matrices_have_each_quick_kind_of_fault_once_on_a_workload_that_can_meet_it():
     def kind(fault):
         return re.sub(r"-\d+s$", "", fault)
 
-    commands = [part.command for part in release_parts() if "tests.release.matrix" in part.command]
+    commands = [part.command for part in named_parts() if "tests.release.matrix" in part.command]
     chosen = list(SLOW_FAULTS)
     for command in commands:
         faults = command[command.index("--only") + 1].split(",")
@@ -217,7 +261,7 @@ def test_a_part_with_a_skipped_test_has_not_run_and_times_are_reported(root, run
     assert "1 of 2 tests were skipped; needs Chromium\n    test_a stop_s = 1.5\n" in runner.table([part])
 
 
-def test_the_rotation_runs_the_parts_that_have_waited_longest_with_its_seed(root, runner):
+def test_the_nightly_tier_runs_the_parts_that_have_waited_longest_with_its_seed(root, runner):
     parts = [counting("a"), counting("b"), counting("c")]
     # Each part seems to take a minute.
     clock = count(step=60).__next__
