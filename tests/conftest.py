@@ -5,11 +5,15 @@ from __future__ import annotations
 import os
 import signal
 import uuid
+from collections import Counter
 from collections.abc import Iterator
+from functools import cache
+from itertools import chain
 from pathlib import Path
 
 import hypothesis
 import pytest
+import typer.testing
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
 
@@ -17,17 +21,18 @@ from infra.stack import Stack
 from ops.machine.environment import script_jars, with_spark
 from ops.machine.warm_up import warm_up
 from pipelines.config.settings import Settings
-from pipelines.spark.jvm import JAVA_OPTIONS
 from pipelines.spark.session import start_session
 from statestore.runtime.imports import permanent_imports
+from tests.support.jvm_options import QUICK
 from tests.support.own_broker import own_broker
 from tests.support.pipeline import settings_for
 from tests.support.s3 import MinistackServer, S3ProxyServer
 from tests.support.script_session import start_script_session
+from tests.support.slices import parse_slice
 from tests.support.small_disk import FileSizeLimit, SmallDisk
 
 # No deadline, because timing means nothing on a busy machine. Every run tries the same examples, unless it is given a
-# seed, as by `make test-long`.
+# seed, as by `make test-nightly`.
 hypothesis.settings.register_profile(
     "rollforward", deadline=None, database=None, derandomize="ROLLFORWARD_SEED" not in os.environ
 )
@@ -36,8 +41,32 @@ hypothesis.settings.load_profile("rollforward")
 # The product's pytest plugin would collect the SQL cases in there, which `test_cases.py` runs.
 collect_ignore = ["support"]
 
+# Spark's scripts pass these to its launcher and to every driver JVM, also in the processes that a test starts.
+for variable in ("SPARK_LAUNCHER_OPTS", "SPARK_SUBMIT_OPTS"):
+    os.environ.setdefault(variable, " ".join(QUICK))
+
+# `CliRunner` builds all commands again for every call, which takes longer than most commands do.
+typer.testing._get_command = cache(typer.main.get_command)
+
 SHARED_SPARK = "shared by tests"
 _sharing_spark: set[Path] = set()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--slice", type=parse_slice, metavar="K/N", help="run one of N slices of the selected files")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """With --durations, also list the slowest files."""
+    if config.option.durations is None:
+        return
+    seconds = Counter()
+    for report in chain.from_iterable(terminalreporter.stats.values()):
+        if isinstance(report, pytest.TestReport):
+            seconds[report.fspath] += report.duration
+    terminalreporter.section("slowest files")
+    for file, total in seconds.most_common(config.option.durations or None):
+        terminalreporter.line(f"{total:.0f}s {file}")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -48,12 +77,15 @@ def pytest_collection() -> Iterator[None]:
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the modules that use the `spark` fixture first and one after the other.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Select the slice. Run the modules that use the `spark` fixture first and one after the other.
 
     The end-to-end test of `make test` comes next. It takes a minute, for which the other process would be idle if it
     ran last.
     """
+    if chosen := config.getoption("slice", None):
+        files = set(sorted({item.path for item in items})[chosen])
+        items[:] = [item for item in items if item.path in files]
     for item in items:
         if isinstance(item, pytest.Function) and "spark" in item.fixturenames and not hasattr(item.module, "spark"):
             _sharing_spark.add(item.path)
@@ -116,16 +148,8 @@ def no_foreign_spark(request: pytest.FixtureRequest) -> None:
 
 @pytest.fixture
 def settings(tmp_path: Path, kafka: str, machine: Settings) -> Settings:
-    """Settings for an isolated pipeline on the session's broker."""
-    return settings_for(
-        tmp_path / "home",
-        kafka,
-        java_home=machine.java_home,
-        class_archive=machine.class_archive,
-        batch_interval_s=0.2,
-        # Tests start many short drivers: the quick compiler alone halves the CPU of a start.
-        spark_conf={"spark.driver.extraJavaOptions": f"{JAVA_OPTIONS} -XX:TieredStopAtLevel=1"},
-    )
+    """The default settings, for an isolated pipeline on the session's broker."""
+    return settings_for(tmp_path / "home", kafka, java_home=machine.java_home, class_archive=machine.class_archive)
 
 
 @pytest.fixture(scope="session")

@@ -42,7 +42,7 @@ class AgentWorld:
         self._machine = tempfile.TemporaryDirectory(prefix="agent")
         self.machine, self.folder, self.name = Path(self._machine.name), folder, name
         url = settings.metastore_url or f"sqlite:///{folder / 'shared.db'}"
-        self.settings = settings.model_copy(update={"agent": "main", "metastore_url": url, "store_servers": 1})
+        self.settings = settings.model_copy(update={"agent": "main", "metastore_url": url})
         self.home, self.points, self.log = self.machine / "home", self.machine / "points", folder / f"agent-{name}.log"
         self.points.mkdir()
         self._errors = self.log.open("ab")

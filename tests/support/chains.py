@@ -54,7 +54,7 @@ class ChainWorld:
     """One pipeline with two source topics of two partitions each."""
 
     def __init__(self, settings, name, monkeypatch):
-        self.name, self.settings = name, settings.model_copy(update={"batch_interval_s": 0.05})
+        self.name, self.settings = name, settings
         self.sources, self.output = [f"{name}-a", f"{name}-b"], f"{name}-out"
         self.kafka = settings.kafka_config()
         self.admin = Admin(self.kafka)

@@ -12,11 +12,12 @@ import psutil
 
 from infra.broker import JVM_OPTIONS
 from infra.stack import Stack
+from tests.support.jvm_options import QUICK
 
 
 def quick_compiler():
     """Start brokers without the optimizing compiler, which would take most of a test broker's CPU time."""
-    return patch("infra.broker.JVM_OPTIONS", (*JVM_OPTIONS, "-XX:TieredStopAtLevel=1"))
+    return patch("infra.broker.JVM_OPTIONS", (*JVM_OPTIONS, *QUICK))
 
 
 def _up(stack: Stack) -> None:

@@ -56,7 +56,7 @@ class Shop:
     """Deploys `queries` with four tasks. Commands and drivers stop at the failpoints that are armed in `points`."""
 
     def __init__(self, settings, name, points, queries):
-        self.settings = settings.model_copy(update={"spark_start": "when-needed"})
+        self.settings = settings
         self.name, self.points, self.sql = name, points, SOURCES.format(name) + queries
         self.registry, self.admin = Registry(settings.metastore), Admin(settings.kafka_config())
         self._producer = ck.Producer({"bootstrap.servers": settings.bootstrap_servers})

@@ -16,11 +16,7 @@ class ScriptWorld:
     """A project folder, and a pipeline whose source topic has its name. Scripts get $BROKERS and $TOPIC."""
 
     def __init__(self, settings, name, folder):
-        self.settings, self.name, self.folder = (
-            settings.model_copy(update={"tasks": 2, "store_servers": 1}),
-            name,
-            folder,
-        )
+        self.settings, self.name, self.folder = settings, name, folder
         self.admin = Admin(settings.kafka_config())
         self.admin.create(name, partitions=2, settings={})
         self.registry = Registry(settings.metastore)

@@ -5,11 +5,13 @@ from tests.support.chains import Killed
 
 
 @pytest.fixture
-def defaults(settings, machine, monkeypatch):
+def defaults(settings, monkeypatch):
+    """The default settings. A failpoint raises `Killed` in place of ending the process."""
+
     def die(_signal):
         raise Killed
 
     (settings.home / "points").mkdir(parents=True)
     monkeypatch.setattr(failpoints, "FOLDER", str(settings.home / "points"))
     monkeypatch.setattr(failpoints, "die", die)
-    return settings.model_copy(update={"batch_interval_s": machine.batch_interval_s})
+    return settings

@@ -47,9 +47,8 @@ START_MS, DAY_MS, EACH = 1_767_225_600_000, 86_400_000, 150_000
 
 
 @pytest.mark.full
-def test_a_backlog_a_long_trigger_and_a_conditional_append_give_the_rows_of_spark(settings, machine, unique, tmp_path):
-    defaults = settings.model_copy(update={"batch_interval_s": machine.batch_interval_s})
-    with closing(ScriptWorld(defaults, unique, tmp_path / "project")) as world:
+def test_a_backlog_a_long_trigger_and_a_conditional_append_give_the_rows_of_spark(settings, unique, tmp_path):
+    with closing(ScriptWorld(settings, unique, tmp_path / "project")) as world:
         world.admin.configure(unique, {"retention.ms": "-1"})
         world.admin.create_all({f"{unique}-{name}": (1, {}) for name in ("ids", "windows", "total")})
         producer = Producer({"bootstrap.servers": settings.bootstrap_servers, "queue.buffering.max.messages": 3 * EACH})

@@ -37,7 +37,6 @@ _MORE_ENTRIES = ("symmetricHashJoin", "dedupeWithin", "sessionWindow", "transfor
 
 @pytest.fixture(scope="module")
 def session(machine, tmp_path_factory):
-    machine = machine.model_copy(update={"spark_conf": {"spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1"}})
     return start_script_session(machine, "query API", tmp_path_factory.mktemp("spark"), script_jars(), _OPTIONS)
 
 
@@ -104,10 +103,10 @@ def case(script, way="default", *, full=False):
     ],
 )
 def test_a_script_sees_what_it_sees_on_spark(
-    script, way, session, on_spark, topics, settings, machine, unique, tmp_path, monkeypatch
+    script, way, session, on_spark, topics, settings, unique, tmp_path, monkeypatch
 ):
     expected = without_differences(on_spark(script))
-    settings = settings.model_copy(update={"batch_interval_s": machine.batch_interval_s, **_WAYS[way]})
+    settings = settings.model_copy(update=_WAYS[way])
     if "retried" in way:
         fail_each_first_commit(monkeypatch)
     run = scripts.Run(session, settings, unique, topics, tmp_path)

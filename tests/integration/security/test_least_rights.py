@@ -42,7 +42,6 @@ class Commands:
             "ROLLFORWARD_SERVICE": "shop",
             "ROLLFORWARD_TASKS": "2",
             "ROLLFORWARD_REQUEST_TIMEOUT_S": "20",
-            "ROLLFORWARD_SPARK_CONF": json.dumps(settings.spark_conf),
         }
 
     def __call__(self, *words: str) -> subprocess.CompletedProcess[str]:

@@ -23,9 +23,7 @@ def visits(kafka: str, unique: str) -> Visits:
 @pytest.fixture
 def archiving(settings: Settings, tmp_path: Path) -> Settings:
     """Settings with an archive of small files."""
-    return settings.model_copy(
-        update={"tasks": 2, "archive_url": (tmp_path / "archive").as_uri(), "archive_file_records": 100}
-    )
+    return settings.model_copy(update={"archive_url": (tmp_path / "archive").as_uri(), "archive_file_records": 100})
 
 
 @pytest.fixture

@@ -74,7 +74,7 @@ def topic(kafka: str, unique: str, monkeypatch: pytest.MonkeyPatch) -> str:
 @pytest.fixture
 def service(tmp_path: Path, kafka: str, topic: str) -> Settings:
     """Settings for a service with its own command log. Topics have few partitions, since only the log is tested."""
-    return settings_for(tmp_path / "home", kafka, tasks=1, request_timeout_s=20)
+    return settings_for(tmp_path / "home", kafka)
 
 
 @pytest.fixture

@@ -59,7 +59,7 @@ class Desk:
 
 @pytest.fixture
 def desk(tmp_path, kafka, unique, monkeypatch):
-    settings = settings_for(tmp_path / "home", kafka, tasks=2, batch_interval_s=0.05)
+    settings = settings_for(tmp_path / "home", kafka)
     monkeypatch.setattr("ops.machine.environment.settings_now", lambda: settings)
     made = Desk(settings, unique)
     yield made

@@ -36,6 +36,4 @@ def mostly_full(names, *usual):
 
 
 def start_comparison_session(machine, work, jars, options=None):
-    # Most of the time goes into planning, on which the optimizing compiler spends more than it saves.
-    machine = machine.model_copy(update={"spark_conf": {"spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1"}})
     return start_script_session(machine, "differential", work, jars, _OPTIONS | (options or {}))

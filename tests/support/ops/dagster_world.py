@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import socket
 import subprocess
 import sys
 import time
 import uuid
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import dagster as dg
@@ -161,10 +163,20 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     yield world
 
 
+@cache
+def _empty_instance(folder: Path) -> Path:
+    """The files of a new instance. Copying them is much quicker than creating their tables."""
+    folder.mkdir()
+    with dg.instance_for_test(temp_dir=str(folder)):
+        return folder
+
+
 @pytest.fixture
-def instance() -> Iterator[dg.DagsterInstance]:
+def instance(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dg.DagsterInstance]:
     """An isolated Dagster instance on disk."""
-    with dg.instance_for_test() as instance:
+    empty = _empty_instance(tmp_path_factory.getbasetemp() / "empty-dagster")
+    folder = shutil.copytree(empty, tmp_path_factory.mktemp("dagster"), dirs_exist_ok=True)
+    with dg.instance_for_test(temp_dir=str(folder)) as instance:
         yield instance
 
 

@@ -24,8 +24,7 @@ SHOPS = 20
 
 def test_a_table_read_and_the_totals_are_exact_under_steady_input(settings, kafka, unique, monkeypatch):
     create_topic(kafka, unique, partitions=1)
-    defaults = settings.model_copy(update={"batch_interval_s": None, "spark_start": "when-needed"})
-    pipeline = PipelineUnderTest(defaults, unique, SQL.format(topic=unique))
+    pipeline = PipelineUnderTest(settings, unique, SQL.format(topic=unique))
     producer, stopped, sent = ck.Producer({"bootstrap.servers": kafka}), threading.Event(), []
 
     def feed():

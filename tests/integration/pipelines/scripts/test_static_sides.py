@@ -20,7 +20,6 @@ from tests.support.sinks import DELTA, DELTA_OPTIONS
 
 @pytest.fixture(scope="module")
 def session(machine, tmp_path_factory):
-    machine = machine.model_copy(update={"spark_conf": {"spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1"}})
     options = {**DELTA_OPTIONS, "spark.sql.shuffle.partitions": "1", "spark.databricks.delta.snapshotPartitions": "1"}
     jars = script_jars([DELTA, POSTGRES_DRIVER])
     return start_script_session(machine, "static sides", tmp_path_factory.mktemp("spark"), jars, options)

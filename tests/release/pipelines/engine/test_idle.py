@@ -22,9 +22,7 @@ def test_an_idle_pipeline_commits_nothing_and_wakes_for_new_input(settings: Sett
     create_topic(kafka, unique)
     feed = Feed(kafka, unique, seed=3)
     feed.send(500)
-    # At the default interval, as in production.
-    usual = settings.model_copy(update={"batch_interval_s": Settings.model_fields["batch_interval_s"].default})
-    pipeline = PipelineUnderTest(usual, unique, SQL.format(topic=unique))
+    pipeline = PipelineUnderTest(settings, unique, SQL.format(topic=unique))
     admin = Admin(settings.kafka_config())
 
     def ends(prefix: str) -> dict[str, dict[int, int]]:

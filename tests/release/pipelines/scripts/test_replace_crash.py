@@ -30,7 +30,7 @@ WORDS = list("abcdefgh")
 @pytest.fixture
 def world(settings, unique, tmp_path):
     world = ScriptWorld(settings, unique, tmp_path / "project")
-    world.settings = world.settings.model_copy(update={"store_servers": 2})
+    world.settings = world.settings.model_copy(update={"tasks": 2, "store_servers": 2})
     yield world
     world.close()
 
