@@ -48,8 +48,8 @@ for variable in ("SPARK_LAUNCHER_OPTS", "SPARK_SUBMIT_OPTS"):
 # `CliRunner` builds all commands again for every call, which takes longer than most commands do.
 typer.testing._get_command = cache(typer.main.get_command)
 
-SHARED_SPARK = "shared by tests"
-_sharing_spark: set[Path] = set()
+# By test file, the name of the Spark fixture that it uses. The fixture's Spark application has the same name.
+_spark_fixtures: dict[Path, str] = {}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -87,9 +87,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         files = set(sorted({item.path for item in items})[chosen])
         items[:] = [item for item in items if item.path in files]
     for item in items:
-        if isinstance(item, pytest.Function) and "spark" in item.fixturenames and not hasattr(item.module, "spark"):
-            _sharing_spark.add(item.path)
-    items.sort(key=lambda item: (item.path not in _sharing_spark, item.path.name != "test_end_to_end.py"))
+        for name in ("spark", "script_spark"):
+            if isinstance(item, pytest.Function) and name in item.fixturenames and not hasattr(item.module, name):
+                _spark_fixtures[item.path] = name
+    items.sort(key=lambda item: (_spark_fixtures.get(item.path) != "spark", item.path.name != "test_end_to_end.py"))
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -129,20 +130,27 @@ def machine() -> Settings:
 @pytest.fixture(scope="module")
 def spark(machine: Settings, tmp_path_factory: pytest.TempPathFactory) -> SparkSession:
     """A Spark session per module, configured as a driver's. Consecutive modules share the context."""
-    return start_session(machine, SHARED_SPARK, tmp_path_factory.mktemp("spark")).newSession()
+    return start_session(machine, "spark", tmp_path_factory.mktemp("spark")).newSession()
 
 
 @pytest.fixture(scope="module")
 def script_spark(machine: Settings, tmp_path_factory: pytest.TempPathFactory) -> SparkSession:
-    """A session as a script gets it: Spark's defaults and the Kafka connector. Do not use `spark` in the same module."""
-    return start_script_session(machine, "script", tmp_path_factory.mktemp("spark"), script_jars())
+    """A session as a script gets it: Spark's defaults and the Kafka connector. Consecutive modules share the context.
+
+    Do not use `spark` in the same module.
+    """
+    session = start_script_session(machine, "script_spark", tmp_path_factory.mktemp("spark"), script_jars())
+    session.catalog.clearCache()
+    # The next session then becomes the default one, which a script's `getOrCreate` returns.
+    SparkSession._instantiatedSession = None
+    return session.newSession()
 
 
 @pytest.fixture(scope="module", autouse=True)
 def no_foreign_spark(request: pytest.FixtureRequest) -> None:
     """Stops the Spark context that an earlier module left, unless both share it: a process can have only one."""
     context = SparkContext._active_spark_context
-    if context is not None and (context.appName != SHARED_SPARK or request.path not in _sharing_spark):
+    if context is not None and context.appName != _spark_fixtures.get(request.path):
         SparkSession(context).stop()
 
 

@@ -12,7 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
+from ops.cli.main import app
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import start_pipeline
@@ -41,6 +43,12 @@ class Cli:
     def __call__(self, *words: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "ops.cli.main", *words]
         return subprocess.run(command, cwd=self._cwd, env=self.environment, capture_output=True, text=True, timeout=200)
+
+    def query(self, *words: str) -> list[Any]:
+        """The rows of `query --json`. It runs in this process, because a start takes seconds."""
+        done = CliRunner().invoke(app, ["query", *words, "--json"], env=self.environment)
+        assert 0 == done.exit_code, done.output
+        return [json.loads(line) for line in done.stdout.splitlines()]
 
     def json(self, *words: str) -> Any:
         """The one line of a command that must succeed."""
@@ -101,10 +109,10 @@ def test_a_pipeline_from_file_to_query(cli: Cli, source: str, kafka: str, tmp_pa
 
     x = cli.json("query", "t", "--key", "x", "--json")
     assert ({"A": "x"}, {"RECORDS": 2, "TOTAL": 4}) == (x["key"], x["value"])
-    assert "" == cli("query", "t", "--key", "absent", "--json").stdout
-    everything = [json.loads(line) for line in cli("query", "t", "--all", "--json").stdout.splitlines()]
+    assert [] == cli.query("t", "--key", "absent")
+    everything = cli.query("t", "--all")
     assert {"x": 4, "y": 2} == {row["key"]["A"]: row["value"]["TOTAL"] for row in everything}
-    assert 1 == len(cli("query", "t", "--all", "--limit", "1", "--json").stdout.splitlines())
+    assert 1 == len(cli.query("t", "--all", "--limit", "1"))
 
     planned = cli.json("recover", source, "--dry-run", "--json")
     assert all(task["local_batch"] == task["batch"] for task in planned["tasks"] if task["batch"] >= 0)
