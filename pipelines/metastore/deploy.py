@@ -147,11 +147,6 @@ def deployed_stages(row: PipelineDefinition) -> list[DeployedStage]:
     ]
 
 
-def sql_queries(row: PipelineDefinition) -> list[DeployedStage]:
-    """The single-stage SQL queries of a definition, which can be read by key and backfilled."""
-    return [deployed for deployed in deployed_stages(row) if deployed.sql is not None]
-
-
 def source_positions(stage: Stage, offsets: Mapping[str, Sequence[int]]) -> list[tuple[str, dict[int, int]]]:
     """Split a finished batch's offsets by source: each source's topic, with its end offset by partition."""
     found: list[tuple[str, dict[int, int]]] = [(each.topic, {}) for each in stage.inputs]
