@@ -58,7 +58,7 @@ test: setup ## run the unit and property tests, and one pipeline on a real broke
 # Many of these tests wait for a server, so a third process keeps two cores busy.
 test-integration: PROCESSES ?= 3
 test-integration: setup ## run the integration tests, which cover every guarantee of the README
-	@$(PYTEST) tests/integration $(TESTS)
+	@$(PYTEST) --durations 20 tests/integration $(TESTS)
 
 test-release: setup ## run the release check: CI, kills, faults, upgrades; needs root, resumes (RELEASE="--only PART")
 	@$(BIN)/python -m tests.release $(RELEASE)

@@ -140,7 +140,7 @@ def test_a_small_batch_that_crashed_two_drivers_runs_in_spark(deploy: Start, fee
 
 
 # The short run covers the hardest failpoints, without Spark, which would have to start again for each.
-SHORT = ("driver.owned", "driver.planned", "driver.some-committed", "driver.before-done-commit")
+SHORT = ("driver.planned", "driver.some-committed")
 
 
 @pytest.mark.timeout(900)

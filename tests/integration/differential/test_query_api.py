@@ -89,7 +89,7 @@ def case(script, way="default", *, full=False):
         case(scripts.idling),
         case(scripts.windows),
         case(scripts.windows, "split and retried", full=True),
-        case(scripts.processor),
+        case(scripts.processor, full=True),
         case(scripts.joined, full=True),
         case(scripts.windows, "in Spark's workers", full=True),
         case(scripts.windows, "without Arrow", full=True),

@@ -64,9 +64,10 @@ class Watched(PipelineUnderTest):
         )
 
 
+@pytest.mark.full
 def test_two_pipelines_divide_the_budget_and_one_alone_does_not(settings, kafka, unique):
     create_topic(kafka, unique, partitions=1)
-    changed = {"batch_interval_s": None, "cpu_budget_cores": 0.001, "tasks": 1, "store_servers": 1}
+    changed = {"cpu_budget_cores": 0.001, "tasks": 1, "store_servers": 1}
     settings = settings.model_copy(update=changed)
     producer, stopped, sent = ck.Producer({"bootstrap.servers": kafka}), threading.Event(), []
 

@@ -32,14 +32,15 @@ def test_the_test_runner_agrees_with_the_model(kind, seed):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("is_live", [False, True], ids=["backlog", "live"])
+@pytest.mark.parametrize("is_live", [False, pytest.param(True, marks=pytest.mark.full)], ids=["backlog", "live"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_pipeline_agrees_with_the_test_runner_and_the_model(tmp_path, kafka, unique, points, seed, is_live):
     _check(settings_for(tmp_path / "home", kafka), kafka, unique, points, seed, is_live=is_live)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("is_live", [False, pytest.param(True, marks=pytest.mark.full)], ids=["backlog", "live"])
+@pytest.mark.parametrize("is_live", [False, True], ids=["backlog", "live"])
 @pytest.mark.parametrize("seed", DELAYED_SEEDS)
 def test_results_that_were_held_back_are_not_late(tmp_path, kafka, unique, points, seed, is_live):
     _check(settings_for(tmp_path / "home", kafka), kafka, unique, points, seed, is_live=is_live, kind=DelayedFile)

@@ -82,9 +82,7 @@ def kill_often(job, kills, how):
             time.sleep(delay_s)
 
 
-KILLS = pytest.mark.parametrize(
-    "kills", [pytest.param(2, marks=pytest.mark.full), pytest.param(20, marks=pytest.mark.slow)]
-)
+KILLS = pytest.mark.parametrize("kills", [2, pytest.param(20, marks=pytest.mark.slow)])
 
 
 @KILLS
@@ -110,7 +108,7 @@ def test_the_same_kills_leave_duplicates_on_stock_spark(job, kills):
     assert any(len(rows) > len(set(rows)) for rows in map(job.in_postgres, QUERIES))
 
 
-@pytest.mark.parametrize("system", ["rollforward", pytest.param("stock_spark", marks=pytest.mark.full)])
+@pytest.mark.parametrize("system", ["rollforward", "stock_spark"])
 def test_a_kill_before_between_and_after_the_writes(settings, unique, tmp_path, postgres, mariadb, system):
     queries = [f"q{n}" for n in range(len(TARGETS) + 1)]
     with closing(Job(settings, unique, tmp_path, postgres, ALL_TARGETS)) as job:
