@@ -41,8 +41,9 @@ class RemoteStores:
         self._configured = settings.store_server_addresses
 
         def ping(address: str) -> dict[str, Any]:
-            timeouts = {"silent_s": settings.store_server_timeout_s, "busy_s": settings.answer_timeout_s}
-            return liveness.ping(StoreClient(address), **timeouts)
+            return liveness.ping(
+                StoreClient(address), silent_s=settings.store_server_timeout_s, busy_s=settings.answer_timeout_s
+            )
 
         with ThreadPoolExecutor(max_workers=max(1, len(self._configured))) as threads:
             for address, reply in [(address, threads.submit(ping, address)) for address in self._configured]:
