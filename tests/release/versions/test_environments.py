@@ -10,7 +10,12 @@ pytestmark = [pytest.mark.timeout(7200), pytest.mark.parametrize("spark", SPARK_
 
 _PIPELINES = "tests/integration/pipelines"
 # Spark's private API.
-_PRIVATE_API = (f"{_PIPELINES}/scripts/test_catalyst.py",)
+_PRIVATE_API = (
+    f"{_PIPELINES}/scripts/test_catalyst.py",
+    f"{_PIPELINES}/scripts/test_outages.py::test_a_rate_limit_costs_one_refused_call_and_no_row",
+    f"{_PIPELINES}/delivery/test_arrow_batches.py::test_a_function_that_ignores_errors_loses_no_batch_to_our_workers",
+    f"{_PIPELINES}/delivery/test_arrow_batches.py::test_each_action_follows_the_settings_that_its_function_has_changed",
+)
 # Each function that Arrow computes in Spark's place.
 _FUNCTIONS = (
     f"{_PIPELINES}/scripts/lowering",
