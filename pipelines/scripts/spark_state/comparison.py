@@ -22,10 +22,11 @@ from pipelines.scripts.compiler.catalyst.join import conjuncts, own_conditions
 from pipelines.scripts.compiler.catalyst.jvm import Expression, Plan
 from pipelines.scripts.compiler.catalyst.keys import keys_of, sql_fingerprint, streaming_nodes
 from pipelines.scripts.compiler.catalyst.nodes import Node
+from pipelines.scripts.compiler.catalyst.prepare import optimized, optimizer_session
 from pipelines.scripts.compiler.query import CompiledQuery
 from pipelines.scripts.spark_state.buffers import constant_groups, groups_of, require_buffers
 from pipelines.scripts.spark_state.joins import stored_columns
-from pipelines.scripts.spark_state.optimized import Path, keyed_nodes, operator_path, optimized, optimizer_session
+from pipelines.scripts.spark_state.optimized import Path, keyed_nodes, operator_path
 from pipelines.scripts.spark_state.pushed_filters import PushedFilter, aliases_of, pushed_filters, with_markers
 from pipelines.scripts.spark_state.stored import NotCovered
 

@@ -1,16 +1,13 @@
-"""Runs Spark's whole optimizer on a streaming plan, and finds the stateful operators in the result."""
+"""Finds a query's stateful operators in the plan that Spark's optimizer makes of it."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from pyspark.sql import SparkSession
-
-from pipelines.scripts.compiler.catalyst import jvm, prepare
+from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Plan
 from pipelines.scripts.compiler.catalyst.nodes import Node
 from pipelines.scripts.compiler.query import CompiledQuery
-from pipelines.scripts.compiler.session import job_session
 from pipelines.scripts.compiler.task_counts import LIMIT
 from pipelines.scripts.spark_state.stored import NotCovered
 
@@ -23,22 +20,6 @@ _KEYED = {
 }
 # The nodes from a plan's root down to one of its nodes, including both.
 Path = list[Plan]
-
-
-def optimizer_session(session: SparkSession) -> SparkSession:
-    """A copy of the script's session in which `optimized` can run."""
-    copy = job_session(session)
-    # Spark would check the streaming plan as a batch query.
-    copy.conf.set("spark.sql.streaming.unsupportedOperationCheck", "false")
-    # Such a filter only anticipates a join, and depends on the sizes in one batch.
-    copy.conf.set("spark.sql.optimizer.runtime.bloomFilter.enabled", "false")
-    return copy
-
-
-def optimized(plan: Plan) -> Plan:
-    """The plan as Structured Streaming optimizes it for a batch, in the active session."""
-    optimizer = jvm.sql_object("classic.SparkSession").active().sessionState().optimizer()
-    return prepare.at_time(optimizer.execute(prepare.with_cached_data(prepare.with_batch_time(plan))), 0)
 
 
 def keyed_nodes(compiled: CompiledQuery) -> list[Node]:

@@ -69,7 +69,8 @@ def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> Comp
         stages = layout.stages(StageOutput(writer.options.get("topic", "").strip()) if to_kafka else None)
         stages = tuple((with_labels(stage, cutter.origins, analyzed), program) for stage, program in stages)
         # A deployed query stays where its state is. Tests and backfills have no other engine.
-        if not (request.deployed or stateless_too) and (reason := known_difference(plan, cutter.nodes, stages)):
+        may_move = not (request.deployed or stateless_too)
+        if may_move and (reason := known_difference(request.frame, plan, cutter.nodes, stages)):
             return RunsOnSpark(reason)
     options = tuple(source.options for _, source in layout.inputs)
     observations = tuple(cutter.observations.values())

@@ -7,21 +7,26 @@ from collections.abc import Sequence
 from typing import Any
 
 import pyarrow as pa
+from pyspark.sql import DataFrame
 
 from pipelines.engine.program import Program, SparkSegment
 from pipelines.formats.arrow_types import all_nullable
 from pipelines.plan.stage import Stage
 from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.catalyst.join import conjuncts
 from pipelines.scripts.compiler.catalyst.jvm import Plan
-from pipelines.scripts.compiler.catalyst.keys import keys_of, streaming_nodes
+from pipelines.scripts.compiler.catalyst.keys import keys_of, sql_fingerprint, streaming_nodes
 from pipelines.scripts.compiler.catalyst.nodes import Node
+from pipelines.scripts.compiler.catalyst.prepare import optimized, optimizer_session
 from pipelines.scripts.compiler.watermark_clock import WatermarkClock
 
 
-def known_difference(plan: Plan, operators: Sequence[Node], stages: Sequence[tuple[Stage, Program]]) -> str:
+def known_difference(
+    frame: DataFrame, plan: Plan, operators: Sequence[Node], stages: Sequence[tuple[Stage, Program]]
+) -> str:
     """Why a compiled plan should run on Spark, as the end of "it runs on Spark because ..."; empty if it need not."""
     nodes = list(streaming_nodes(plan))
-    watermarks = sum(jvm.kind(node) == "EventTimeWatermark" for node in nodes)
+    watermarks = len(_watermarks(plan))
     for clock in (program.clock for _, program in stages):
         # In Spark every watermark holds back every operator. A stage knows only those up to its own.
         if isinstance(clock, WatermarkClock) and clock.operators and len(clock.delays_ms) < watermarks:
@@ -32,7 +37,31 @@ def known_difference(plan: Plan, operators: Sequence[Node], stages: Sequence[tup
     # Arrow gives such a field the wrong length when it casts or views the column.
     if any(map(_has_nested_void, operators)):
         return "a column has the null type inside an array, a map or a struct"
+    if watermarks and any(each.watermarks for each in operators) and _has_other_filters(frame, plan):
+        return "Spark's optimizer filters the input of a watermark differently, which changes the rows that are late"
     return ""
+
+
+def _watermarks(plan: Plan) -> list[Plan]:
+    return [node for node in streaming_nodes(plan) if jvm.kind(node) == "EventTimeWatermark"]
+
+
+def _has_other_filters(frame: DataFrame, plan: Plan) -> bool:
+    """Whether more or fewer conditions precede a watermark in Spark's plan than in ours, once both are simplified."""
+    with jvm.active(optimizer_session(frame.sparkSession)):
+        theirs = _watermarks(optimized(frame._jdf.queryExecution().analyzed()))
+        ours = map(optimized, _watermarks(plan))
+        return [len(_conditions(each)) for each in ours] != [len(_conditions(each)) for each in theirs]
+
+
+def _conditions(plan: Plan) -> set[str]:
+    """The fingerprints of the conjuncts of all filters and joins in a plan, except for null checks."""
+    kind, own = jvm.kind(plan), []
+    if kind in ("Filter", "Join"):
+        own = conjuncts(plan.condition() if kind == "Join" else jvm.option(plan.condition()))
+    # Each run of the optimizer infers further null checks, which are redundant.
+    found = {sql_fingerprint([each]) for each in own if jvm.kind(each) != "IsNotNull"}
+    return found.union(*map(_conditions, jvm.items(plan.children())))
 
 
 def _has_nested_void(node: Node) -> bool:

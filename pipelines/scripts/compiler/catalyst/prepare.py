@@ -72,11 +72,11 @@ def check(plan: Plan, output_mode: str) -> None:
 
 def prepared(session: SparkSession, plan: Plan) -> Plan:
     """The analysed plan, with filters pushed down and columns pruned by Spark's own rules. Static sides are unchanged."""
-    plan = with_batch_time(plan)
+    plan = _with_batch_time(plan)
     static = StaticSides()
     # A cached side has no constraints from which to infer filters.
     with jvm.active(session):
-        plan = with_ctes_inlined(with_cached_data(static.marked(plan)))
+        plan = with_ctes_inlined(_with_cached_data(static.marked(plan)))
     for name in _ONCE:
         plan = jvm.sql_object(name).apply(plan)
     plan = _settled(plan)
@@ -85,7 +85,23 @@ def prepared(session: SparkSession, plan: Plan) -> Plan:
     return static.restored(_settled(plan))
 
 
-def with_batch_time(plan: Plan) -> Plan:
+def optimizer_session(session: SparkSession) -> SparkSession:
+    """A copy of the script's session in which `optimized` can run."""
+    copy = job_session(session)
+    # Spark would check the streaming plan as a batch query.
+    copy.conf.set("spark.sql.streaming.unsupportedOperationCheck", "false")
+    # Such a filter only anticipates a join, and depends on the sizes in one batch.
+    copy.conf.set("spark.sql.optimizer.runtime.bloomFilter.enabled", "false")
+    return copy
+
+
+def optimized(plan: Plan) -> Plan:
+    """The plan as Structured Streaming optimizes it for a batch, in the active session."""
+    optimizer = jvm.sql_object("classic.SparkSession").active().sessionState().optimizer()
+    return at_time(optimizer.execute(_with_cached_data(_with_batch_time(plan))), 0)
+
+
+def _with_batch_time(plan: Plan) -> Plan:
     """Replace the current time by a placeholder for `at_time`, which the optimizer does not take for a constant."""
     times = {
         each: jvm.expression(
@@ -100,7 +116,7 @@ def with_batch_time(plan: Plan) -> Plan:
     return plan.transformAllExpressions(jvm.substitution(times)) if times else plan
 
 
-def with_cached_data(plan: Plan) -> Plan:
+def _with_cached_data(plan: Plan) -> Plan:
     """Replace the parts of a resolved logical plan that are in Spark's cache now."""
     plan.setAnalyzed()
     session = jvm.sql_object("classic.SparkSession").active()
@@ -121,7 +137,7 @@ def at_time(plan: Plan, processing_ms: int) -> Plan:
     """Return the Catalyst plan for one batch, with `processing_ms` as the current time and new random seeds."""
     if jvm.contains(plan, _SEEDED) and jvm.is_instance(plan, "catalyst.plans.logical.LogicalPlan"):
         # With a new seed, a static side would no longer match its cached plan.
-        plan = with_cached_data(plan)
+        plan = _with_cached_data(plan)
     changes = {
         each: jvm.expression("CurrentBatchTimestamp", processing_ms, each.dataType(), each.timeZoneId()).toLiteral()
         for each in jvm.expressions_of(plan, "CURRENT_LIKE")

@@ -8,7 +8,16 @@ from statestore.errors import InvalidInput
 from tests.support.differential.session import mostly_full, start_comparison_session
 from tests.support.pyspark_jobs.exports import assert_goes_back
 from tests.support.pyspark_jobs.imports import imported, spark_run
-from tests.support.pyspark_jobs.oracle import JOBS, _restored, compiled, crowded_batches, order, shop_batches, started
+from tests.support.pyspark_jobs.oracle import (
+    JOBS,
+    _restored,
+    compiled,
+    crowded_batches,
+    order,
+    shop_batches,
+    started,
+    why_on_spark,
+)
 
 full = pytest.mark.full
 HEAD = """
@@ -148,3 +157,24 @@ def test_an_import_rejects_rows_that_we_would_have_filtered(session, conf, tmp_p
 def test_a_grouping_key_that_simplifies_to_a_constant(session, tmp_path):
     script = job(tmp_path, 'orders().groupBy("shop", F.expr("if(true, 1, qty)")).count()')
     assert_goes_back(session, script, shop_batches(), tmp_path)
+
+
+@full
+def test_a_filter_that_is_inferred_for_the_other_side(session, tmp_path):
+    script = job(tmp_path, """pairs.where("NOT (shop = 'umea' OR qty = 1)")""")
+    # Spark infers nothing through `from_json`, so it keeps returns from Umea, which can never match.
+    assert_goes_back(session, script, crowded_batches()[:3], tmp_path, has_same_keys=False)
+
+
+@pytest.mark.parametrize(
+    ("condition", "runs_on_spark"), [("NOT (user = 'bo' OR count = 0)", True), ("user <> 'bo' AND count <> 0", False)]
+)
+def test_spark_runs_a_query_whose_watermark_would_see_other_rows(session, tmp_path, condition, runs_on_spark):
+    counts = 'orders().withWatermark("ts", "1 minute").groupBy("user", F.window("ts", "5 minutes")).count()'
+    frame, _ = started(job(tmp_path, f"{counts}.where({condition!r})"))
+    reason = why_on_spark(frame)
+    assert "the input of a watermark" in reason if runs_on_spark else "" == reason
+
+
+def test_inferred_null_checks_leave_a_join_on_the_engine(session, tmp_path):
+    assert "" == why_on_spark(started(job(tmp_path, 'timed("inner")'))[0])
