@@ -44,6 +44,8 @@ _PAIRS_AT_ONCE = 100_000
 _EXPIRED_MIN = 100_000
 # Beyond any event time, and far from overflow.
 _FAR_MS = 1 << 61
+# The time of a row that never expires. Its negative is the time of a row that expires at once.
+NEVER_MS = 1 << 59
 # The `HEAD` columns that are stored with a buffered row.
 _ORIGIN = [HEAD.field(name) for name in ("__slot", "__offset")]
 
@@ -377,7 +379,7 @@ class SettlePairs:
             ExpiryIndex(context, own.stores[2]),
         )
         ids, values = flat(new.column(_IDS[side])), own.codec.encode(new)
-        stays, more = np.ones(len(ids), np.bool_), False
+        stays, more = new.column("__time").to_numpy() != -NEVER_MS, False
         gone = pa.array([], pa.binary())
         if own.keep_ms is not None:
             now = context.stream_time_ms if own.mark is None else context.time.marks.get(own.mark, -_FAR_MS)

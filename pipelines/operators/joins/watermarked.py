@@ -12,10 +12,7 @@ import pyarrow.compute as pc
 from pipelines.operators.base import Inputs, TaskContext
 from pipelines.operators.event_time import Watermarks, event_times
 from pipelines.operators.joins.rows import with_head
-from pipelines.operators.joins.streams import FindPairs, SettlePairs, StreamJoin
-
-# The time of a row that never expires. Its negative is the time of a row that expires at once.
-_NEVER_MS = 1 << 59
+from pipelines.operators.joins.streams import NEVER_MS, FindPairs, SettlePairs, StreamJoin
 
 
 @dataclass(frozen=True)
@@ -60,14 +57,14 @@ class FindTimelyPairs:
     def join_rows(self, side: int, rows: pa.Table) -> pa.Table:
         """Convert one side's input rows to the join's own form: its metadata columns (`HEAD`), then the user's."""
         at, payload, count = self.columns[side], self.join.sides[side].payload, len(rows)
-        times = np.full(count, _NEVER_MS)
+        times = np.full(count, NEVER_MS)
         if at.expires is not None:
-            times = np.minimum(-(-event_times(rows.column(at.expires)).to_numpy() // 1000), _NEVER_MS)
-            times[rows.column(at.expires).is_null().to_numpy()] = _NEVER_MS
+            times = np.minimum(-(-event_times(rows.column(at.expires)).to_numpy() // 1000), NEVER_MS)
+            times[rows.column(at.expires).is_null().to_numpy()] = NEVER_MS
         has_key = np.logical_and.reduce([rows.column(key).is_valid().to_numpy() for key in at.keys])
         if at.can_match is not None:
             can_match = rows.column(at.can_match).fill_null(False).to_numpy()
-            has_key, times = has_key & can_match, np.where(can_match, times, -_NEVER_MS)
+            has_key, times = has_key & can_match, np.where(can_match, times, -NEVER_MS)
         zeros = np.zeros(count, np.int64)
         keys = pc.if_else(pa.array(has_key), rows.column(rows.num_columns - 1), None)
         head = [keys, times, zeros.astype(np.bool_), zeros, zeros.astype(np.int32), zeros]

@@ -111,6 +111,8 @@ QUERIES = {
     "inner-join-key-time-unread": ("append", "join('inner', 'user = r_user').select('id', 'r_id')"),
     "inner-join-update": ("update", "join('inner', RANGE)"),
     "inner-join-one-bound": ("append", "join('inner', 'user = r_user AND r_ts > ts')"),
+    # The right side never expires, but its rows that fail their own condition are results at once.
+    "full-join-one-bound": ("append", "join('full', 'user = r_user AND r_ts < ts AND r_id % 2 = 0')"),
     "inner-join-one-watermark": ("append", "join('inner', RANGE, plain('returns'))"),
     "left-join-one-watermark": ("append", "join('left', SAME_TIME, plain('returns'))"),
     "left-join-two-delays": ("append", "join('left', RANGE, timed('returns', '15 minutes'))"),
