@@ -86,6 +86,9 @@ class NoWitness(Unconfirmed):
 def java_causes(error: BaseException) -> Iterator[Any]:
     """The Java exception behind an error of PySpark, and its causes."""
     cause = getattr(error, "_origin", None) or getattr(error, "java_exception", None)
+    if cause is None and hasattr(error, "_origin"):
+        # Spark 4.1 gives a Python worker's error no origin, but raises it while handling the JVM's.
+        cause = getattr(error.__context__, "java_exception", None)
     while cause is not None:
         yield cause
         cause = cause.getCause()

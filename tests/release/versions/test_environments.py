@@ -13,8 +13,7 @@ _PIPELINES = "tests/integration/pipelines"
 _PRIVATE_API = (
     f"{_PIPELINES}/scripts/test_catalyst.py",
     f"{_PIPELINES}/scripts/test_outages.py::test_a_rate_limit_costs_one_refused_call_and_no_row",
-    f"{_PIPELINES}/delivery/test_arrow_batches.py::test_a_function_that_ignores_errors_loses_no_batch_to_our_workers",
-    f"{_PIPELINES}/delivery/test_arrow_batches.py::test_each_action_follows_the_settings_that_its_function_has_changed",
+    f"{_PIPELINES}/scripts/test_outages.py::test_only_a_bad_record_becomes_a_dead_letter",
 )
 # Each function that Arrow computes in Spark's place.
 _FUNCTIONS = (
