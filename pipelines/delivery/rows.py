@@ -124,8 +124,8 @@ def _require_columns(found: pa.Schema, wanted: pa.Schema) -> None:
         raise InvalidConfig(
             "the undelivered rows have other columns than the query has now",
             rows=", ".join(f"{field.name} {field.type}" for field in found),
-            hint="restore the script's variables and configuration files; or, to compute the rows again, make any "
-            "edit to the script and deploy it with --replace",
+            hint="restore the script's variables and configuration files; or, to compute the rows again, "
+            "deploy the script with --replace",
         )
 
 

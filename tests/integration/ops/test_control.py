@@ -288,7 +288,7 @@ def test_the_data_directory_is_private_whichever_command_creates_it(world: World
                 with pytest.raises(InvalidConfig):
                     back_up(settings, keep=1)
             case "past":
-                stack.enter_context(past._own_folder(settings))
+                stack.enter_context(past.temporary_folder(settings))
             case "registry":
                 stack.enter_context(registry_of(settings))
             case "doctor":
