@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 _CHUNK = 65_536
 
@@ -66,6 +67,8 @@ class FileSizeLimit:
         before = resource.getrlimit(resource.RLIMIT_FSIZE)
         resource.setrlimit(resource.RLIMIT_FSIZE, (512, before[1]))
         try:
-            yield
+            # An import would leave truncated bytecode behind.
+            with patch("sys.dont_write_bytecode", True):
+                yield
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, before)
