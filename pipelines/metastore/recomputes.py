@@ -15,13 +15,28 @@ import time
 import uuid
 from typing import Any
 
-from sqlalchemy import JSON, BigInteger, Boolean, ColumnElement, Engine, Float, String, Text, case, func, select, update
+from sqlalchemy import (
+    JSON,
+    BigInteger,
+    Boolean,
+    ColumnElement,
+    Engine,
+    Float,
+    String,
+    Text,
+    case,
+    delete,
+    func,
+    select,
+    update,
+)
 from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
 
 from pipelines.metastore.database import Base
 
 ASKED, RUNNING, DONE, FAILED, WITHDRAWN = "asked", "running", "done", "failed", "withdrawn"
 _TAKEN, _OPTIONS, _LETTERS_END = "taken", "options", "letters_end"
+_FINISHED_KEPT_S = 30 * 86_400
 
 
 class RecomputeRow(Base):
@@ -103,7 +118,7 @@ class Recomputes:
         published: bool = False,
         options: dict[str, Any] | None = None,
     ) -> str:
-        """Add a backfill request, and return its id.
+        """Add a backfill request, and return its id. Requests that are no longer needed are deleted.
 
         `deployed_at` is the pipeline's deployment time in Unix seconds. A pipeline rejects requests older than its
         deployment, so the request is never stamped earlier, even if the deploying machine's clock was ahead.
@@ -121,6 +136,7 @@ class Recomputes:
             report={_OPTIONS: options} if options else {},
         )
         with self._begin() as session, session.begin():
+            session.execute(delete(RecomputeRow).where(_is_obsolete()))
             session.add(row)
             return row.id
 
@@ -202,6 +218,13 @@ class Recomputes:
 
     def _begin(self) -> Session:
         return self._sessions()
+
+
+def _is_obsolete() -> ColumnElement[bool]:
+    """Selects the requests that finished long ago, except those that show which late rows have been brought in."""
+    had_letters = func.coalesce(RecomputeRow.report[_LETTERS_END].as_float(), 0) > 0
+    settles_letters = (RecomputeRow.state == DONE) & ~RecomputeRow.dry_run & had_letters
+    return (RecomputeRow.finished_at < time.time() - _FINISHED_KEPT_S) & ~settles_letters
 
 
 def _open(pipeline: str) -> tuple[ColumnElement[bool], ...]:

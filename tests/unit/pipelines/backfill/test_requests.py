@@ -173,3 +173,20 @@ def test_a_running_backfill_shows_in_the_drivers_metrics(
     driver._work(partial(driver._follow, {}))
     look()
     assert [1.0, 0.0] == seen
+
+
+def test_old_requests_are_deleted_unless_they_are_open_or_settle_late_rows(rows, monkeypatch):
+    def finished(letters_end, *, dry_run=False):
+        row = rows.get(ask(rows, dry_run=dry_run))
+        row.letters_end = letters_end
+        rows.take(row)
+        rows.slice_done(row.id, from_ms=row.from_ms, to_ms=row.to_ms, batch=1, counts={})
+        return row.id
+
+    with monkeypatch.context() as past:
+        past.setattr("time.time", lambda: 1e9)
+        rows.failed(failed := ask(rows, dry_run=False), "error")
+        obsolete = [failed, finished(0), finished(5, dry_run=True)]
+        needed = [ask(rows), finished(2**40)]
+    needed += [finished(0), ask(rows)]
+    assert needed == [each for each in obsolete + needed if rows.get(each)]
