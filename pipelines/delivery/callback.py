@@ -104,6 +104,7 @@ class GuardedCallback:
     ) -> RunningBatch:
         """Call the user's `foreachBatch` function with one batch."""
         may_be_replay, self._finished = self._finished != (identity, batch_id - 1), None
+        kafka.close_idle_producers(self.kept)
         cluster = (self.kafka, self.kafka_aliases)
         call = Call(
             identity, self.owner, batch_id, _token(), may_be_replay, stamps or {}, *cluster, self.kept, planned_ms

@@ -47,6 +47,7 @@ Served = Callable[[Iterable[pa.RecordBatch]], Iterable[tuple[int, Inputs]]]
 # Returns the current batch. It is called in the worker.
 Current = Callable[[], tuple[Batch, ServerAttempts]]
 _Metrics = list[Metric]
+_Accumulators = tuple[tuple[Accumulator[int], ...], Accumulator[_Metrics]]
 
 
 class _Appending(AccumulatorParam[_Metrics]):
@@ -78,6 +79,8 @@ class SparkJob:
         self._tasks = tasks
         self._groups = step_groups(program, tasks, topic)
         self._reusable: _Built | None = None
+        # The accumulators of jobs that have succeeded, for the next DataFrame. PySpark never frees one.
+        self._spare: list[_Accumulators] = []
 
     def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
         """Run the batch as a Spark job, which leaves its writes uncommitted on the store servers.
@@ -89,7 +92,10 @@ class SparkJob:
         timeless = not any(segment.uses_time for segment in self._program.spark_segments)
         in_kafka = all(isinstance(each.part, KafkaPart) for each in batch.parts)
         if not (timeless and in_kafka) or batch.refused or attempts.trial:
-            return self._collect(self._build(session, lambda: (batch, attempts), batch.time), report)
+            once = self._build(session, lambda: (batch, attempts), batch.time)
+            staged = self._collect(once, report)
+            self._spare.append((once.counters, once.metrics))
+            return staged
         # Tasks of a failed job may still update its accumulators, so its DataFrame is not reused.
         built = self._reusable
         self._reusable = None
@@ -130,11 +136,17 @@ class SparkJob:
         """Build the Spark job's DataFrame, only so that EXPLAIN can show its plan. The DataFrame cannot be executed."""
         return self._build(session, partial(_announced, KafkaConfig("")), BatchTime()).frame
 
+    def _accumulators(self, session: SparkSession) -> _Accumulators:
+        try:
+            return self._spare.pop()
+        except IndexError:
+            context = session.sparkContext
+            return tuple(context.accumulator(0) for _ in range(4)), context.accumulator([], _Appending())
+
     def _build(self, session: SparkSession, current: Current, time: BatchTime) -> _Built:
-        counters = tuple(session.sparkContext.accumulator(0) for _ in range(4))
+        counters, metrics = self._accumulators(session)
         count = partial(_count, counters)
         cores = session.sparkContext.defaultParallelism
-        metrics = session.sparkContext.accumulator([], _Appending())
         current = partial(_reporting, current, metrics)
         frame, inputs, schema = self._routed(session, current, time, count)
         for step in self._groups:

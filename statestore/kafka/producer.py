@@ -32,6 +32,9 @@ _SEND_OFFSETS_S = 10.0
 ABORT_S = 5.0
 # The default of the broker's `transaction.max.timeout.ms`.
 LONG_TRANSACTION_MS = 15 * 60 * 1000
+# Brokers forget an idle producer: by default its sequence numbers after a day, and its transactional id after a week. They
+# close its connections after this long, which calls for a new epoch anyway.
+_IDLE_S = 600.0
 # After this share of its timeout, a transaction's rate so far shows whether it can finish.
 TRIAL_SHARE = 0.25
 # A batch larger than the topic's `max.message.bytes` would be rejected, even if its records are small.
@@ -148,6 +151,7 @@ class TransactionalProducer:
         # The (topic, partition) of the records of this transaction, or else since the last flush. The partition may be -1.
         self._sent_to: set[tuple[str, int]] = set()
         self._begun = False
+        self._idle = Deadline(_IDLE_S)
         self._client = new_client(
             ck.Producer,
             config,
@@ -261,8 +265,9 @@ class TransactionalProducer:
 
     @property
     def needs_new_epoch(self) -> bool:
-        """Whether the producer is closed, or its last transaction failed or lost a request."""
-        return self._is_stale or self._client is None
+        """Whether the producer is closed or has long been idle, or its last transaction failed or lost a request."""
+        is_idle = self._transactions and not self._begun and self._idle.has_passed
+        return self._is_stale or self._client is None or is_idle
 
     def adapt(self, *, is_long: bool) -> None:
         """Choose the next transaction's settings. If they change, the producer `needs_new_epoch`.
@@ -511,6 +516,7 @@ class TransactionalProducer:
         """
         if self._transactions:
             self._call("commit_transaction", self._producer.commit_transaction)
+            self._idle.restart()
             self._begun = False
             self._note_lost_requests()
         else:

@@ -190,6 +190,14 @@ def close_producers(kept: dict[object, Any]) -> None:
             producer.close()
 
 
+def close_idle_producers(kept: dict[object, Any]) -> None:
+    """Before a batch, close the producers that the brokers may have forgotten, such as those of yesterday's topics."""
+    producers = kept.get(_PRODUCERS, {})
+    for key, producer in list(producers.items()):
+        if not isinstance(producer, str) and producer.needs_new_epoch:
+            producers.pop(key).close()
+
+
 def _producer(config: KafkaConfig, name: str, congestion: Congestion) -> TransactionalProducer | str:
     """Create and initialize a transactional producer. If the cluster does not allow one, return the reason instead."""
     producer = TransactionalProducer(config, name, congestion=congestion)
