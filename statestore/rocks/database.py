@@ -38,6 +38,7 @@ from statestore.rocks.cursor import Cursor
 from statestore.rocks.errors import ChangedWhileOpening, LockHeld, translated
 from statestore.rocks.options import rocks_options
 from statestore.rocks.scan import CHUNK, Scan, stop_at_bound
+from statestore.rocks.small_files import SmallFileMerger
 from statestore.rocks.view import IteratorCache, PinnedIterator, View
 from statestore.spaces.base import DEFAULT, Backend, ChangeColumns, Changes, Range
 from statestore.store import Entry
@@ -46,6 +47,8 @@ _SPACES = b"spaces"
 # The name of the temporary SST file for bulk loads. RocksDB ignores files with names that are not its own.
 _LOADING = "loading"
 _STALL = re.compile(r"Cumulative stall: (\d+):(\d+):([\d.]+)")
+# RocksDB also flushes by itself, and does not report that.
+_WRITES_PER_MERGE_CHECK = 1000
 Held = TypeVar("Held", Scan, PinnedIterator)
 
 
@@ -75,6 +78,8 @@ class Database(Backend):
         self._held: WeakSet[Scan | PinnedIterator] = WeakSet()
         self._iterators_lock = Lock()
         self._present = IteratorCache()
+        self._merger = SmallFileMerger()
+        self._writes = 0
         self._write_options, self._sync_options = rd.WriteOptions(), rd.WriteOptions()
         self._write_options.disable_wal = not write_ahead_log  # type: ignore[method-assign,assignment]
         self._sync_options.sync = True
@@ -414,6 +419,14 @@ class Database(Backend):
                     self._db.write(batch, self._sync_options if sync else self._write_options)
             except Exception as error:
                 raise translated(error, self.folder) from error
+            if self._writes % _WRITES_PER_MERGE_CHECK == 0:
+                self._merge_small_files()
+            self._writes += 1
+
+    def _merge_small_files(self) -> None:
+        # A database without that list is temporary or read-only.
+        if self._lists_spaces:
+            self._merger.start(self._families.values())
 
     def load(self, space: str, entries: Entries) -> None:
         """Ingest changes as one SST file, bypassing the memtable and WAL. Uses a fraction of `write`'s CPU time.
@@ -478,6 +491,7 @@ class Database(Backend):
         with self._write_lock:
             self._require_open()
             self._flush()
+            self._merge_small_files()
 
     def flush_concurrently(self) -> None:
         """Flush without blocking writers. Concurrent writes may or may not be included. Does nothing if closed."""
@@ -508,6 +522,7 @@ class Database(Backend):
                     options.unlink()
             except Exception as error:
                 raise translated(error, self.folder) from error
+            self._merge_small_files()
 
     def close(self) -> None:
         """Close the database and release its lock. Open scans return what they have buffered, and then fail.
@@ -523,6 +538,7 @@ class Database(Backend):
             self._present.pinned = None
             for one in held:
                 one.release()
+            self._merger.close()
             self._families.clear()
             self._handles.clear()
             try:
