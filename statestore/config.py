@@ -176,13 +176,14 @@ class SnapshotConfig:
     to replay after a restore, and more uploads.
     changelog_records: a snapshot is also taken when the changelog has grown by this many offsets; 0 disables it.
     keep: this many of a task's latest snapshots are never garbage-collected.
-    retention_s: nor is any snapshot younger than this.
+    retention_s: nor is any regular snapshot younger than this.
     minimum_age_s: an unreferenced file younger than this is not deleted, because a snapshot in progress may need it.
-    pin_life_s: the time limit of a snapshot, restore or garbage collection. It must be at most half of `minimum_age_s`.
+    pin_life_s: the time limit of a snapshot or restore. It must be at most half of `minimum_age_s`.
     A file is reused only while it is younger than the other half, so it cannot be deleted before the manifest is
     written.
     recovery_time_s: snapshots are also taken to keep the recovery from a lost disk within this time. 0 disables that,
     and so does disabling both `interval_s` and `changelog_records`.
+    stored_bytes_max: a pipeline's oldest snapshots are deleted, despite `retention_s`, to fit this size. 0 is no limit.
     """
 
     objects: ObjectsConfig
@@ -193,6 +194,7 @@ class SnapshotConfig:
     minimum_age_s: float = 86_400.0
     pin_life_s: float = 6 * 3_600.0
     recovery_time_s: float = 30.0
+    stored_bytes_max: int = 0
 
     def __post_init__(self) -> None:
         if self.pin_life_s > self.minimum_age_s / 2:
@@ -200,6 +202,11 @@ class SnapshotConfig:
         if self.keep < 1:
             # Without the latest snapshot, losing a disk would require a full replay.
             raise ValueError("keep must be at least 1")
+
+    @property
+    def collection_interval_s(self) -> float:
+        """How often to collect garbage, so that the storage holds little more than the settings allow."""
+        return min(max(60.0, self.retention_s / 7), 3_600.0 if self.stored_bytes_max else 86_400.0)
 
 
 @dataclass(frozen=True)

@@ -25,6 +25,7 @@ from statestore.snapshots.collect import GcResult, collect_garbage
 from statestore.snapshots.layout import StoredTask, TaskLayout, pipeline_prefix, stored_tasks, topic_folder
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository, UnreadableManifest
+from statestore.snapshots.retention import size_cutoff_ms
 from statestore.snapshots.service import Snapshots
 
 
@@ -89,7 +90,7 @@ def list_all(row: PipelineDefinition, settings: Settings) -> list[dict[str, Any]
     found = []
     for task, repository in repositories(row, settings).items():
         seen: set[str] = set()
-        for manifest in reversed(list(repository.newest_first())):
+        for manifest in repository.read_each(repository.batches()):
             if isinstance(manifest, UnreadableManifest):
                 found.append({"task": task, "key": manifest.key, "problem": manifest.reason})
             else:
@@ -105,6 +106,7 @@ def _described(task: str, repository: Repository, manifest: Manifest, seen: set[
         "problem": "",
         "batch": manifest.batch,
         "taken_at_ms": manifest.taken_at_ms,
+        "interim": manifest.interim,
         "offsets": {name: at.offset for name, at in manifest.stores.items()},
         "files": len(manifest.files),
         "bytes": manifest.total_bytes,
@@ -173,10 +175,12 @@ def collect_all(row: PipelineDefinition, settings: Settings, on_progress: Progre
     Those from before a rescale cannot be restored, and are deleted once they have the minimum age.
     """
     config = config_of(settings)
+    tasks = repositories(row, settings)
+    cutoff_ms = size_cutoff_ms(tasks.values(), config)
     collected = []
-    for task, repository in repositories(row, settings).items():
+    for task, repository in tasks.items():
         on_progress(task, "finding expired snapshots and unreferenced files")
-        collected.append(collect_garbage(repository, config, dry_run=dry_run))
+        collected.append(collect_garbage(repository, config, dry_run=dry_run, cutoff_ms=cutoff_ms))
     if replaced := _replaced_tasks(row, settings):
         collected += _collect_orphans(row.name, row, replaced, settings, on_progress, dry_run=dry_run)
     return collected

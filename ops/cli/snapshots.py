@@ -24,8 +24,8 @@ def register(app: typer.Typer) -> None:
     group.command(
         "gc",
         epilog="[bold]rollforward snapshots gc flights --dry-run[/]\n\n[bold]rollforward snapshots gc flights --dropped[/]\n\n"
-        "Keeps each task's newest snapshot_keep snapshots, all snapshots younger than snapshot_retention_s, and all "
-        "files younger than snapshot_minimum_age_s. Snapshots from before a rescale are kept only for that minimum age.",
+        "Keeps each task's newest snapshot_keep snapshots, and the regular ones younger than snapshot_retention_s that "
+        "fit snapshot_stored_bytes_max. Snapshots from before a rescale are kept only for snapshot_minimum_age_s.",
     )(gc)
     app.add_typer(group, name="snapshots")
 
@@ -120,4 +120,5 @@ def gc(
         ],
     )
     freed = sum(c.bytes_freed for c in collected)
-    say(f"{'Would free' if dry_run else 'Freed'} {freed:,} bytes.")
+    kept = sum(c.bytes_kept for c in collected)
+    say(f"{'Would free' if dry_run else 'Freed'} {freed:,} bytes. That leaves {kept:,} bytes.")

@@ -118,7 +118,7 @@ def newest_snapshots(
     # A listing shows whether anything is new, without reading the manifests.
     if last and all(max(one.batches(), default=None) == known.get(task) for task, one in kept.items()):
         return None
-    manifests = {task: found for task, one in kept.items() if (found := one.newest_readable()) is not None}
+    manifests = {task: found for task, one in kept.items() if (found := one.newest_readable(history=True)) is not None}
     if not manifests or {task: manifest.batch for task, manifest in manifests.items()} == known:
         return None
     batches = [manifest.batch for manifest in manifests.values()]
@@ -131,6 +131,9 @@ def newest_snapshots(
         "taken at": dg.MetadataValue.timestamp(max(manifest.taken_at_ms for manifest in manifests.values()) / 1000),
         TASKS: table(tasks, _COLUMNS),
     }
+    stored = [manifest.stored_bytes for manifest in manifests.values()]
+    if None not in stored:
+        metadata["stored bytes"] = sum(filter(None, stored))
     return materialization(pipeline, pipeline.outline.keys.snapshots, ",".join(map(str, batches)), metadata)
 
 

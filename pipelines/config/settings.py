@@ -452,10 +452,19 @@ class Settings(BaseSettings):
         3, description="Garbage collection always keeps this many of each task's newest snapshots."
     )
     snapshot_retention_s: Annotated[float, Field(ge=0)] = Field(
-        604_800.0, description="Garbage collection also keeps every snapshot younger than this."
+        604_800.0,
+        description="Garbage collection also keeps every snapshot younger than this, "
+        "except those taken only for `recovery_time_s`.",
+    )
+    snapshot_stored_bytes_max: _Count = Field(
+        0,
+        description="Garbage collection deletes a pipeline's oldest snapshots, despite `snapshot_retention_s`, until "
+        "the others fit this size. 0 is unlimited.",
     )
     snapshot_minimum_age_s: Annotated[float, Field(gt=0)] = Field(
-        86_400.0, description="Garbage collection never deletes a file younger than this."
+        86_400.0,
+        description="Garbage collection keeps unreferenced files younger than this, "
+        "unless it deletes their snapshot early.",
     )
     snapshot_pin_life_s: Annotated[float, Field(gt=0)] = Field(
         21_600.0,
@@ -558,6 +567,7 @@ class Settings(BaseSettings):
             minimum_age_s=self.snapshot_minimum_age_s,
             pin_life_s=self.snapshot_pin_life_s,
             recovery_time_s=self.recovery_time_s,
+            stored_bytes_max=self.snapshot_stored_bytes_max,
         )
 
     def archive_config(self) -> ObjectsConfig | None:

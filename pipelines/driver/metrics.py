@@ -191,6 +191,7 @@ class DriverMetrics:
             names.SNAPSHOT_SECONDS: snapshot.get("seconds"),
             names.SNAPSHOT_BYTES: snapshot.get("referenced_bytes"),
             names.SNAPSHOT_UPLOADED: snapshot.get("uploaded_bytes"),
+            names.SNAPSHOT_STORED: snapshot.get("stored_bytes"),
             names.SNAPSHOT_COPY: snapshot.get("copy_seconds"),
         }
         for part, size in task.get("memory", {}).items():

@@ -143,6 +143,9 @@ SNAPSHOT_AGE = _gauge(
 SNAPSHOT_SECONDS = _gauge("snapshot_seconds", "Duration of the task's newest snapshot.", "query", "task")
 SNAPSHOT_BYTES = _gauge("snapshot_bytes", "Size of all files that the newest snapshot refers to.", "query", "task")
 SNAPSHOT_UPLOADED = _gauge("snapshot_uploaded_bytes", "Bytes uploaded for the newest snapshot.", "query", "task")
+SNAPSHOT_STORED = _gauge(
+    "snapshot_stored_bytes", "Size of all the task's snapshots in storage, as of its newest one.", "query", "task"
+)
 SNAPSHOT_COPY = _gauge(
     "snapshot_copy_seconds",
     "Duration of the newest snapshot's local copy: a concurrent flush, then hard links, during which the task waits.",
@@ -169,7 +172,7 @@ PARTS = {
     "Recovery": (RECOVERIES, RECOVERY_SECONDS, RECOVERY_RECORDS, RECOVERY_DONE),
     "Standby tasks": (STANDBY_LAG_SECONDS, STANDBY_LAG_RECORDS, STANDBYS_MISSING),
     "Snapshots": (
-        *(SNAPSHOT_AGE, SNAPSHOT_SECONDS, SNAPSHOT_BYTES, SNAPSHOT_UPLOADED),
+        *(SNAPSHOT_AGE, SNAPSHOT_SECONDS, SNAPSHOT_BYTES, SNAPSHOT_UPLOADED, SNAPSHOT_STORED),
         *(SNAPSHOT_COPY, SNAPSHOT_LOSS),
     ),
 }

@@ -2,6 +2,9 @@
 
 One thread per server takes the scheduled snapshots one at a time, so they use at most one core. A failed snapshot is
 retried later and blocks nothing. A missing snapshot only slows the next recovery; it never loses data.
+
+A snapshot for the recovery time is "interim": the server deletes it once `keep` newer ones exist. It neither restarts
+the interval nor ends the batch history, so the regular snapshots alone cover the retention period.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -26,25 +29,37 @@ from statestore.runtime.clock import now_ms
 from statestore.server.estimates import RecoveryEstimates
 from statestore.server.snapshot_budget import SnapshotBudget
 from statestore.server.task import Task, TaskState
+from statestore.snapshots.collect import Baseline, collect_garbage
 from statestore.snapshots.hashes import FileHashes
+from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.take import SnapshotResult, take_snapshot
 
 log = structlog.get_logger()
 _POLL_INTERVAL_S = 0.5
 _RETRY_DELAY_S = 30.0
+_RECOVERY_TIME = "recovery time"
 
 
-@dataclass
-class _LatestSnapshot:
-    """What the snapshot scheduler knows about one task's latest snapshot.
-
-    `at_s` is its time on the scheduler's monotonic clock, and `batch` is -1 if there is no snapshot.
-    """
+@dataclass(frozen=True)
+class _Position:
+    """A snapshot's batch, changelog offset and time on the scheduler's clock. `batch` is -1 if there is no snapshot."""
 
     batch: int
     offset: int
     at_s: float
+
+
+@dataclass
+class _LatestSnapshot:
+    """What the snapshot scheduler knows about one task's newest snapshot, and its newest regular one.
+
+    `baselines` has the batches of this server's last `keep` snapshots. An interim one has a baseline from before it.
+    """
+
+    newest: _Position
+    regular: _Position
+    baselines: dict[int, Baseline | None] = field(default_factory=dict)
     hashes: FileHashes = field(default_factory=FileHashes)
     last: dict[str, Any] = field(default_factory=dict)
     busy: threading.Lock = field(default_factory=threading.Lock)
@@ -100,14 +115,14 @@ class Snapshotter:
         self._end.set()
 
     def take(self, task: Task) -> dict[str, Any]:
-        """Snapshot the committed state now, unless its batch already has a snapshot. Returns a report.
+        """Snapshot the committed state now, unless its batch already has a regular snapshot. Returns a report.
 
         Raises `Unavailable` if the task is not running, has committed nothing, or the storage is unreachable.
         """
         latest = self._look_up(task)
         with latest.busy:
             batch = task.committed_batch
-            if batch >= 0 and latest.batch == batch:
+            if batch >= 0 and latest.regular.batch == batch:
                 return {**latest.last, "task": task.spec.name, "batch": batch, "written": False}
             taken = self._take(task, latest)
         return {"task": task.spec.name, **taken.to_json()}
@@ -122,14 +137,17 @@ class Snapshotter:
         seen_s = self._seen_s.get(task)
         if latest is None:
             return {} if seen_s is None else {"age_s": self._age(seen_s)}
-        return {**latest.last, "age_s": 0.0 if task.committed_batch <= latest.batch else self._age(latest.at_s)}
+        return {
+            **latest.last,
+            "age_s": 0.0 if task.committed_batch <= latest.newest.batch else self._age(latest.newest.at_s),
+        }
 
     def recovery_s(self, task: Task) -> float | None:
         """The task's part of the time to recover from a lost disk; None until its snapshots have been looked for."""
         assert self._estimates is not None
         latest = self._latest.get(task)
         if latest is not None and latest.last:
-            return self._estimates.recovery_s(task, offset=latest.offset, size=latest.last["referenced_bytes"])
+            return self._estimates.recovery_s(task, offset=latest.newest.offset, size=latest.last["referenced_bytes"])
         is_known = latest is not None or task in self._not_before_s or task.changelog_offset() < LOAD_RECORDS_MIN
         return self._estimates.replay_s(task) if is_known else None
 
@@ -168,7 +186,7 @@ class Snapshotter:
         totals: defaultdict[str, float] = defaultdict(float)
         for task, latest in known:
             if self._clock() >= self._not_before_s.get(task, 0.0):
-                replay_s[task] = self._estimates.replay_s(task, latest.offset if latest.last else 0)
+                replay_s[task] = self._estimates.replay_s(task, latest.newest.offset if latest.last else 0)
                 totals[task.spec.pipeline] += replay_s[task]
         due = [task for task in replay_s if totals[task.spec.pipeline] > limit_s]
         return max(due, key=replay_s.__getitem__, default=None)
@@ -184,19 +202,21 @@ class Snapshotter:
         if now_s < self._not_before_s.get(task, now_s):
             return
         latest = self._look_up(task)
+        # Without an interval, interim snapshots must not put off the only regular ones.
+        grown_from = latest.newest if self._config.interval_s else latest.regular
         cause = why_due(
             self._config,
-            batches=task.committed_batch - latest.batch,
-            grown=task.changelog_offset() - latest.offset,
-            since_s=now_s - latest.at_s,
+            batches=task.committed_batch - latest.regular.batch,
+            grown=task.changelog_offset() - grown_from.offset,
+            since_s=now_s - latest.regular.at_s,
         )
-        if is_slowest and task.committed_batch > latest.batch:
-            cause = cause or "recovery time"
+        if is_slowest and task.committed_batch > latest.newest.batch:
+            cause = cause or _RECOVERY_TIME
         if not cause or self._end.is_set():
             return
         with latest.busy:
             _log_of(task).info("snapshot is due", cause=cause)
-            self._take(task, latest)
+            self._take(task, latest, interim=cause == _RECOVERY_TIME and not task.steps.is_long)
         self._budget.spend(self._clock() - now_s)
 
     def _look_up(self, task: Task) -> _LatestSnapshot:
@@ -216,19 +236,31 @@ class Snapshotter:
             latest = self._stored(task, task.repository)
             self._remove_stale_copy(copy_folder(task))
             self._latest[task] = latest
-            _log_of(task).info("snapshots found", newest=latest.batch, prefix=layout.prefix)
+            _log_of(task).info("snapshots found", newest=latest.newest.batch, prefix=layout.prefix)
         return self._latest[task]
 
     def _stored(self, task: Task, repository: Repository) -> _LatestSnapshot:
         """Find the latest readable snapshot. An unreadable one is skipped, so that it does not block new snapshots."""
         now_s = self._clock()
-        newest = repository.newest_readable(at_most=task.committed_batch)
+        stored = (each for each in repository.newest_first(at_most=task.committed_batch) if isinstance(each, Manifest))
+        newest = next(stored, None)
+        none = _Position(-1, task.changelog_offset(), self._seen_s.get(task, now_s))
         if newest is None:
-            return _LatestSnapshot(-1, task.changelog_offset(), self._seen_s.get(task, now_s))
-        store = newest.stores.get(task.spec.store.name)
-        last = {"batch": newest.batch, "referenced_bytes": newest.total_bytes, "files": len(newest.files)}
-        at_s = now_s - max(0.0, time.time() - newest.taken_at_ms / 1000)
-        return _LatestSnapshot(newest.batch, 0 if store is None else store.offset, at_s, last=last)
+            return _LatestSnapshot(none, none)
+
+        def position(manifest: Manifest) -> _Position:
+            store = manifest.stores.get(task.spec.store.name)
+            at_s = now_s - max(0.0, time.time() - manifest.taken_at_ms / 1000)
+            return _Position(manifest.batch, 0 if store is None else store.offset, at_s)
+
+        regular = next((each for each in stored if not each.interim), None) if newest.interim else newest
+        last = {
+            "batch": newest.batch,
+            "referenced_bytes": newest.total_bytes,
+            "files": len(newest.files),
+            "stored_bytes": newest.stored_bytes,
+        }
+        return _LatestSnapshot(position(newest), none if regular is None else position(regular), last=last)
 
     def _remove_stale_copy(self, folder: Path) -> None:
         """Remove the local copy that an interrupted snapshot has left, unless it is being uploaded now."""
@@ -238,28 +270,38 @@ class Snapshotter:
             finally:
                 self._folders[folder].release()
 
-    def _take(self, task: Task, latest: _LatestSnapshot) -> SnapshotResult:
-        folder = copy_folder(task)
+    def _take(self, task: Task, latest: _LatestSnapshot, *, interim: bool = False) -> SnapshotResult:
+        repository, folder = task.repository, copy_folder(task)
+        assert repository is not None
+        # Consecutive interim snapshots share files, and so need a baseline from before the first of them.
+        baseline = (latest.baselines.get(latest.newest.batch) or Baseline.of(repository)) if interim else None
         with self._folders[folder]:
-            return self._take_in(folder, task, latest)
+            taken = self._take_in(folder, task, latest, interim=interim)
+        latest.baselines[taken.batch] = baseline
+        if len(latest.baselines) > self._config.keep and (since := latest.baselines.pop(min(latest.baselines))):
+            try:
+                latest.last["stored_bytes"] = collect_garbage(repository, self._config, since=since).bytes_kept
+            except RollforwardError as error:
+                _log_of(task).warning("interim snapshots are left for a later garbage collection", error=str(error))
+        return taken
 
-    def _take_in(self, folder: Path, task: Task, latest: _LatestSnapshot) -> SnapshotResult:
+    def _take_in(self, folder: Path, task: Task, latest: _LatestSnapshot, *, interim: bool) -> SnapshotResult:
         assert task.repository is not None
         _clear_copies(folder)
         started = self._clock()
         began_at_ms = now_ms()
         reach("snapshot.before-copy")
-        manifest = task.copy(folder)
+        manifest = replace(task.copy(folder), interim=interim)
         copied_s = self._clock() - started
         try:
             reach("snapshot.copied")
             taken = take_snapshot(task.repository, manifest, folder, latest.hashes, self._config)
         finally:
             shutil.rmtree(folder, ignore_errors=True)
-        task.steps.forget(manifest.batch)
-        latest.batch = manifest.batch
-        latest.at_s = started
-        latest.offset = manifest.stores[task.spec.store.name].offset
+        latest.newest = _Position(manifest.batch, manifest.stores[task.spec.store.name].offset, started)
+        if not interim:
+            latest.regular = latest.newest
+            task.steps.forget(manifest.batch)
         latest.last = {
             **taken.to_json(),
             "copy_seconds": round(copied_s, 3),

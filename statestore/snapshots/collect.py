@@ -2,10 +2,11 @@
 
     1 mark        write a lease that stops new snapshots from reusing files
     2 list        list the data files, with their ages by the storage's clock
-    3 read        then read all manifests; if one is unreadable, stop before anything is deleted
-    4 manifests   delete those that are beyond the newest `keep` and older than `retention_s`
-    5 pins        read the leases that protect the files of snapshots and restores in progress
-    6 files       delete those older than `minimum_age_s` that no kept manifest and no unexpired pin references
+    3 read        then read the pins, and all manifests; if one is unreadable, stop before anything is deleted
+    4 manifests   delete those that `retention` does not keep
+    5 pins        read the pins again, which protect the files of snapshots and restores in progress
+    6 files       delete those that no kept manifest and no unexpired pin references, if they are older than
+                  `minimum_age_s` or their snapshot was deleted early
     7 uploads     abort multipart uploads older than the minimum age, whose writers' pins have long expired
 
 The minimum age protects what a paused or slow writer sends late, and is longer than any pin's lifetime. A delete
@@ -15,11 +16,12 @@ after such a request, a mark is left in place for a while.
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
-from typing import Any
+from dataclasses import asdict, dataclass, replace
+from typing import Any, TypeVar
 
 import structlog
 
@@ -27,14 +29,26 @@ from statestore.config import SnapshotConfig
 from statestore.errors import DataCorrupted, RollforwardError, Unavailable
 from statestore.failpoints import reach
 from statestore.objects.base import ObjectInfo
-from statestore.snapshots.leases import DatedLease, Lease, drop_lease, put_dated_lease, put_lease, read_leases
+from statestore.snapshots.leases import (
+    DatedLease,
+    Lease,
+    drop_lease,
+    put_dated_lease,
+    put_lease,
+    read_leases,
+    renew_mark,
+)
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository, UnreadableManifest
+from statestore.snapshots.retention import Selection, select_snapshots
 
 # Keys deleted between two checks of the mark's expiry. This is also S3's limit for one request.
 _DELETE_BATCH_KEYS = 1000
 # Longer than a timed-out request can stay in flight.
 _IN_FLIGHT_MAX_S = 900.0
+# How long a killed collection blocks snapshots. It outlasts a delete request with all its retries.
+_MARK_LIFE_S = 300.0
+T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -57,53 +71,89 @@ class GcResult:
     files_kept: int
     files_pinned: int
     seconds: float
+    bytes_kept: int
 
     def to_json(self) -> dict[str, Any]:
         return {**asdict(self), "seconds": round(self.seconds, 3)}
 
 
+@dataclass(frozen=True)
+class Baseline:
+    """A task's manifests and data files at one moment. These manifests reference no other files.
+
+    So a collection that leaves all of them alone needs to read only the manifests that were written later.
+    """
+
+    manifests: frozenset[ObjectInfo] = frozenset()
+    files: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, repository: Repository) -> Baseline:
+        """List the manifests first, because each is written after its files."""
+        manifests = frozenset(repository.manifests().values())
+        return cls(manifests, frozenset(repository.files()))
+
+
 def collect_garbage(
-    repository: Repository, config: SnapshotConfig, *, dry_run: bool = False, dropped: bool = False
+    repository: Repository,
+    config: SnapshotConfig,
+    *,
+    dry_run: bool = False,
+    dropped: bool = False,
+    cutoff_ms: int = -1,
+    since: Baseline | None = None,
 ) -> GcResult:
     """Delete expired snapshots and unreferenced files. With `dry_run`, only report them.
 
-    If the task was `dropped`, every snapshot older than the minimum age is deleted. Raises `DataCorrupted`, and deletes
-    nothing, if a manifest is unreadable.
+    dropped: the task was dropped, so every snapshot older than the minimum age is deleted.
+    cutoff_ms: also delete the snapshots up to this time (`retention.size_cutoff_ms`).
+    since: delete only interim snapshots that were taken after this baseline.
+
+    Raises `DataCorrupted`, and deletes nothing, if a manifest is unreadable.
     """
     started = time.monotonic()
     objects, layout = repository.objects, repository.layout
+    baseline = since or Baseline()
+    if since is not None:
+        config = replace(config, retention_s=math.inf)
     with _gc_lease(repository, config) as mark:
         reach("collect.marked")
-        files = list(objects.list(layout.files))
+        files = list(_renewing(repository, mark, objects.list(layout.files)))
         reach("collect.listed")
-        manifests = _manifests(repository)
-        present = {repository.layout.sha256_of(file.key) for file in files}
-        kept, expired = _split(manifests, present, config, mark.now_s, dropped=dropped)
+        uploading = read_leases(objects, layout.pins, mark.now_s)
+        listed = repository.manifests()
+        batches = sorted((batch for batch, info in listed.items() if info not in baseline.manifests), reverse=True)
+        manifests = _manifests(repository, _renewing(repository, mark, batches))
+        present = {layout.sha256_of(file.key) for file in files}
+        selection = select_snapshots(manifests, present, config, now_s=mark.now_s, cutoff_ms=cutoff_ms, dropped=dropped)
         if not dry_run:
-            _delete(repository, mark, [layout.manifest(m.batch) for m in expired], "collect.in-manifests")
+            _delete(repository, mark, [layout.manifest(batch) for batch in selection.expired], "collect.in-manifests")
         reach("collect.manifests-deleted")
         pins = read_leases(objects, layout.pins, mark.now_s)
         reach("collect.pins-read")
-        needed = {file.sha256 for manifest in kept for file in manifest.files}
-        candidates = [f for f in files if _is_garbage(repository, f, needed | pins.files, config, mark.now_s)]
-        garbage = [f for f in candidates if _is_still_old(repository, f, config, mark.now_s)]
+        selection.needed.update(baseline.files, uploading.files, pins.files)
+        candidates = _renewing(repository, mark, files)
+        garbage = [file for file in candidates if _is_garbage(repository, file, selection, config, mark.now_s)]
         if not dry_run:
             expired_keys = [*pins.expired_keys, *read_leases(objects, layout.marks, mark.now_s).expired_keys]
             _delete(repository, mark, [*(file.key for file in garbage), *expired_keys], "collect.in-files")
         reach("collect.files-deleted")
-        aborted = _abort_uploads(repository, config, mark, dry_run=dry_run)
+        aborted = _abort_uploads(repository, config, mark, dry_run=dry_run) if since is None else 0
         reach("collect.uploads-aborted")
+    freed = sum(file.bytes for file in garbage)
+    manifest_bytes = sum(listed[batch].bytes for batch in listed.keys() - selection.expired)
     return GcResult(
         prefix=layout.prefix,
         dry_run=dry_run,
-        snapshots_deleted=tuple(manifest.batch for manifest in expired),
-        snapshots_kept=tuple(manifest.batch for manifest in kept),
+        snapshots_deleted=tuple(selection.expired),
+        snapshots_kept=tuple(selection.kept),
         files_deleted=len(garbage),
-        bytes_freed=sum(file.bytes for file in garbage),
+        bytes_freed=freed,
         uploads_aborted=aborted,
         files_kept=len(files) - len(garbage),
         files_pinned=len(pins.files),
         seconds=time.monotonic() - started,
+        bytes_kept=manifest_bytes + sum(file.bytes for file in files) - freed,
     )
 
 
@@ -111,10 +161,10 @@ def collect_garbage(
 def _gc_lease(repository: Repository, config: SnapshotConfig) -> Iterator[DatedLease]:
     """Hold the lease ("mark") that announces a running garbage collection and blocks new snapshots.
 
-    If a delete request got no reply, a short-lived mark is left in its place, because the delete may still take effect.
+    If a delete request got no reply, a new mark is left in its place, because the delete may still take effect.
     """
     objects, marks = repository.objects, repository.layout.marks
-    mark = put_dated_lease(objects, marks, "collection", (), config.pin_life_s)
+    mark = put_dated_lease(objects, marks, "collection", (), min(_MARK_LIFE_S, config.pin_life_s))
     try:
         yield mark
     except DeletionInDoubt:
@@ -122,7 +172,7 @@ def _gc_lease(repository: Repository, config: SnapshotConfig) -> Iterator[DatedL
             put_lease(objects, marks, "collection", (), min(_IN_FLIGHT_MAX_S, config.pin_life_s))
         except RollforwardError as error:
             log.warning(
-                "could not shorten the garbage collection lease; it will expire on its own",
+                "could not extend the garbage collection lease",
                 lease=mark.key,
                 error=str(error),
             )
@@ -135,9 +185,15 @@ def _gc_lease(repository: Repository, config: SnapshotConfig) -> Iterator[DatedL
     drop_lease(objects, mark)
 
 
-def _manifests(repository: Repository) -> list[Manifest]:
-    found: list[Manifest] = []
-    for manifest in repository.newest_first():
+def _renewing(repository: Repository, mark: Lease, items: Iterable[T]) -> Iterator[T]:
+    """Yield the items, and keep the mark alive meanwhile."""
+    for item in items:
+        renew_mark(repository.objects, mark)
+        yield item
+
+
+def _manifests(repository: Repository, batches: Iterable[int]) -> Iterator[Manifest]:
+    for manifest in repository.read_each(batches):
         if isinstance(manifest, UnreadableManifest):
             raise DataCorrupted(
                 "garbage collection cannot run while a manifest is unreadable",
@@ -145,38 +201,19 @@ def _manifests(repository: Repository) -> list[Manifest]:
                 error=manifest.reason,
                 hint="inspect the manifest, and delete it if it cannot be repaired",
             )
-        found.append(manifest)
-    return found
-
-
-def _split(
-    manifests: list[Manifest], present: set[str | None], config: SnapshotConfig, now_s: float, *, dropped: bool
-) -> tuple[list[Manifest], list[Manifest]]:
-    """Split a task's snapshot manifests, given newest first, into (kept, expired).
-
-    Only snapshots with all their files count towards `config.keep`, the number of snapshots to keep.
-    """
-    kept: list[Manifest] = []
-    expired: list[Manifest] = []
-    keep, retention_s = (0, config.minimum_age_s) if dropped else (config.keep, config.retention_s)
-    complete = 0
-    for manifest in manifests:
-        age_s = now_s - manifest.taken_at_ms / 1000
-        is_complete = all(file.sha256 in present for file in manifest.files)
-        # A snapshot that was completed during the listing may only appear to lack files.
-        fresh = age_s < retention_s or (not is_complete and age_s < config.minimum_age_s)
-        (kept if complete < keep or fresh else expired).append(manifest)
-        complete += is_complete
-    return kept, expired
+        yield manifest
 
 
 def _is_garbage(
-    repository: Repository, file: ObjectInfo, needed: set[str], config: SnapshotConfig, now_s: float
+    repository: Repository, file: ObjectInfo, selection: Selection, config: SnapshotConfig, now_s: float
 ) -> bool:
-    if now_s - file.modified_at_s < config.minimum_age_s:
-        return False
     # A key that is not a SHA-256 is left over from an interrupted upload, and is garbage too.
-    return repository.layout.sha256_of(file.key) not in needed
+    sha256 = repository.layout.sha256_of(file.key)
+    if sha256 in selection.needed:
+        return False
+    if sha256 in selection.released:
+        return True
+    return now_s - file.modified_at_s >= config.minimum_age_s and _is_still_old(repository, file, config, now_s)
 
 
 def _is_still_old(repository: Repository, file: ObjectInfo, config: SnapshotConfig, now_s: float) -> bool:
@@ -190,7 +227,7 @@ def _is_still_old(repository: Repository, file: ObjectInfo, config: SnapshotConf
 
 def _delete(repository: Repository, mark: Lease, keys: list[str], point: str) -> None:
     for start in range(0, len(keys), _DELETE_BATCH_KEYS):
-        mark.require_alive()
+        renew_mark(repository.objects, mark)
         try:
             repository.objects.delete(keys[start : start + _DELETE_BATCH_KEYS])
         except Unavailable as error:
@@ -208,7 +245,7 @@ def _abort_uploads(repository: Repository, config: SnapshotConfig, mark: DatedLe
         for upload in list(objects.unfinished(repository.layout.prefix)):
             if mark.now_s - upload.begun_at_s < config.minimum_age_s:
                 continue
-            mark.require_alive()
+            renew_mark(objects, mark)
             if not dry_run:
                 objects.abort(upload)
             aborted += 1

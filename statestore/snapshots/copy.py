@@ -14,6 +14,8 @@ from statestore.snapshots.manifest import HistoryEntry, Manifest
 # The limit on the offsets and notes in the history: ten minutes at ten batches per second with 160 partitions.
 # Older batches are dropped, and are then not available for point-in-time reads.
 _NUMBERS_MAX = 1_000_000
+# More than the default snapshot interval has at ten batches per second.
+_LONG_BATCHES = 10_000
 
 
 class _EncodedStep(NamedTuple):
@@ -28,7 +30,7 @@ class _EncodedStep(NamedTuple):
 
 
 class BatchHistory:
-    """The history of a task's batches since its last snapshot, without gaps, starting with that snapshot's batch.
+    """The history of a task's batches since its last regular snapshot, without gaps, starting with that one's batch.
 
     There can be thousands of them, so each is kept in its compact JSON encoding.
     """
@@ -64,6 +66,11 @@ class BatchHistory:
 
     def _drop_oldest(self) -> None:
         self._numbers -= self._steps.popleft().numbers
+
+    @property
+    def is_long(self) -> bool:
+        """Whether the history is too long to repeat in every interim snapshot, or will soon lose batches."""
+        return len(self._steps) > _LONG_BATCHES or self._numbers > _NUMBERS_MAX / 2
 
     def since_last(self) -> tuple[HistoryEntry, ...]:
         """The task's committed batches since its last snapshot, oldest first."""

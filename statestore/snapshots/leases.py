@@ -7,11 +7,12 @@ strongly consistent puts and listings:
   any file, because that collection may have read the pins already.
 - A restore pins the manifest's files, then reads the manifest again. If it is still there, no collection that deletes
   it has read the pins yet, because manifests are deleted before pins are read.
-- A collection writes its mark before it lists anything. It then deletes manifests, reads pins and deletes files.
+- A collection writes its mark before it lists anything. It reads the pins before the manifests, so it sees either
+  the pin or the manifest of a snapshot in progress. It then deletes manifests, reads the pins again and deletes files.
 
 Concurrent collections are safe, because each follows these rules. A lease expires `life_s` seconds after its object's
 modification time, by the storage's clock. Its holder stops after 90% of that, counted from before the put, which leaves
-time for a request that is still in flight.
+time for a request that is still in flight. A mark is short-lived and renewed, so that a killed collection's soon expires.
 """
 
 from __future__ import annotations
@@ -29,13 +30,14 @@ from statestore.runtime.clock import Moment
 
 log = structlog.get_logger()
 _USABLE_FRACTION = 0.9
+_RENEWAL_FRACTION = 0.1
 
 
-@dataclass(frozen=True)
+@dataclass
 class Lease:
     """An expiring object in storage by which this process protects files, or announces a garbage collection.
 
-    `began` is the time just before it was written.
+    `began` is the time just before it was last written.
     """
 
     key: str
@@ -49,13 +51,13 @@ class Lease:
             raise Unavailable(
                 f"{self.kind} outlasted its lease",
                 lease=self.key,
-                hint="increase snapshot_pin_life_s, or find out why the transfer is slow",
+                hint="find out why the storage is slow; snapshot_pin_life_s limits a snapshot or restore",
             )
 
 
-@dataclass(frozen=True)
+@dataclass
 class DatedLease(Lease):
-    """A lease with `now_s`, the time at which it was written by the storage's clock."""
+    """A lease with `now_s`, the time at which it was first written by the storage's clock."""
 
     now_s: float
 
@@ -81,6 +83,16 @@ def put_dated_lease(objects: ObjectStore, prefix: str, kind: str, files: Iterabl
         drop_lease(objects, lease)
         raise
     return DatedLease(**vars(lease), now_s=info.modified_at_s)
+
+
+def renew_mark(objects: ObjectStore, mark: Lease) -> None:
+    """Make sure that most of the mark's lifetime is left. Raises `Unavailable` if it may have expired meanwhile."""
+    mark.require_alive()
+    if mark.began.age_s() >= _RENEWAL_FRACTION * mark.life_s:
+        began = Moment()
+        _put(objects, mark, ())
+        mark.require_alive()
+        mark.began = began
 
 
 def _new(prefix: str, kind: str, life_s: float) -> Lease:

@@ -1,17 +1,20 @@
 """A snapshot's manifest, which lists every file of one committed version of a task's stores.
 
-    {"format": 2, "write_id": "…", "pipeline": …, "query": …, "task": 0, "tasks": 4, "batches_topic_id": "…",
+    {"format": 3, "write_id": "…", "pipeline": …, "query": …, "task": 0, "tasks": 4, "batches_topic_id": "…",
      "store_format": 1, "plan": "…", "epoch": 7, "batch": 12, "version_at_ms": …, "taken_at_ms": …,
      "digest": "<16 hex digits>", "stores": {"<store>": {"topic_id": "…", "offset": 99}}, "files": [{"name": …, "sha256": …, "bytes": …}],
      "steps": [{"batch": 12, "offsets": {"<store>": 99}, "at_ms": …, "ends": {"<source partition>": 7},
-                "order": {"stream_time_ms": …, "dropped": 0}}]}
+                "order": {"stream_time_ms": …, "dropped": 0}}],
+     "interim": false, "stored_bytes": …}
 
 version_at_ms: when the version was written to the store. The changelog has all later tombstones until at least
 `delete.retention.ms` after this time.
-steps: every batch of the task since the previous snapshot, in order. They give the changelog offset of a batch between
-two snapshots.
+steps: every batch of the task since the previous regular snapshot, in order. They give the changelog offset of a batch
+between two snapshots.
 digest: the checksum that was committed with the batch (`statestore.checksums.checksum`), or null. Format 1 does not
 have this field.
+interim: the snapshot was taken only for the recovery time, and is deleted early (`retention`). Since format 3.
+stored_bytes: the size of all the task's data files and earlier manifests when this one was written. Since format 3.
 """
 
 from __future__ import annotations
@@ -21,12 +24,14 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+import orjson
+
 from statestore.errors import DataCorrupted, FormatUnsupported
 from statestore.local.checkpoint import ChangelogPosition
 from statestore.log.batch_log import StreamProgress
 
-FORMAT = 2
-_READABLE = (1, FORMAT)
+FORMAT = 3
+_READABLE = (1, 2, FORMAT)
 
 
 @dataclass(frozen=True)
@@ -92,6 +97,13 @@ class Manifest:
     steps: tuple[HistoryEntry, ...] = field(default=())
     digest: str | None = None
     format: int = FORMAT
+    interim: bool = False
+    stored_bytes: int | None = None
+
+    @property
+    def first_batch(self) -> int:
+        """The batch at which the manifest's history begins."""
+        return self.steps[0].batch if self.steps else self.batch
 
     @property
     def total_bytes(self) -> int:
@@ -108,17 +120,21 @@ def checksums_compatible(one: str | None, other: str | None) -> bool:
     return one is None or other is None or one == other
 
 
-def parse(body: bytes, key: str) -> Manifest:
-    """Parse a manifest's JSON. Raises `FormatUnsupported` for another version, `DataCorrupted` if it is invalid."""
+def parse(body: bytes, key: str, *, history: bool = True) -> Manifest:
+    """Parse a manifest's JSON. Raises `FormatUnsupported` for another version, `DataCorrupted` if it is invalid.
+
+    Without `history`, `steps` has only its first entry. The others take nearly all of the time and memory.
+    """
     try:
-        fields: dict[str, Any] = json.loads(body)
+        # orjson is faster, but would round a note of more than 64 bits.
+        fields: dict[str, Any] = json.loads(body) if history else orjson.loads(body)
         if fields["format"] not in _READABLE:
             raise FormatUnsupported(
                 "snapshot has an unsupported format version", key=key, found=fields["format"], supported=list(_READABLE)
             )
         fields["stores"] = {name: ChangelogPosition(**at) for name, at in fields["stores"].items()}
         fields["files"] = tuple(SnapshotFile(**file) for file in fields["files"])
-        fields["steps"] = tuple(_step(step) for step in fields["steps"])
+        fields["steps"] = tuple(_step(step) for step in fields["steps"][: None if history else 1])
         manifest = Manifest(**fields)
         _require_safe(manifest.files)
         return manifest

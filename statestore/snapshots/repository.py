@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
@@ -25,7 +25,10 @@ class UnreadableManifest:
 
 
 class Repository:
-    """Reads a task's manifests. A listing may be stale, so a snapshot counts only once its manifest has been read."""
+    """Reads a task's manifests. A listing may be stale, so a snapshot counts only once its manifest has been read.
+
+    Methods without a `history` argument leave out the manifests' batch history (`manifest.parse`).
+    """
 
     def __init__(self, objects: ObjectStore, layout: TaskLayout) -> None:
         self.objects = objects
@@ -33,13 +36,17 @@ class Repository:
 
     def batches(self) -> list[int]:
         """Batches that have a manifest, oldest first."""
-        found = (self.layout.batch_of(info.key) for info in self.objects.list(self.layout.manifests))
-        return sorted(batch for batch in found if batch is not None)
+        return sorted(self.manifests())
 
-    def read(self, batch: int) -> Manifest:
+    def manifests(self) -> dict[int, ObjectInfo]:
+        """List the manifests, keyed by batch."""
+        found = ((self.layout.batch_of(info.key), info) for info in self.objects.list(self.layout.manifests))
+        return {batch: info for batch, info in found if batch is not None}
+
+    def read(self, batch: int, *, history: bool = True) -> Manifest:
         """Read the manifest of a batch's snapshot. Raises `ObjectMissing`, `DataCorrupted` or `FormatUnsupported`."""
         key = self.layout.manifest(batch)
-        manifest = parse(self.objects.get(key), key)
+        manifest = parse(self.objects.get(key), key, history=history)
         if manifest.batch != batch:
             raise DataCorrupted("snapshot manifest belongs to a different batch", key=key, found=manifest.batch)
         return manifest
@@ -49,25 +56,30 @@ class Repository:
 
         An unreadable one gives an `UnreadableManifest`.
         """
-        for batch in reversed(self.batches()):
-            if at_most is None or batch <= at_most:
-                yield self._try_read(batch)
+        yield from self.read_each(batch for batch in reversed(self.batches()) if at_most is None or batch <= at_most)
 
-    def newest_readable(self, *, at_most: int | None = None) -> Manifest | None:
-        """The newest readable manifest of a batch up to `at_most`, or None."""
-        return next((m for m in self.newest_first(at_most=at_most) if isinstance(m, Manifest)), None)
+    def newest_readable(self, *, history: bool = False) -> Manifest | None:
+        """The newest readable manifest, or None."""
+        manifests = self.read_each(reversed(self.batches()), history=history)
+        return next((manifest for manifest in manifests if isinstance(manifest, Manifest)), None)
+
+    def read_each(self, batches: Iterable[int], *, history: bool = False) -> Iterator[Manifest | UnreadableManifest]:
+        """Read the manifests of these batches one at a time. Skips those that were deleted since they were listed."""
+        return filter(None, (self._try_read(batch, history=history) for batch in batches))
 
     def read_all(self, batches: Sequence[int]) -> list[Manifest | UnreadableManifest]:
-        """Read the manifests of these batches concurrently, and return them in the same order."""
+        """Like `read_each`, but reads concurrently."""
         if len(batches) <= 1:
-            return [self._try_read(batch) for batch in batches]
+            return list(self.read_each(batches))
         with ThreadPoolExecutor(self.objects.parallel, thread_name_prefix="manifests") as workers:
-            return list(workers.map(self._try_read, batches))
+            return list(filter(None, workers.map(self._try_read, batches)))
 
-    def _try_read(self, batch: int) -> Manifest | UnreadableManifest:
+    def _try_read(self, batch: int, *, history: bool = False) -> Manifest | UnreadableManifest | None:
         try:
-            return self.read(batch)
-        except (ObjectMissing, DataCorrupted, FormatUnsupported) as error:
+            return self.read(batch, history=history)
+        except ObjectMissing:
+            return None
+        except (DataCorrupted, FormatUnsupported) as error:
             log.warning("snapshot is not usable", batch=batch, error=str(error))
             return UnreadableManifest(self.layout.manifest(batch), str(error))
 

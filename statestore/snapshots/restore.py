@@ -82,7 +82,7 @@ def _pin(repository: Repository, manifest: Manifest, life_s: float) -> Lease:
     pin = put_lease(repository.objects, layout.pins, "restore", files, life_s)
     reach("restore.pinned")
     try:
-        if repository.read(manifest.batch).write_id != manifest.write_id:
+        if repository.read(manifest.batch, history=False).write_id != manifest.write_id:
             raise ObjectMissing("snapshot was replaced", key=layout.manifest(manifest.batch))
     except BaseException:
         drop_lease(repository.objects, pin)

@@ -5,12 +5,14 @@
     3 pin       protect these files from garbage collection, then check that no collection is running
     4 upload    upload the missing files, and refresh the modification time of old ones that are reused
     5 manifest  put it if absent, and read it back if the outcome is unknown; the snapshot now exists. An existing
-                manifest of a different version belongs to a history that Kafka has lost, and is overwritten
+                manifest of a different version belongs to a history that Kafka has lost, and is overwritten. So is
+                an interim one by a regular one
     6 unpin     unless the manifest's put may still be in flight; then delete the local copy
 
 A reused file is younger than half the minimum age when the manifest is written, and garbage collection checks a file's
 age again before deleting it. So even a listing that is hours old is harmless: a file that it omits is too young to be
-deleted, and a deleted file that it still shows is old enough to be refreshed here, which finds it missing.
+deleted, and a deleted file that it still shows is old enough to be refreshed here, which finds it missing. Only
+the files of a snapshot that is deleted early (`retention`) depend on the leases alone, and so on consistent listings.
 
 A crash at any point leaves only unreferenced files, a pin that expires and a local copy. All are cleaned up later.
 """
@@ -19,7 +21,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +43,7 @@ log = structlog.get_logger()
 class SnapshotResult:
     """The result of a snapshot. `referenced_bytes` is the size of all its files, including those that were reused.
 
-    `written` is False if this version already had a snapshot.
+    `written` is False if this version already had a snapshot. `stored_bytes` is the size of all the task's snapshots.
     """
 
     batch: int
@@ -51,6 +53,7 @@ class SnapshotResult:
     referenced_bytes: int
     uploaded_bytes: int
     seconds: float
+    stored_bytes: int
 
     def to_json(self) -> dict[str, Any]:
         return {**asdict(self), "seconds": round(self.seconds, 3)}
@@ -73,25 +76,22 @@ def take_snapshot(
     try:
         reach("snapshot.pinned")
         _require_no_collection(repository, pin)
-        uploaded = _upload(repository, files, copy, pin, config)
+        present = repository.files()
+        uploaded = _upload(repository, files, present, copy, pin, config)
+        sizes = {sha256: info.bytes for sha256, info in present.items()} | uploaded
+        stored_bytes = sum(sizes.values()) + sum(info.bytes for info in repository.manifests().values())
         reach("snapshot.uploaded")
         # If this process was paused and the pin has expired, the files may be gone.
         pin.require_alive()
     except BaseException:
         drop_lease(objects, pin)
         raise
-    manifest = Manifest(**{**vars(draft), "files": files, "write_id": secrets.token_hex(16)})
+    manifest = replace(draft, files=files, write_id=secrets.token_hex(16), stored_bytes=stored_bytes)
     # On an error the pin is kept, because a put that timed out may still succeed.
     written = objects.put_if_absent(layout.manifest(manifest.batch), manifest.encode())
-    if not written and (other := _why_replace(repository, manifest)):
-        log.warning(
-            "replacing a snapshot that has diverged from the committed history",
-            batch=manifest.batch,
-            prefix=layout.prefix,
-            found=other,
-        )
+    if not written and (replacement := _replacement(repository, manifest)):
         pin.require_alive()
-        objects.put(layout.manifest(manifest.batch), manifest.encode())
+        objects.put(layout.manifest(manifest.batch), replacement.encode())
         written = True
     reach("snapshot.manifest-put")
     drop_lease(objects, pin)
@@ -104,21 +104,32 @@ def take_snapshot(
         referenced_bytes=sum(file.bytes for file in files),
         uploaded_bytes=sum(uploaded.values()),
         seconds=time.monotonic() - started,
+        stored_bytes=stored_bytes,
     )
 
 
-def _why_replace(repository: Repository, ours: Manifest) -> str:
-    """Why the existing manifest of this batch must be replaced: it is unreadable or of another version. Else ""."""
+def _replacement(repository: Repository, ours: Manifest) -> Manifest | None:
+    """What to write over the existing manifest of this batch, if that is unreadable, of another version or interim."""
     try:
         found = repository.read(ours.batch)
     except FormatUnsupported:
         # A newer release wrote it, so leave it alone.
-        return ""
+        return None
     except (ObjectMissing, DataCorrupted) as error:
-        return str(error)
-    if (found.epoch, found.stores) == (ours.epoch, ours.stores) and checksums_compatible(found.digest, ours.digest):
-        return ""
-    return f"epoch {found.epoch}, digest {found.digest}, stores {found.stores}"
+        other = str(error)
+    else:
+        if (found.epoch, found.stores) == (ours.epoch, ours.stores) and checksums_compatible(found.digest, ours.digest):
+            # After a restart, only the stored manifest has the history.
+            steps = max(found.steps, ours.steps, key=len)
+            return replace(ours, steps=steps) if found.interim and not ours.interim else None
+        other = f"epoch {found.epoch}, digest {found.digest}, stores {found.stores}"
+    log.warning(
+        "replacing a snapshot that has diverged from the committed history",
+        batch=ours.batch,
+        prefix=repository.layout.prefix,
+        found=other,
+    )
+    return ours
 
 
 def _require_no_collection(repository: Repository, pin: DatedLease) -> None:
@@ -131,10 +142,14 @@ def _require_no_collection(repository: Repository, pin: DatedLease) -> None:
 
 
 def _upload(
-    repository: Repository, files: tuple[SnapshotFile, ...], copy: Path, pin: DatedLease, config: SnapshotConfig
+    repository: Repository,
+    files: tuple[SnapshotFile, ...],
+    present: dict[str, ObjectInfo],
+    copy: Path,
+    pin: DatedLease,
+    config: SnapshotConfig,
 ) -> dict[str, int]:
     """Upload the files that cannot be reused, and return their sizes by SHA-256."""
-    present = repository.files()
     missing = {
         file.sha256: file for file in files if not _is_reusable(repository, present.get(file.sha256), file, pin, config)
     }

@@ -6,6 +6,7 @@ batch such that no task committed it, or an earlier one, after that time.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
@@ -198,11 +199,15 @@ def _near(repository: Repository, batch: int | None, at_ms: int | None) -> Itera
     """Yield the manifests of the few snapshots just after and before a batch or a time, newest first."""
     after: list[Manifest] = []
     before = 0
-    at_most = None
-    if batch is not None:
-        later = [b for b in repository.batches() if b > batch]
-        at_most = later[:_AFTER][-1] if later else None
-    for manifest in repository.newest_first(at_most=at_most):
+    batches = repository.batches()
+
+    def taken_at_ms(stored: int) -> int:
+        # An unreadable manifest counts as old, which only makes the scan below start at a newer one.
+        found = next(repository.read_each([stored]), None)
+        return found.taken_at_ms if isinstance(found, Manifest) else 0
+
+    earlier = bisect_right(batches, at_ms or 0, key=taken_at_ms) if batch is None else bisect_right(batches, batch)
+    for manifest in repository.read_each(reversed(batches[: earlier + _AFTER]), history=True):
         if isinstance(manifest, UnreadableManifest):
             continue
         is_after = manifest.batch > batch if batch is not None else manifest.taken_at_ms > (at_ms or 0)
@@ -212,7 +217,8 @@ def _near(repository: Repository, batch: int | None, at_ms: int | None) -> Itera
         if before == 0:
             yield from after
             after = []
-        before += 1
+        # An interim snapshot may be gone by the time that the version is built.
+        before += not manifest.interim
         yield manifest
         if before == _BEFORE:
             return

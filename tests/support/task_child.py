@@ -14,6 +14,7 @@ from typing import Any
 
 from statestore.config import ObjectsConfig, SnapshotConfig, UncommittedConfig
 from statestore.snapshots.collect import collect_garbage
+from tests.support.snapshots.interim import schedule
 from tests.support.task import TaskWorld
 
 
@@ -36,6 +37,8 @@ def do(world: TaskWorld, step: dict[str, Any]) -> Any:
             return world.commit({key.encode(): value.encode() for key, value in step["changes"].items()})
         case "snapshot":
             return world.snapshot()
+        case "interim":
+            return schedule(world, keep=1)(step["batches"])
         case "finish":
             return world.finish(step["batch"])
         case "rewrite":

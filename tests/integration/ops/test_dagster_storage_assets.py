@@ -30,6 +30,7 @@ def put_snapshot(world, task, batch):
         stores={"cities": ChangelogPosition("c", 10 * batch)},
         files=(SnapshotFile("1.sst", "0" * 64, 500),),
         write_id="w",
+        stored_bytes=700,
         steps=(HistoryEntry(batch, {"cities": 10 * batch}, 1_000, {"0": 100 * batch}),),
     )
     repository.objects.put(repository.layout.manifest(batch), manifest.encode())
@@ -46,6 +47,7 @@ def test_a_new_snapshot_is_reported_once_with_batch_offsets_size_and_location(wo
     assert report(observe_snapshots, instance) == []
     snapshots = shown(instance, "sales", "snapshots")
     assert (snapshots.values["batch"], snapshots.values["bytes"]) == (2, 2000)
+    assert snapshots.values["stored bytes"] == 2800
     first = snapshots.rows("snapshots by task")[0]
     assert (first["batch"], first["source offsets"], first["changelog offsets"]) == (3, "0=300", "cities=30")
     manifest = snapshots.values["location"] + first["manifest"]

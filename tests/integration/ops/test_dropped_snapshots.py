@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ops.actions.snapshots import collect_dropped, repositories
+from ops.actions.snapshots import collect_all, collect_dropped, repositories
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import deploy, execute
 from pipelines.metastore.statement import drop_pipeline
@@ -115,3 +115,18 @@ def test_a_name_that_is_deployed_again_keeps_its_new_snapshots(storage: Storage)
     assert all(repository.has_all_files(repository.read(0)) for repository in left)
     assert all(any(key.startswith(one.layout.prefix) for one in left) for key in storage.files())
     assert ROWS == storage.written.content(storage.written.deployed)
+
+
+def test_the_size_limit_applies_to_all_tasks_together(storage):
+    written = storage.written
+    for value in (b"1", b"2"):
+        written.batch(dict.fromkeys(ROWS, value), snapshot=True)
+
+    def stored():
+        return sum((storage.folder / name).stat().st_size for name in storage.files())
+
+    limit = stored() - 1
+    settings = written.settings.model_copy(update={"snapshot_keep": 1, "snapshot_stored_bytes_max": limit})
+    results = collect_all(written.row, settings, print, dry_run=False)
+    assert [0] == [batch for result in results for batch in result.snapshots_deleted]
+    assert limit >= stored() == sum(result.bytes_kept for result in results)

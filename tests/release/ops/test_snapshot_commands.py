@@ -196,6 +196,7 @@ def test_a_real_snapshot_is_in_the_metrics(ran: Ran) -> None:
     figures, taken = ran.told["metrics"], {task["task"]: task for task in ran.told["snapshot"]["tasks"]}
     for name, expected in {
         "snapshot_bytes": {task: one["referenced_bytes"] for task, one in taken.items()},
+        "snapshot_stored_bytes": {task: one["stored_bytes"] for task, one in taken.items()},
         "snapshot_uploaded_bytes": {task: one["uploaded_bytes"] for task, one in taken.items()},
         "snapshot_seconds": {task: one["seconds"] for task, one in taken.items()},
         "snapshot_age_seconds": dict.fromkeys(taken, 0.0),

@@ -277,12 +277,12 @@ def test_every_rejection_is_logged_if_no_strategy_is_possible(world: TaskWorld) 
 def test_a_manifest_of_another_format_is_refused(world: TaskWorld) -> None:
     written(world, snapshot=True)
     objects, key = world.repository.objects, world.repository.layout.manifest(1)
-    objects.put(key, json.dumps({**json.loads(objects.get(key)), "format": 3}).encode())
+    objects.put(key, json.dumps({**json.loads(objects.get(key)), "format": 4}).encode())
     rewrite(world, lambda said: said.update(format=2))
     opened = world.open()
     assert Strategy.FULL_REPLAY is opened.plan.way
     refused = next(option.refused for option in opened.plan.ways if option.way is Strategy.SNAPSHOT)
-    assert f"snapshot has an unsupported format version key=`{key}` found=`3` supported=`[1, 2]`" == refused
+    assert f"snapshot has an unsupported format version key=`{key}` found=`4` supported=`[1, 2, 3]`" == refused
     assert KEPT == world.entries()
 
 

@@ -36,7 +36,7 @@ def test_a_long_replay_gets_a_snapshot_at_once_and_a_shorter_one_when_the_task_i
     for records, expected in ((70, ([], 7)), (10, ([1], 0)), (30, ([1], 3))):
         world.commit(some(records))
         assert expected == after(1)
-    assert ([1, 2], 0) == after(5)
+    assert ([2], 0) == after(5)
 
 
 def test_samples_weigh_a_changelog_by_the_size_of_its_records(world):

@@ -42,13 +42,13 @@ class SnapshotSetup:
         self.folder = folder
         self.repository = Repository(objects or LocalObjects(folder / "objects"), TaskLayout("p/q/id/0/", "id"))
 
-    def take(self, batch: int, files: dict[str, bytes]) -> None:
+    def take(self, batch: int, files: dict[str, bytes], **fields: Any) -> None:
         copy = self.folder / f"copy-{batch}"
         copy.mkdir(parents=True)
         for name, body in files.items():
             (copy / name).write_bytes(body)
         about = Manifest("p", "q", 0, 1, "id", 1, "plan", 1, batch, 0, 0, {"s": ChangelogPosition("t", batch)}, (), "")
-        assert take_snapshot(self.repository, about, copy, FileHashes(), CONFIG).written
+        assert take_snapshot(self.repository, replace(about, **fields), copy, FileHashes(), CONFIG).written
 
     def age(self, seconds: float) -> None:
         """Backdate every object."""

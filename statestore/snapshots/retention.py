@@ -1,0 +1,117 @@
+"""Decides which snapshots garbage collection keeps.
+
+A task's newest `keep` complete snapshots always stay. Of the others, these are deleted:
+
+- An interim snapshot, if a newer manifest has its batch history. The last one before a crash is the only record of its
+  batches, and so counts as a regular one.
+- The pipeline's oldest snapshots, as far as `stored_bytes_max` requires. Deleting every other one instead would leave
+  little to read: tasks take snapshots at different batches, and the history between two of them is in the later one.
+- Those older than `retention_s`.
+
+Manifests are read one at a time, so memory grows only with the number of stored files.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Iterable
+from dataclasses import dataclass, field
+
+import structlog
+
+from statestore.config import SnapshotConfig
+from statestore.snapshots.manifest import Manifest
+from statestore.snapshots.repository import Repository
+
+log = structlog.get_logger()
+
+
+@dataclass
+class Selection:
+    """The batches of the snapshots to keep and to delete, newest first.
+
+    needed: the files of the kept snapshots.
+    released: the files of the snapshots that are deleted early. The minimum age does not protect them.
+    """
+
+    kept: list[int] = field(default_factory=list)
+    expired: list[int] = field(default_factory=list)
+    needed: set[str] = field(default_factory=set)
+    released: set[str] = field(default_factory=set)
+
+
+def select_snapshots(
+    manifests: Iterable[Manifest],
+    present: Container[str | None],
+    config: SnapshotConfig,
+    *,
+    now_s: float,
+    cutoff_ms: int,
+    dropped: bool,
+) -> Selection:
+    """Select among a task's manifests, given newest first. `present` has the hashes of the stored files."""
+    selection = Selection()
+    keep, retention_s = (0, config.minimum_age_s) if dropped else (config.keep, config.retention_s)
+    complete, history_from = 0, math.inf
+    for manifest in manifests:
+        files = [file.sha256 for file in manifest.files]
+        age_s = now_s - manifest.taken_at_ms / 1000
+        is_complete = all(file in present for file in files)
+        # A snapshot that was completed during the listing may only appear to lack files.
+        is_fresh = age_s < retention_s or (not is_complete and age_s < config.minimum_age_s)
+        is_early = _is_superseded(manifest, history_from) or manifest.taken_at_ms <= cutoff_ms
+        if complete < keep or (is_fresh and not is_early):
+            selection.kept.append(manifest.batch)
+            selection.needed.update(files)
+            history_from = min(history_from, manifest.first_batch)
+        else:
+            selection.expired.append(manifest.batch)
+            if is_early:
+                selection.released.update(files)
+        complete += is_complete
+    return selection
+
+
+def _is_superseded(manifest: Manifest, history_from: float) -> bool:
+    return manifest.interim and history_from <= manifest.first_batch
+
+
+def size_cutoff_ms(repositories: Iterable[Repository], config: SnapshotConfig) -> int:
+    """The time up to which a pipeline's snapshots must be deleted to fit `stored_bytes_max`, or -1.
+
+    All tasks get the same time, because a past version needs every one of them.
+    """
+    if not config.stored_bytes_max:
+        return -1
+    total = 0
+    optional: list[tuple[int, int]] = []
+    for repository in repositories:
+        sizes = _added_bytes(repository, config.keep)
+        total += sum(size for _, size in sizes[: config.keep])
+        optional += sizes[config.keep :]
+    if total > config.stored_bytes_max:
+        log.warning(
+            "the newest snapshots alone exceed snapshot_stored_bytes_max",
+            bytes=total,
+            hint="raise the limit, or lower snapshot_keep",
+        )
+    for taken_at_ms, size in sorted(optional, reverse=True):
+        total += size
+        if total > config.stored_bytes_max:
+            return taken_at_ms
+    return -1
+
+
+def _added_bytes(repository: Repository, keep: int) -> list[tuple[int, int]]:
+    """Each lasting snapshot's time, and the bytes that it adds to the newer ones. Newest first."""
+    listed = repository.manifests()
+    sizes: list[tuple[int, int]] = []
+    seen: set[str] = set()
+    history_from = math.inf
+    for manifest in repository.read_each(sorted(listed, reverse=True)):
+        if isinstance(manifest, Manifest) and (len(sizes) < keep or not _is_superseded(manifest, history_from)):
+            added = {file.sha256: file.bytes for file in manifest.files if file.sha256 not in seen}
+            sizes.append((manifest.taken_at_ms, listed[manifest.batch].bytes + sum(added.values())))
+            seen.update(added)
+            history_from = min(history_from, manifest.first_batch)
+    return sizes
