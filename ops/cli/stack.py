@@ -10,7 +10,7 @@ import typer
 from ops import __version__
 from ops.cli.context import configured, settings_of_here
 from ops.cli.dead_letter_counts import letters_text, reasons_by_pipeline
-from ops.cli.lag_output import lag_cell, show_event_time
+from ops.cli.lag_output import lag_cell, show_query_lags
 from ops.cli.options import Json
 from ops.local_stack.start import stack_of, start_stack
 from ops.local_stack.stop import stop_everything
@@ -95,7 +95,10 @@ def up(
     say("Next: rollforward deploy FILE --pipeline NAME")
 
 
-def status(json: Json = False) -> None:
+def status(
+    only: Annotated[str | None, typer.Argument(metavar="[PIPELINE]", help="Show only this pipeline.")] = None,
+    json: Json = False,
+) -> None:
     """Show the state of every pipeline, and of the local stack's processes if there is one.
 
     The records column is the number of input records read, summed over the pipeline's queries. The lag is the age of
@@ -105,9 +108,12 @@ def status(json: Json = False) -> None:
     rescale or import, and suggest more tasks where too few limit throughput.
     """
     settings = settings_of_here()
+    if only is not None:
+        with registry_of(settings) as registry:
+            registry.pipeline(only)
     stack = stack_of(settings).status()
-    pipelines, agent, rescales = pipeline_statuses(settings), _agent_status(settings), _rescales(settings)
-    verdicts = _verdicts(settings)
+    pipelines, agent, rescales = pipeline_statuses(settings), _agent_status(settings), _rescales(settings, only)
+    verdicts = _verdicts(settings, only)
     # A pipeline may have been dropped in between.
     pipelines = [each for each in pipelines if each.pipeline in verdicts]
     letters = reasons_by_pipeline(settings, pipelines)
@@ -129,7 +135,8 @@ def status(json: Json = False) -> None:
         _show_agents(agent)
     if settings.bootstrap_servers and not stack.bootstrap_servers:
         say(f"External Kafka: {settings.bootstrap_servers}\n")
-    if not settings.bootstrap_servers or any(component.state != "stopped" for component in stack.components):
+    has_stack = not settings.bootstrap_servers or any(component.state != "stopped" for component in stack.components)
+    if has_stack and only is None:
         _show_stack(stack)
     if pipelines:
         table(
@@ -137,7 +144,7 @@ def status(json: Json = False) -> None:
             [_pipeline_row(pipeline, verdicts[pipeline.pipeline]) for pipeline in pipelines],
         )
         _show_standbys(pipelines)
-        show_event_time({name: verdict.lag for name, verdict in verdicts.items()}, letters)
+        show_query_lags({name: verdict.lag for name, verdict in verdicts.items()}, letters)
         if queries := [(pipeline.pipeline, *query.values()) for pipeline in pipelines for query in pipeline.queries]:
             say()
             table(("pipeline", "query", "runs on", "state", "sink", "guarantee", "steps", "repeated writes"), queries)
@@ -171,7 +178,7 @@ def _show_standbys(pipelines: list[PipelineStatus]) -> None:
         table(("pipeline", "standbys"), rows)
 
 
-def _verdicts(settings: Settings) -> dict[str, Verdict]:
+def _verdicts(settings: Settings, only: str | None) -> dict[str, Verdict]:
     if not has_registry(settings):
         return {}
     from contextlib import closing
@@ -180,7 +187,7 @@ def _verdicts(settings: Settings) -> dict[str, Verdict]:
     from pipelines.metastore.registry import Registry
 
     with closing(Registry(settings.metastore)) as registry:
-        return verdicts(settings, registry)
+        return verdicts(settings, registry, None if only is None else [only])
 
 
 def _recoveries(settings: Settings, verdicts: dict[str, Verdict]) -> dict[str, dict[str, Any]]:
@@ -196,7 +203,7 @@ def _recoveries(settings: Settings, verdicts: dict[str, Verdict]) -> dict[str, d
         return {name: recovery_json(registry, each.driver, wanted_s=wanted_s) for name, each in verdicts.items()}
 
 
-def _rescales(settings: Settings) -> dict[str, dict[str, Any]]:
+def _rescales(settings: Settings, only: str | None) -> dict[str, dict[str, Any]]:
     """By pipeline, the JSON fields of an unfinished rescale or import, and of the advice to rescale."""
     if not has_registry(settings):
         return {}
@@ -208,7 +215,7 @@ def _rescales(settings: Settings) -> dict[str, dict[str, Any]]:
 
     found = {}
     with closing(Registry(settings.metastore)) as registry:
-        for row in registry.pipelines():
+        for row in registry.pipelines() if only is None else [registry.pipeline(only)]:
             both = {
                 "pending_change": pending_change(row),
                 "suggested_rescale": suggest_rescale(settings, registry, row),

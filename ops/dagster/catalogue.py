@@ -21,6 +21,7 @@ from ops.dagster.deployed import Broken, Deployed
 from ops.dagster.keys import key_part, source_keys, target_key
 from ops.dagster.outline import Column, Program, Result, Store, Target
 from pipelines.config import names
+from pipelines.reads.table_writers import reads_output
 
 SHARED = "shared_topics"
 _Edges = Mapping[dg.AssetKey, Sequence[dg.AssetKey]]
@@ -36,7 +37,7 @@ def pipeline_assets(pipelines: Sequence[Deployed], broken: Sequence[Broken] = ()
         for topic in _topics(pipeline):
             readers[topic][pipeline.name] = pipeline
     sources = source_keys(readers, {topic: keys[-1] for topic, keys in writers.items()})
-    upstream = {topic: writers.get(topic) or [key] for topic, key in sources.items()}
+    upstream = {topic: writers.get(topic) or [key] for topic, key in sources.items()} | _table_writers(pipelines)
     drawn = _without_cycles(pipelines, upstream)
     specs = [_source(t, sources[t], list(readers[t].values())) for t in sorted(sources) if t not in writers]
     for pipeline in pipelines:
@@ -64,8 +65,16 @@ def _topics(pipeline: Deployed) -> set[str]:
     return read | {topic for _, topic in pipeline.sources}
 
 
+def _table_writers(pipelines: Sequence[Deployed]) -> dict[str, list[dg.AssetKey]]:
+    """The results that write each folder or table from which a query streams, by its URL."""
+    results = {each.outline.keys.tables[result.name]: result for each in pipelines for result in each.outline.results}
+    tables = {table for result in results.values() for table in result.tables}
+    return {table: [key for key, each in results.items() if reads_output(table, each.outputs)] for table in tables}
+
+
 def _inputs(result: Result, upstream: Mapping[str, Sequence[dg.AssetKey]]) -> list[dg.AssetKey]:
-    return list(dict.fromkeys(key for source in result.sources for key in upstream[source.topic]))
+    read = [*(source.topic for source in result.sources), *result.tables]
+    return list(dict.fromkeys(key for name in read for key in upstream[name]))
 
 
 def _without_cycles(pipelines: Sequence[Deployed], upstream: Mapping[str, Sequence[dg.AssetKey]]) -> _Edges:
@@ -106,7 +115,7 @@ def _result(pipeline: Deployed, result: Result, inputs: Sequence[dg.AssetKey], d
     outline = pipeline.outline
     key, language = outline.keys.tables[result.name], result.program.language
     topics = [source.topic for source in result.sources]
-    read = ", ".join(map(markdown.text, topics)) or "a source other than the service's Kafka"
+    read = ", ".join(map(markdown.text, [*topics, *result.tables])) or "a source other than the service's Kafka"
     paragraphs = [
         f"{'Table' if result.is_table else 'Stream'} computed from {read}.",
         _written(result),

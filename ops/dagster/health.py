@@ -15,10 +15,10 @@ from ops.dagster.checks import keep_visible
 from ops.dagster.deployed import Deployed, opened
 from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.maintenance import scheduled
+from ops.dagster.outline import Result
 from ops.dagster.verification import sample_check
 from ops.machine.environment import settings_now
 from ops.observability.runbooks import pointer
-from pipelines.plan.stage import Stage
 
 if TYPE_CHECKING:
     from ops.observability.health import Finding
@@ -40,12 +40,14 @@ CHECKS = {
     ),
     "dead_letters": ("The last 24 hours had at most `check_dead_letters_max` dead letters.", "RollforwardDeadLetters"),
 }
+# A query on Spark has no snapshots or dead letters.
+_CHECKS_ON_SPARK = ("fresh", "lag", "driver")
 LOOK_JOB, VERIFY_JOB = "check_health", "verify_sample"
 # A short Kafka timeout: tables are checked one at a time, and each would wait for it if Kafka is down.
 ANSWER_S = 10.0
 _HEALTH_DESCRIPTION = "Runs the health checks of every table and stream."
 _VERIFY_DESCRIPTION = "Compares a sample of every store with its changelog."
-_Tables = Mapping[dg.AssetKey, tuple[str, Stage]]
+_Tables = Mapping[dg.AssetKey, tuple[str, Result]]
 
 
 def health_checks(
@@ -53,36 +55,37 @@ def health_checks(
 ) -> tuple[list[dg.AssetChecksDefinition], list[dg.ScheduleDefinition]]:
     """The health checks of the deployed pipelines, and their schedules. Both are empty if there are no tables."""
     tables: _Tables = {
-        pipeline.outline.keys.tables[stage.query]: (pipeline.name, stage)
+        pipeline.outline.keys.tables[result.name]: (pipeline.name, result)
         for pipeline in pipelines
-        for stage in pipeline.stages
-        if not stage.upstream
+        for result in pipeline.outline.results
     }
     if not tables:
         return [], []
-    looks, verifies = _health_checks_of(tables), sample_check(pipelines)
+    looks = _health_checks_of(tables)
     looking = dg.define_asset_job(
         LOOK_JOB,
         selection=dg.AssetSelection.checks(looks),
         executor_def=dg.in_process_executor,
         description=_HEALTH_DESCRIPTION,
     )
+    schedule = scheduled(looking, "*/5 * * * *", _HEALTH_DESCRIPTION)
+    if not any(pipeline.outline.has_stages for pipeline in pipelines):
+        return [looks], [schedule]
+    verifies = sample_check(pipelines)
     verifying = dg.define_asset_job(
         VERIFY_JOB,
         selection=dg.AssetSelection.checks(verifies),
         executor_def=dg.in_process_executor,
         description=_VERIFY_DESCRIPTION,
     )
-    schedules = [
-        scheduled(looking, "*/5 * * * *", _HEALTH_DESCRIPTION),
-        scheduled(verifying, "40 4 * * *", _VERIFY_DESCRIPTION),
-    ]
-    return [looks, verifies], schedules
+    return [looks, verifies], [schedule, scheduled(verifying, "40 4 * * *", _VERIFY_DESCRIPTION)]
 
 
 def _health_checks_of(tables: _Tables) -> dg.AssetChecksDefinition:
     specs = [
-        dg.AssetCheckSpec(name, asset=key, description=text) for key in tables for name, (text, _) in CHECKS.items()
+        dg.AssetCheckSpec(name, asset=key, description=CHECKS[name][0])
+        for key, (_, result) in tables.items()
+        for name in (CHECKS if result.stage_tasks else _CHECKS_ON_SPARK)
     ]
 
     @dg.multi_asset_check(name="look_after_tables", specs=specs, can_subset=True)
@@ -99,9 +102,9 @@ def _health_checks_of(tables: _Tables) -> dg.AssetChecksDefinition:
             failures = Failures(context.log)
             with opened(settings) as registry:
                 for asset in sorted({asset for asset, _ in wanted}):
-                    pipeline, query = tables[asset]
+                    pipeline, result = tables[asset]
                     with failures.of(pipeline):
-                        for finding in table_findings(settings, registry, admin, pipeline, query):
+                        for finding in table_findings(settings, registry, admin, pipeline, result.name):
                             if (asset, finding.check) in wanted:
                                 yield keep_visible(context.instance, _check_result(asset, finding))
                                 if finding.error:

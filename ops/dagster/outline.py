@@ -75,7 +75,8 @@ class Result:
 
     `rows_exact` is False if `rows` is only an upper bound, as with a filter after the aggregation. `sink` describes
     where a script's query writes; its `topic` may then be empty. `stages` maps each stage to its number of tasks. It is
-    None for a single stage named like the query, and empty for a query that runs on Spark's own engine.
+    None for a single stage named like the query, and empty for a query that runs on Spark's own engine. `tables` and
+    `outputs` are the locations of the folders and tables that it streams from and writes.
     """
 
     name: str
@@ -93,6 +94,8 @@ class Result:
     sink: str = ""
     stages: Mapping[str, int] | None = None
     targets: tuple[Target, ...] = ()
+    tables: tuple[str, ...] = ()
+    outputs: tuple[str, ...] = ()
 
     @property
     def stage_tasks(self) -> Mapping[str, int]:

@@ -49,4 +49,6 @@ def _result(query: QueryRecord, stages: Sequence[Stage], program: Program, code:
         sink=query.sink,
         targets=tuple(Target(*write, repeated.get(write[:2], 0)) for write in query.writes),
         stages={stage.name: stage.tasks for stage in stages},
+        tables=query.tables,
+        outputs=query.outputs,
     )

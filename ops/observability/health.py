@@ -14,7 +14,6 @@ from ops.actions.handled_letters import handled_letters
 from ops.actions.snapshots import repositories
 from ops.drivers import control
 from ops.drivers.recovery_status import estimate_text, estimated_s, is_too_slow
-from ops.observability.backlog import BacklogReader
 from ops.observability.verdict import is_retrying
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedStage, deployed_chains
@@ -22,6 +21,7 @@ from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.registry import RUNNING, BatchRow, PipelineDefinition, Registry
 from pipelines.plan import Query
 from pipelines.plan.stage import Stage, stage_of
+from pipelines.reads.backlog import BacklogReader
 from pipelines.reads.dead_letters import COUNTED_OFFSETS, read_letters
 from statestore.config import TaskSpec
 from statestore.errors import RollforwardError, Unavailable
@@ -48,26 +48,33 @@ class Finding:
 
 
 def table_findings(
-    settings: Settings, registry: Registry, admin: Admin, pipeline: str, query: Query | Stage
+    settings: Settings, registry: Registry, admin: Admin, pipeline: str, query: Query | Stage | str
 ) -> list[Finding]:
-    """Run all checks of a query, given any of its stages. An error in one check does not stop the others.
+    """Run all checks of a query, given its name or a stage. An error in one check does not stop the others.
 
     Raises if the pipeline is not deployed.
     """
-    name = stage_of(query).query
+    name = query if isinstance(query, str) else stage_of(query).query
     newest = next((row for row in registry.newest_batches(pipeline) if row.query == name), None)
     row = registry.pipeline(pipeline)
     desired = row.desired == RUNNING
 
     def waiting() -> list[Finding]:
-        backlog = BacklogReader(admin.config).backlogs(row, {} if newest is None else {name: newest})[name]
+        backlog = BacklogReader(admin.config, registry).backlogs(row, {} if newest is None else {name: newest})[name]
+        if not backlog.is_measurable:
+            return [Finding(check, True, f"the lag is unknown: {backlog.error}", None) for check in ("fresh", "lag")]
         if (lag := backlog.offsets) is None:
             raise Unavailable(backlog.error)
         return [_fresh(settings, newest, lag, desired=desired), _lag_finding(settings, lag, desired=desired)]
 
-    return [
+    findings = [
         *_guarded(waiting, "fresh", "lag"),
         *_guarded(lambda: [_driver(registry, pipeline, desired=desired)], "driver"),
+    ]
+    if name not in deployed_chains(row):
+        return findings
+    return [
+        *findings,
         *_guarded(lambda: [_snapshots(settings, registry, row, name, desired=desired)], "snapshot_age"),
         *_guarded(lambda: [_recovery_time(settings, registry, pipeline)], "recovery_time"),
         *_guarded(lambda: [_dead_letters(settings, registry, pipeline, name)], "dead_letters"),

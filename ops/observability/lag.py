@@ -1,8 +1,8 @@
-"""Measures how far pipelines are behind their source topics, in offsets and in seconds.
+"""Measures how far pipelines are behind their sources, in offsets and in seconds.
 
 No driver is asked, so the lag also grows while a pipeline is stopped. A query's position comes from its batches topic,
-which a kill, a rewind or a clone leaves correct. Only for a query that Spark runs does it come from the newest batch
-report. A record is unread until the query's last stage has finished its batch.
+which a kill, a rewind or a clone leaves correct. Only for a query that Spark runs does it come from its driver's
+reports. A record is unread until the query's last stage has finished its batch.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from statestore.errors import Unavailable, text_of
 from statestore.runtime.clock import Deadline
 
 if TYPE_CHECKING:
-    from ops.observability.backlog import Backlog
+    from pipelines.reads.backlog import Backlog
 
 # The time limit for all pipelines together. They are measured concurrently, so an unresponsive topic delays no other.
 MEASURE_S_MAX = 4.0
@@ -35,20 +35,21 @@ class Lag:
     """The unread source offsets, and the age of the oldest unread record by its Kafka timestamp.
 
     Both are 0 if nothing is unread, and None if they are unknown; `error` then says why. `late_records` are counted
-    since the deploy.
+    since the deploy. With `has_rows`, the offsets include rows that other queries have written to a table.
     """
 
     offsets: int | None = None
     seconds: float | None = None
     error: str = ""
     late_records: int = 0
+    has_rows: bool = False
 
     @property
     def text(self) -> str:
         """The lag for display: `caught up`, `3 min (1,204 offsets)` or `unknown`."""
         if not self.offsets:
             return "unknown" if self.offsets is None else "caught up"
-        offsets = counted(self.offsets, "offset")
+        offsets = counted(self.offsets, "record" if self.has_rows else "offset")
         return offsets if self.seconds is None else f"{duration(self.seconds)} ({offsets})"
 
     def to_json(self) -> dict[str, Any]:
@@ -97,7 +98,7 @@ def measure_lags(
         pipelines, unreadable = readable_definitions(registry)
         lags = {name: PipelineLag(error=cause) for name, cause in unreadable.items()}
     reports = {row.name: {batch.query: batch for batch in registry.newest_batches(row.name)} for row in pipelines}
-    for name, backlogs in _backlogs(settings, pipelines, reports).items():
+    for name, backlogs in _backlogs(settings, registry, pipelines, reports).items():
         lags[name] = _pipeline_lag(backlogs, reports[name])
     return dict(sorted(lags.items()))
 
@@ -119,16 +120,19 @@ def readable_definitions(
 
 
 def _backlogs(
-    settings: Settings, pipelines: Sequence[PipelineDefinition], reports: Mapping[str, Mapping[str, BatchRow]]
+    settings: Settings,
+    registry: Registry,
+    pipelines: Sequence[PipelineDefinition],
+    reports: Mapping[str, Mapping[str, BatchRow]],
 ) -> dict[str, Mapping[str, Backlog] | BaseException]:
     """For each pipeline, the backlogs of its queries, or the error that prevented reading them."""
     if not settings.bootstrap_servers or not pipelines:
         return {row.name: LookupError("no Kafka is configured") for row in pipelines}
     # Loading Dagster's definitions must not load Kafka's library.
-    from ops.observability.backlog import BacklogReader
+    from pipelines.reads.backlog import BacklogReader
     from statestore.kafka.connection import unavailable
 
-    reader = BacklogReader(with_short_timeout(settings).kafka_config())
+    reader = BacklogReader(with_short_timeout(settings).kafka_config(), registry)
     deadline = Deadline(MEASURE_S_MAX)
 
     def read(row: PipelineDefinition) -> Mapping[str, Backlog] | None:
@@ -159,8 +163,9 @@ def _pipeline_lag(backlogs: Mapping[str, Backlog] | BaseException, reports: Mapp
         lag = PipelineLag(error=error, is_kafka_down=isinstance(backlogs, Unavailable))
     else:
         queries = tuple(_with_report(_query_lag(name, backlog), reports) for name, backlog in backlogs.items())
-        # A query of files or of another cluster does not make the lag of the others unknown.
-        lag = _combined([query for query in queries if backlogs[query.query].has_topics] or queries)
+        # A query that cannot be measured does not hide the backlog of the others. Nor does it count as caught up.
+        lag = _combined([query for query in queries if backlogs[query.query].is_measurable])
+        lag = lag if lag.offsets else _combined(queries)
     return replace(lag, queries=queries, late_records=sum(query.late_records for query in queries))
 
 
@@ -171,6 +176,7 @@ def _combined(queries: Sequence[QueryLag]) -> PipelineLag:
         offsets=sum(offsets) if len(offsets) == len(queries) else None,
         seconds=max(ages, default=0.0) if len(ages) == len(queries) else None,
         error=next((query.error for query in queries if query.error), ""),
+        has_rows=any(query.has_rows for query in queries),
     )
 
 
@@ -180,7 +186,12 @@ def _query_lag(query: str, backlog: Backlog) -> QueryLag:
         # A producer's clock may be ahead of ours.
         seconds = max(0.0, round(time.time() - backlog.oldest_ms / 1000, 1))
     return QueryLag(
-        query=query, offsets=backlog.offsets, seconds=seconds, error=backlog.error, oldest_unread_ms=backlog.oldest_ms
+        query=query,
+        offsets=backlog.offsets,
+        seconds=seconds,
+        error=backlog.error,
+        oldest_unread_ms=backlog.oldest_ms,
+        has_rows=backlog.has_rows,
     )
 
 

@@ -187,6 +187,7 @@ class ScriptClone:
             state=own if query.state.startswith(_CHECKPOINT) else query.state,
             writes=(),
             repeated_writes=(),
+            outputs=(),
         )
 
     def _stage(self, stage: Stage) -> Stage:

@@ -11,7 +11,7 @@ import shutil
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import psutil
@@ -60,6 +60,7 @@ class DriverMetrics:
         self._exported: dict[Metric, set[tuple[str, ...]]] = {}
         self._totals: dict[tuple[Metric, tuple[str, ...]], float] = {}
         self._losses: defaultdict[str, SnapshotLoss] = defaultdict(SnapshotLoss)
+        self._spark_lags: dict[str, Mapping[str, int]] = {}
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._gather_loop, daemon=True, name="metrics")
         self._endpoint = Endpoint(name, settings, self.registry) if settings.metrics else None
@@ -111,6 +112,12 @@ class DriverMetrics:
         self._counter(names.RECOVERIES, query, way).inc()
         self._histogram(names.RECOVERY_SECONDS, query, way).observe(float(opened["seconds"]))
         self._counter(names.RECOVERY_RECORDS, query).inc(int(opened["records"]))
+
+    def set_lags(self, query: str, lags: Mapping[str, int]) -> None:
+        """Replace the lag series of a query on Spark."""
+        self._spark_lags[query] = lags
+        series = {(name, part): float(lag) for name, parts in self._spark_lags.items() for part, lag in parts.items()}
+        self._replace(names.LAG, series)
 
     # Polled metrics.
 

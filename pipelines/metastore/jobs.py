@@ -47,6 +47,9 @@ from pipelines.plan.replacement import REMOVED, QueryChange
 from pipelines.plan.stage import stage_from_json
 from statestore.errors import InvalidInput
 
+# The fields of a known query that its driver may change.
+_REPORTED = ("writes", "repeated_writes", "sources", "outputs")
+
 
 def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources: ExternalResources) -> Accepted:
     """Validate a statement that deploys or changes a PySpark script, and return its changes.
@@ -74,9 +77,8 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
             changes.append(drop(DROPPED, pipeline))
     known = {query["name"] for query in body["script"]["queries"]}
     added = [query for query in job.script["queries"] if query["name"] not in known]
-    # For a known query, only what is reported about its writes may change.
     reported = {
-        query["name"]: {field: query[field] for field in ("writes", "repeated_writes") if query.get(field)}
+        query["name"]: {field: query[field] for field in _REPORTED if query.get(field)}
         for query in job.script["queries"]
         if statement.kind != DEPLOY_JOB
     }

@@ -75,7 +75,8 @@ EPOCH = _gauge(
 )
 LAG = _gauge(
     "source_lag_records",
-    "Offsets of the source partition that are in no planned batch yet, including transaction markers.",
+    "Offsets of the source partition that are in no planned batch yet, including transaction markers. On Spark: the "
+    "unprocessed offsets of a partition, or rows of an upstream query.",
     "query",
     "partition",
 )

@@ -115,6 +115,7 @@ class ScriptDriver(PipelineDriver):
         if not self._stop.is_set() and not self._is_replaced:
             if self._settings.snapshot_config() is not None:
                 warm_up_in_background("download of snapshots", self._download_snapshots)
+            self._launcher.lags.start(self._metrics.set_lags)
             self._host.start()
 
     def _download_snapshots(self) -> None:
@@ -336,6 +337,7 @@ class ScriptDriver(PipelineDriver):
         for query in queries.active():
             query.request_stop()
         super()._await_batches(timeout_s)
+        self._launcher.lags.close(_GRACE_S)
         self._launcher.writes.close(_GRACE_S)
         queries.flush(_GRACE_S)
         queries.interrupt()

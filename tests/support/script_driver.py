@@ -47,14 +47,14 @@ class ScriptPipeline:
         return session.readStream.format("kafka").load(**options, subscribe=self.name).selectExpr("string(value) AS id")
 
     @contextmanager
-    def driver(self):
+    def driver(self, on_batch=lambda _done: None):
         """One run of the script: within the block, `writeStream` starts queries as it does in a new driver."""
         row, queries = self.registry.pipeline(self.name), Queries()
-        arguments = (self.registry, self._services, queries, Secrets(), [], lambda _done: None)
+        arguments = (self.registry, self._services, queries, Secrets(), [], on_batch)
         launcher = Launcher(row, Script.from_json(row.script), *arguments, ignores_intervals=False)
         try:
             with intercept_queries(queries, launcher.start, lambda _options: None):
-                yield
+                yield launcher
         finally:
             queries.stop_all()
             launcher.writes.close(60)

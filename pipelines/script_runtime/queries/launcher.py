@@ -17,7 +17,7 @@ from pipelines.backfill.live import Backfill
 from pipelines.backfill.scripts.service import ScriptBackfills
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.file_log import require_no_skipping
-from pipelines.delivery.guarantees import is_callback
+from pipelines.delivery.guarantees import SeenWrite, is_callback
 from pipelines.delivery.local_paths import is_shared
 from pipelines.delivery.stage import DeliveryRunner
 from pipelines.delivery.stock_query import stream_writer
@@ -40,6 +40,7 @@ from pipelines.script_runtime.arrow_batches.query import ArrowBatches
 from pipelines.script_runtime.queries.deleted_checkpoint import require_checkpoint
 from pipelines.script_runtime.queries.delivery import query_sink
 from pipelines.script_runtime.queries.exported import require_not_continued
+from pipelines.script_runtime.queries.lags import SparkLags
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import default_checkpoints, require_shared_query
 from pipelines.script_runtime.queries.old_rows import discard_rows_of_other_builds, query_build
@@ -49,6 +50,7 @@ from pipelines.script_runtime.queries.unfinished import find_unfinished
 from pipelines.script_runtime.queries.writes import WriteReports
 from pipelines.scripts.compiler.catalyst.keys import query_fingerprint
 from pipelines.scripts.compiler.latest import Ends, engine_starts
+from pipelines.scripts.compiler.lineage import target_location, with_lineage
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner, is_recoverable, own_checkpoint
 from pipelines.scripts.compiler.session import job_session
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
@@ -101,6 +103,7 @@ class Launcher:
         self.backfills = ScriptBackfills(row, script, registry, self._settings, secrets)
         self.writes = WriteReports(row.name, script, self._settings)
         self.reports_writes = True
+        self.lags = SparkLags(row, registry, self._settings)
         # The names of the environment variables on which the script's queries may depend.
         self.variables = set(script.variables)
         # The queries on Spark's own engine whose checkpoints are on this machine only.
@@ -132,11 +135,24 @@ class Launcher:
         if planned.is_new:
             self._register(planned := self.backfills.recorded(frame, planned))
         self.backfills.finish_exchange(frame, planned)
-        record = planned.record
+        record = self._with_lineage(frame, planned)
+        planned = replace(planned, record=record)
         log.info("starting query", query=record.name, engine=record.engine, guarantee=record.guarantee)
         query = self._on_spark(frame, planned, native) if planned.compiled is None else self._on_engine(frame, planned)
         self.backfills.find_start(frame, planned, lambda: query.isActive)
+        if planned.compiled is None:
+            self.lags.add(query, frame.sparkSession)
+        if planned.writer.table is not None:
+            # The start may have created the table, at a location that its catalog chose.
+            self._with_lineage(frame, planned)
         return query
+
+    def _with_lineage(self, frame: DataFrame, planned: PlannedQuery) -> QueryRecord:
+        """The query's record with what it reads and writes in this run, which is also reported to the metastore."""
+        record = with_lineage(planned.record, frame, planned.writer, self._settings, self._secrets.masked)
+        if self.reports_writes:
+            self.writes.report_lineage(record)
+        return record
 
     def finish_batch(self, session: SparkSession, planned: PlannedQuery, stages: int) -> None:
         """Finish the batch that a query left unfinished, by running only the query's first `stages` stages.
@@ -207,7 +223,7 @@ class Launcher:
             for each, (_, program) in zip(deployed, compiled.stages, strict=False)
         ]
         if compiled.delivered is not None and len(deployed) > len(stages):
-            options = {"uses_arrow": self._settings.script_arrow, **self._guarding(name)}
+            options = {"uses_arrow": self._settings.script_arrow, **self._guarding(name, session)}
             sink = query_sink(session, planned, lambda: query_driver.stages[0].newest, **options)
             sink.open()
             stages.append((deployed[-1], DeliveryRunner(deployed[-1].stage, sink)))
@@ -282,7 +298,7 @@ class Launcher:
             native.option("checkpointLocation", location)
         if own_agent():
             self._record_checkpoint(name, location)
-        callback = GuardedCallback(writer.function, **self._guarding(name)) if is_callback(writer) else None
+        callback = GuardedCallback(writer.function, **self._guarding(name, session)) if is_callback(writer) else None
         arrow = ArrowBatches(name, frame, writer, self._settings, self._secrets.masked)
         if callback is not None:
             native.foreachBatch(arrow.checked(callback))
@@ -333,11 +349,16 @@ class Launcher:
             else engine_starts(query_driver[0].stage for query_driver in self._deployed.values())
         )
 
-    def _guarding(self, query: str) -> dict[str, Any]:
+    def _guarding(self, query: str, session: SparkSession) -> dict[str, Any]:
+        def on_write(seen: SeenWrite) -> None:
+            if self.reports_writes:
+                self.writes.report(query, seen.to_json())
+                self.writes.report_output(query, self._secrets.masked(target_location(session, seen.kind, seen.target)))
+
         return {
             "owner": f"{self._row.name}/{query}",
             "exactly_once": self._settings.exactly_once_writes,
             "kafka": self._settings.kafka_config(),
             "kafka_aliases": self._settings.kafka_aliases,
-            "on_write": lambda seen: self.writes.report(query, seen.to_json()) if self.reports_writes else None,
+            "on_write": on_write,
         }

@@ -1,8 +1,10 @@
-"""Records in the metastore which writes a `foreachBatch` function makes, their guarantees, and how often they were repeated."""
+"""Records in the metastore what a running script reads and writes, and the guarantees of its functions' writes."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -10,7 +12,7 @@ from pipelines.config.settings import Settings
 from pipelines.driver.reporter import ReportQueue
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import Job, add_query
-from pipelines.scripts.deployment.definition import Script
+from pipelines.scripts.deployment.definition import QueryRecord, Script
 
 # A function may write to a new folder in every batch, and each report is a command in the log.
 _REPORTS_MAX = 20
@@ -30,7 +32,25 @@ class WriteReports:
             query.name: {(kind, target): count for kind, target, count in query.repeated_writes}
             for query in script.queries
         }
+        self._records = {query.name: query for query in script.queries}
+        self._lineage_reports: Counter[str] = Counter()
         self._reports = ReportQueue(pipeline)
+
+    def report_lineage(self, record: QueryRecord) -> None:
+        """Queue a report of a query's `sources` and `outputs` if they have changed. A new query has just stored its own."""
+        name = record.name
+        known = self._records.setdefault(name, record)
+        now = replace(known, sources=record.sources, outputs=record.outputs or known.outputs)
+        if now != known and self._lineage_reports[name] < _REPORTS_MAX:
+            self._records[name] = now
+            self._lineage_reports[name] += 1
+            self._put(name, sources=list(map(list, now.sources)), outputs=list(now.outputs))
+
+    def report_output(self, query: str, location: str) -> None:
+        """Add the location of a `foreachBatch` function's write, if it has one, to the query's `outputs`."""
+        known = self._records[query]
+        if location and location not in known.outputs and len(known.outputs) < _REPORTS_MAX:
+            self.report_lineage(replace(known, outputs=(*known.outputs, location)))
 
     def report(self, query: str, seen: Mapping[str, Any]) -> None:
         """Queue a report to the metastore about one write of a `foreachBatch` function.

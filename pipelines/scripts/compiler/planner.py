@@ -29,6 +29,7 @@ from pipelines.scripts.compiler.catalyst import compile_query, kafka_sources, re
 from pipelines.scripts.compiler.kafka_options import SERVERS, ignored_notices, java_sink_options, java_source_options
 from pipelines.scripts.compiler.lake import engine_steps, keeps_checkpoint, stays_on_engine
 from pipelines.scripts.compiler.latest import LatestOffsets
+from pipelines.scripts.compiler.lineage import with_lineage
 from pipelines.scripts.compiler.offsets import continuation, read_checkpoint, reset_arguments, with_starts
 from pipelines.scripts.compiler.query import NO_STATE, STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.compiler.query_names import QueryNames
@@ -268,7 +269,7 @@ class Planner:
             reason, steps = compiled.reason, describe_steps(request)
         else:
             reason, steps = "", engine_steps(compiled, request.frame, writer)
-        return QueryRecord(
+        record = QueryRecord(
             name=request.name,
             engine=ROLLFORWARD if stages else SPARK,
             reason=reason,
@@ -286,6 +287,7 @@ class Planner:
             latest_offsets=latest,
             steps=masked(steps),
         )
+        return with_lineage(record, request.frame, writer, self._settings, masked)
 
     def _require_guarantee(self, query: str, level: str, reason: str) -> None:
         if self._script.require == EXACTLY_ONCE and level != EXACTLY_ONCE:

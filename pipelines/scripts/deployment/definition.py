@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -36,6 +37,21 @@ class Packages:
     excludes: tuple[str, ...] = ()
 
 
+class SourceKind(StrEnum):
+    """What a streaming source reads.
+
+    The first three are options of a source in the service's Kafka. A table is a folder, or a Delta or Iceberg table. It
+    is limited if a batch may leave some of it unread without saying so.
+    """
+
+    SUBSCRIBE = "subscribe"
+    ASSIGN = "assign"
+    PATTERN = "subscribepattern"
+    TABLE = "table"
+    LIMITED_TABLE = "limited table"
+    OTHER = "other"
+
+
 @dataclass(frozen=True)
 class QueryRecord:
     """One streaming query of a script.
@@ -53,6 +69,8 @@ class QueryRecord:
         None if an earlier release registered it.
     backfill: the fields of its `BackfillPlan`. Empty if an earlier release registered it.
     steps: which of its steps run in Arrow, in words, as found when it was registered. Empty if by an earlier release.
+    sources: each source's `SourceKind`, with the option's value or the table's location.
+    outputs: the locations of the folders and tables that it writes. Its driver keeps these two fields up to date.
     """
 
     name: str
@@ -74,6 +92,13 @@ class QueryRecord:
     latest_offsets: tuple[tuple[str, tuple[int, ...]], ...] | None = None
     backfill: Mapping[str, Any] = field(default_factory=dict, hash=False)
     steps: str = ""
+    sources: tuple[tuple[str, str], ...] = ()
+    outputs: tuple[str, ...] = ()
+
+    @property
+    def tables(self) -> tuple[str, ...]:
+        """The locations of the folders and tables from which it streams."""
+        return tuple(value for kind, value in self.sources if kind in (SourceKind.TABLE, SourceKind.LIMITED_TABLE))
 
     @property
     def has_arrow_batches(self) -> bool:
@@ -186,6 +211,10 @@ class Script:
         for optional in ("cloning", "time_columns", "time_zone", "first_checkpoints", "spark_version", "exports"):
             if not plain[optional]:
                 del plain[optional]
+        for query in plain["queries"]:
+            for optional in ("sources", "outputs"):
+                if not query[optional]:
+                    del query[optional]
         return plain
 
     @classmethod

@@ -1,5 +1,6 @@
 """The lag of stopped pipelines on a real broker. The tests write the batch log as a driver does."""
 
+import json
 import socket
 import time
 from base64 import b64encode
@@ -7,12 +8,17 @@ from contextlib import closing
 
 import confluent_kafka as ck
 import pytest
+from typer.testing import CliRunner
 
+from ops.cli.main import app
+from ops.dagster.definitions import build_definitions
 from ops.observability import lag as lag_module
+from ops.observability.health import table_findings
 from ops.observability.lag import measure_lags
 from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import deploy, execute
+from pipelines.metastore.positions import Position, record_position
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.scripts.deployment.bundle import MAIN, Bundle
@@ -53,9 +59,12 @@ class Stopped:
 
     def deploy_on_spark(self, **topics_by_query):
         queries = [QueryRecord(name, SPARK, "", "", "", "", "", topics) for name, topics in topics_by_query.items()]
+        self.deploy_queries(self.name, *queries)
+
+    def deploy_queries(self, name, *queries):
         bundle = Bundle({MAIN: b""}, (), "/job.py", "/", {})
-        script = Script("job.py", bundle.fingerprint, queries=tuple(queries)).to_json()
-        execute(deploy_job(self.name, Job(script, (), b64encode(bundle.packed()).decode())), self.settings)
+        script = Script("job.py", bundle.fingerprint, queries=queries).to_json()
+        execute(deploy_job(name, Job(script, (), b64encode(bundle.packed()).decode())), self.settings)
 
     def send(self, topic, *times, partition=0, producer=None):
         producer = producer or ck.Producer({"bootstrap.servers": self.kafka})
@@ -76,12 +85,19 @@ class Stopped:
                 writer.finish(planned, Done(batch))
             await_ended(self.kafka, deployed.batches_topic, partitions=deployed.stage.tasks + 1)
 
+    def has_read(self, query, **fields):
+        record_position(self.registry.engine, self.registry.pipeline(self.name), query, Position(**fields))
+
     def lag(self):
         return measure_lags(self.settings, self.registry)[self.name]
 
     def unread(self):
         [query] = self.lag().queries
         return query.offsets, query.oldest_unread_ms
+
+
+def on_spark(name, *sources, outputs=()):
+    return QueryRecord(name, SPARK, "", "", "", "", "", sources=sources, outputs=outputs)
 
 
 @pytest.fixture
@@ -157,6 +173,62 @@ def test_a_query_on_spark_is_measured_by_its_reports_and_one_without_topics_is_u
     # The record that is left has a time in the future.
     stopped.registry.add_batch(batch_row(stopped.name, "both", 0, offsets={"0": [0, 1], "1": [0, 1], "1:0": [0, 1]}))
     assert (1, 0.0, "") == ((lag := stopped.lag()).offsets, lag.seconds, lag.error)
+    stopped.has_read("both", at=1, offsets={stopped.orders: {"0": 1, "1": 1}, stopped.payments: {"0": 2}})
+    assert ["unknown", "caught up", "unknown"] == [each.text for each in (stopped.lag(), *stopped.lag().queries)]
+
+
+def test_assigned_partitions_and_all_topics_of_a_pattern_are_measured(stopped):
+    orders = stopped.orders
+    stopped.deploy_queries(
+        stopped.name,
+        on_spark("assigned", ("assign", json.dumps({orders: [1]}))),
+        on_spark("matched", ("subscribepattern", f"{stopped.name}-.*")),
+        on_spark("java_only", ("subscribepattern", rf"\Q{orders}\E")),
+    )
+    stopped.send(orders, T0, T0)
+    stopped.send(orders, T0, T0, partition=1)
+    stopped.send(stopped.payments, T0)
+    for query in ("assigned", "matched", "java_only"):
+        stopped.has_read(query, offsets={orders: {"1": 1}})
+    assert [1, 4, 3] == [each.offsets for each in stopped.lag().queries]
+
+
+def test_sparks_own_figure_never_shows_a_silent_query_as_caught_up(stopped):
+    stopped.deploy_queries(stopped.name, on_spark("foreign", ("other", "")))
+    for at, behind, expected in [(time.time() + 600, 0, 0), (1, 0, None), (1, 7, 7)]:
+        stopped.has_read("foreign", at=at, behind=behind)
+        assert expected == stopped.lag().offsets
+
+
+def test_a_table_of_another_pipeline_gives_its_reader_a_lag_checks_and_a_parent(stopped, monkeypatch):
+    name, registry = stopped.name, stopped.registry
+    stopped.deploy_queries("ingest", on_spark("bronze", outputs=("s3://lake/raw",)))
+    stopped.deploy_queries(
+        name, on_spark("silver", ("table", "s3://lake/raw/day=*")), on_spark("apart", ("table", "s3://lake"))
+    )
+    for batch, rows in enumerate((1, 20, 300)):
+        registry.add_batch(batch_row("ingest", "bronze", batch, records=rows, finished_at=100.0 + batch))
+    assert stopped.lag().offsets is None
+    stopped.has_read("silver", read_until=100.5)
+    assert [(320, 101_000), (None, None)] == [(each.offsets, each.oldest_unread_ms) for each in stopped.lag().queries]
+
+    for query, lag in (("silver", 320), ("apart", None)):
+        found = {each.check: each for each in table_findings(stopped.settings, registry, stopped.admin, name, query)}
+        assert dict.fromkeys(("fresh", "lag", "driver")) == {check: each.error for check, each in found.items()}
+        assert lag == found["lag"].value
+    graph = build_definitions(stopped.settings).resolve_asset_graph()
+    nodes = {node.key.path[-1]: node for node in graph.asset_nodes}
+    assert {"ingest/bronze", f"{name}/job"} == {key.to_user_string() for key in nodes["silver"].parent_keys}
+    assert {f"{name}/job"} == {key.to_user_string() for key in nodes["apart"].parent_keys}
+    assert {"fresh", "lag", "driver"} <= {key.name for key in nodes["silver"].check_keys}
+
+    monkeypatch.setattr("ops.cli.stack.settings_of_here", lambda: stopped.settings)
+    shown = " ".join(CliRunner().invoke(app, ["status", name], env={"COLUMNS": "400"}).output.split())
+    assert "(320 records)" in shown and f"{name}.apart is unknown: no deployed query" in shown and "ingest" not in shown
+    listed = json.loads(CliRunner().invoke(app, ["status", "ingest", "--json"]).stdout)["pipelines"]
+    assert ["ingest"] == [each["pipeline"] for each in listed]
+    misspelled = CliRunner().invoke(app, ["status", "injest"])
+    assert 1 == misspelled.exit_code and "ingest" in misspelled.output
 
 
 def test_the_lag_is_unknown_while_kafka_does_not_answer(stopped, monkeypatch):

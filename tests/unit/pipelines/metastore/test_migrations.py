@@ -18,6 +18,7 @@ import ops.drivers.restarts
 import ops.mailbox.tables
 import pipelines.metastore.data_starts
 import pipelines.metastore.migrations
+import pipelines.metastore.positions
 import pipelines.metastore.recomputes
 import pipelines.metastore.registry
 import pipelines.metastore.tables
@@ -58,6 +59,7 @@ def test_tables_from_before_migrations_existed_are_upgraded(url: str) -> None:
             "agent_requests",
             "assignments",
             "restarts",
+            "positions",
         ):
             connection.execute(text(f"DROP TABLE {table}"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN metrics_port"))
@@ -163,7 +165,8 @@ def test_an_upgrade_that_fails_changes_nothing(url: str) -> None:
         assert [] == compare_metadata(MigrationContext.configure(connection), Base.metadata)
 
 
-def drop_memory_columns(connection):
+def revert_to_0012(connection):
+    connection.execute(text("DROP TABLE positions"))
     connection.execute(text("ALTER TABLE agents DROP COLUMN capacity_bytes"))
     connection.execute(text("ALTER TABLE assignments DROP COLUMN memory_bytes"))
 
@@ -171,7 +174,7 @@ def drop_memory_columns(connection):
 def test_the_agents_of_revision_0012_keep_their_pipelines(url):
     engine = open_database(url)
     with engine.begin() as connection:
-        drop_memory_columns(connection)
+        revert_to_0012(connection)
         connection.execute(text("INSERT INTO agents VALUES ('a', 'host', 1, 1, 1, false, 'main', '')"))
         connection.execute(text("INSERT INTO assignments VALUES ('p', 'a', '[]', false)"))
         connection.execute(text("UPDATE alembic_version SET version_num = '0012'"))
@@ -187,7 +190,7 @@ def test_the_restarts_of_revision_0011_still_count(url):
     with engine.begin() as connection:
         for column in ("action", "in_outage"):
             connection.execute(text(f"ALTER TABLE restarts DROP COLUMN {column}"))
-        drop_memory_columns(connection)
+        revert_to_0012(connection)
         connection.execute(text("INSERT INTO restarts VALUES (1, 'p', 1, 3, 'a', 'died', '', 2, 3, '', true, false)"))
         connection.execute(text("UPDATE alembic_version SET version_num = '0011'"))
     engine.dispose()

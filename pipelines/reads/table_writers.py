@@ -1,0 +1,74 @@
+"""Finds the queries that write a folder or a table, and estimates from their batch reports what they wrote."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from sqlalchemy import case, func, select
+
+from pipelines.metastore.registry import BatchRow, Registry
+from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
+from statestore.runtime.clock import Deadline
+
+_CACHED_S = 30.0
+
+
+def reads_output(table: str, outputs: Sequence[str]) -> bool:
+    """Whether a stream from the location `table`, which may be a glob, gets files that are written to `outputs`."""
+    read = table.split("/")
+    for written in (output.split("/") for output in outputs):
+        is_same = all(name == glob or fnmatchcase(name, glob) for name, glob in zip(written, read, strict=False))
+        # By default, Spark descends only into the folders of partitions.
+        if is_same and all("=" in name for name in written[len(read) :]):
+            return True
+    return False
+
+
+class Written(NamedTuple):
+    """The rows of some batches, and the Unix time at which the first of them finished."""
+
+    rows: int
+    first_at: float | None
+
+
+class TableWriters:
+    """The queries of all pipelines that write folders or tables. A new one is found within half a minute."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._queries: list[tuple[str, QueryRecord]] = []
+        self._expiry = Deadline(0.0)
+
+    def of(self, table: str) -> list[tuple[str, QueryRecord]]:
+        """The queries that write this location, each with its pipeline."""
+        if self._expiry.has_passed:
+            self._queries = self._read()
+            self._expiry = Deadline(_CACHED_S)
+        return [(pipeline, query) for pipeline, query in self._queries if reads_output(table, query.outputs)]
+
+    def _read(self) -> list[tuple[str, QueryRecord]]:
+        found: list[tuple[str, QueryRecord]] = []
+        for name in self._registry.pipeline_names():
+            # A corrupt definition is reported for its own pipeline.
+            with suppress(LookupError, TypeError, ValueError):
+                if (row := self._registry.find(name)) is not None and row.script is not None:
+                    found += [(name, query) for query in Script.from_json(row.script).queries]
+        return found
+
+    def written(self, pipeline: str, query: QueryRecord, *, since: float) -> Written:
+        """What the query's batches wrote after this Unix time.
+
+        Most of Spark's sinks count no rows. The batch's input then stands in, and a batch without input counts as one
+        row, because it may have closed a window.
+        """
+        uncounted = case((BatchRow.records > 0, BatchRow.records), else_=1) if query.engine == SPARK else 0
+        rows = case((BatchRow.changed_keys > 0, BatchRow.changed_keys), else_=uncounted)
+        wanted = select(func.sum(rows), func.min(BatchRow.finished_at)).where(
+            BatchRow.pipeline == pipeline, BatchRow.query == query.name, BatchRow.finished_at > since, rows > 0
+        )
+        with self._registry.engine.connect() as connection:
+            total, first_at = connection.execute(wanted).one()
+        return Written(int(total or 0), first_at)

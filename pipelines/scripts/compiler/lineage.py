@@ -1,0 +1,89 @@
+"""Finds what a streaming query reads, and where the folders and tables that it reads and writes are.
+
+A table is identified by its location, because each script has its own names for catalogs, and may use a path instead.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+import structlog
+from py4j.protocol import Py4JError
+from pyspark.errors import PySparkException
+from pyspark.sql import DataFrame, SparkSession
+
+from pipelines.config.settings import Settings
+from pipelines.delivery.hadoop import Folder
+from pipelines.delivery.local_paths import written_location
+from pipelines.delivery.writer import Writer
+from pipelines.scripts.compiler.catalyst.sources import stream_sources
+from pipelines.scripts.compiler.kafka_options import SERVERS
+from pipelines.scripts.deployment.definition import QueryRecord, SourceKind
+
+log = structlog.get_logger()
+_URL = re.compile(r"([a-zA-Z][\w+.-]*):(?://([^/]*))?(.*)", re.DOTALL)
+_KAFKA_KINDS = (SourceKind.SUBSCRIBE, SourceKind.ASSIGN, SourceKind.PATTERN)
+_LIMITS = {
+    *("maxfilespertrigger", "maxbytespertrigger"),
+    *("streaming-max-files-per-micro-batch", "streaming-max-rows-per-micro-batch"),
+}
+
+
+def with_lineage(
+    record: QueryRecord, frame: DataFrame, writer: Writer, settings: Settings, masked: Callable[[str], str]
+) -> QueryRecord:
+    """The record with the query's `sources`, and with `outputs` if its sink is a folder or a table."""
+    session = frame.sparkSession
+    # Without micro-batches, Spark reports no positions.
+    sources = [("", {})] if writer.is_continuous else stream_sources(frame)
+    found = [_source(session, name, options, settings) for name, options in sources]
+    output = location_of(session, writer.format, writer.options.get("path", ""), writer.table)
+    return replace(
+        record,
+        sources=tuple(dict.fromkeys((kind.value, masked(value)) for kind, value in found)),
+        outputs=(masked(output),) if output else (),
+    )
+
+
+def _source(
+    session: SparkSession, format_name: str, options: Mapping[str, str], settings: Settings
+) -> tuple[SourceKind, str]:
+    if format_name == "kafka" and settings.is_service_kafka(options.get(SERVERS, "")):
+        return next(((kind, options[kind].strip()) for kind in _KAFKA_KINDS if kind in options), (SourceKind.OTHER, ""))
+    if not (location := location_of(session, format_name, options.get("path", ""), None)):
+        return SourceKind.OTHER, ""
+    # Delta's offsets show how far a limited batch has read.
+    is_limited = format_name != "delta" and not _LIMITS.isdisjoint(options)
+    return SourceKind.LIMITED_TABLE if is_limited else SourceKind.TABLE, location
+
+
+def target_location(session: SparkSession, kind: str, target: str) -> str:
+    """The location of a `foreachBatch` function's write, given as in `SeenWrite`; empty if it has no files."""
+    if kind == "files":
+        return location_of(session, "parquet", target, None)
+    if kind not in ("delta", "iceberg", "table"):
+        return ""
+    is_path = "/" in target and not target.endswith("`")
+    return location_of(session, kind, target, None) if is_path else location_of(session, kind, "", target)
+
+
+def location_of(session: SparkSession, format_name: str, path: str, table: str | None) -> str:
+    """The URL of a folder or a table in one spelling; empty if it has none, or if its catalog does not answer."""
+    try:
+        location = written_location(session, format_name, path, table)
+        if location and not _URL.match(location):
+            location = Folder(session, location).url()
+    except (Py4JError, PySparkException) as error:
+        # Spark reports the cause if it affects the query. The message may hold a secret.
+        log.warning("cannot locate a table, so its lineage is unknown", kind=type(error).__name__)
+        return ""
+    if (url := _URL.match(location)) is None:
+        return ""
+    scheme = re.sub(r"^s3[an]$", "s3", url[1].lower())
+    # A login has a colon. Azure's `container@account` has none.
+    host = re.sub(r".*:.*@", "", url[2] or "")
+    folder = posixpath.normpath("/" + url[3].lstrip("/"))
+    return f"{scheme}://{host}{folder.rstrip('/')}"
