@@ -25,8 +25,9 @@ from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage
 from pipelines.reads.dead_letters import Letter, only_reader, read_letters
-from pipelines.sources.replayable import NO_QUERY, inputs_of, obstacle, reads_as_table
+from pipelines.sources.replayable import NO_QUERY, inputs_of, obstacle
 from pipelines.sources.replays import Address
+from pipelines.sources.tombstones import reads_as_table
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin

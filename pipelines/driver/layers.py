@@ -15,7 +15,7 @@ from pipelines.driver.rounds import GroupMember, Rounds
 from pipelines.driver.services import Services
 from pipelines.driver.upstream_wait import Blocker
 from pipelines.engine.runners import Runner
-from pipelines.metastore.deploy import DeployedStage
+from pipelines.metastore.deploy import DeployedStage, keep_tombstones
 from pipelines.metastore.projection import Position, Projection
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.timing_warnings import timing_warnings
@@ -46,8 +46,8 @@ class _OtherPipeline(NamedTuple):
 class GroupCoordinator:
     """Coordinates one pipeline's groups of dependent queries (see `driver/rounds.py`).
 
-    Other pipelines' definitions are read only if this one has a join, a window, or a query that reads another's
-    results.
+    Other pipelines' definitions are read only if this one has a join, a window, or a query that reads a table or
+    another's results.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class GroupCoordinator:
         self._graph = QueryGraph(self._own)
         self._rounds: list[Rounds] = []
         self._logged: set[QueryNode] = set()
-        if any(node.first.aligns_time or self._graph.upstream(node) for node in self._own):
+        if any(node.first.aligns_time or node.tables or self._graph.upstream(node) for node in self._own):
             self._read_definitions()
         for group in self._graph.groups(self._name):
             upstream = {each for node in group for each in self._graph.upstream(node)}
@@ -79,6 +79,7 @@ class GroupCoordinator:
         self._warn_of_lookups()
         self._warn_of_delays()
         self._keep_versions()
+        self._keep_tombstones()
 
     def member(self, query: str) -> GroupMember | None:
         """Return the query's membership in its group of dependent queries; None if it needs no coordination."""
@@ -160,6 +161,13 @@ class GroupCoordinator:
                     topic=topic,
                     error=text_of(error),
                 )
+
+    def _keep_tombstones(self) -> None:
+        for topic in sorted({topic for node in self._own for topic in node.tables if self._graph.writers(topic)}):
+            try:
+                keep_tombstones(Admin(self._settings.kafka_config()), topic)
+            except RollforwardError as error:
+                log.warning("cannot raise the tombstone retention of a table", topic=topic, error=text_of(error))
 
     # Reports.
 

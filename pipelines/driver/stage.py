@@ -153,6 +153,7 @@ class StageDriver:
         if past.planned is not None:
             self._advance_to(past.planned)
             self.sources.require_same(past.planned)
+            self.sources.tombstones.resume(past.planned, self.done)
         self.log.info("took ownership of the query", newest_batch=self.batch, done=self.done.batch)
         self.services.servers.assign(self.deployed.task_specs(self._settings.states), epoch)
 
@@ -228,6 +229,7 @@ class StageDriver:
 
     def plan(self, planned: Planned) -> None:
         """Write a batch's plan to the batch log, and advance the read positions to its end."""
+        self.sources.tombstones.require_deletions(planned.ranges)
         with self.services.traces.span("plan", batch=planned.batch):
             self.batch_log.plan(planned)
         self._advance_to(planned)
@@ -246,7 +248,9 @@ class StageDriver:
             task_metrics = self.tasks.running(f"batch {planned.batch} was not applied")
             notes = [task.get("notes", {}) for task in task_metrics]
             progress = job.runner.clock.progress(self.done.progress, planned.all_marks, notes)
-            done = Done(planned.batch, progress, self._internal_ends())
+            tombstones = self.sources.tombstones
+            tombstones.note_read(planned.ranges)
+            done = Done(planned.batch, progress, self._internal_ends(), caught_up_ms=tombstones.caught_up_ms)
             self.batch_log.finish(planned, done)
         self.done, self._done_metrics = done, task_metrics
         return task_metrics

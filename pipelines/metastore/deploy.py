@@ -42,7 +42,7 @@ CHANGELOG_SETTINGS = compacted()
 DEAD_LETTER_SETTINGS = {**EVENT_TIMES, "cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
 # The driver trims an internal topic, which frees whole segments.
 INTERNAL_SETTINGS = {**DEAD_LETTER_SETTINGS, "segment.bytes": str(128 * 1024 * 1024)}
-_SINK_TOMBSTONES_MS = 30 * 24 * 3600 * 1000
+_TOMBSTONES_KEPT_MS = 30 * 24 * 3600 * 1000
 _INTERNAL_RECORD_BYTES = 8 * 1024 * 1024
 
 
@@ -253,7 +253,7 @@ class KafkaResources:
             self.register_schemas(result)
         stage = resolved_stage(stage, self._admin)
         if (sink := sink_plan(stage)) is not None and sink.is_table:
-            self._keep_tombstones(sink.source.topic)
+            keep_tombstones(self._admin, sink.source.topic)
         dead_letters = names.dead_letter_topic(pipeline)
         size = record_size([each.topic for each in stage.inputs], self._admin)
         # State that exceeds the limit stops a script's query.
@@ -292,20 +292,6 @@ class KafkaResources:
         wanted = {changelog: (stage.tasks, CHANGELOG_SETTINGS | size), batches: (stage.tasks + 1, BATCHES_SETTINGS)}
         made = self._admin.create_all(wanted, replication=self._replication)
         return {"batches_topic_id": made[batches].topic_id, "changelog_topic_id": made[changelog].topic_id}
-
-    def _keep_tombstones(self, topic: str) -> None:
-        """Raise the topic's tombstone retention. A lagging sink would miss deletions that compaction has removed."""
-        kept_ms = int(self._admin.configs(topic)["delete.retention.ms"])
-        try:
-            if kept_ms < _SINK_TOMBSTONES_MS:
-                self._admin.configure(topic, {"delete.retention.ms": str(_SINK_TOMBSTONES_MS)})
-        except InvalidConfig as error:
-            log.warning(
-                "kafka refuses to keep tombstones longer; a sink that is further behind than this can miss deletions",
-                topic=topic,
-                hours=round(kept_ms / 3_600_000, 1),
-                error=error.fields["error"],
-            )
 
     def _output_topic(self, pipeline: str, stage: Stage, size: dict[str, str]) -> dict[str, tuple[int, dict[str, str]]]:
         """The partitions and settings of the stage's output topic, if it is to be created."""
@@ -410,3 +396,18 @@ def log_of(deployed: DeployedStage, settings: Settings) -> BatchesLog:
 # The released names.
 DeployedQuery = DeployedStage
 deployed_queries = deployed_stages
+
+
+def keep_tombstones(admin: Admin, topic: str) -> None:
+    """Raise the tombstone retention of a result table that a sink or another query reads, so that they may lag."""
+    kept_ms = int(admin.configs(topic)["delete.retention.ms"])
+    try:
+        if kept_ms < _TOMBSTONES_KEPT_MS:
+            admin.configure(topic, {"delete.retention.ms": str(_TOMBSTONES_KEPT_MS)})
+    except InvalidConfig as error:
+        log.warning(
+            "kafka refuses to keep tombstones longer; a reader that is further behind stops, since it can miss deletions",
+            topic=topic,
+            hours=round(kept_ms / 3_600_000, 1),
+            error=error.fields["error"],
+        )

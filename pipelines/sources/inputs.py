@@ -15,9 +15,11 @@ from pipelines.sources.column_timestamps import ColumnTimes
 from pipelines.sources.parts import Part, SourcePart
 from pipelines.sources.time_order import SortedPart, TimeOrder
 from pipelines.sources.timestamp_search import Timed, TimesAhead
+from pipelines.sources.tombstones import TombstoneCheck
 from pipelines.sources.topic import SourceTopic
 from statestore.kafka.offsets import OffsetsGone
 from statestore.log.batch_log import Planned, Range, slot_of, split_slot
+from statestore.runtime.clock import now_ms
 
 # Enough offsets to hold a record besides the markers of transactions.
 _SAMPLE = 32
@@ -39,6 +41,7 @@ class StageSources:
             )
             for n, each in enumerate(stage.inputs)
         ]
+        self.tombstones = TombstoneCheck(stage, self.topics, accept_loss=settings.accept_loss)
         self.starts = {
             slot_of(number, int(partition)): offset
             for number, each in enumerate(stage.inputs)
@@ -76,7 +79,10 @@ class StageSources:
         return self._joined(lambda _, topic: topic.begins())
 
     def stable_ends(self) -> dict[int, int]:
-        return self._joined(lambda _, topic: topic.stable_ends())
+        asked_ms = now_ms()
+        ends = self._joined(lambda _, topic: topic.stable_ends())
+        self.tombstones.note_ends(ends, asked_ms)
+        return ends
 
     def lags(self, positions: Mapping[int, int]) -> dict[int, int]:
         return self._joined(lambda number, topic: topic.lags(of_input(positions, number)))

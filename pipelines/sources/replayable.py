@@ -5,8 +5,7 @@ from __future__ import annotations
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.aggregate.keying import TOO_FAR_AHEAD
 from pipelines.operators.dead_letters import LATE, NO_KEY
-from pipelines.plan.sink import sink_plan
-from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
+from pipelines.plan.sql_plan import SqlPlan
 from pipelines.plan.stage import Stage
 from pipelines.sources.letters import Letter
 
@@ -35,13 +34,6 @@ def obstacle(letter: Letter, first: Stage, plan: SqlPlan | None) -> str:
         return ""
     # A row that fails after a join, say, names a record that the join has stored and may have matched with others.
     return "" if reason == NO_KEY and len(plan.sources) == len(plan.stateful) == 1 else _IN_STATE
-
-
-def reads_as_table(stage: Stage, topic: str) -> bool:
-    """Whether the query keeps only the newest record of each of the topic's keys."""
-    if (plan := sql_plan_of(stage)) is not None:
-        return topic in plan.tables
-    return (sink := sink_plan(stage)) is not None and sink.is_table
 
 
 def inputs_of(stage: Stage, topic: str) -> list[int]:

@@ -29,6 +29,7 @@ from pipelines.plan.stage import Stage
 from pipelines.sources.letters import letter_of, source_of
 from pipelines.sources.parts import InMemoryPart, Part, SourcePart
 from pipelines.sources.rereads import Reread, read_rereads
+from pipelines.sources.tombstones import reads_as_table
 from statestore.config import KafkaConfig
 from statestore.errors import FormatUnsupported, RollforwardError, Unrecoverable
 from statestore.kafka.admin import Admin, Topic, is_same_id
@@ -253,7 +254,7 @@ class ReplayReader:
 
     def _read_new_letters(self) -> None:
         # Imported at the first backfill, because a driver's imports delay its first batch after a crash.
-        from pipelines.sources.replayable import obstacle, reads_as_table
+        from pipelines.sources.replayable import obstacle
 
         topic = self._admin.describe([self._letters_topic]).get(self._letters_topic)
         if topic is None:

@@ -39,7 +39,7 @@ _SAMPLED_RECORDS = 16
 _RECHECK_S = 1.0
 _UNLIMITED = -1
 # How far a broker's clock may be ahead of ours.
-_CLOCK_SKEW_MS = 5 * 60_000
+CLOCK_SKEW_MS = 5 * 60_000
 
 
 class SourceTopic:
@@ -163,6 +163,11 @@ class SourceTopic:
     def is_compacted(self) -> bool:
         return self._admin.is_compacted(self.topic.name)
 
+    def tombstone_retention_ms(self) -> int | None:
+        """How long compaction keeps a tombstone; None if the topic is not compacted."""
+        configs = self._admin.configs(self.topic.name)
+        return int(configs["delete.retention.ms"]) if "compact" in configs.get("cleanup.policy", "") else None
+
     def retained_from_ms(self, now_ms: int) -> int | None:
         """The timestamp in ms from which the topic's retention cannot have deleted any record; None if that is unknown.
 
@@ -175,7 +180,7 @@ class SourceTopic:
         retention_ms = int(configs.get("retention.ms", _UNLIMITED))
         if retention_ms < 0 or int(configs.get("retention.bytes", _UNLIMITED)) >= 0:
             return None
-        return now_ms - retention_ms + _CLOCK_SKEW_MS
+        return now_ms - retention_ms + CLOCK_SKEW_MS
 
     def lags(self, positions: dict[int, int]) -> dict[int, int]:
         """The number of offsets after `positions` in each partition, including open transactions.

@@ -265,11 +265,13 @@ class Done:
 
     progress: the state of the stage's event-time clock, such as watermarks, for the next batch.
     ends: the end offsets of the stage's internal topic, by partition; empty if it has none.
+    caught_up_ms: the stage has read all that its source tables held at this time; None if it reads none.
     """
 
     batch: int = -1
     progress: dict[str, int] = field(default_factory=dict)
     ends: tuple[int, ...] = ()
+    caught_up_ms: int | None = None
 
 
 @dataclass(frozen=True)
@@ -415,7 +417,7 @@ def _rollback(fields: dict[str, Any]) -> RollbackPoint:
 
 def _done(record: Record, topic: str) -> Done:
     fields = _fields(record, topic)
-    return Done(fields["batch"], fields.get("progress", {}), tuple(fields.get("ends", ())))
+    return Done(fields["batch"], fields.get("progress", {}), tuple(fields.get("ends", ())), fields.get("caught_up_ms"))
 
 
 def _recompute(fields: dict[str, Any] | None) -> Recompute | None:

@@ -50,7 +50,8 @@ def chain_of(tmp_path, kafka):
             done=lambda part, *told: seen["done"].append((part.request, *told)),
         )
         chain._backfills = SlicedBackfills(driver, chain.lockstep._executor, requests, limit=100)
-        driver.sources = SimpleNamespace(begins=dict, stable_ends=dict, deleted=lambda *_: (), truncated=lambda *_: ())
+        driver.sources.begins = driver.sources.stable_ends = dict
+        driver.sources.deleted = driver.sources.truncated = lambda *_: ()
         return chain
 
     return make
