@@ -90,7 +90,7 @@ def list_all(row: PipelineDefinition, settings: Settings) -> list[dict[str, Any]
     found = []
     for task, repository in repositories(row, settings).items():
         seen: set[str] = set()
-        for manifest in repository.read_each(repository.batches()):
+        for manifest in repository.read_each(repository.batches(), history=False):
             if isinstance(manifest, UnreadableManifest):
                 found.append({"task": task, "key": manifest.key, "problem": manifest.reason})
             else:

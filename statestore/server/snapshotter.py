@@ -242,7 +242,8 @@ class Snapshotter:
     def _stored(self, task: Task, repository: Repository) -> _LatestSnapshot:
         """Find the latest readable snapshot. An unreadable one is skipped, so that it does not block new snapshots."""
         now_s = self._clock()
-        stored = (each for each in repository.newest_first(at_most=task.committed_batch) if isinstance(each, Manifest))
+        manifests = repository.newest_first(at_most=task.committed_batch, history=False)
+        stored = (each for each in manifests if isinstance(each, Manifest))
         newest = next(stored, None)
         none = _Position(-1, task.changelog_offset(), self._seen_s.get(task, now_s))
         if newest is None:

@@ -71,7 +71,7 @@ class GcResult:
     files_kept: int
     files_pinned: int
     seconds: float
-    bytes_kept: int
+    bytes_kept: int = 0
 
     def to_json(self) -> dict[str, Any]:
         return {**asdict(self), "seconds": round(self.seconds, 3)}
@@ -193,7 +193,7 @@ def _renewing(repository: Repository, mark: Lease, items: Iterable[T]) -> Iterat
 
 
 def _manifests(repository: Repository, batches: Iterable[int]) -> Iterator[Manifest]:
-    for manifest in repository.read_each(batches):
+    for manifest in repository.read_each(batches, history=False):
         if isinstance(manifest, UnreadableManifest):
             raise DataCorrupted(
                 "garbage collection cannot run while a manifest is unreadable",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 
 import structlog
 
@@ -27,7 +28,7 @@ class UnreadableManifest:
 class Repository:
     """Reads a task's manifests. A listing may be stale, so a snapshot counts only once its manifest has been read.
 
-    Methods without a `history` argument leave out the manifests' batch history (`manifest.parse`).
+    `history=False` saves time and memory by leaving out the manifests' batch history (`manifest.parse`).
     """
 
     def __init__(self, objects: ObjectStore, layout: TaskLayout) -> None:
@@ -51,30 +52,33 @@ class Repository:
             raise DataCorrupted("snapshot manifest belongs to a different batch", key=key, found=manifest.batch)
         return manifest
 
-    def newest_first(self, *, at_most: int | None = None) -> Iterator[Manifest | UnreadableManifest]:
+    def newest_first(
+        self, *, at_most: int | None = None, history: bool = True
+    ) -> Iterator[Manifest | UnreadableManifest]:
         """Yield the manifests of the task's snapshots, newest first, from batch number `at_most` down.
 
         An unreadable one gives an `UnreadableManifest`.
         """
-        yield from self.read_each(batch for batch in reversed(self.batches()) if at_most is None or batch <= at_most)
+        batches = (batch for batch in reversed(self.batches()) if at_most is None or batch <= at_most)
+        yield from self.read_each(batches, history=history)
 
-    def newest_readable(self, *, history: bool = False) -> Manifest | None:
-        """The newest readable manifest, or None."""
-        manifests = self.read_each(reversed(self.batches()), history=history)
+    def newest_readable(self, *, at_most: int | None = None, history: bool = True) -> Manifest | None:
+        """The newest readable manifest of a batch up to `at_most`, or None."""
+        manifests = self.newest_first(at_most=at_most, history=history)
         return next((manifest for manifest in manifests if isinstance(manifest, Manifest)), None)
 
-    def read_each(self, batches: Iterable[int], *, history: bool = False) -> Iterator[Manifest | UnreadableManifest]:
+    def read_each(self, batches: Iterable[int], *, history: bool = True) -> Iterator[Manifest | UnreadableManifest]:
         """Read the manifests of these batches one at a time. Skips those that were deleted since they were listed."""
         return filter(None, (self._try_read(batch, history=history) for batch in batches))
 
-    def read_all(self, batches: Sequence[int]) -> list[Manifest | UnreadableManifest]:
+    def read_all(self, batches: Sequence[int], *, history: bool = True) -> list[Manifest | UnreadableManifest]:
         """Like `read_each`, but reads concurrently."""
         if len(batches) <= 1:
-            return list(self.read_each(batches))
+            return list(self.read_each(batches, history=history))
         with ThreadPoolExecutor(self.objects.parallel, thread_name_prefix="manifests") as workers:
-            return list(filter(None, workers.map(self._try_read, batches)))
+            return list(filter(None, workers.map(partial(self._try_read, history=history), batches)))
 
-    def _try_read(self, batch: int, *, history: bool = False) -> Manifest | UnreadableManifest | None:
+    def _try_read(self, batch: int, *, history: bool = True) -> Manifest | UnreadableManifest | None:
         try:
             return self.read(batch, history=history)
         except ObjectMissing:

@@ -108,7 +108,7 @@ def _added_bytes(repository: Repository, keep: int) -> list[tuple[int, int]]:
     sizes: list[tuple[int, int]] = []
     seen: set[str] = set()
     history_from = math.inf
-    for manifest in repository.read_each(sorted(listed, reverse=True)):
+    for manifest in repository.read_each(sorted(listed, reverse=True), history=False):
         if isinstance(manifest, Manifest) and (len(sizes) < keep or not _is_superseded(manifest, history_from)):
             added = {file.sha256: file.bytes for file in manifest.files if file.sha256 not in seen}
             sizes.append((manifest.taken_at_ms, listed[manifest.batch].bytes + sum(added.values())))

@@ -53,7 +53,7 @@ class SnapshotResult:
     referenced_bytes: int
     uploaded_bytes: int
     seconds: float
-    stored_bytes: int
+    stored_bytes: int = 0
 
     def to_json(self) -> dict[str, Any]:
         return {**asdict(self), "seconds": round(self.seconds, 3)}

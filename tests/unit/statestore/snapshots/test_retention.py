@@ -171,3 +171,14 @@ def test_a_time_is_found_without_reading_every_later_manifest(tmp_path):
     with patch.object(setup.repository, "read", wraps=setup.repository.read) as read:
         assert [7, 6, 5, 4, 3] == [manifest.batch for manifest in _near(setup.repository, None, 55)]
     assert read.call_count <= 11
+
+
+@pytest.mark.parametrize(("options", "expected"), [({}, [0, 1]), ({"history": False}, [0])])
+def test_the_history_is_left_out_only_on_request(setup, options, expected):
+    repository = setup.repository
+    for manifest in (
+        repository.newest_readable(at_most=1, **options),
+        repository.read_all([1], **options)[0],
+        repository.read_all([1, 2], **options)[0],
+    ):
+        assert expected == [step.batch for step in manifest.steps]
