@@ -47,6 +47,8 @@ DRIVER_POINTS = (
 )
 # Reached only by a producer that takes a new epoch, after it has lost a request or failed.
 RENEW_POINTS = ("renew.before-init", "renew.after-init")
+# Reached only in a transaction of the driver that also has a summary of the batch log.
+SUMMARY_POINTS = ("driver.summary-sent",)
 # Reached only by a query with several stages.
 CHAIN_POINTS = ("chain.between-stages", "chain.planned", "chain.trimmed")
 # Before each batch of a trigger but its first is planned.
@@ -260,6 +262,7 @@ ALL_POINTS = (
     *SERVER_POINTS,
     *DRIVER_POINTS,
     *RENEW_POINTS,
+    *SUMMARY_POINTS,
     *CHAIN_POINTS,
     *TRIGGER_POINTS,
     *START_POINTS,

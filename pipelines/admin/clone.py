@@ -227,7 +227,9 @@ class _Copying:
         log = log_of(self.copy, self.settings)
         # The clone's own batch log also lacks the mark if someone has tried to start it.
         is_ours = self.copy.origin == self.original.pipeline
-        if log.is_marked(ORIGIN) is False and not is_ours:
+        found = log.driver_log(uncommitted=True)
+        is_in_use = found.epoch >= 0 or found.planned is not None
+        if is_in_use and not found.origin and not is_ours:
             # Reject before taking the transactional id, which would fence the other pipeline's driver.
             raise self._taken()
         with closing(rewrite_of(self.copy, self.settings)) as rewrite:

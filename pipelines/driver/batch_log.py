@@ -2,12 +2,15 @@
 
 Each entry is one transaction under the driver's transactional id. Entries are idempotent, so an entry whose outcome is
 unknown is written again, after checking that no newer driver exists.
+
+Some of these transactions also write a `Summary`, so that the tail of the partition is all that a reader needs.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 import structlog
 
@@ -18,23 +21,28 @@ from statestore.config import KafkaConfig
 from statestore.errors import Fenced, InvalidConfig, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.producer import ProducerFatal, TransactionAborted, TransactionalProducer
-from statestore.kafka.reader import Reader
+from statestore.kafka.reader import TAIL_OFFSETS, Reader, StableReader
 from statestore.log.batch_log import (
     COPIED,
     DONE,
     DRIVER,
     PLAN_PREFIX,
     PLANNED,
+    SUMMARY,
     BatchesLog,
     Done,
-    DriverProgress,
+    DriverLog,
     Planned,
+    Summary,
     encode,
     encode_fields,
+    encode_start_summary,
 )
 from statestore.server.fencing import require_newest, require_newest_nonblocking
 
 log = structlog.get_logger()
+# The distance between summaries. The rest of the tail is room for aborted transactions and for the next start.
+SUMMARY_OFFSETS = TAIL_OFFSETS // 2
 
 
 class BatchLogWriter:
@@ -66,11 +74,19 @@ class BatchLogWriter:
         self._attempts = attempts
         self._make_producer = make_producer
         self._clock = clock
-        self._reader = BatchesLog(reader or Reader(kafka), self._topic, tasks=self._stage.tasks)
+        reader = reader or Reader(kafka)
+        self._reader = BatchesLog(reader, self._topic, tasks=self._stage.tasks)
+        self._stable_reader = BatchesLog(StableReader(kafka, reader), self._topic, tasks=self._stage.tasks)
+        # The offsets of the latest transaction's records.
+        self._offsets: list[int] = []
+        # The summary up to the last of those, or None if it has to be read.
+        self._summary: Summary | None = None
+        # The `until` of the newest summary in the log, and the offset of this driver's newest committed record.
+        self._summarized_until = self._last_offset = 0
         self._producer: TransactionalProducer | None = None
         self._log = log.bind(pipeline=deployed.pipeline, query=self._stage.name)
 
-    def own(self) -> DriverProgress:
+    def own(self) -> DriverLog:
         """Fence earlier drivers of the stage, and return the state that they left in the batches topic.
 
         Raises `InvalidConfig` for an incomplete clone or import, and `Fenced` if a new generation is replacing the stage.
@@ -82,7 +98,7 @@ class BatchLogWriter:
                 query=self._stage.query,
                 hint="run the same `rollforward deploy` again, or drop the pipeline",
             )
-        self.epoch = self._start()
+        self.epoch = self._last_offset = self._start()
         self._log = self._log.bind(epoch=self.epoch)
         reach("driver.owned")
         found = self._read_log()
@@ -102,6 +118,9 @@ class BatchLogWriter:
         transactional id again. So a failed commit is retried, unless another driver has begun to start meanwhile.
         """
         lowest = self._reader.next_epoch()
+        # This read may be long, so it comes before the fencing. It must not wait for a killed driver's transaction.
+        summary = self._stable_reader.summary()
+        self._summarized_until = summary.until
         starts = list[int]()
         attempt = 0
         while True:
@@ -112,6 +131,7 @@ class BatchLogWriter:
                 self._producer.begin()
                 self._put(DRIVER, encode_fields(started_at=self._clock(), plan=self.hash), on_offset=starts.append)
                 self._put(PLAN_PREFIX + self.hash.encode(), self._stage.text.encode())
+                self._put(SUMMARY, encode_start_summary(summary))
                 self._producer.flush()
                 self._producer.commit()
                 return starts[-1]
@@ -126,12 +146,12 @@ class BatchLogWriter:
         newest = self._reader.newest_epoch(uncommitted=True)
         return newest >= lowest and newest not in own
 
-    def _read_log(self) -> DriverProgress:
+    def _read_log(self) -> DriverLog:
         """Read the driver's partition of the batches topic, and raise unless its last start record is this driver's.
 
         Mistaking the log for empty would restart the query from the beginning.
         """
-        found = self._reader.driver_progress(is_clone=bool(self._origin))
+        found = self._reader.driver_log()
         if found.epoch > self.epoch:
             self.require_newest()
         if found.epoch != self.epoch:
@@ -140,7 +160,7 @@ class BatchLogWriter:
             )
         return found
 
-    def _require_copied(self, found: DriverProgress) -> None:
+    def _require_copied(self, found: DriverLog) -> None:
         """Reject an incomplete clone. A clone is defined before its stores and source offsets are copied."""
         origin = found.origin.get("pipeline", self._origin)
         if origin and found.origin.get("state") != COPIED:
@@ -151,8 +171,8 @@ class BatchLogWriter:
                 hint="run `rollforward clone` again, or drop the clone",
             )
 
-    def plan_texts(self) -> dict[str, str]:
-        """The stage's present and earlier plans by hash. This reads the whole driver partition."""
+    def plan_texts(self) -> Mapping[str, str]:
+        """The stage's present and earlier plans by hash."""
         return self._reader.driver_log().plans
 
     def plan(self, planned: Planned) -> None:
@@ -181,6 +201,7 @@ class BatchLogWriter:
     def _put(self, key: bytes, value: bytes, on_offset: Callable[[int], None] | None = None) -> None:
         assert self._producer is not None
         partition = self._reader.driver_partition
+        on_offset = on_offset or self._offsets.append
         self._producer.produce(self._topic, key=key, value=value, partition=partition, on_offset=on_offset)
 
     def _in_transaction(self, work: Callable[[TransactionalProducer], None]) -> None:
@@ -193,10 +214,7 @@ class BatchLogWriter:
         for attempt in range(1, self._attempts + 1):
             self._producer.renew(self._require_owner)
             try:
-                self._producer.begin()
-                work(self._producer)
-                self._producer.flush()
-                self._producer.commit()
+                self._commit(self._producer, work)
                 return
             except TransactionAborted as error:
                 cause = str(error)
@@ -208,6 +226,27 @@ class BatchLogWriter:
         # This ends a transaction that is still open, which would block the readers of the batches topic.
         self._producer.renew(self._require_owner)
         raise Unavailable("driver could not commit to the batches topic", query=self._stage.name, error=cause)
+
+    def _commit(self, producer: TransactionalProducer, work: Callable[[TransactionalProducer], None]) -> None:
+        """Run `work` in one transaction, with a summary if one is due."""
+        summary, self._summary, self._offsets = self._summary, None, []
+        due = None
+        # Offsets go back if Kafka loses records.
+        if not 0 <= self._last_offset - self._summarized_until < SUMMARY_OFFSETS:
+            summary = due = summary or self._reader.summary()
+        producer.begin()
+        if due is not None:
+            self._put(SUMMARY, encode(due))
+            reach("driver.summary-sent")
+        work(producer)
+        producer.flush()
+        producer.commit()
+        self._last_offset = self._offsets[-1]
+        if due is not None:
+            self._summarized_until = due.until
+        # The summary stays valid without a read if only a commit marker and these records have followed it.
+        if summary is not None and self._offsets == list(range(summary.until + 1, self._last_offset + 1)):
+            self._summary = replace(summary, until=self._last_offset + 1)
 
     def _require_owner(self) -> None:
         require_newest_nonblocking(self._reader, self.epoch, self._stage.name)

@@ -31,7 +31,7 @@ from statestore.log.batch_log import BatchesLog, slot_of_label, split_slot
 from statestore.log.changelog_topic import EVENT_TIMES, compacted
 
 log = structlog.get_logger()
-# The batches topic is read from its beginning at every start. Small segments let compaction keep it short.
+# A read of a past batch may need all that is not compacted yet. Small segments keep that part short.
 BATCHES_SETTINGS = {
     "cleanup.policy": "compact",
     "segment.bytes": str(1024 * 1024),

@@ -98,10 +98,10 @@ class BacklogReader(StableReader):
     def _finished_ranges(self, stages: _Stages) -> Iterator[Range]:
         """For each source partition, a range that ends where the newest batch that all stages have finished ends."""
         first, *later = (BatchesLog(self, batches, tasks=stage.tasks) for stage, batches in stages)
-        progress = first.driver_progress(is_clone=False)
-        if (planned := progress.planned) is None:
+        planned, done = first.planned_and_done()
+        if planned is None:
             return
-        is_done = planned.batch <= (later[-1].done() if later else progress.finished.batch)
+        is_done = planned.batch <= (later[-1].done() if later else done)
         # A topic may be several inputs. The one that is furthest behind comes last.
         for each in sorted(planned.ranges, key=lambda each: -(each.end if is_done else each.start)):
             yield each if is_done else Range(each.topic, each.topic_id, each.partition, each.start, each.start)

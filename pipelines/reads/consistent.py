@@ -17,6 +17,7 @@ producer writes to one partition in one transaction are in the same batch, unles
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -65,7 +66,7 @@ class ConsistentReader:
 
         Raises `Unavailable` if a batch stays unfinished for `timeout_s`, or if a store server is down or behind.
         """
-        before = [self._log.positions(spec.number)[-1:] for spec in self._specs]
+        before = [self._log.positions(spec.number, since=math.inf)[-1:] for spec in self._specs]
         # A fenced server keeps answering from an older batch until it notices.
         floors = [noted[0].position.batch if noted else -1 for noted in before]
         scans = [
@@ -103,7 +104,8 @@ class ConsistentReader:
         self, spec: TaskSpec, entries: dict[bytes, bytes], noted: LoggedCommit | None, batch: int
     ) -> Iterator[Entry]:
         """A task's entries after `batch`, in key order, given those of any batch from the commit `noted` up to it."""
-        commits = self._log.positions(spec.number, start=0 if noted is None else noted.offset)
+        recent = self._log.positions(spec.number, since=-1 if noted is None else noted.position.batch)
+        commits = [each for each in recent if noted is None or each.offset >= noted.offset]
         known = [each.position for each in commits if each.position.batch <= batch]
         if not all(each.follows for each in commits[noted is not None :]) or (noted is not None and not known):
             raise Unavailable("the batches topic was compacted during the read", task=spec.name, hint="try again")

@@ -88,7 +88,7 @@ def verify_digest(spec: TaskSpec, batches: BatchesLog, database: TaskDatabase) -
     `Unrecoverable` if the store has no checkpoint.
     """
     started, batch = time.monotonic(), _checkpoint(spec, database).batch
-    recorded = (one.position for one in batches.positions(spec.number))
+    recorded = (one.position for one in batches.positions(spec.number, since=batch))
     committed = EMPTY if batch < 0 else next((p.digest for p in recorded if p.batch == batch), None)
     if committed is None:
         return None

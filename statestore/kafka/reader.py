@@ -8,7 +8,7 @@ markers and aborted or compacted records also take offsets. So it also stops at 
 from __future__ import annotations
 
 import threading
-from collections.abc import Generator, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
@@ -36,8 +36,12 @@ from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone, list_o
 from statestore.runtime.clock import Deadline
 
 _REPLAY_CHUNK = 10_000
-# The length of the tail in which `Reader.newest` looks for needed keys first.
+# A search from the end of a partition first reads this many offsets.
 TAIL_OFFSETS = 256
+# If that is not enough, `Reader.newest` tries one tail that is so many times as long.
+_LONG_TAIL_FACTOR = 16
+# In a partition with a single writer, only compaction leaves so many consecutive offsets without a record.
+_COMPACTED_OFFSETS = 64
 
 
 class Record(NamedTuple):
@@ -48,6 +52,15 @@ class Record(NamedTuple):
     offset: int
     timestamp_ms: int
     headers: tuple[tuple[str, bytes], ...] = ()
+
+
+# Whether a partition's tail has all that is needed, given the latest record of each key in it and its first offset.
+TailCheck = Callable[[Mapping[bytes, Record], int], bool]
+
+
+def has_keys(*keys: bytes) -> TailCheck:
+    """The check that a tail has a record for each of these keys."""
+    return lambda newest, _start: all(key in newest for key in keys)
 
 
 _ERROR = methodcaller("error")
@@ -66,10 +79,22 @@ class _Span:
 
     next: int
     stop: int
+    # The consumer's position when that was last checked.
+    position: int = 0
 
 
 def _assign(consumer: ck.Consumer, topic: str, spans: Mapping[int, _Span]) -> None:
     consumer.assign([ck.TopicPartition(topic, partition, span.next) for partition, span in spans.items()])
+
+
+def _has_passed_markers(consumer: ck.Consumer, topic: str, spans: Mapping[int, _Span]) -> bool:
+    """Whether the consumer has passed a run of transaction markers since its last record, and since the last call."""
+    has_passed = False
+    for place in consumer.position([ck.TopicPartition(topic, partition) for partition in spans]):
+        span = spans[place.partition]
+        has_passed |= place.offset >= max(span.next, span.position) + _COMPACTED_OFFSETS
+        span.position = max(span.position, place.offset)
+    return has_passed
 
 
 def _by_partition(
@@ -225,20 +250,47 @@ class Reader(LogBounds):
         partitions: Sequence[int],
         *,
         uncommitted: bool = False,
-        needed: Mapping[int, Set[bytes]] | None = None,
+        needed: Mapping[int, TailCheck] | None = None,
     ) -> dict[int, dict[bytes, Record]]:
         """The latest record of each key, by partition. Only committed records count, unless `uncommitted` is set.
 
-        With `needed`, only the tail of a partition is read if that has all the partition's needed keys. Other keys
-        may then be missing.
+        With `needed`, only the tail of a partition is read if that passes the partition's check. Keys may then be
+        missing.
         """
         bounds = self.begins_and_ends(topic, partitions)
         if needed is None:
             return self._newest_in(topic, bounds, uncommitted)
-        tails = {n: (max(first, end - TAIL_OFFSETS), end) for n, (first, end) in bounds.items()}
-        found = self._newest_in(topic, tails, uncommitted)
-        whole = {n: span for n, span in bounds.items() if span != tails[n] and not found[n].keys() >= needed[n]}
-        return found | self._newest_in(topic, whole, uncommitted)
+        found: dict[int, dict[bytes, Record]] = {}
+        for length in (TAIL_OFFSETS, TAIL_OFFSETS * _LONG_TAIL_FACTOR):
+            tails = {n: (max(first, end - length), end) for n, (first, end) in bounds.items()}
+            found |= self._newest_in(topic, tails, uncommitted)
+            bounds = {
+                n: span for n, span in bounds.items() if span != tails[n] and not needed[n](found[n], tails[n][0])
+            }
+        return found | self._newest_in(topic, bounds, uncommitted)
+
+    def history(
+        self, topic: str, partition: int, key: bytes, is_old_enough: Callable[[Record], bool]
+    ) -> tuple[int, list[Record]]:
+        """The offset from which a compacted partition was read, and a key's committed records since, oldest first.
+
+        The read goes back until a record `is_old_enough`, or to where compaction has removed the key's older records.
+        The transaction markers that are left there are not read. The partition must have a single writer.
+        """
+        first, end = self.begin_and_end(topic, partition)
+        length = TAIL_OFFSETS
+        with self.reusing_consumers():
+            while True:
+                start = max(first, end - length)
+                records = [record for chunk in self.read(topic, partition, start=start) for record in chunk]
+                found = [record for record in records if record.key == key]
+                if start == first or (found and is_old_enough(found[0])):
+                    return start, found
+                gap_end = start + _COMPACTED_OFFSETS
+                has_gap = bool(found) and records[0].offset >= gap_end
+                if has_gap and not any(self.read(topic, partition, start=start, end=gap_end, uncommitted=True)):
+                    return start, found
+                length *= 4
 
     def _newest_in(
         self, topic: str, bounds: Mapping[int, tuple[int, int]], uncommitted: bool
@@ -321,6 +373,10 @@ class Reader(LogBounds):
                         self._require_present(topic, partition, span.next)
                         _assign(consumer, topic, spans)
                 if spans and deadline.has_passed:
+                    # Compaction can leave a day's markers without a record between them.
+                    if _has_passed_markers(consumer, topic, spans):
+                        deadline.restart()
+                        continue
                     raise read_timeout(
                         "read to the end of the log",
                         self._config,

@@ -10,14 +10,16 @@ It is a compacted topic with N + 1 partitions for N tasks, JSON values, and a fe
                   done              the newest finished batch, the clock's progress, the internal topic's end offsets
                   origin            for a clone: the pipeline that it was copied from, and whether the copy is complete
                   retired           the stage's state was loaded into a new generation, whose number it has
+                  summary           what the driver, plan, origin and retired records before an offset amount to
 
 The driver has its own partition because a `read_committed` reader waits for a partition's open transactions. On a
 shared one, a server killed in mid-commit would hide the newest driver until its transaction timed out. The driver
 writes its keys in its own transactions. A task's server writes the commit record in the batch's transaction, so it
 exists exactly when the batch's output does.
 
-Compaction keeps transaction markers for `delete.retention.ms`, so a busy stage's partitions can hold millions. The
-reads that a driver's start needs therefore look at the tail first.
+Compaction keeps transaction markers for `delete.retention.ms`, so a busy stage's partitions can hold millions. All
+reads therefore begin at the tail. Drivers keep a `Summary` there, in place of the records that they seldom write. A log
+without one is read whole.
 
 Version 2 added inputs, the batch's time and the fields of "done" besides its number. Version 3 added triggers. Records
 of older versions are read with defaults.
@@ -26,14 +28,16 @@ of older versions are read with defaults.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import pairwise
 from typing import Any
 
 from statestore.errors import FormatUnsupported
-from statestore.kafka.reader import Reader, Record
+from statestore.kafka.reader import Reader, Record, TailCheck, has_keys
 from statestore.local.checkpoint_record import ChangelogPosition, Checkpoint
+from statestore.log.plan_texts import PLAN_PREFIX as PLAN_PREFIX
+from statestore.log.plan_texts import PlanTexts, plan_records
 
 VERSION = 3
 _READABLE = (1, 2, VERSION)
@@ -42,9 +46,11 @@ DRIVER = b"driver"
 PLANNED = b"planned"
 DONE = b"done"
 POSITION = b"position"
-PLAN_PREFIX = b"plan-"
 ORIGIN = b"origin"
 RETIRED = b"retired"
+SUMMARY = b"summary"
+# A summary locates this many plans, those of the latest drivers.
+_RECENT_PLANS = 16
 # Each commit uses two offsets of the task's partition: the commit record and the transaction marker.
 OFFSETS_PER_COMMIT = 2
 # The states of a clone's origin record: the copy is in progress, or complete.
@@ -342,13 +348,17 @@ class LoggedCommit:
 
 
 @dataclass(frozen=True)
-class DriverProgress:
-    """What a driver resumes from: the fields of `DriverLog` without the plan texts."""
+class Summary:
+    """The seldom written records of the driver's partition, as committed before the offset `until`.
 
-    epoch: int
-    planned: Planned | None
-    finished: Done
-    origin: dict[str, Any]
+    A reader applies every record from `until` on, so a summary cannot hide a newer driver, whoever writes it and
+    however late. `plans` has the offsets of the recent plan texts, by hash. The other fields are those of `DriverLog`.
+    """
+
+    until: int = 0
+    epoch: int = -1
+    plans: dict[str, int] = field(default_factory=dict)
+    origin: dict[str, Any] = field(default_factory=dict)
     retired: int = -1
 
 
@@ -364,7 +374,7 @@ class DriverLog:
     epoch: int
     planned: Planned | None
     done: int
-    plans: dict[str, str]
+    plans: Mapping[str, str]
     origin: dict[str, Any] = field(default_factory=dict)
     finished: Done = field(default_factory=Done)
     retired: int = -1
@@ -382,6 +392,15 @@ def encode(value: object) -> bytes:
 def encode_fields(**fields: object) -> bytes:
     """Encode the fields as a JSON record value, with the format version."""
     return json.dumps({"version": VERSION, **fields}, separators=(",", ":")).encode()
+
+
+def encode_start_summary(summary: Summary) -> bytes:
+    """Encode the summary that must follow a start record in its transaction.
+
+    It has no epoch, and replaces the one that names the previous driver. Otherwise a slow read could find that one after
+    compaction has removed this start record, and take the previous driver for the owner.
+    """
+    return encode(replace(summary, epoch=-1))
 
 
 def _fields(record: Record, topic: str) -> dict[str, Any]:
@@ -427,9 +446,30 @@ def _recompute(fields: dict[str, Any] | None) -> Recompute | None:
     return Recompute(**fields, ranges=ranges)
 
 
-def _epoch(newest: Mapping[bytes, Record]) -> int:
-    driver = newest.get(DRIVER)
-    return -1 if driver is None else driver.offset
+def _stored_summary(newest: Mapping[bytes, Record], topic: str) -> Summary:
+    """The summary among these records, or else that of an empty log."""
+    if (record := newest.get(SUMMARY)) is None:
+        return Summary()
+    summary = Summary(**_fields(record, topic))
+    # One that reaches past its own offset describes records that Kafka has lost.
+    return summary if summary.until <= record.offset else Summary()
+
+
+def _epoch(newest: Mapping[bytes, Record], topic: str) -> int:
+    return newest[DRIVER].offset if DRIVER in newest else _stored_summary(newest, topic).epoch
+
+
+def _summarize(newest: Mapping[bytes, Record], topic: str) -> Summary:
+    """Bring the stored summary up to date with the latest records of the driver's partition."""
+    stored = _stored_summary(newest, topic)
+    plans = stored.plans | {plan: record.offset for plan, record in plan_records(newest).items()}
+    return Summary(
+        until=max((record.offset + 1 for record in newest.values()), default=0),
+        epoch=_epoch(newest, topic),
+        plans=dict(sorted(plans.items(), key=lambda item: item[1])[-_RECENT_PLANS:]),
+        origin=_fields(newest[ORIGIN], topic) if ORIGIN in newest else stored.origin,
+        retired=_fields(newest[RETIRED], topic)["generation"] if RETIRED in newest else stored.retired,
+    )
 
 
 class BatchesLog:
@@ -440,15 +480,24 @@ class BatchesLog:
         self.driver_partition = tasks
         self._reader = reader
 
-    def _newest(
-        self, partition: int, needed: Set[bytes] | None = None, *, uncommitted: bool = False
-    ) -> dict[bytes, Record]:
-        wanted = None if needed is None else {partition: needed}
-        return self._reader.newest(self.topic, [partition], uncommitted=uncommitted, needed=wanted)[partition]
+    def _newest(self, partition: int, needed: TailCheck, *, uncommitted: bool = False) -> dict[bytes, Record]:
+        found = self._reader.newest(self.topic, [partition], uncommitted=uncommitted, needed={partition: needed})
+        return found[partition]
+
+    def _has_summary(self, newest: Mapping[bytes, Record], start: int) -> bool:
+        """Whether a tail from the offset `start` has a summary, and all the records that this leaves out."""
+        return start <= _stored_summary(newest, self.topic).until
+
+    def _has_epoch(self, newest: Mapping[bytes, Record], start: int) -> bool:
+        return DRIVER in newest or self._has_summary(newest, start)
+
+    def summary(self) -> Summary:
+        """A summary of all that is committed in the driver's partition."""
+        return _summarize(self._newest(self.driver_partition, self._has_summary), self.topic)
 
     def newest_epoch(self, *, uncommitted: bool = False) -> int:
         """Epoch of the newest driver that started; -1 if none ever did."""
-        return _epoch(self._newest(self.driver_partition, {DRIVER}, uncommitted=uncommitted))
+        return _epoch(self._newest(self.driver_partition, self._has_epoch, uncommitted=uncommitted), self.topic)
 
     def next_epoch(self) -> int:
         """The lowest epoch that a driver can get if it starts from now on."""
@@ -456,22 +505,33 @@ class BatchesLog:
 
     def position(self, task: int, *, uncommitted: bool = False) -> CommitRecord | None:
         """The task's commit record, or None if it never committed. Call after `init_transactions` of the task's id."""
-        return self._position_in(self._newest(task, {POSITION}, uncommitted=uncommitted))
+        return self._position_in(self._newest(task, has_keys(POSITION), uncommitted=uncommitted))
 
     def planned(self, *, uncommitted: bool = False) -> Planned | None:
         """The newest planned batch, if there is one."""
-        return self._driver_log_of(self._newest(self.driver_partition, {PLANNED}, uncommitted=uncommitted)).planned
+        return self._planned_in(self._newest(self.driver_partition, has_keys(PLANNED), uncommitted=uncommitted))
 
     def done(self, *, uncommitted: bool = False) -> int:
         """The newest finished batch; -1 if there is none."""
-        return self._done_in(self._newest(self.driver_partition, {DONE}, uncommitted=uncommitted))
+        return self._done_in(self._newest(self.driver_partition, has_keys(DONE), uncommitted=uncommitted))
+
+    def planned_and_done(self) -> tuple[Planned | None, int]:
+        """Fetch the newest planned batch and the newest finished one in one read."""
+        newest = self._newest(self.driver_partition, has_keys(PLANNED, DONE))
+        return self._planned_in(newest), self._done_in(newest)
 
     def task_progress(self, task: int) -> TaskProgress:
         """Fetch the newest driver's epoch, the newest finished batch and the task's commit record in one read."""
-        needed = {self.driver_partition: {DRIVER, DONE}, task: {POSITION}}
+        needed: dict[int, TailCheck] = {
+            self.driver_partition: lambda tail, start: DONE in tail and self._has_epoch(tail, start),
+            task: has_keys(POSITION),
+        }
         newest = self._reader.newest(self.topic, list(needed), needed=needed)
         driver = newest[self.driver_partition]
-        return TaskProgress(_epoch(driver), self._done_in(driver), self._position_in(newest[task]))
+        return TaskProgress(_epoch(driver, self.topic), self._done_in(driver), self._position_in(newest[task]))
+
+    def _planned_in(self, newest: Mapping[bytes, Record]) -> Planned | None:
+        return _planned(newest[PLANNED], self.topic) if PLANNED in newest else None
 
     def _done_in(self, newest: Mapping[bytes, Record]) -> int:
         done: int = _fields(newest[DONE], self.topic)["batch"] if DONE in newest else -1
@@ -487,74 +547,58 @@ class BatchesLog:
         order = fields.pop("order", None)
         return CommitRecord(**fields, stores=stores, order=None if order is None else StreamProgress(**order))
 
-    def is_marked(self, key: bytes) -> bool | None:
-        """Whether the driver's partition of the batch log has a record with this key; None if the partition is empty.
+    def positions(self, task: int, *, since: float = -1) -> list[LoggedCommit]:
+        """The task's commit records that compaction has kept, oldest first.
 
-        It reads uncommitted records too, so it never waits for a transaction that a killed writer left open.
-        """
-        keys = self._newest(self.driver_partition, uncommitted=True)
-        return key in keys if keys else None
-
-    def positions(self, task: int, *, start: int = 0) -> list[LoggedCommit]:
-        """The task's commit records from offset `start` that compaction has kept, oldest first.
+        They go back at least to the last one at or before the batch `since`. With infinity, that is the newest.
 
         Each transaction takes two offsets, for its record and its marker. So a gap between two commit records may
         have held another only if it has two adjacent offsets that are not those of an aborted record and its marker. A
         single one is the marker of a transaction that was aborted before its record arrived.
         """
-        first = max(start, self._reader.begin_and_end(self.topic, task)[0])
-        records = self._all(task, first)
+        first, records = self._reader.history(
+            self.topic, task, POSITION, lambda r: bool(r.value) and self._position(r).batch <= since
+        )
         aborted: set[int] | None = None
         found, end = list[LoggedCommit](), 0
         for r in records:
-            if r.key != POSITION or not r.value:
+            if not r.value:
                 continue
-            if end < r.offset and aborted is None:
-                present = {record.offset for record in self._all(task, first, uncommitted=True)}
+            if first <= end < r.offset and aborted is None:
+                chunks = self._reader.read(self.topic, task, start=end, uncommitted=True)
+                present = {record.offset for chunk in chunks for record in chunk}
                 aborted = present | {offset + 1 for offset in present}
             follows = not any(map((aborted or set[int]()).isdisjoint, pairwise(range(end, r.offset))))
             found.append(LoggedCommit(self._position(r), r.offset, r.timestamp_ms, follows))
             end = r.offset + OFFSETS_PER_COMMIT
         return found
 
-    def _all(self, task: int, first: int, *, uncommitted: bool = False) -> list[Record]:
-        chunks = self._reader.read(self.topic, task, start=first, uncommitted=uncommitted)
-        return [record for chunk in chunks for record in chunk]
-
     def done_record(self, batch: int) -> Done | None:
         """The batch log record that marks this batch as finished; None if there is none, as after compaction."""
-        records = self._all(self.driver_partition, self._reader.begin_and_end(self.topic, self.driver_partition)[0])
-        found = (_done(record, self.topic) for record in reversed(records) if record.key == DONE)
+        _, records = self._reader.history(
+            self.topic, self.driver_partition, DONE, lambda record: _done(record, self.topic).batch <= batch
+        )
+        found = (_done(record, self.topic) for record in reversed(records))
         return next((done for done in found if done.batch == batch), None)
-
-    def driver_progress(self, *, is_clone: bool) -> DriverProgress:
-        """Read what a driver resumes from. Call after `init_transactions` of the driver's id.
-
-        Unless `is_clone` is set, an origin record may be missed if a batch was planned and finished after it.
-        """
-        needed = {DRIVER, PLANNED, DONE, ORIGIN} if is_clone else {DRIVER, PLANNED, DONE}
-        found = self._driver_log_of(self._newest(self.driver_partition, needed))
-        return DriverProgress(found.epoch, found.planned, found.finished, found.origin, found.retired)
 
     def driver_log(self, *, uncommitted: bool = False) -> DriverLog:
         """Read the driver's latest records from the batch log. Call after `init_transactions` of the driver's id.
 
         With `uncommitted`, open and aborted transactions are included, for observers that must not block.
         """
-        return self._driver_log_of(self._newest(self.driver_partition, uncommitted=uncommitted))
-
-    def _driver_log_of(self, newest: Mapping[bytes, Record]) -> DriverLog:
+        newest = self._newest(
+            self.driver_partition,
+            lambda tail, start: PLANNED in tail and DONE in tail and self._has_summary(tail, start),
+            uncommitted=uncommitted,
+        )
+        summary = _summarize(newest, self.topic)
         finished = _done(newest[DONE], self.topic) if DONE in newest else Done()
         return DriverLog(
-            epoch=newest[DRIVER].offset if DRIVER in newest else -1,
-            planned=_planned(newest[PLANNED], self.topic) if PLANNED in newest else None,
+            epoch=summary.epoch,
+            planned=self._planned_in(newest),
             done=finished.batch,
             finished=finished,
-            plans={
-                key[len(PLAN_PREFIX) :].decode(): (record.value or b"").decode()
-                for key, record in newest.items()
-                if key.startswith(PLAN_PREFIX) and record.value
-            },
-            origin=_fields(newest[ORIGIN], self.topic) if ORIGIN in newest else {},
-            retired=_fields(newest[RETIRED], self.topic)["generation"] if RETIRED in newest else -1,
+            plans=PlanTexts(self._reader, self.topic, self.driver_partition, plan_records(newest), summary.plans),
+            origin=summary.origin,
+            retired=summary.retired,
         )

@@ -91,6 +91,8 @@ class RecoveryExecutor:
     ) -> None:
         self._spec = spec
         self._batches = BatchesLog(reader, spec.batches_topic, tasks=spec.tasks)
+        # The batch back to which the commit records have been read.
+        self._positions_since = -1
         self._epoch = epoch
         self._reader = reader
         self._repository = repository
@@ -126,6 +128,9 @@ class RecoveryExecutor:
             if plan.way is not Strategy.SNAPSHOT:
                 self._keep_or_wipe(plan)
                 return self._catch_up(plan, facts)
+            if (batch := _manifest(plan, facts).batch) < self._positions_since:
+                facts = self._with_positions(facts, since=batch)
+                continue
             try:
                 facts = self._restore(plan, facts)
             except (ObjectMissing, DataCorrupted, Unavailable, InvalidConfig) as error:
@@ -144,14 +149,19 @@ class RecoveryExecutor:
                 log.error(event, task=self._spec.name, key=plan.snapshot, error=str(error))
                 facts = self._without(facts, plan.snapshot, error)
 
-    def _with_positions(self, facts: RecoveryFacts) -> RecoveryFacts:
-        """Add all the task's commit records to the facts, if there is a snapshot to check against them."""
+    def _with_positions(self, facts: RecoveryFacts, *, since: int | None = None) -> RecoveryFacts:
+        """Add the task's commit records since a snapshot's batch, by default the newest, to check it against them."""
         manifests = {
             candidate.key: candidate.manifest for candidate in facts.snapshots if candidate.manifest is not None
         }
         if not manifests:
             return facts
-        facts = facts.with_commits(self._batches.positions(self._spec.number))
+        if since is None:
+            since = max(manifest.batch for manifest in manifests.values())
+        if facts.checkpoint is not None:
+            since = min(since, facts.checkpoint.batch)
+        facts = facts.with_commits(self._batches.positions(self._spec.number, since=since))
+        self._positions_since = min([since, *(position.batch for position in facts.positions)])
         for key, manifest in manifests.items():
             if reason := checks.why_snapshot_diverged(self._spec, manifest, facts):
                 log.error("snapshot does not match the committed history", task=self._spec.name, key=key, error=reason)

@@ -19,7 +19,7 @@ from statestore.kafka.admin import NO_TOPIC_ID, Admin
 from statestore.kafka.reader import Reader
 from statestore.local.checkpoint import Checkpoint
 from statestore.local.directories import corruption_marker, staging_folder
-from statestore.log.batch_log import OFFSETS_PER_COMMIT, BatchesLog, CommitRecord, LoggedCommit
+from statestore.log.batch_log import BatchesLog, CommitRecord, LoggedCommit
 from statestore.recovery.rates import Rates, load_rates
 from statestore.recovery.sampling import UNSAMPLED, machine_speed, offset_weight
 from statestore.runtime.clock import Moment
@@ -31,8 +31,6 @@ from statestore.snapshots.repository import Repository, UnreadableManifest
 UNUSABLE = (TaskCorrupted, FormatUnsupported)
 # At most this many snapshots are considered and listed in the plan.
 SNAPSHOTS_MAX = 20
-# How many aborted commits to allow for when reading back to the commit record of the local store's batch.
-_ABORTED_COMMITS_MAX = 50
 
 
 @dataclass(frozen=True)
@@ -57,7 +55,7 @@ class RecoveryFacts:
     snapshots: the candidates, newest first. If there are none, `snapshots_problem` says why.
     ahead: by batch, the manifest keys of all snapshots that are ahead of the last commit.
     positions: the task's commit records that are still in the batches topic, oldest first. These are the ones since the
-    local store's batch if it is behind, or all of them if snapshots are checked against them.
+    local store's batch if it is behind, and since that of a snapshot that is checked against them.
     skipped: the batches between adjacent commit records, which the task has therefore not committed.
     done: the query's latest finished batch, or -1 if that was not read.
     record_after_commit: the offset of the first committed changelog record after the commit record's offset. It is
@@ -186,9 +184,7 @@ def _positions_since(
     """The commit records since the batch of a local store that is behind. They show whether that store has diverged."""
     if checkpoint is None or position is None or checkpoint.batch >= position.batch:
         return ()
-    _, end = reader.begin_and_end(spec.batches_topic, spec.number)
-    start = end - (position.batch - checkpoint.batch + _ABORTED_COMMITS_MAX) * OFFSETS_PER_COMMIT
-    return BatchesLog(reader, spec.batches_topic, tasks=spec.tasks).positions(spec.number, start=start)
+    return BatchesLog(reader, spec.batches_topic, tasks=spec.tasks).positions(spec.number, since=checkpoint.batch)
 
 
 def with_finished_batch(

@@ -46,6 +46,7 @@ from statestore.log.batch_log import (
     PLANNED,
     POSITION,
     RETIRED,
+    SUMMARY,
     BatchesLog,
     CommitRecord,
     DriverLog,
@@ -53,6 +54,7 @@ from statestore.log.batch_log import (
     StreamProgress,
     encode,
     encode_fields,
+    encode_start_summary,
 )
 from statestore.runtime.clock import now_ms
 from statestore.server.fencing import require_newest_nonblocking
@@ -122,9 +124,10 @@ class Rewrite:
         Returns that partition's contents. Raises `Fenced` if a newer driver has started.
         """
         started: list[int] = []
+        summary = self._log.summary()
         self._producer.begin()
         self._to_driver({DRIVER: encode_fields(started_at=time.time(), plan=self._plan)}, started)
-        self._to_driver(records)
+        self._to_driver({**records, SUMMARY: encode_start_summary(summary)})
         self._producer.flush()
         self._producer.commit()
         self._epoch = started[0]
@@ -361,7 +364,7 @@ class Rewrite:
         """
         self._producer.close()
         self._producer.renew(self._require_newest)
-        planned = self._log.driver_log().planned
+        planned = self._log.planned()
         if planned is None or planned.batch != batch:
             raise Unavailable("nothing was changed", batch=batch, error=cause, hint="try again") from cause
 

@@ -6,6 +6,7 @@ batch such that no task committed it, or an earlier one, after that time.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -171,7 +172,7 @@ def _task_history(
     allow_diverged: bool,
 ) -> TaskVersions:
     read_at = Moment()
-    recorded = batches.positions(spec.number)
+    recorded = batches.positions(spec.number, since=math.inf)
     found = collect_facts(spec, reader, admin, recorded[-1].position if recorded else None, None, "", read_at)
     repository = None if snapshots is None else snapshots.repository(spec, found.batches_topic_id)
     manifests: list[Manifest] = []
@@ -180,6 +181,13 @@ def _task_history(
             manifests = list(_near(repository, batch, at_ms))
         except RollforwardError as error:
             log.warning("snapshots cannot be read", task=spec.name, error=str(error))
+    # With fewer snapshots to start from, the version may have to be built from the first commit.
+    bases = [each.batch for each in manifests if not each.interim and not _is_after(each, batch, at_ms)]
+    since = min(bases) if len(bases) >= _BEFORE else BEGIN
+    if recorded and recorded[0].position.batch > since and not recorded[0].follows:
+        longer = [each for each in batches.positions(spec.number, since=since) if each.offset <= recorded[-1].offset]
+        # Compaction may have removed records since the first read.
+        recorded = max(longer, recorded, key=len)
     scheme = "" if repository is None else repository.objects.url.partition(":")[0]
     candidate = tuple(SnapshotCandidate("", scheme, manifest) for manifest in manifests)
     found = replace(found, snapshots=candidate).with_commits(() if allow_diverged else recorded)
@@ -193,6 +201,10 @@ def _has_diverged(spec: TaskSpec, manifest: Manifest, found: RecoveryFacts) -> b
     if reason:
         log.error("snapshot does not match the committed history", task=spec.name, batch=manifest.batch, error=reason)
     return bool(reason)
+
+
+def _is_after(manifest: Manifest, batch: int | None, at_ms: int | None) -> bool:
+    return manifest.batch > batch if batch is not None else manifest.taken_at_ms > (at_ms or 0)
 
 
 def _near(repository: Repository, batch: int | None, at_ms: int | None) -> Iterator[Manifest]:
@@ -210,8 +222,7 @@ def _near(repository: Repository, batch: int | None, at_ms: int | None) -> Itera
     for manifest in repository.read_each(reversed(batches[: earlier + _AFTER]), history=True):
         if isinstance(manifest, UnreadableManifest):
             continue
-        is_after = manifest.batch > batch if batch is not None else manifest.taken_at_ms > (at_ms or 0)
-        if is_after:
+        if _is_after(manifest, batch, at_ms):
             after = [*after, manifest][-_AFTER:]
             continue
         if before == 0:

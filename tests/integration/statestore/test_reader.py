@@ -12,7 +12,7 @@ import pytest
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import TransactionalProducer
-from statestore.kafka.reader import Reader, Record
+from statestore.kafka.reader import Reader, Record, has_keys
 from statestore.server.task import Task
 from tests.support.task import ROCKS, TaskWorld
 from tests.support.waiting import await_
@@ -65,7 +65,7 @@ def test_needed_keys_are_found_in_the_tail_or_before_it(
     config: KafkaConfig, topic: str, monkeypatch: pytest.MonkeyPatch, tail: int
 ) -> None:
     monkeypatch.setattr("statestore.kafka.reader.TAIL_OFFSETS", tail)
-    reader, needed = Reader(config), {0: {b"k"}, 1: {b"k"}, 2: {b"j", b"missing"}}
+    reader, needed = Reader(config), {0: has_keys(b"k"), 1: has_keys(b"k"), 2: has_keys(b"j", b"missing")}
     assert values(reader.newest(topic, [0, 1, 2], needed=needed)) == {0: {b"k": b"4"}, 1: {}, 2: {b"j": b"0"}}
     assert values(reader.newest(topic, [0], needed=needed, uncommitted=True)) == {0: {b"k": b"5"}}
 

@@ -79,13 +79,14 @@ class Positions:
     log: BatchesLog
     task: int
     ends: list[Ends] = field(default_factory=lambda: [{}])
-    _next: int = 0
+    _batch: int = -1
 
     def read_on(self) -> int:
         """Read new commit records. Returns the total, including the initial position before any input."""
-        for one in self.log.positions(self.task, start=self._next):
-            self._next = one.offset + 1
-            self.ends.append({int(partition): end for partition, end in one.position.ends.items()})
+        for one in self.log.positions(self.task, since=self._batch):
+            if one.position.batch > self._batch:
+                self._batch = one.position.batch
+                self.ends.append({int(partition): end for partition, end in one.position.ends.items()})
         return len(self.ends)
 
 

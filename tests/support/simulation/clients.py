@@ -258,6 +258,9 @@ class Consumer:
 
     close = unassign
 
+    def position(self, places):
+        return [ck.TopicPartition(p.topic, p.partition, self._next[p.topic, p.partition]) for p in places]
+
     def consume(self, limit, timeout):
         if not self._fetched:
             try:

@@ -124,6 +124,9 @@ class Ledger:
             log.owners[of_driver["driver"].offset] = transaction.writer
         elif of_driver and log.owners:
             require(log.owner is transaction.writer, f"a driver has written {list(of_driver)} after it was replaced")
+        if "summary" in of_driver:
+            epoch = -1 if "driver" in of_driver else max(log.owners)
+            require_equal(json.loads(of_driver["summary"].value)["epoch"], epoch, "the epoch of a summary")
         if planned and done:
             self._rewritten(log, planned, done, commits, transaction)
         elif planned:

@@ -5,7 +5,7 @@ from functools import cache, partial
 from ops.drivers import driver_status, supervision
 from pipelines.admin import generation, rescale
 from pipelines.config.settings import Settings
-from pipelines.driver import query, shrink_batch
+from pipelines.driver import batch_log, query, shrink_batch
 from pipelines.driver.servers import local_servers
 from statestore.config import RocksConfig
 from statestore.kafka import blocks, reader
@@ -23,6 +23,7 @@ def _slow_replay(_folder):
 _LIMITS = {
     (blocks, "BLOCK_RECORDS"): [3, 20],
     (reader, "TAIL_OFFSETS"): [4, 16],
+    (batch_log, "SUMMARY_OFFSETS"): [1, 8],
     (reader, "_REPLAY_CHUNK"): [3, 20],
     (facts, "load_rates"): [_slow_replay],
     (planner, "_SHORT_REPLAY_S"): [0, 20],

@@ -30,7 +30,7 @@ def test_a_view_is_of_one_batch_though_one_commits_after_every_scan(desk, monkey
 
     monkeypatch.setattr(StoredEntries, "entries", scan_then_commit)
     # The first read begins before any commit.
-    for batch in (1, 3):
+    for batch in (deployed.stage.tasks - 1, 2 * deployed.stage.tasks - 1):
         view = reader.read(timeout_s=5)
         assert (batch, Counter(sent)) == (view.batch, {row.key["SHOP"]: row.value["C"] for row in view.rows})
         assert view.ends[0] >= len(sent)

@@ -166,15 +166,14 @@ def test_a_late_commit_does_not_mark_a_batch_as_done(settings: Settings, kafka: 
 def test_a_driver_resumes_from_the_tail_of_a_long_log_and_still_finds_old_plans(
     journal: BatchLogWriter, new_journal: Callable[[], BatchLogWriter], unique: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reader, "TAIL_OFFSETS", 12)
+    monkeypatch.setattr(reader, "TAIL_OFFSETS", 16)
+    monkeypatch.setattr("pipelines.driver.batch_log.SUMMARY_OFFSETS", 6)
     journal._in_transaction(lambda _: journal._put(PLAN_PREFIX + b"old", b"text"))
     for batch in range(6):
         planned = Planned(batch, journal.hash, (Range(unique, "id", 0, batch, batch + 1),))
         journal.plan(planned)
         if batch < 5:
             journal.finish(planned, Done(batch))
-    # The start record is no longer in the tail.
-    journal.require_newest()
     starts, assign = [], reader._assign
 
     def noting(consumer, topic, spans):
@@ -182,11 +181,14 @@ def test_a_driver_resumes_from_the_tail_of_a_long_log_and_still_finds_old_plans(
         assign(consumer, topic, spans)
 
     monkeypatch.setattr(reader, "_assign", noting)
+    # The start record is no longer in the tail.
+    journal.require_newest()
     newer = new_journal()
     found = newer.own()
     assert (planned, Done(4)) == (found.planned, found.finished)
     assert TaskProgress(newer.epoch, 4, None) == newer._reader.task_progress(0)
     with pytest.raises(Fenced):
         journal.require_newest()
-    assert min(starts) > newer.epoch - 12
+    # The tail that a start reads ends before the last transaction, if that has no marker yet.
+    assert min(starts) >= newer.epoch - 16 - 3 > 0
     assert {"old", journal.hash} == newer.plan_texts().keys()

@@ -204,7 +204,9 @@ def test_a_store_and_a_snapshot_of_a_batch_that_the_task_has_skipped_are_refused
 def without_older_positions(monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulate compaction that has left only the newest commit record."""
     positions = BatchesLog.positions
-    monkeypatch.setattr(BatchesLog, "positions", lambda log, task: [replace(positions(log, task)[-1], follows=False)])
+    monkeypatch.setattr(
+        BatchesLog, "positions", lambda log, task, **_: [replace(positions(log, task)[-1], follows=False)]
+    )
 
 
 def with_lost_snapshot_alone(world: TaskWorld, monkeypatch: pytest.MonkeyPatch) -> None:

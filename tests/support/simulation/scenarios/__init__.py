@@ -9,6 +9,7 @@ from tests.support.simulation.scenarios import (
     corrections,
     delivery,
     limits,
+    old_logs,
     ownership,
     past,
     recovery,
@@ -35,6 +36,7 @@ ALL = [
         corrections,
         standby,
         past,
+        old_logs,
     )
     for each in vars(module).values()
     for case in getattr(each, "cases", ())

@@ -4,7 +4,7 @@ import pytest
 
 from statestore.kafka.following import FollowingReader
 from statestore.kafka.producer import TransactionalProducer
-from statestore.kafka.reader import TAIL_OFFSETS
+from statestore.kafka.reader import TAIL_OFFSETS, has_keys
 from statestore.log.batch_log import DONE, BatchesLog, Done, encode
 from tests.support.mock_kafka import MockKafka
 
@@ -30,6 +30,6 @@ def test_a_read_of_the_tail_does_not_hide_earlier_keys():
     producer.flush()
     producer.close()
     reader = FollowingReader(kafka.config)
-    assert {b"late"} == reader.newest("t", [0], needed={0: {b"late"}})[0].keys()
+    assert {b"late"} == reader.newest("t", [0], needed={0: has_keys(b"late")})[0].keys()
     newest = reader.newest("t", [0])[0]
     assert {b"early": 0, b"late": TAIL_OFFSETS} == {key: int(record.value) for key, record in newest.items()}
