@@ -260,7 +260,8 @@ def with_samples(
 def _listed(repository: Repository, committed: int) -> tuple[list[int], list[Manifest | UnreadableManifest]]:
     """A task's snapshot batch numbers, newest first, and the manifests of the latest up to batch `committed`."""
     batches = repository.batches()[::-1]
-    return batches, repository.read_all([batch for batch in batches if batch <= committed][:SNAPSHOTS_MAX])
+    newest = [batch for batch in batches if batch <= committed][:SNAPSHOTS_MAX]
+    return batches, repository.read_all(newest, history=False)
 
 
 def _ahead(key: str, scheme: str, batch: int, committed: int) -> SnapshotCandidate:

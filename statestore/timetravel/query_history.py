@@ -215,11 +215,11 @@ def _near(repository: Repository, batch: int | None, at_ms: int | None) -> Itera
 
     def taken_at_ms(stored: int) -> int:
         # An unreadable manifest counts as old, which only makes the scan below start at a newer one.
-        found = next(repository.read_each([stored]), None)
+        found = next(repository.read_each([stored], history=False), None)
         return found.taken_at_ms if isinstance(found, Manifest) else 0
 
     earlier = bisect_right(batches, at_ms or 0, key=taken_at_ms) if batch is None else bisect_right(batches, batch)
-    for manifest in repository.read_each(reversed(batches[: earlier + _AFTER]), history=True):
+    for manifest in repository.read_each(reversed(batches[: earlier + _AFTER])):
         if isinstance(manifest, UnreadableManifest):
             continue
         if _is_after(manifest, batch, at_ms):
