@@ -20,6 +20,7 @@ MOVED = {
     "ops.earliest": "ops.actions.earliest",
     "ops.environment": "ops.machine.environment",
     "ops.health": "ops.observability.health",
+    "ops.observability.backlog": "pipelines.reads.backlog",
     "ops.past": "ops.actions.past",
     "ops.query_routes": "ops.routes.query_routes",
     "ops.recovery_plans": "ops.actions.recovery_plans",

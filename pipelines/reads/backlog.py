@@ -48,18 +48,26 @@ class Backlog:
     has_rows: bool = False
     parts: Mapping[str, int] = field(default_factory=dict)
 
+    @property
+    def has_topics(self) -> bool:
+        """The released name of `is_measurable`."""
+        return self.is_measurable
+
 
 class BacklogReader(StableReader):
-    """Reads the backlogs of pipelines. Thread-safe. `has_answered` says whether Kafka has answered any request."""
+    """Reads the backlogs of pipelines. Thread-safe. `has_answered` says whether Kafka has answered any request.
+
+    Without a `registry`, a query on Spark is measured only against Kafka, from its batch report.
+    """
 
     _fetch_bytes = 64 * 1024
 
-    def __init__(self, kafka: KafkaConfig, registry: Registry) -> None:
+    def __init__(self, kafka: KafkaConfig, registry: Registry | None = None) -> None:
         super().__init__(kafka)
         self.has_answered = False
         self._topics = Admin(kafka, share_with=self)
         self._registry = registry
-        self._writers = TableWriters(registry)
+        self._writers = None if registry is None else TableWriters(registry)
 
     def backlogs(self, row: PipelineDefinition, reports: Mapping[str, BatchRow]) -> dict[str, Backlog]:
         """The backlog of each query, given their newest batch reports. Raises `Unavailable` if Kafka does not answer."""
@@ -71,7 +79,7 @@ class BacklogReader(StableReader):
         found = {name: self._of_stages(stages, reports.get(name)) for name, stages in chains.items()}
         queries = () if row.script is None else Script.from_json(row.script).queries
         if on_spark := [query for query in queries if query.name not in found]:
-            positions = read_positions(self._registry.engine, row)
+            positions = {} if self._registry is None else read_positions(self._registry.engine, row)
             for query in on_spark:
                 position = with_report(positions.get(query.name, Position()), query, reports.get(query.name))
                 found[query.name] = self.of_spark_query(query, position)
@@ -149,7 +157,7 @@ class BacklogReader(StableReader):
             return [topic for topic in topics if topic in position.offsets]
 
     def _of_table(self, table: str, position: Position) -> Backlog:
-        if not (writers := self._writers.of(table)):
+        if self._writers is None or not (writers := self._writers.of(table)):
             return Backlog(error=f"no deployed query is known to write {table}", is_measurable=False)
         if (since := position.read_until) is None:
             return Backlog(error=f"Spark has not reported how much of {table} is read", is_measurable=False)

@@ -59,7 +59,7 @@ def test_the_lag_of_a_kafka_source_grows_while_its_query_hangs(chain, session, k
             chain.await_lag("copy", lag)
 
 
-@pytest.mark.parametrize("kind", [pytest.param("delta", marks=pytest.mark.full)])
+@pytest.mark.parametrize("kind", ["parquet", pytest.param("delta", marks=pytest.mark.full)])
 def test_a_table_has_one_location_by_name_and_by_path(session, settings, unique, tmp_path, kind):
     (tmp_path / "a table").mkdir()
     path = str(tmp_path / "a table")
