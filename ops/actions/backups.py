@@ -11,6 +11,7 @@ from pipelines.metastore.degraded import MetastoreDegraded
 from pipelines.metastore.embedded import metastore
 
 FOLDER, DAMAGED = "backups", "-damaged.jsonl"
+KEPT = 14
 
 
 def back_up(settings: Settings, *, keep: int) -> Path:

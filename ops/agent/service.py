@@ -18,6 +18,7 @@ import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
 from ops.agent import actions
+from ops.agent.maintenance import Maintenance
 from ops.agent.memory import MemoryGuard
 from ops.agent.takeover import Takeover
 from ops.agent.watcher import END_S, POLL_S, Watcher
@@ -29,7 +30,7 @@ from ops.mailbox.tables import END, LAUNCH, LOG, METRICS, Mailbox, RequestRow
 from pipelines.config.settings import Settings
 from pipelines.driver.lease import RENEWAL_SHARE
 from pipelines.host.processes import UNDER_AGENT
-from pipelines.metastore.agents import SILENT_S, AgentRow, find_assignment, record_memory
+from pipelines.metastore.agents import SILENT_S, AgentRow, find_assignment, record_maintenance, record_memory
 from pipelines.metastore.database import unavailable
 from pipelines.metastore.registry import Registry
 from pipelines.metrics.endpoint import local_targets, targets_folder
@@ -41,7 +42,7 @@ from statestore.runtime.limits import Limits
 log = structlog.get_logger()
 _OBSERVE_S, _RETRY_S, _HEARTBEAT_S_MAX, _FORGET_S, _TIDY_S = 0.5, 1.0, 2.0, 10.0, 600.0
 _STOP_S, _LAUNCH_S = 60.0, 900.0
-_MEMORY_S = 10.0
+_REPORT_S = 10.0
 # Far longer than a database call can hang, so that an outage does not fail the liveness check.
 _STUCK_S = 180.0
 # Not logged, because `rollforward logs -f` and `top` poll with these.
@@ -64,6 +65,7 @@ class Agent:
         self._takeover = Takeover(settings, registry, self.name)
         self._watcher = Watcher(settings, registry, self._request, defers=lambda: not self._takeover.is_connected)
         self._memory = MemoryGuard(settings.home, Limits())
+        self._maintenance = Maintenance(settings, self.name)
         self._working: dict[int, threading.Thread] = {}
         self._is_leaving = False
         self._due: dict[Callable[[], None], float] = {}
@@ -79,6 +81,11 @@ class Agent:
         """Whether the agent has recently written its heartbeat and checked its pipelines, and is not shutting down."""
         return not self._is_leaving and time.monotonic() < self._supervised_at + SILENT_S
 
+    @property
+    def maintenance_errors(self) -> dict[str, str]:
+        """The cause for each maintenance job whose last attempt failed."""
+        return self._maintenance.errors.copy()
+
     def run(self, stop: threading.Event, *, stop_drivers: bool = False) -> None:
         """Serve until `stop` is set. Raises `InvalidConfig` if the name is in use, and `Fenced` if it is taken over."""
         if not self._acquire_name(stop):
@@ -88,9 +95,10 @@ class Agent:
         threading.Thread(target=self._observe_others, args=(stop,), daemon=True, name="takeover").start()
         self._memory.check()
         threading.Thread(target=self._memory.run, args=(stop,), daemon=True, name="memory").start()
+        self._maintenance.start(stop)
         beat_s = min(_HEARTBEAT_S_MAX, self._settings.agent_timeout_s * RENEWAL_SHARE)
         steps = {self._heartbeat: beat_s, self._watcher.check: 0.0, self._dispatch: 0.0}
-        steps |= {self._report_memory: _MEMORY_S, self._forget_moved: _FORGET_S, self._mailbox.remove_old: _TIDY_S}
+        steps |= {self._report: _REPORT_S, self._forget_moved: _FORGET_S, self._mailbox.remove_old: _TIDY_S}
         while not stop.is_set():
             self._looped_at = time.monotonic()
             try:
@@ -150,8 +158,9 @@ class Agent:
         if (other := self._beat()) is not None:
             raise Fenced("another agent took over this name while this one sent no heartbeat", **_where(other))
 
-    def _report_memory(self) -> None:
+    def _report(self) -> None:
         record_memory(self._registry.engine, self.name, self._memory.capacity_bytes, self._memory.sizes)
+        record_maintenance(self._registry.engine, self.name, self.maintenance_errors)
 
     def _request(self, action: Action, situation: Situation, claim: int) -> None:
         """Carry out a claimed action through the mailbox, where Dagster and the next agent process see it."""

@@ -67,6 +67,7 @@ ROUTES = (
     _named("RollforwardDeadLetters", NONE),
     _named("RollforwardMetricsStale", NONE),
     _named("RollforwardAgentNotSupervising", NONE),
+    _named("RollforwardMaintenanceFailing", NONE),
 )
 
 

@@ -256,14 +256,17 @@ def _print_agents_log(settings: Settings, pipeline: str, *, lines: int, follow: 
 def _print_log(path: Path, *, lines: int, follow: bool) -> None:
     from collections import deque
 
+    from ops.drivers.driver_logs import rotated_tail
+
     with path.open(encoding="utf-8", errors="replace") as file:
-        say("".join(deque(file, maxlen=lines)), end="")
+        found = deque(file, maxlen=lines)
+        say(rotated_tail(path, lines - len(found)) + "".join(found), end="")
         while follow:
             added = file.read()
             if added:
                 say(added, end="")
             elif os.fstat(file.fileno()).st_size < os.lseek(file.fileno(), 0, os.SEEK_CUR):
-                # The file was truncated, as by logrotate's copytruncate: continue from its start.
+                # The file was truncated by a rotation: continue from its start.
                 file.seek(0)
             else:
                 time.sleep(_FOLLOW_S)

@@ -242,6 +242,9 @@ def _show_agents(group: dict[str, Any]) -> None:
         say(f"No driver can be started: {group['problem']}.\n")
     elif len(members) == 1:
         say(f"Agent {members[0]['name']} is running.\n")
+    for member in members:
+        for job, cause in member["maintenance_errors"].items():
+            say(f"{job} has failed on agent {member['name']}: {cause}\n")
     if len(members) > 1:
         table(
             ("agent", "host", "running pipelines", "state"),

@@ -14,7 +14,7 @@ from statestore.errors import RollforwardError
 
 
 def agents(settings: Settings, registry: Registry) -> Iterator[Finding]:
-    """One finding for each agent of the configured group, and a warning for each pipeline that cannot move."""
+    """One finding for each agent of the configured group, and warnings of failed maintenance and immovable pipelines."""
     group = read_group(registry, settings.agent)
     if settings.agent and not group.members:
         yield error("agent", group.problem(), START_HINT)
@@ -26,6 +26,9 @@ def agents(settings: Settings, registry: Registry) -> Iterator[Finding]:
             yield error("agent", problem_of(name, row), START_HINT)
         else:
             yield warning("agent", problem_of(name, row), "start it again; it has no running pipeline")
+        for job, cause in (row.maintenance_errors or {}).items():
+            fix = "see `rollforward runbook RollforwardMaintenanceFailing`"
+            yield warning("maintenance", f"{job} has failed on agent {name}: {cause}", fix)
     for name in sorted(group.wanted) if len(group.members) > 1 else ():
         if reason := local_checkpoints(registry, group, name):
             fix = "keep Spark's checkpoints under `checkpoint_url`, on storage that all agents share"

@@ -84,6 +84,7 @@ class AgentGroup:
                 "problem": problem_of(name, row),
                 "url": row.url or None,
                 "pipelines": self.pipelines_of(name),
+                "maintenance_errors": row.maintenance_errors or {},
             }
             for name, row in self.members.items()
         ]

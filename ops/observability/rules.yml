@@ -20,6 +20,14 @@ groups:
         annotations:
           summary: "Agent {{ or $labels.agent $labels.instance }} is not supervising, so a driver that fails stays down"
           runbook_url: docs/runbooks/RollforwardAgentNotSupervising.md
+      - alert: RollforwardMaintenanceFailing
+        # Half an hour covers two retries.
+        expr: max by (service, agent) (rollforward_agent_maintenance_failing) > 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A maintenance job of agent {{ $labels.agent }} keeps failing"
+          runbook_url: docs/runbooks/RollforwardMaintenanceFailing.md
       - alert: RollforwardCommitStalled
         # The stream waits during a backfill slice, so the two minutes count from the end of the slice.
         expr: |

@@ -18,7 +18,7 @@ from ops.mailbox.group import read_group
 from ops.observability.top import scrape
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry
-from pipelines.metrics.catalogue import AGENT_SUPERVISING
+from pipelines.metrics.catalogue import AGENT_MAINTENANCE_FAILING, AGENT_SUPERVISING
 from pipelines.metrics.endpoint import local_targets
 from statestore.errors import Unavailable
 
@@ -35,20 +35,26 @@ class Supervisor(Protocol):
     def is_ready(self) -> bool:
         """Whether it supervises its pipelines."""
 
+    @property
+    def maintenance_errors(self) -> dict[str, str]:
+        """The cause for each maintenance job that fails."""
+
 
 def metrics_routes(settings: Settings, registry: Registry, agent: Supervisor | None = None) -> APIRouter:
     """Build an agent's routes for its drivers' metrics, and for the discovery of all drivers of its group.
 
-    Scraping needs no database, so the metrics stay available while that is down. Every page has the agent's own metric,
-    so that a Prometheus that scrapes only drivers gets it too.
+    Scraping needs no database, so the metrics stay available while that is down. Every page has the agent's own metrics,
+    so that a Prometheus that scrapes only drivers gets them too.
     """
     routes = APIRouter()
 
     def own_metrics() -> CollectorRegistry:
         own = CollectorRegistry()
         if agent is not None:
-            gauge = Gauge(AGENT_SUPERVISING.name, AGENT_SUPERVISING.text, AGENT_SUPERVISING.labels, registry=own)
-            gauge.labels(service=settings.service, agent=agent.name).set(agent.is_ready)
+            values = (AGENT_SUPERVISING, agent.is_ready), (AGENT_MAINTENANCE_FAILING, len(agent.maintenance_errors))
+            for metric, value in values:
+                gauge = Gauge(metric.name, metric.text, metric.labels, registry=own)
+                gauge.labels(service=settings.service, agent=agent.name).set(value)
         return own
 
     @routes.get("/metrics")

@@ -166,6 +166,14 @@ class Settings(BaseSettings):
         description="Another agent takes over a pipeline whose agent and driver have both been silent for this long. Use "
         "the same value for all agents.",
     )
+    agent_maintenance: bool = Field(
+        True,
+        description="Whether agents collect snapshots, archive topics, and back up and checkpoint the metastore.",
+    )
+    log_bytes_max: _Count = Field(
+        64 * 1024**2,
+        description="An agent rotates a pipeline's log file at this size, and keeps three old files. 0 is off.",
+    )
     project_dir: Path | None = Field(
         None, description="Folder with a `pipelines.toml`, for `rollforward apply` and the Dagster job `apply_project`."
     )

@@ -34,7 +34,7 @@ class AgentRow(Base):
 
     Agents with the same `group_name` share pipelines. `heartbeat_at` is by the database's clock, and `stopped` is set
     on a clean exit. `url` is the agent's HTTP endpoint, if it has one. `capacity_bytes` is the memory that its
-    pipelines may use together, if it has reported that.
+    pipelines may use together, if it has reported that. `maintenance_errors` has the cause for each failing job.
     """
 
     __tablename__ = "agents"
@@ -47,6 +47,7 @@ class AgentRow(Base):
     group_name: Mapped[str] = mapped_column(String(100), default="", server_default="")
     url: Mapped[str] = mapped_column(String(300), default="", server_default="")
     capacity_bytes: Mapped[int | None] = mapped_column(BigInteger, default=None)
+    maintenance_errors: Mapped[dict[str, str] | None] = mapped_column(JSON, default=None)
     # The heartbeat's age when `read_agents` loaded the row.
     silent_s = 0.0
 
@@ -108,6 +109,11 @@ def record_checkpoint(engine: Engine, pipeline: str, query: str, *, is_portable:
         if row is not None:
             row.portable = sorted({*row.portable, query} if is_portable else set(row.portable) - {query})
             session.flush()
+
+
+def record_maintenance(engine: Engine, agent: str, errors: Mapping[str, str]) -> None:
+    """Record which of an agent's maintenance jobs fail, and why."""
+    execute_alone(engine, update(AgentRow).filter_by(name=agent).values(maintenance_errors=dict(errors)))
 
 
 def record_memory(engine: Engine, agent: str, capacity_bytes: int | None, sizes: Mapping[str, int]) -> None:

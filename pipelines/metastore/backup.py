@@ -33,6 +33,7 @@ from pipelines.metastore.replay import Replay
 from pipelines.metastore.validate import DESIRED, PIPELINE, RUNNING, Definitions
 from statestore.errors import DataCorrupted, FormatUnsupported, InvalidInput
 from statestore.failpoints import reach
+from statestore.kafka.offsets import OffsetsGone
 from statestore.kafka.reader import Record
 
 FORMAT = 1
@@ -106,7 +107,12 @@ def save(log: CommandLog, service: str, path: Path) -> Backup:
     topic = log.topic()
     if topic is None:
         raise Fault(Reason.MISSING).error(log.topic_name)
-    backup = Backup(service, topic.topic_id, int(time.time() * 1000), tuple(log.read(*log.settled())))
+    try:
+        records = log.read(*log.settled())
+    except OffsetsGone:
+        # Another process has trimmed the log to a checkpoint meanwhile.
+        records = log.read(*log.settled())
+    backup = Backup(service, topic.topic_id, int(time.time() * 1000), tuple(records))
     lines = [_header(backup), *(_line(record) for record in backup.records)]
     _write(path, [*lines, orjson.dumps({"sha256": _checksum(lines)})])
     return backup

@@ -26,7 +26,7 @@ from pipelines.config.urls import ENCODE_HINT, has_login
 from statestore.errors import Fault, FormatUnsupported, InvalidConfig, Unavailable
 
 # The newest migration. Compared first, because loading alembic would be most of a short command's time.
-NEWEST = "0015"
+NEWEST = "0016"
 _FIRST = "0001"
 # Alembic's version table. A database has only one, whichever program created it.
 _VERSION_TABLE = "alembic_version"

@@ -58,6 +58,7 @@ from pipelines.metastore.validate import DROPPED, Accepted, ExternalResources, c
 from pipelines.sql.planner.inference import names_schema_format
 from statestore.errors import InvalidInput, InvariantBroken, RollforwardError, Unavailable, fault_of
 from statestore.failpoints import reach
+from statestore.kafka.offsets import OffsetsGone
 from statestore.kafka.producer import ProducerFatal, TransactionAborted, TransactionalProducer
 from statestore.kafka.reader import Record
 from statestore.runtime.clock import Deadline
@@ -455,7 +456,11 @@ class Metastore:
         Idempotent, and safe at any time.
         """
         start, end = self.log.settled()
-        at = newest_checkpoint(self.log, start, end)
+        try:
+            at = newest_checkpoint(self.log, start, end)
+        except OffsetsGone:
+            # Another process has trimmed the log meanwhile.
+            return self.log.bounds()[0]
         if at is not None and at > start:
             self.log.trim(before=at)
             reach("checkpoint.trimmed")

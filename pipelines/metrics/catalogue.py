@@ -180,6 +180,7 @@ PARTS = {
 METRICS = tuple(metric for part in PARTS.values() for metric in part)
 # Exported by agents, without the label `pipeline`.
 AGENT_SUPERVISING = _gauge("agent_supervising", "1 while the agent supervises its pipelines.", "service", "agent")
+AGENT_MAINTENANCE_FAILING = _gauge("agent_maintenance_failing", "Maintenance jobs that fail.", "service", "agent")
 
 _HEAD = """# Metrics
 
@@ -189,7 +190,8 @@ Each driver serves Prometheus metrics for itself and its store servers at `http:
 The driver also writes its address to `<home>/metrics/<pipeline>.json`, for Prometheus's `file_sd_configs`. A planned
 stop removes the file. A crash leaves it, so the target shows `up == 0`. A Prometheus on another machine scrapes the
 drivers [through their agents](../guides/agent.md#read-tables-and-metrics-from-other-machines). An agent adds
-the gauge `rollforward_agent_supervising{service, agent}`, which is 0 while it could not restart a driver.
+the gauge `rollforward_agent_supervising{service, agent}`, which is 0 while it could not restart a driver, and
+`rollforward_agent_maintenance_failing`, the number of its maintenance jobs whose last attempt failed.
 
 Every metric below has the label `pipeline`. The file adds the target label `service`, which tells installations apart in a
 shared Prometheus; if you scrape a fixed port instead, set that label in your scrape configuration.

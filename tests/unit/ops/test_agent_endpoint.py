@@ -63,7 +63,7 @@ def test_only_the_health_checks_need_no_token(world):
 
 def test_prometheus_finds_every_driver_and_sees_which_is_down(world):
     settings, rows = settings_now(agent="main"), Rows(world.registry, world.log)
-    agent = SimpleNamespace(name="a", is_ready=False)
+    agent = SimpleNamespace(name="a", is_ready=False, maintenance_errors={"rotate_logs": "disk full"})
     with served(metrics_routes(settings, world.registry, agent)) as address, ExitStack() as stack:
         rows.beat("a", url=f"http://{address}")
         rows.beat("b", url="https://b.example:8089")
@@ -84,7 +84,8 @@ def test_prometheus_finds_every_driver_and_sees_which_is_down(world):
         assert 200 == status and 'rollforward_records_total{pipeline="p"} 3.0' in page
         own = f'rollforward_agent_supervising{{agent="a",service="{world.service}"}} 0.0'
         assert own in page.splitlines()
-        assert [own] == re.findall(r"(?m)^\w.*", get(address, "/metrics?drivers=false")[1])
+        failing = f'rollforward_agent_maintenance_failing{{agent="a",service="{world.service}"}} 1.0'
+        assert [own, failing] == re.findall(r"(?m)^\w.*", get(address, "/metrics?drivers=false")[1])
         assert 503 == get(*r["targets"], r["labels"]["__metrics_path__"])[0]
 
         families = list(text_string_to_metric_families(get(address, "/metrics")[1]))

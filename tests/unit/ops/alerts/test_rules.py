@@ -16,7 +16,7 @@ from ops import observability
 from ops.alerts.routes import ROUTES
 from ops.dagster.health import CHECKS
 from ops.observability.runbooks import page_of
-from pipelines.metrics.catalogue import AGENT_SUPERVISING, METRICS, document
+from pipelines.metrics.catalogue import AGENT_MAINTENANCE_FAILING, AGENT_SUPERVISING, METRICS, document
 from statestore import errors
 from tests import ROOT
 
@@ -41,6 +41,7 @@ CALM = {
     SUPERVISING: "1x60",
 }
 TROUBLE = {
+    "RollforwardMaintenanceFailing": {'rollforward_agent_maintenance_failing{agent="a"}': "1x60"},
     "RollforwardAgentNotSupervising": {SUPERVISING: "0x60"},
     "RollforwardDriverDown": {'up{job="rollforward",pipeline="sales"}': "0x60"},
     "RollforwardCommitStalled": {f"rollforward_last_commit_timestamp_seconds{{{LABELS}}}": "0x60"},
@@ -158,7 +159,7 @@ def test_every_alert_has_a_test_a_route_and_a_runbook() -> None:
 
 
 def test_rules_and_dashboards_use_only_metrics_that_exist() -> None:
-    known = {metric.name for metric in (*METRICS, AGENT_SUPERVISING)}
+    known = {metric.name for metric in (*METRICS, AGENT_MAINTENANCE_FAILING, AGENT_SUPERVISING)}
     known |= {f"{m.name}_{part}" for m in METRICS if m.kind == "histogram" for part in ("bucket", "sum", "count")}
     texts = {path: path.read_text() for path in [RULES, *(FOLDER / "dashboards").glob("*.json")]}
     assert len(texts) >= 2

@@ -168,6 +168,7 @@ def test_an_upgrade_that_fails_changes_nothing(url: str) -> None:
 def revert_to_0012(connection):
     connection.execute(text("DROP TABLE positions"))
     connection.execute(text("ALTER TABLE agents DROP COLUMN capacity_bytes"))
+    connection.execute(text("ALTER TABLE agents DROP COLUMN maintenance_errors"))
     connection.execute(text("ALTER TABLE assignments DROP COLUMN memory_bytes"))
 
 
