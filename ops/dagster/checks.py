@@ -7,7 +7,18 @@ visible until the check is evaluated again.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
 import dagster as dg
+
+
+@dataclass(frozen=True)
+class Evaluation:
+    """Checks that a sensor evaluates together, and the function that does so."""
+
+    checks: Sequence[dg.AssetCheckKey]
+    results: Callable[[], Iterable[dg.AssetCheckResult]]
 
 
 def keep_visible(instance: dg.DagsterInstance, result: dg.AssetCheckResult) -> dg.AssetCheckResult:
@@ -15,15 +26,18 @@ def keep_visible(instance: dg.DagsterInstance, result: dg.AssetCheckResult) -> d
 
     Returns the result, which must name its asset and check.
     """
-    assert result.asset_key is not None and result.check_name is not None
-    instance.report_runless_asset_event(
-        dg.AssetCheckEvaluation(
-            asset_key=result.asset_key,
-            check_name=result.check_name,
-            passed=result.passed,
-            metadata=result.metadata,
-            severity=result.severity,
-            description=result.description,
-        )
-    )
+    instance.report_runless_asset_event(without_run(result))
     return result
+
+
+def without_run(result: dg.AssetCheckResult) -> dg.AssetCheckEvaluation:
+    """A result that names its asset and check, as an event that needs no run."""
+    assert result.asset_key is not None and result.check_name is not None
+    return dg.AssetCheckEvaluation(
+        asset_key=result.asset_key,
+        check_name=result.check_name,
+        passed=result.passed,
+        metadata=result.metadata,
+        severity=result.severity,
+        description=result.description,
+    )

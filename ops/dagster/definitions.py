@@ -20,6 +20,7 @@ from ops.dagster.backfill_partitions import backfill_partitions
 from ops.dagster.backfill_schedules import backfill_schedules, scheduled_backfill
 from ops.dagster.batches import observe_batches
 from ops.dagster.catalogue import pipeline_assets, unreachable_metastore
+from ops.dagster.check_sensor import evaluate_checks
 from ops.dagster.dead_letters import dead_letter_checks, observe_dead_letters
 from ops.dagster.deployed import Broken, Deployed, opened, read_deployed, with_outlines
 from ops.dagster.drift import drift_checks
@@ -27,8 +28,7 @@ from ops.dagster.health import health_checks
 from ops.dagster.job_assets import job_assets
 from ops.dagster.jobs import JOBS
 from ops.dagster.live import observe_pipelines
-from ops.dagster.maintenance import SCHEDULES as WORK_SCHEDULES
-from ops.dagster.maintenance import WORK_JOBS
+from ops.dagster.maintenance import WORK_JOBS, work_schedules
 from ops.dagster.project import apply_project, start_schedules
 from ops.dagster.reconcile import reconcile
 from ops.dagster.replacing import replace_pipeline
@@ -52,13 +52,13 @@ ALL_JOBS = [
     old_runs.delete_old_runs,
     scheduled_backfill,
 ]
-SCHEDULES = [*WORK_SCHEDULES, old_runs.SCHEDULE]
 SENSORS = [
     reconcile,
     observe_pipelines,
     observe_batches,
     observe_snapshots,
     observe_dead_letters,
+    evaluate_checks,
     alerts,
     backfill_partitions,
 ]
@@ -69,8 +69,12 @@ def build_definitions(settings: Settings) -> dg.Definitions:
     try:
         return _with_faults_isolated(settings)
     except (SQLAlchemyError, OSError) as error:
-        unreachable = [unreachable_metastore(str(error))]
-        return dg.Definitions(assets=[overview.SPEC, *unreachable], jobs=ALL_JOBS, sensors=SENSORS, schedules=SCHEDULES)
+        assets = [overview.SPEC, unreachable_metastore(str(error))]
+        return dg.Definitions(assets=assets, jobs=ALL_JOBS, sensors=SENSORS, schedules=_schedules(settings))
+
+
+def _schedules(settings: Settings) -> list[dg.ScheduleDefinition]:
+    return [*work_schedules(settings), old_runs.SCHEDULE]
 
 
 def _with_faults_isolated(settings: Settings) -> dg.Definitions:
@@ -120,7 +124,7 @@ def _definitions(pipelines: list[Deployed], broken: list[Broken], settings: Sett
         asset_checks=[*drift, *health, *dead_letter_checks(pipelines)],
         jobs=ALL_JOBS,
         schedules=[
-            *SCHEDULES,
+            *_schedules(settings),
             *drift_schedules,
             *health_schedules,
             *archive_schedules,

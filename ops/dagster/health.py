@@ -6,12 +6,13 @@ have been evaluated.
 
 # No `from __future__ import annotations`: Dagster needs evaluated annotations to find the parameters.
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 import dagster as dg
 
 from ops.dagster import markdown
-from ops.dagster.checks import keep_visible
+from ops.dagster.checks import Evaluation, keep_visible
 from ops.dagster.deployed import Deployed, opened
 from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.maintenance import scheduled
@@ -19,6 +20,7 @@ from ops.dagster.outline import Result
 from ops.dagster.verification import sample_check
 from ops.machine.environment import settings_now
 from ops.observability.runbooks import pointer
+from pipelines.config.settings import Settings
 
 if TYPE_CHECKING:
     from ops.observability.health import Finding
@@ -54,11 +56,7 @@ def health_checks(
     pipelines: Sequence[Deployed],
 ) -> tuple[list[dg.AssetChecksDefinition], list[dg.ScheduleDefinition]]:
     """The health checks of the deployed pipelines, and their schedules. Both are empty if there are no tables."""
-    tables: _Tables = {
-        pipeline.outline.keys.tables[result.name]: (pipeline.name, result)
-        for pipeline in pipelines
-        for result in pipeline.outline.results
-    }
+    tables = _tables(pipelines)
     if not tables:
         return [], []
     looks = _health_checks_of(tables)
@@ -68,7 +66,7 @@ def health_checks(
         executor_def=dg.in_process_executor,
         description=_HEALTH_DESCRIPTION,
     )
-    schedule = scheduled(looking, "*/5 * * * *", _HEALTH_DESCRIPTION)
+    schedule = scheduled(looking, "0 5 * * *", _HEALTH_DESCRIPTION)
     if not any(pipeline.outline.has_stages for pipeline in pipelines):
         return [looks], [schedule]
     verifies = sample_check(pipelines)
@@ -81,34 +79,65 @@ def health_checks(
     return [looks, verifies], [schedule, scheduled(verifying, "40 4 * * *", _VERIFY_DESCRIPTION)]
 
 
+def evaluations(settings: Settings, pipelines: Sequence[Deployed]) -> dict[str, Evaluation]:
+    """The health checks for a sensor: one evaluation for each table."""
+    tables = _tables(pipelines)
+
+    def results(key: dg.AssetKey) -> list[dg.AssetCheckResult]:
+        return [_check_result(key, finding) for finding in _findings(settings, *tables[key])]
+
+    return {
+        key.to_user_string(): Evaluation(
+            [dg.AssetCheckKey(key, name) for name in _names(result)], partial(results, key)
+        )
+        for key, (_, result) in tables.items()
+    }
+
+
+def _tables(pipelines: Sequence[Deployed]) -> _Tables:
+    return {
+        pipeline.outline.keys.tables[result.name]: (pipeline.name, result)
+        for pipeline in pipelines
+        for result in pipeline.outline.results
+    }
+
+
+def _names(result: Result) -> Iterable[str]:
+    return CHECKS if result.stage_tasks else _CHECKS_ON_SPARK
+
+
+def _findings(settings: Settings, pipeline: str, result: Result) -> list["Finding"]:
+    # Loading the definitions must not import the Kafka library.
+    from ops.observability.health import table_findings
+    from statestore.kafka.admin import Admin
+
+    settings = settings.model_copy(update={"request_timeout_s": min(ANSWER_S, settings.request_timeout_s)})
+    admin = Admin(settings.kafka_config())
+    with opened(settings) as registry:
+        findings = table_findings(settings, registry, admin, pipeline, result.name)
+    return [finding for finding in findings if finding.check in _names(result)]
+
+
 def _health_checks_of(tables: _Tables) -> dg.AssetChecksDefinition:
     specs = [
         dg.AssetCheckSpec(name, asset=key, description=CHECKS[name][0])
         for key, (_, result) in tables.items()
-        for name in (CHECKS if result.stage_tasks else _CHECKS_ON_SPARK)
+        for name in _names(result)
     ]
 
     @dg.multi_asset_check(name="look_after_tables", specs=specs, can_subset=True)
     def look(context: dg.AssetCheckExecutionContext) -> Iterable[dg.AssetCheckResult]:
         wanted = {(key.asset_key, key.name) for key in context.selected_asset_check_keys}
         with as_dagster_failure():
-            # Loading the definitions must not import the Kafka library.
-            from ops.observability.health import table_findings
-            from statestore.kafka.admin import Admin
-
-            settings = settings_now()
-            settings = settings.model_copy(update={"request_timeout_s": min(ANSWER_S, settings.request_timeout_s)})
-            admin = Admin(settings.kafka_config())
-            failures = Failures(context.log)
-            with opened(settings) as registry:
-                for asset in sorted({asset for asset, _ in wanted}):
-                    pipeline, result = tables[asset]
-                    with failures.of(pipeline):
-                        for finding in table_findings(settings, registry, admin, pipeline, result.name):
-                            if (asset, finding.check) in wanted:
-                                yield keep_visible(context.instance, _check_result(asset, finding))
-                                if finding.error:
-                                    failures.add(pipeline, finding.error)
+            settings, failures = settings_now(), Failures(context.log)
+            for asset in sorted({asset for asset, _ in wanted}):
+                pipeline, result = tables[asset]
+                with failures.of(pipeline):
+                    for finding in _findings(settings, pipeline, result):
+                        if (asset, finding.check) in wanted:
+                            yield keep_visible(context.instance, _check_result(asset, finding))
+                            if finding.error:
+                                failures.add(pipeline, finding.error)
             failures.raise_first()
 
     return look

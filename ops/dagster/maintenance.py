@@ -16,6 +16,8 @@ from typing import Any
 import dagster as dg
 from pydantic import Field
 
+from ops.actions.backups import KEPT as BACKUPS_KEPT
+from ops.actions.backups import back_up
 from ops.dagster.deployed import current
 from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.runs import UNFINISHED
@@ -26,7 +28,6 @@ from pipelines.metastore.registry import PipelineDefinition, Registry
 
 SNAPSHOT_OP, COLLECT_OP = "snapshot", "collect"
 CHECKPOINT_OP, BACKUP_OP = "checkpoint", "backup"
-BACKUPS_KEPT = 14
 JITTER_S = 60.0
 VERIFY_PERCENT = 5.0
 # Without a time limit, a run whose process was killed would stay in progress forever and block later ticks.
@@ -103,6 +104,7 @@ def collect_op(context: dg.OpExecutionContext, config: WorkConfig) -> dict[str, 
         return {
             "snapshots deleted": sum(len(one.snapshots_deleted) for one in found),
             "bytes freed": sum(one.bytes_freed for one in found),
+            "stored bytes": sum(one.bytes_kept for one in found),
             "uploads aborted": sum(one.uploads_aborted for one in found),
         }
 
@@ -132,8 +134,6 @@ def backup_op(context: dg.OpExecutionContext, config: ClockConfig) -> str:
 
     A damaged log fails the run, and no older backup is deleted to make room for it.
     """
-    from ops.actions.backups import back_up
-
     settings = settings_now()
     time.sleep(wait_s(config.jitter_s, settings.service + context.op.name))
     with as_dagster_failure():
@@ -217,9 +217,14 @@ def scheduled_with_jitter(job: dg.JobDefinition, cron: str, op: str) -> dg.Sched
     return scheduled(job, cron, job.description or "", {"ops": {op: {"config": {"jitter_s": JITTER_S}}}})
 
 
-SCHEDULES = [
-    scheduled_with_jitter(snapshot_pipelines, "0 * * * *", SNAPSHOT_OP),
-    scheduled_with_jitter(collect_snapshots, "20 3 * * *", COLLECT_OP),
-    scheduled_with_jitter(checkpoint_metastore, "10 2 * * *", CHECKPOINT_OP),
-    scheduled_with_jitter(backup_metastore, "50 1 * * *", BACKUP_OP),
-]
+def work_schedules(settings: Settings) -> list[dg.ScheduleDefinition]:
+    """The schedules of `WORK_JOBS`. They are daily, unless the settings need them every hour."""
+    servers_snapshot_hourly = 0 < settings.snapshot_interval_s <= 3600
+    # An agent enforces the limit itself.
+    enforces_limit = settings.snapshot_stored_bytes_max and not (settings.agent and settings.agent_maintenance)
+    return [
+        scheduled_with_jitter(snapshot_pipelines, "0 3 * * *" if servers_snapshot_hourly else "0 * * * *", SNAPSHOT_OP),
+        scheduled_with_jitter(collect_snapshots, "20 * * * *" if enforces_limit else "20 3 * * *", COLLECT_OP),
+        scheduled_with_jitter(checkpoint_metastore, "10 2 * * *", CHECKPOINT_OP),
+        scheduled_with_jitter(backup_metastore, "50 1 * * *", BACKUP_OP),
+    ]

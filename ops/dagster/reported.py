@@ -6,6 +6,8 @@ difference. They need no other memory, so a tick that is killed half-way is comp
 
 from __future__ import annotations
 
+import re
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -21,6 +23,7 @@ DEPLOYED_AT = "deployed at"
 EVERY_TICK_S = 1
 # Half of the time after which Dagster abandons a tick.
 TICK_S_MAX = 30.0
+_NUMBER = re.compile(r"\d[\d,.]*")
 AssetEvent = dg.AssetMaterialization | dg.AssetObservation | dg.AssetCheckEvaluation
 
 
@@ -42,10 +45,15 @@ class Reported:
 
 @dataclass(frozen=True)
 class CheckResult:
-    """A check's latest result. `in_run` is False if a sensor reported it."""
+    """A check's latest result. `in_run` is False if a sensor reported it.
+
+    `passed` is None if a run has only planned the check, or if a client up to 0.5.0 has sent the result.
+    """
 
     description: str | None
     in_run: bool
+    passed: bool | None = field(default=None, compare=False)
+    at: float = field(default=0.0, compare=False)
 
 
 class History(Protocol):
@@ -72,7 +80,12 @@ class InstanceHistory:
         summaries = self.instance.event_log_storage.get_asset_check_summary_records(keys)
         # A check that a run has only planned has no description.
         return {
-            key: CheckResult(getattr(record.evaluation, "description", None), bool(record.run_id))
+            key: CheckResult(
+                getattr(record.evaluation, "description", None),
+                bool(record.run_id),
+                getattr(record.evaluation, "passed", None),
+                record.event.timestamp if record.event else 0.0,
+            )
             for key, summary in summaries.items()
             if (record := summary.last_check_execution_record) is not None
         }
@@ -86,6 +99,18 @@ def latest(instance: dg.DagsterInstance, keys: Sequence[dg.AssetKey]) -> dict[dg
             metadata = event.asset_materialization.metadata
             found[key] = Reported(event.timestamp, {label: entry.value for label, entry in metadata.items()})
     return found
+
+
+def without_numbers(text: str | None) -> str:
+    """The text without its numbers, so that an age or a count in it does not make it a new text."""
+    return _NUMBER.sub("", text or "")
+
+
+def is_check_due(result: dg.AssetCheckEvaluation, last: CheckResult | None, *, heartbeat_s: float) -> bool:
+    """Whether to report a check's result: its outcome or the cause of its failure has changed, or `last` is old."""
+    if last is None or last.in_run or last.passed != result.passed or time.time() - last.at >= heartbeat_s:
+        return True
+    return not result.passed and without_numbers(last.description) != without_numbers(result.description)
 
 
 def version_tags(version: object) -> dict[str, str]:

@@ -45,10 +45,12 @@ def measure(home: Path, pipelines: int, rounds: int) -> tuple[float, dict[str, f
         world.deploy(f"p{number:03}", topic=f"events_{number // 10}")
     world.add_batches("p000", 50)
     load_s = cpu_s(lambda: build_definitions(settings_now()).get_repository_def().load_all_definitions(), rounds)
+    # Between its rounds, which need Kafka, that sensor only reads its cursor.
+    sensors = [sensor for sensor in SENSORS if sensor.name != "evaluate_checks"]
     with dg.instance_for_test() as instance:
-        for sensor in SENSORS:
+        for sensor in sensors:
             report(sensor, instance)
-        return load_s, {sensor.name: cpu_s(partial(report, sensor, instance), rounds) for sensor in SENSORS}
+        return load_s, {sensor.name: cpu_s(partial(report, sensor, instance), rounds) for sensor in sensors}
 
 
 def main() -> int:

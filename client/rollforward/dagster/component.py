@@ -13,6 +13,7 @@ from dagster.components.utils.translation import TranslationFn, TranslationFnRes
 from pydantic import BaseModel
 
 from rollforward.client import DEFAULT_URL, TOKEN_VARIABLE, Client, RollforwardError
+from rollforward.dagster.pruning import pruning
 from rollforward.dagster.run_sensors import run_sensors
 from rollforward.dagster.runs import asset_ops, jobs
 from rollforward.dagster.service import Service
@@ -110,10 +111,13 @@ class RollforwardComponent(dg.StateBackedComponent, dg.Resolvable):
         external = [each.spec for key, each in assets.items() if self._defines(key, each)]
         by_name = jobs(service, catalog["jobs"])
         results = {each.spec.key: (each.pipeline, each.name) for each in assets.values() if each.kind == "result"}
+        checks = [key for each in executable for key in each.check_keys]
+        # The catalogs of 0.4.0 and 0.5.0 lack it.
+        local = [pruning(service, catalog["pruning"], checks)] if "pruning" in catalog else []
         return dg.Definitions(
             assets=[*executable, *(spec for spec in external if spec.key not in defined)],
-            jobs=list(by_name.values()),
-            schedules=schedules(service, catalog["schedules"], by_name),
+            jobs=[*by_name.values(), *(each.job for each in local)],
+            schedules=[*schedules(service, catalog["schedules"], by_name), *local],
             sensors=[
                 *sensors(service, catalog["sensors"]),
                 # The catalog of 0.4.0 has none.

@@ -11,6 +11,8 @@ from rollforward.client import Client
 from rollforward.dagster.specs import Links, RollforwardAsset
 
 AssetEvent: TypeAlias = dg.AssetMaterialization | dg.AssetObservation | dg.AssetCheckEvaluation
+# Marks the events that the component has reported, and may prune.
+COMPONENT_TAG = "rollforward/component"
 
 
 def own_tags(run: dg.DagsterRun) -> dict[str, str]:
@@ -58,7 +60,7 @@ class Service:
         fields = {"asset_key": asset.spec.key, "metadata": metadata, "description": event.description}
         if isinstance(event, dg.AssetCheckEvaluation):
             return type(event)(check_name=event.check_name, passed=event.passed, severity=event.severity, **fields)
-        return type(event)(partition=event.partition, tags=event.tags, **fields)
+        return type(event)(partition=event.partition, tags={**(event.tags or {}), COMPONENT_TAG: "true"}, **fields)
 
     def materialization(self, event: dg.AssetMaterialization, at: float) -> dict[str, Any]:
         """A stored materialization as the service compares it: with the scalars and the tables of its metadata."""

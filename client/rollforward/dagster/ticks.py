@@ -9,19 +9,20 @@ import dagster as dg
 
 from rollforward.client import RollforwardError
 from rollforward.dagster.instance import latest_check_results
-from rollforward.dagster.service import AssetEvent, Service
+from rollforward.dagster.service import COMPONENT_TAG, AssetEvent, Service
 from rollforward.dagster.specs import RollforwardAsset
 
 _Entry = Mapping[str, Any]
 # Dagster abandons a tick after 60 s.
 _TICK_S_MAX = 45.0
 _STATE_CHECK = "running"
+_NO_ANSWER = "the check could not run: the service does not answer"
 _MARKDOWN_SYNTAX = re.compile(r"[\\`*_\[\]<>&|~#!$]")
 UNFINISHED = [dg.DagsterRunStatus[name] for name in ("QUEUED", "NOT_STARTED", "STARTING", "STARTED", "CANCELING")]
 
 
 def sensors(service: Service, entries: Sequence[_Entry]) -> list[dg.SensorDefinition]:
-    """The sensors that report states, batches, dead letters and snapshots as asset events."""
+    """The sensors that report states, checks, batches, dead letters and snapshots as asset events."""
     return [_sensor(service, entry) for entry in entries]
 
 
@@ -43,16 +44,14 @@ def _sensor(service: Service, entry: _Entry) -> dg.SensorDefinition:
             "materializations": [
                 service.materialization(e.asset_materialization, e.timestamp) for e in stored.values()
             ],
-            "checks": [
-                {**service.check(key), "description": _description(each), "in_run": bool(each.run_id)}
-                for key, each in results.items()
-            ],
+            "checks": [{**service.check(key), **_result(each)} for key, each in results.items()],
         }
         try:
             answer = ask(service, "sensors", entry, history)
         except RollforwardError as error:
             # Otherwise the pipelines would stay green for as long as the service is down.
             events = list(_without_state(stateful, "State unknown.", f"Cause: {error}", stored, results))
+            events += _unevaluated(results)
             return dg.SensorResult(asset_events=events, cursor=context.cursor, skip_reason=str(error))
         events = [event for event in map(service.event, answer["events"]) if event is not None]
         dropped = [asset for asset in stateful if asset.pipeline not in ("", *answer["pipelines"])]
@@ -81,6 +80,24 @@ def _description(result: Any) -> str | None:
     return getattr(result and result.evaluation, "description", None)
 
 
+def _result(result: Any) -> dict[str, Any]:
+    """A check's latest result as the service compares it."""
+    return {
+        "description": _description(result),
+        "in_run": bool(result.run_id),
+        "passed": getattr(result.evaluation, "passed", None),
+        "at": result.event.timestamp if result.event else 0.0,
+    }
+
+
+def _unevaluated(results: Mapping[Any, Any]) -> Iterator[AssetEvent]:
+    """Turn the checks that have passed into warnings. `running` gets an error, with the cause."""
+    for key, result in results.items():
+        if key.name != _STATE_CHECK and _result(result)["passed"]:
+            severity = dg.AssetCheckSeverity.WARN
+            yield dg.AssetCheckEvaluation(key.asset_key, key.name, False, severity=severity, description=_NO_ANSWER)
+
+
 def _without_state(
     assets: Sequence[RollforwardAsset],
     headline: str,
@@ -94,7 +111,7 @@ def _without_state(
     for asset in assets:
         key = asset.spec.key
         if key in stored and stored[key].asset_materialization.metadata != status:
-            yield dg.AssetMaterialization(key, metadata=status)
+            yield dg.AssetMaterialization(key, metadata=status, tags={COMPONENT_TAG: "true"})
         if asset.kind == "job" and _description(results.get(dg.AssetCheckKey(key, _STATE_CHECK))) != description:
             yield dg.AssetCheckEvaluation(key, _STATE_CHECK, passed=False, metadata=status, description=description)
 

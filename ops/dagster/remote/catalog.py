@@ -16,7 +16,7 @@ from pipelines.config.settings import Settings
 
 # Raise it for a change that an older component cannot follow. The component also saves the catalog in users' projects.
 VERSION = 1
-# It prunes the storage of the Dagster that runs it, which for the component is the user's.
+# It prunes the storage of the Dagster that runs it, so the component cannot have it executed here.
 _LOCAL_JOB = old_runs.delete_old_runs.name
 
 
@@ -37,6 +37,12 @@ def catalog(settings: Settings) -> dict[str, Any]:
         "sensors": [_sensor(each, graph.asset_check_keys) for each in SENSORS.values()],
         # Under their own key, which the client of 0.4.0 ignores. It would evaluate them and drop their requests.
         "run_sensors": [_run_sensor(each.sensor) for each in RUN_SENSORS.values()],
+        "pruning": {
+            "job": _job(repository.get_job(_LOCAL_JOB)),
+            "schedule": _schedule(old_runs.SCHEDULE),
+            "jobs": old_runs.JOBS,
+            "kept_days": old_runs.KEPT_DAYS,
+        },
     }
 
 

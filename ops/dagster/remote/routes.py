@@ -64,6 +64,8 @@ class CheckResultIn(CheckIn):
 
     description: str | None
     in_run: bool
+    passed: bool | None = None
+    at: float = 0.0
 
 
 class RunStateIn(BaseModel):

@@ -15,10 +15,11 @@ from typing import Any
 import dagster as dg
 
 from infra.stack import Stack
-from ops.dagster import alerts, dead_letters, live, reconcile, snapshots, status
+from ops.dagster import alerts, check_sensor, dead_letters, live, reconcile, snapshots, status
 from ops.dagster.backfill_partitions import backfill_partitions, fill_partitions
 from ops.dagster.definitions import build_definitions
 from ops.dagster.deployed import displayable_pipelines, opened, require_database
+from ops.dagster.remote import changes
 from ops.dagster.remote.routes import SensorTickIn
 from ops.dagster.remote.sent_runs import SentRuns
 from ops.dagster.reported import CheckResult, History, Reported, table
@@ -54,7 +55,9 @@ class _SentHistory:
     def __init__(self, request: SensorTickIn) -> None:
         self._latest = {dg.AssetKey(each.asset): each for each in request.materializations}
         self._checks = {
-            dg.AssetCheckKey(dg.AssetKey(each.asset), each.name): CheckResult(each.description, each.in_run)
+            dg.AssetCheckKey(dg.AssetKey(each.asset), each.name): CheckResult(
+                each.description, each.in_run, each.passed, each.at
+            )
             for each in request.checks
         }
 
@@ -85,12 +88,13 @@ SENSORS = {
     for each in (
         RemoteSensor(
             live.observe_pipelines,
-            live.tick,
+            changes.tick,
             ("overview", "job", "result", "store"),
             (status.CHECK, dead_letters.CHECK),
         ),
         RemoteSensor(dead_letters.observe_dead_letters, dead_letters.tick, ("dead_letters",)),
         RemoteSensor(snapshots.observe_snapshots, snapshots.tick, ("snapshots",)),
+        RemoteSensor(check_sensor.evaluate_checks, check_sensor.tick, checks=check_sensor.CHECKS),
         RemoteSensor(backfill_partitions, _partition_events),
     )
 }

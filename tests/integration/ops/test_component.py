@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -16,7 +17,9 @@ import confluent_kafka as ck
 import dagster as dg
 import psutil
 import pytest
+from dagster._core.storage.runs.schema import RunsTable
 
+from ops.dagster.check_sensor import CHECKS
 from ops.dagster.definitions import build_definitions
 from ops.drivers import control
 from pipelines.metastore.embedded import deploy
@@ -101,7 +104,7 @@ def test_the_component_has_the_definitions_of_the_code_location(service, project
     assert expected == {key: summary(spec) for key, spec in theirs.specs.items()}
     assert "2026-03-01" == theirs.specs[f"{service.name}/daily_by_day"].partitions_def.get_first_partition_key()
     assert repository.asset_graph.asset_check_keys == theirs.repository.asset_graph.asset_check_keys
-    schedules = {f"rollforward_{each.name}" for each in repository.schedule_defs if each.job_name != "delete_old_runs"}
+    schedules = {f"rollforward_{each.name}" for each in repository.schedule_defs}
     assert schedules == {each.name for each in theirs.repository.schedule_defs}
     assert TOKEN not in str(theirs.definitions.resources) + str(theirs.specs)
 
@@ -163,6 +166,7 @@ def test_it_loads_while_the_service_is_down_and_shows_nothing_as_healthy(service
 def test_the_sensors_are_on_and_make_no_call_that_dagster_plus_rejects(service, project, monkeypatch):
     own = project()
     monkeypatch.setattr(type(own.instance.event_log_storage), "get_latest_asset_check_execution_by_key", None)
+    monkeypatch.setattr("rollforward.dagster.instance.has_sql_storage", lambda _: False)
     sensors = {each.name.removeprefix("rollforward_"): each.default_status for each in own.definitions.sensors}
     assert {"reconcile", "alerts", "observe_pipelines"} <= set(sensors)
     assert {dg.DefaultSensorStatus.RUNNING} == set(sensors.values())
@@ -268,6 +272,58 @@ def test_a_schedule_runs_the_checks_in_the_service(service, project):
     assert "check_health" == request.tags["rollforward/scheduled"]
     assert failure(own.run("check_health")) is None
     assert 3 == own.check("live/daily", "lag").metadata["figure"].value
+
+
+def test_a_sensor_evaluates_the_checks_without_runs(service, project, nobody, monkeypatch):
+    monkeypatch.setenv("DAGSTER_IS_DEV_CLI", "1")
+    own = project(attributes=TRANSLATION)
+    # It makes one query per check.
+    monkeypatch.setattr(type(own.instance.event_log_storage), "get_asset_check_summary_records", None)
+
+    def next_round():
+        own.cursors.clear()
+        return {event.check_name: event.passed for event in own.tick("evaluate_checks").asset_events}
+
+    assert dict.fromkeys(CHECKS, True) == next_round()
+    assert 3 == shown_check(own.instance, dg.AssetKey(["live", "daily"]), "lag").metadata["figure"].value
+    assert ({}, []) == (next_round(), own.instance.get_runs())
+    own.load(nobody)
+    assert [dict.fromkeys(CHECKS, False), {}] == [next_round(), next_round()]
+    own.load(service.url)
+    assert dict.fromkeys(CHECKS, True) == next_round()
+
+
+def test_it_prunes_its_own_routine_history_and_nothing_else(service, project, monkeypatch):
+    own, job = project(attributes=TRANSLATION, code=OWN_ASSETS), dg.AssetKey(["live", "job"])
+    instance, tills = own.instance, dg.AssetKey(["ingest", "tills"])
+    ours = own.tick().asset_events
+    theirs = [dg.AssetMaterialization(key, "theirs") for key in (tills, dg.AssetKey(["live", "all-pipelines"]))]
+    theirs += [dg.AssetCheckEvaluation(*check, True, description="theirs") for check in ((job, "x"), (tills, "lag"))]
+    long_ago = time.time() - 100 * 86_400
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: long_ago)
+        for event in [*theirs, *ours] * 2:
+            instance.report_runless_asset_event(event)
+
+    def add_run(name, tags, status=dg.DagsterRunStatus.SUCCESS):
+        return instance.add_run(dg.DagsterRun(name, tags=tags, status=status)).run_id
+
+    scheduled = {"rollforward/scheduled": "check_health"}
+    add_run("rollforward_check_health", scheduled)
+    kept = {add_run("other_check_health", scheduled), add_run("rollforward_check_health", {})}
+    kept.add(add_run("rollforward_check_health", scheduled, dg.DagsterRunStatus.STARTED))
+    with instance.run_storage.connect() as connection:
+        connection.execute(RunsTable.update().values(create_timestamp=datetime.fromtimestamp(long_ago, UTC)))
+    kept.add(add_run("rollforward_check_health", scheduled))
+
+    schedule = own.repository.get_schedule_def("rollforward_delete_old_runs_by_the_clock")
+    (request,) = schedule.evaluate_tick(dg.build_schedule_context(instance, repository_def=own.repository)).run_requests
+    assert "delete_old_runs" == request.tags["rollforward/scheduled"]
+    result = own.run("delete_old_runs")
+    assert f"Deleted 1 runs and {len(ours)} asset events" in own.log(result), failure(result)
+    assert {*kept, result.run_id} == set(instance.get_run_ids())
+    copies = [entry for entry in instance.all_logs("") if entry.timestamp == long_ago]
+    assert ["theirs"] * 8 == [(e.asset_materialization or e.asset_check_evaluation).description for e in copies]
 
 
 def test_start_recover_and_stop_with_an_asset_downstream(service, project, machine):

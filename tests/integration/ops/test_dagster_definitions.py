@@ -49,6 +49,7 @@ def test_a_missing_metastore_shows_no_asset_and_every_sensor(world: World) -> No
     assert {sensor.name for sensor in sensors} == {
         "alerts",
         "backfill_partitions",
+        "evaluate_checks",
         "reconcile",
         *(f"observe_{what}" for what in ("pipelines", "batches", "snapshots", "dead_letters")),
     }

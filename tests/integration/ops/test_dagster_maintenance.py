@@ -13,12 +13,13 @@ import yaml
 from ops.dagster.definitions import build_definitions
 from ops.dagster.maintenance import (
     JITTER_S,
-    SCHEDULES,
     backup_metastore,
     snapshot_pipelines,
     wait_s,
+    work_schedules,
 )
 from ops.machine.environment import settings_now
+from pipelines.config.settings import Settings
 from pipelines.metastore.backup import load
 from pipelines.metastore.embedded import execute, metastore
 from pipelines.metastore.statement import start_pipeline
@@ -28,7 +29,9 @@ from tests.support.ops.dagster_world import World, instance, world
 
 __all__ = ["instance", "world"]
 NOW = datetime.now(UTC)
-[SNAPSHOTS] = [schedule for schedule in SCHEDULES if schedule.job_name == "snapshot_pipelines"]
+[SNAPSHOTS] = [
+    schedule for schedule in work_schedules(Settings.model_construct()) if schedule.job_name == "snapshot_pipelines"
+]
 
 
 def tick(instance: dg.DagsterInstance, due: datetime) -> Any:

@@ -16,7 +16,7 @@ from dagster._core.storage.event_log.schema import AssetCheckExecutionsTable
 from ops.dagster import old_runs
 from ops.dagster.definitions import build_definitions
 from ops.dagster.maintenance import snapshot_pipelines
-from ops.dagster.old_events import thin_events
+from ops.dagster.old_history import thin_events
 from ops.dagster.old_runs import delete_old_runs, delete_runs
 from ops.machine.environment import settings_now
 from tests.support.ops.dagster_world import World, world
@@ -79,11 +79,11 @@ def test_active_manual_and_foreign_runs_are_kept(instance: dg.DagsterInstance) -
     at_work = made(snapshot_pipelines, dg.DagsterRunStatus.STARTED, tags, ops=ops)
     gone = made(snapshot_pipelines, dg.DagsterRunStatus.SUCCESS, tags, ops=ops)
     by_hand = made(snapshot_pipelines, dg.DagsterRunStatus.SUCCESS, {}, ops=ops)
-    archive = made(theirs, dg.DagsterRunStatus.SUCCESS, by_the_clock("archive_topics"))
+    with_our_tag = made(theirs, dg.DagsterRunStatus.SUCCESS, by_the_clock("archive_topics"))
     other = made(theirs, dg.DagsterRunStatus.SUCCESS, {})
     assert 1 == delete_runs(instance, before=SOON)
     left = {run.run_id for run in instance.get_runs()}
-    assert {at_work, by_hand, archive, other} == left
+    assert {at_work, by_hand, with_our_tag, other} == left
     assert gone not in left
 
 
@@ -119,6 +119,7 @@ def test_old_sensor_events_are_thinned_and_the_latest_and_foreign_ones_stay(inst
         assert [int(check.evaluation.description) for check in reversed(checks)] == numbers
         return numbers
 
-    assert thin_events(instance, [busy, idle], now=now) == 6
+    checks = [dg.AssetCheckKey(key, "running") for key in (busy, idle)]
+    assert thin_events(instance, [busy, idle], checks, now=now) == 6
     assert [left(busy), left(idle), left(foreign)] == [[2, 3, 4], [1], [0, 1, 2, 3, 4]]
-    assert thin_events(instance, [busy, idle], now=now) == 0
+    assert thin_events(instance, [busy, idle], checks, now=now) == 0

@@ -178,7 +178,7 @@ def test_the_released_client_and_a_catalog_that_it_saved_still_work(kafka, tmp_p
         old.await_ready()
         assert old.post(SQL.format(topic=name, table="cities"), name).ok
         await_("the pipeline", lambda: new.get(f"/pipelines/{name}").ok)
-        for client, sensors in {released / "client": ["4", "4"], ROOT / "client": ["4", "6"]}.items():
+        for client, sensors in {released / "client": ["4", "5"], ROOT / "client": ["4", "7"]}.items():
             path = os.pathsep.join(map(str, (client, ROOT / "tests" / "support" / "ops")))
             environment = {**os.environ, "PYTHONPATH": path, "ROLLFORWARD_API_TOKEN": TOKEN}
             command = [sys.executable, "-c", CLIENT, old.url, new.url, name, client]

@@ -27,7 +27,7 @@ class Project:
             f"type: {component.format(module=self._module)}\nattributes:\n  url: <url>\n"
             f'  token: "{{{{ env.ROLLFORWARD_API_TOKEN }}}}"\n{attributes}'
         )
-        self._cursors, self._run_keys = {}, set()
+        self.cursors, self._run_keys = {}, set()
         self.load(url)
 
     def load(self, url):
@@ -46,12 +46,12 @@ class Project:
     def tick(self, sensor="observe_pipelines"):
         """Evaluate a sensor, and store its events as the daemon does. Returns the result."""
         context = dg.build_sensor_context(
-            instance=self.instance, cursor=self._cursors.get(sensor), repository_def=self.repository
+            instance=self.instance, cursor=self.cursors.get(sensor), repository_def=self.repository
         )
         result = self.repository.get_sensor_def(f"rollforward_{sensor}").evaluate_tick(context)
         for event in result.asset_events:
             self.instance.report_runless_asset_event(event)
-        self._cursors[sensor] = result.cursor
+        self.cursors[sensor] = result.cursor
         return result
 
     def requests(self, sensor):
