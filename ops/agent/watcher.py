@@ -32,6 +32,7 @@ from pipelines.host.out_of_memory import KernelKills
 from pipelines.host.processes import own_agent
 from pipelines.metastore.agents import find_assignment
 from pipelines.metastore.database import unavailable
+from pipelines.metastore.progress import hang_of
 from pipelines.metastore.registry import DEAD, RUNNING, DriverRow, Registry
 from statestore.errors import RollforwardError, text_of
 from statestore.runtime import logs
@@ -209,7 +210,7 @@ def _differs(desired: str, driver: DriverRow | None) -> bool:
     """Whether the driver differs from the desired state. Other pipelines are not examined, which keeps idling cheap."""
     if driver is None or not control.is_alive(driver):
         return desired == RUNNING
-    return desired != RUNNING or time.time() - driver.heartbeat_at > control.HEARTBEAT_STALE_S
+    return desired != RUNNING or time.time() - driver.heartbeat_at > control.HEARTBEAT_STALE_S or bool(hang_of(driver))
 
 
 def _exit_cause(pid: int) -> str:

@@ -8,21 +8,17 @@ from typing import TYPE_CHECKING
 from ops.terminal.output import say, table, timestamp
 
 if TYPE_CHECKING:
-    from ops.observability.lag import PipelineLag
+    from ops.observability.verdict import Verdict
 
 
-def lag_cell(lag: PipelineLag | None) -> str:
-    """A pipeline's lag, for a table."""
-    return "unknown" if lag is None else lag.text
-
-
-def show_query_lags(lags: Mapping[str, PipelineLag], letters: Mapping[str, Mapping[str, int]]) -> None:
+def show_query_lags(verdicts: Mapping[str, Verdict], letters: Mapping[str, Mapping[str, int]]) -> None:
     """Print a table of the queries that have a watermark, late rows, or another lag than their pipeline.
 
     `letters` counts each pipeline's dead letters that still need action, by reason.
     """
+    lags = {pipeline: verdict.lag for pipeline, verdict in verdicts.items()}
     rows = [
-        (pipeline, query.query, query.text, timestamp(query.watermark_ms), query.late_records)
+        (pipeline, query.query, verdicts[pipeline].query_text(query), timestamp(query.watermark_ms), query.late_records)
         for pipeline, lag in lags.items()
         for query in lag.queries
         if query.watermark_ms is not None or query.late_records or len({each.text for each in lag.queries}) > 1

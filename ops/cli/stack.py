@@ -10,7 +10,7 @@ import typer
 from ops import __version__
 from ops.cli.context import configured, settings_of_here
 from ops.cli.dead_letter_counts import letters_text, reasons_by_pipeline
-from ops.cli.lag_output import lag_cell, show_query_lags
+from ops.cli.lag_output import show_query_lags
 from ops.cli.options import Json
 from ops.local_stack.start import stack_of, start_stack
 from ops.local_stack.stop import stop_everything
@@ -144,7 +144,7 @@ def status(
             [_pipeline_row(pipeline, verdicts[pipeline.pipeline]) for pipeline in pipelines],
         )
         _show_standbys(pipelines)
-        show_query_lags({name: verdict.lag for name, verdict in verdicts.items()}, letters)
+        show_query_lags(verdicts, letters)
         if queries := [(pipeline.pipeline, *query.values()) for pipeline in pipelines for query in pipeline.queries]:
             say()
             table(("pipeline", "query", "runs on", "state", "sink", "guarantee", "steps", "repeated writes"), queries)
@@ -260,7 +260,7 @@ def _pipeline_row(pipeline: PipelineStatus, verdict: Verdict) -> tuple[object, .
     pid = pipeline.pid and str(pipeline.pid)
     return (
         *(pipeline.pipeline, pipeline.desired, verdict.headline.lower(), pid, age),
-        *(pipeline.records, lag_cell(verdict.lag), batches, note),
+        *(pipeline.records, verdict.lag_text, batches, note),
     )
 
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 CHECKS = {
     "fresh": (
-        "While records are waiting, the last batch is at most `check_output_age_s_max` seconds old.",
+        "The query has not stalled, and its next batch is at most `check_output_age_s_max` seconds overdue.",
         "RollforwardCommitStalled",
     ),
     "lag": ("The lag is at most `check_lag_records_max` records.", "RollforwardLagHigh"),

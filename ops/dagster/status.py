@@ -55,7 +55,7 @@ def job_metadata(pipeline: Deployed, verdict: Verdict) -> dict[str, Any]:
     status = f"{ICONS[verdict.health]} **{verdict.headline}.** {cause_markdown(verdict)}"
     metadata = {
         STATUS: dg.MetadataValue.md(status),
-        "behind": lag.text,
+        "behind": verdict.lag_text,
         "recovery": verdict.recovery or None,
         **{f"query {query.query}": _event_time(query) for query in lag.queries},
         STATE: verdict.state,

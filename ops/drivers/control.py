@@ -50,6 +50,7 @@ from pipelines.config.settings import Settings
 from pipelines.host.out_of_memory import KernelKills
 from pipelines.host.processes import runs
 from pipelines.metastore.embedded import set_desired_state
+from pipelines.metastore.progress import hang_of
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, Registry
 from pipelines.scripts.deployment.spark_change import require_continuable
 from statestore.errors import InvalidConfig, Unavailable
@@ -87,6 +88,8 @@ _STOPPING_S = 60.0
 _LAUNCH_S = 60.0
 # A launch fails when its driver has been silent for this long, because nobody replaces a driver during its launch.
 _HANGS_S = 60.0
+# How long a driver with a hung query gets to stop, so that its other queries can finish their batches.
+_HUNG_END_S = 10.0
 _LOCKS = "locks"
 
 
@@ -233,7 +236,7 @@ def _running(registry: Registry, name: str, on_progress: Progress) -> AdoptedPro
     if driver.state == STOPPING and not seen.needs_recovery:
         on_progress("driver", f"waiting for driver {driver.pid} to stop")
         await_gone(driver.pid, _STOPPING_S)
-    end_process(driver.pid, timeout_s=0)
+    end_process(driver.pid, timeout_s=_HUNG_END_S if hang_of(driver) else 0)
     return None
 
 
@@ -266,6 +269,8 @@ def _await_running(
                 return process.pid
             if (restore := running_restore(driver)) is not None and not restore.is_stuck:
                 deadline.restart()
+            if code is None and (hang := hang_of(driver)):
+                raise Unavailable(hang, pipeline=name, log=log)
             if code is None and time.time() - driver.heartbeat_at > _HANGS_S:
                 raise Unavailable("driver stopped sending heartbeats while it started", pipeline=name, log=log)
         if code is not None:

@@ -11,7 +11,9 @@ from typing import Any
 
 from ops.mailbox.client import agent_of
 from pipelines.host.processes import runs
+from pipelines.metastore.progress import QueryProgress, Trouble, hang_of, progress_of, report_of
 from pipelines.metastore.registry import DEAD, RUNNING, BatchRow, DriverRow, Registry
+from statestore.errors import Fault, fault_in
 
 HEARTBEAT_STALE_S = 15.0
 _CLOCK_SKEW_S = 60.0
@@ -47,6 +49,9 @@ class PipelineStatus:
     host: str | None = None
     agent: str | None = None
     standbys: tuple[dict[str, Any], ...] = ()
+    # Of a live driver: the facts about its queries, and the `Trouble` that its `error` describes.
+    progress: tuple[QueryProgress, ...] = ()
+    trouble: str = ""
 
     @property
     def where(self) -> str:
@@ -149,7 +154,15 @@ def _status(
         host=None if driver is None else driver.host,
         agent=None if driver is None else driver.agent or None,
         standbys=standbys_of(driver if alive else None),
+        progress=progress_of(driver if alive else None),
+        trouble=_trouble(driver) if driver is not None and alive and driver.error else "",
     )
+
+
+def _trouble(driver: DriverRow) -> str:
+    # Drivers of 0.5.0 and earlier do not report the kind.
+    assumed = Trouble.THROTTLED if fault_in(driver.error) is Fault.THROTTLING else Trouble.RETRYING
+    return str(report_of(driver).get("trouble") or assumed)
 
 
 def standbys_of(driver: DriverRow | None) -> tuple[dict[str, Any], ...]:
@@ -196,7 +209,7 @@ def _why_recover(desired: str, driver: DriverRow | None, alive: bool, age: float
     if driver.state in LIVING and age is not None and age > HEARTBEAT_STALE_S:
         where = f" on {driver.host}" if elsewhere else ""
         return f"driver {driver.pid}{where} has sent no heartbeat for {age:.0f} s"
-    return ""
+    return hang_of(driver) if driver.state in LIVING else ""
 
 
 def driver_text(driver: DriverRow) -> str:

@@ -16,7 +16,7 @@ from sqlalchemy.sql import Select
 
 from pipelines.metastore.database import Base, execute_alone
 
-# A driver that has run for this long has recovered.
+# A driver that has run for this long has recovered, if its queries have made progress.
 STEADY_S = 60.0
 DAGSTER = "Dagster"
 _ROWS_KEPT = 1_000

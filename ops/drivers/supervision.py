@@ -5,6 +5,7 @@ Agents, the local stack's watcher, and Dagster's sensors and runs all call `deci
     desired   driver                                         action
     running   none, or it ended for a stop or a new version  start
     running   dead, failed, hung, or ended without a reason  replace
+    running   it has a hung query, or an alert demands it    replace
     running   fenced                                         wait: two drivers would keep fencing each other
     stopped   alive for longer than STOP_GRACE_S             stop
 
@@ -19,6 +20,7 @@ from dataclasses import dataclass
 
 from ops.drivers.driver_status import PipelineStatus
 from ops.drivers.restarts import STEADY_S, Action, RestartRow
+from pipelines.metastore.progress import Condition, judge, progress_of
 from pipelines.metastore.registry import DEAD, RUNNING, STOPPED, DriverRow
 
 BACKOFF_FIRST_S = 5.0
@@ -71,7 +73,13 @@ class Situation:
             return bool(self.attempts)
         if driver is None or driver.state != RUNNING or driver.heartbeat_at <= self.attempts[-1].detected_at:
             return False
-        return driver.heartbeat_at - driver.started_at >= STEADY_S
+        return is_steady(driver)
+
+
+def is_steady(driver: DriverRow) -> bool:
+    """Whether the driver has lasted, and each query has finished a batch or found no input, and has not stalled since."""
+    is_well = all(facts.has_progressed and judge(facts) < Condition.STALLED for facts in progress_of(driver))
+    return is_well and driver.heartbeat_at - driver.started_at >= STEADY_S
 
 
 @dataclass(frozen=True)
@@ -105,7 +113,7 @@ class Decision:
 
 def decide(situation: Situation, observer: Observer) -> Decision:
     """Decide what to do about a pipeline now. The module docstring has the rules."""
-    status, driver = situation.status, situation.driver
+    status = situation.status
     if situation.in_progress:
         return Decision(Action.WAIT, situation.in_progress)
     if status.desired != RUNNING:
@@ -114,8 +122,6 @@ def decide(situation: Situation, observer: Observer) -> Decision:
         if observer.seen_s < max(STOP_GRACE_S, observer.grace_s):
             return Decision(Action.WAIT, f"has been stopping for {observer.seen_s:.0f} s")
         return Decision(Action.STOP, f"should have stopped {observer.seen_s:.0f} s ago")
-    if status.alive and driver is not None and driver.started_at < observer.alert_at:
-        return Decision(Action.REPLACE, observer.alert)
     needed = _needed(situation, observer)
     if needed.action is Action.WAIT:
         return needed
@@ -143,6 +149,11 @@ def _needed(situation: Situation, observer: Observer) -> Decision:
         if situation.is_taken_over and driver.agent:
             return Decision(Action.REPLACE, f"driver {driver.pid} was fenced")
         return Decision(Action.WAIT, "was fenced: another driver owns it. Stop that driver, then run launch_pipeline")
+    if status.alive and driver.started_at < observer.alert_at:
+        # Otherwise the alert on a stall would cut off a slow batch after the same time, again and again.
+        if any(judge(facts) is Condition.STALLED and not facts.is_retrying for facts in status.progress):
+            return Decision(Action.WAIT, "has a stalled batch, which only progress_timeout_s cuts off")
+        return Decision(Action.REPLACE, observer.alert)
     if status.alive:
         lag = f", {status.lag} offsets behind" if status.state == RUNNING else ""
         return Decision(Action.WAIT, f"is {status.state}{lag}")
@@ -158,7 +169,7 @@ def _within_limits(needed: Decision, situation: Situation) -> Decision:
     elif failures >= RUNS_MAX and needed.action is Action.REPLACE:
         return Decision(
             Action.WAIT,
-            f"is given up after {failures} recoveries that did not last a minute: {needed.reason}. "
+            f"is given up after {failures} recoveries without lasting progress: {needed.reason}. "
             "Fix the cause (see `rollforward runbook GivenUp`), then run recover_pipeline",
             is_given_up=True,
         )

@@ -14,10 +14,12 @@ from ops.actions.handled_letters import handled_letters
 from ops.actions.snapshots import repositories
 from ops.drivers import control
 from ops.drivers.recovery_status import estimate_text, estimated_s, is_too_slow
+from ops.observability.stalls import query_facts
 from ops.observability.verdict import is_retrying
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedStage, deployed_chains
 from pipelines.metastore.embedded import with_short_timeout
+from pipelines.metastore.progress import Condition, QueryProgress, judge
 from pipelines.metastore.registry import RUNNING, BatchRow, PipelineDefinition, Registry
 from pipelines.plan import Query
 from pipelines.plan.stage import Stage, stage_of
@@ -61,11 +63,13 @@ def table_findings(
 
     def waiting() -> list[Finding]:
         backlog = BacklogReader(admin.config, registry).backlogs(row, {} if newest is None else {name: newest})[name]
+        facts = query_facts(settings, row, registry.driver(pipeline)).get(name, QueryProgress(name))
+        fresh = _fresh(settings, newest, backlog.offsets, facts, desired=desired)
         if not backlog.is_measurable:
-            return [Finding(check, True, f"the lag is unknown: {backlog.error}", None) for check in ("fresh", "lag")]
+            return [fresh, Finding("lag", True, f"the lag is unknown: {backlog.error}", None)]
         if (lag := backlog.offsets) is None:
             raise Unavailable(backlog.error)
-        return [_fresh(settings, newest, lag, desired=desired), _lag_finding(settings, lag, desired=desired)]
+        return [fresh, _lag_finding(settings, lag, desired=desired)]
 
     findings = [
         *_guarded(waiting, "fresh", "lag"),
@@ -92,12 +96,18 @@ def _guarded(look: Callable[[], list[Finding]], *checks: str) -> list[Finding]:
         return [Finding(check, False, f"the check could not run: {error}", None, error) for check in checks]
 
 
-def _fresh(settings: Settings, newest: BatchRow | None, lag: int, *, desired: bool) -> Finding:
-    if newest is None:
-        return Finding("fresh", not (desired and lag), f"no batch has finished yet; {lag} records are waiting", 0.0)
-    age = time.time() - newest.finished_at
-    late = desired and lag > 0 and age > settings.check_output_age_s_max
-    return Finding("fresh", not late, f"the newest batch is {age:.0f} s old; {lag} records are waiting", round(age, 1))
+def _fresh(
+    settings: Settings, newest: BatchRow | None, lag: int | None, facts: QueryProgress, *, desired: bool
+) -> Finding:
+    age_s_max = settings.check_output_age_s_max
+    age = 0.0 if newest is None else time.time() - newest.finished_at
+    is_overdue = bool(lag) and (newest is None or age > facts.interval_s + age_s_max)
+    text = "no batch has finished yet" if newest is None else f"the newest batch is {age:.0f} s old"
+    text += "; the lag is unknown" if lag is None else f"; {lag} records are waiting"
+    if judge(facts) >= Condition.STALLED or facts.open_s > age_s_max:
+        is_overdue = True
+        text += f"; a batch has been open for {facts.open_s:.0f} s, and without progress for {facts.silent_s:.0f} s"
+    return Finding("fresh", not (desired and is_overdue), text, round(age, 1))
 
 
 def _lag_finding(settings: Settings, lag: int, *, desired: bool) -> Finding:

@@ -29,18 +29,21 @@ groups:
           summary: "A maintenance job of agent {{ $labels.agent }} keeps failing"
           runbook_url: docs/runbooks/RollforwardMaintenanceFailing.md
       - alert: RollforwardCommitStalled
-        # The stream waits during a backfill slice, so the two minutes count from the end of the slice.
+        # The driver judges its queries (docs/reference/progress.md). What follows `or` is for drivers of 0.5.0 and earlier.
         expr: |
+          max by (service, pipeline, query) (rollforward_query_stalled) == 1
+          or
           sum by (service, pipeline, query) (rollforward_source_lag_records) > 0
             and on (service, pipeline, query) time() - rollforward_last_commit_timestamp_seconds > 120
             and on (service, pipeline) time() - rollforward_driver_started_timestamp_seconds > 120
             and on (service, pipeline) rollforward_driver_state{state="running"} == 1
             unless on (service, pipeline, query) max_over_time(rollforward_recompute_running[2m]) == 1
             unless on (service, pipeline, query) time() - rollforward_commit_progress_timestamp_seconds < 120
+            unless on (service, pipeline, query) rollforward_query_stalled
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.pipeline }}.{{ $labels.query }} has {{ $value }} records waiting and has stopped committing"
+          summary: "{{ $labels.pipeline }}.{{ $labels.query }} has stopped making progress"
           runbook_url: docs/runbooks/RollforwardCommitStalled.md
       - alert: RollforwardRecomputeSlow
         # min_over_time would fire at once for a driver that starts with a backfill.

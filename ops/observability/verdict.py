@@ -1,7 +1,7 @@
 """Decides how each pipeline is doing, and why, in one line. `status`, the HTTP API and Dagster all show this verdict.
 
 The state is that of the driver. The health also takes in what a running driver does not report about itself: an outage
-of Kafka, repeated restarts, stalls, dead letters and lag. A verdict is only displayed; no automatic action uses it.
+of Kafka, repeated restarts, stalls, dead letters and lag.
 """
 
 from __future__ import annotations
@@ -16,14 +16,16 @@ from typing import Any
 from infra.stack import Stack
 from ops.drivers.driver_status import STOPPING, PipelineStatus, is_up, standbys_text, statuses
 from ops.drivers.recovery_status import STALLED_S_MAX, estimate_text, estimated_s, running_restore
-from ops.drivers.restarts import STEADY_S, RestartRow, Restarts
+from ops.drivers.restarts import RestartRow, Restarts
+from ops.drivers.supervision import is_steady
 from ops.mailbox.group import read_group
-from ops.observability.lag import PipelineLag, measure_lags, readable_definitions
+from ops.observability.lag import PipelineLag, QueryLag, measure_lags, readable_definitions
 from ops.observability.recent_letters import recent_letters
-from ops.observability.stalls import STALL_S, stalled_queries
+from ops.observability.stalls import JudgedQuery, judged_queries
 from ops.rescaling.pending import pending_change
 from ops.terminal.output import counted, duration
 from pipelines.config.settings import Settings
+from pipelines.metastore.progress import LATE_S, Condition, Trouble, judge
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, PipelineDefinition, Registry
 from pipelines.metastore.validate import DESIRED
@@ -33,15 +35,7 @@ STARTING = "starting"
 RECOVERING = "recovering"
 FAILED = "failed"
 NEVER_STARTED = "never started"
-# A running driver's error if it only waits for the input of another query or partition.
-_WAITS_FOR_INPUT = re.compile(r"quer(y|ies) [^:;]+ (is|are) waiting for (query|partition) ")
 _ERROR_FIELD = re.compile(r" error=`(.*?)`(?= \w+=`|; |$)", re.DOTALL)
-# A running driver's error if a quota slows it down, but no attempt has failed.
-_THROTTLED = "kafka is throttling"
-# The same if a limit has split a trigger of a query with a processor.
-_SPLIT = "a trigger was split"
-# The same if a batch of a query on Spark has not ended for a long time.
-_LONG_BATCH = "a batch is taking long"
 _KAFKA_DOWN = "Kafka does not answer."
 _REFUSALS = (Fault.AUTHENTICATION, Fault.AUTHORIZATION, Fault.TLS)
 # How long a pipeline may wait for a driver, and how long a driver may take to start, before it counts as failing.
@@ -65,7 +59,7 @@ class Verdict:
 
     `dead_letters` counts those of the last 24 hours that still need action, by reason; None if they cannot be read.
     `driver` is the live driver's row. `fault` is set if the cause lies with a dependency. `recovery` says how long a
-    recovery would take, if that is known. `stalled` are the queries that have input waiting, but finish no batch.
+    recovery would take, if that is known. `stalled` are the queries that are late, stalled or hung.
     """
 
     pipeline: str
@@ -82,10 +76,25 @@ class Verdict:
 
     @property
     def behind(self) -> str:
-        """The lag for display: `caught up`, `3 min (1,204 offsets) behind` or `lag unknown`."""
-        if self.lag.offsets is None:
-            return "lag unknown"
-        return f"{self.lag.text} behind" if self.lag.offsets else self.lag.text
+        """The lag for display: `caught up`, `3 min (1,204 offsets) behind`, `stalled` or `lag unknown`."""
+        if self.lag.offsets:
+            return f"{self.lag_text} behind"
+        return self.lag_text if self.stalled or self._is_lag_known else "lag unknown"
+
+    @property
+    def lag_text(self) -> str:
+        """The lag under a label. It is `caught up` only if every query's lag is known, and none has stalled."""
+        if self.stalled and not self.lag.offsets:
+            return "stalled"
+        return self.lag.text if self.lag.offsets or self._is_lag_known else "unknown"
+
+    def query_text(self, lag: QueryLag) -> str:
+        """The `lag_text` of one query."""
+        return "stalled" if lag.query in self.stalled and not lag.offsets else lag.text
+
+    @property
+    def _is_lag_known(self) -> bool:
+        return all(each.offsets is not None for each in (self.lag, *self.lag.queries))
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -134,13 +143,14 @@ def verdicts(
         reasons = letters.get(row.name)
         kafka = _kafka_problem(seen, lag, is_kafka_down=is_kafka_down)
         live = driver if seen.alive else None
-        stalled = stalled_queries(settings, registry, row, live, lag) if live and state == RUNNING else ()
+        queries = judged_queries(settings, registry, row, live, lag) if live and seen.state == RUNNING else []
+        stalled = tuple(facts.query for facts, condition in queries if condition >= Condition.LATE)
         health, headline, cause = (
             _not_wanted(seen, state, cause, kafka)
             or _with_restore(_failure(seen, state, cause, restart, kafka), seen, live)
             or _unproven_restart(registry, seen, restart, lag)
             or _stuck_start(registry, row, state, seen, driver, restarts.get(row.name))
-            or _warning(settings, seen, state, cause, lag, reasons, stalled)
+            or _warning(settings, seen, state, cause, lag, reasons, queries)
             or (Health.OK, state.capitalize(), cause)
         )
         estimate_s = estimated_s(live)
@@ -179,7 +189,7 @@ def _recent_restart(row: PipelineDefinition, driver: DriverRow | None, latest: R
     if latest.ended_at is None and driver.started_at < latest.detected_at:
         return latest
     is_its_driver = latest.ended_at is None or driver.started_at <= latest.ended_at
-    return latest if is_its_driver and driver.heartbeat_at - driver.started_at < STEADY_S else None
+    return latest if is_its_driver and not is_steady(driver) else None
 
 
 def driver_state(seen: PipelineStatus, *, recovering: bool, agent_down: str = "", pending: str = "") -> tuple[str, str]:
@@ -207,6 +217,8 @@ def driver_state(seen: PipelineStatus, *, recovering: bool, agent_down: str = ""
     if seen.needs_recovery:
         if seen.state == FAILED and seen.error:
             return FAILED, _sentence(seen.error)
+        if any(judge(facts) is Condition.HUNG for facts in seen.progress):
+            return FAILED, _sentence(seen.needs_recovery)
         return FAILED, f"The driver {'stopped sending heartbeats' if seen.alive else 'died'}.{error}"
     if seen.state == RECOVERING:
         return RECOVERING, "The driver is restoring its stores."
@@ -264,8 +276,7 @@ def _may_recur(restart: RestartRow) -> bool:
 
 def is_retrying(seen: PipelineStatus) -> bool:
     """Whether a live driver reports that its attempts fail, and not only that it waits or is slowed down."""
-    is_slow = _WAITS_FOR_INPUT.match(seen.error) or seen.error.startswith((_THROTTLED, _SPLIT, _LONG_BATCH))
-    return is_up(seen) and bool(seen.error) and not is_slow
+    return is_up(seen) and seen.trouble == Trouble.RETRYING
 
 
 def _unproven_restart(
@@ -313,27 +324,38 @@ def _warning(
     cause: str,
     lag: PipelineLag,
     letters: Mapping[str, int] | None,
-    stalled: Collection[str],
+    queries: Collection[JudgedQuery],
 ) -> _Outcome:
     headline = state.capitalize()
-    if is_up(seen) and seen.error.startswith(_THROTTLED):
+    silent = [facts for facts, condition in queries if condition >= Condition.LATE and facts.silent_s]
+    if silent:
+        # The line is left out, because it changes while a function polls.
+        names = ", ".join(facts.query for facts in silent)
+        cause = f"Query {names} has made no progress for over {duration(min(LATE_S, silent[0].first_allowance_s))}."
+        return (
+            Health.WARNING,
+            "Running, no recent batch",
+            f"{cause} See `rollforward runbook RollforwardCommitStalled`.",
+        )
+    if is_up(seen) and seen.trouble == Trouble.THROTTLED:
         return Health.WARNING, f"{headline}, throttled", _sentence(seen.error)
-    if is_up(seen) and seen.error.startswith(_SPLIT):
+    if is_up(seen) and seen.trouble == Trouble.SPLIT:
         return Health.WARNING, f"{headline}, with split triggers", _sentence(seen.error)
-    if is_up(seen) and seen.error.startswith(_LONG_BATCH):
-        return Health.WARNING, f"{headline}, in a long batch", _sentence(seen.error)
     if state not in (RUNNING, FINISHED):
         return Health.WARNING, headline, cause
     if state == RUNNING and seen.error:
         return Health.WARNING, "Waiting for input", cause
-    if stalled:
-        cause = f"Input is waiting, but the next batch of {', '.join(stalled)} is over {duration(STALL_S)} late."
+    if late := ", ".join(facts.query for facts, condition in queries if condition >= Condition.LATE):
+        cause = f"Input is waiting, but the next batch of {late} is over {duration(LATE_S)} late."
         return Health.WARNING, "Running, no recent batch", f"{cause} See `rollforward logs {seen.pipeline}`."
+    age_s_max = settings.check_output_age_s_max
+    if long := ", ".join(facts.query for facts, _ in queries if facts.open_s > age_s_max):
+        return Health.WARNING, "Running, in a long batch", f"A batch of {long} has run for over {duration(age_s_max)}."
     if letters and sum(letters.values()) > settings.check_dead_letters_max:
         return Health.WARNING, f"{headline}, with dead letters", letters_cause(seen.pipeline, letters)
-    is_late = (lag.seconds or 0) > settings.check_output_age_s_max or (
-        lag.offsets or 0
-    ) > settings.check_lag_records_max
+    intervals = {facts.query: facts.interval_s for facts, _ in queries}
+    overdue_s = max(((each.seconds or 0) - intervals.get(each.query, 0) for each in lag.queries), default=0)
+    is_late = overdue_s > age_s_max or (lag.offsets or 0) > settings.check_lag_records_max
     if state == RUNNING and is_late:
         return Health.WARNING, "Running, far behind", f"Its input has a backlog. {cause}"
     if state == RUNNING and any(standby["state"] != "ready" for standby in seen.standbys):

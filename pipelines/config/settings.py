@@ -87,6 +87,7 @@ def _absolute(path: Path) -> Path:
 
 _Positive = Annotated[int, Field(ge=1, le=_INT_MAX)]
 _Count = Annotated[int, Field(ge=0, le=_INT_MAX)]
+PROGRESS_TIMEOUT_S = 300.0
 _Wait = Annotated[float, Field(gt=0, le=_WAIT_S_MAX)]
 _Properties = dict[str, Annotated[str, BeforeValidator(_property_text)]]
 _HttpUrl = Annotated[str, AfterValidator(urls.check_http)]
@@ -347,6 +348,11 @@ class Settings(BaseSettings):
         description="A store server or JVM that does not respond for this long, or a Spark worker that is suspended "
         "for this long, is killed and replaced.",
     )
+    progress_timeout_s: Annotated[float, Field(ge=0)] = Field(
+        PROGRESS_TIMEOUT_S,
+        description="A driver is replaced when a batch shows no sign of progress for this long, or for longer if earlier "
+        "batches needed that. The time doubles whenever the same batch is cut off. 0 replaces none.",
+    )
     accept_loss: bool = Field(
         False,
         description="Continue when source records were deleted before they were read, or truncated away after it.",
@@ -427,7 +433,8 @@ class Settings(BaseSettings):
     )
     check_output_age_s_max: Annotated[float, Field(gt=0)] = Field(
         300.0,
-        description="The Dagster check `fresh` fails when records are waiting and no batch has finished for this long.",
+        description="The Dagster check `fresh` fails when records are waiting and no batch has finished for this long, "
+        "beyond the trigger interval.",
     )
     check_snapshot_age_s_max: Annotated[float, Field(gt=0)] = Field(
         3600.0,

@@ -8,6 +8,7 @@ anything else                                the next of `batch_attempts`, after
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -42,6 +43,8 @@ class FailureHandler:
 
     def __init__(self, samples: Samples) -> None:
         self.failure = ""
+        # The monotonic time at which the latest retry begins or began.
+        self.retry_at = 0.0
         self._sink_error = ""
         self._code_error = ""
         self._samples = samples
@@ -76,14 +79,21 @@ class FailureHandler:
         """Report an unavailable sink until `end_sink_wait`, and pause."""
         self._sink_error = str(error)
         driver.log.warning("sink is unavailable; retrying", batch=attempt.planned.batch, error=str(error))
-        _pause(driver, attempt.sink_waits, error)
+        self._pause(driver, attempt.sink_waits, error)
         return replace(attempt, sink_waits=attempt.sink_waits + 1)
+
+    def _pause(self, driver: StageDriver, earlier_waits: int, error: Exception) -> None:
+        pause_s = min(_FIRST_PAUSE_S * 2 ** min(earlier_waits, 16), _LONGEST_PAUSE_S)
+        self.retry_at = time.monotonic() + pause_s
+        if driver.stopping.wait(pause_s):
+            raise BatchAborted from error
 
     def end_sink_wait(self) -> None:
         self._sink_error = ""
 
     def next_attempt(self, driver: StageDriver, attempt: BatchAttempt, error: Exception) -> BatchAttempt:
         """The attempt after one that has ended with `error`. Raises if none should follow."""
+        self.retry_at = time.monotonic()
         if isinstance(error, Replanned):
             return attempt.after_replanning(error)
         self.end_sink_wait()
@@ -109,7 +119,7 @@ class FailureHandler:
             self._code_error = f"query {driver.stage.query} is retrying: {error}"
             driver.log.warning("user code failed; retrying the batch", batch=attempt.planned.batch, **error.fields)
             with driver.tasks.unpinned():
-                _pause(driver, attempt.code_waits, error)
+                self._pause(driver, attempt.code_waits, error)
         assert driver.newest is not None
         job = replace(attempt.job, planned=driver.newest)
         if isinstance(error, UsesService):
@@ -162,8 +172,3 @@ def _require_retriable(driver: StageDriver, error: Exception) -> None:
     driver.batch_log.require_newest()
     if driver.batch_runner.is_sink and not isinstance(error, Unavailable):
         raise error
-
-
-def _pause(driver: StageDriver, earlier_waits: int, error: Exception) -> None:
-    if driver.stopping.wait(min(_FIRST_PAUSE_S * 2 ** min(earlier_waits, 16), _LONGEST_PAUSE_S)):
-        raise BatchAborted from error

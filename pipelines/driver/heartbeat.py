@@ -18,6 +18,7 @@ from pipelines.config.settings import Settings
 from pipelines.driver.lease import Lease
 from pipelines.driver.reporter import ReportQueue
 from pipelines.host.processes import own_agent, started_of
+from pipelines.metastore.progress import Trouble
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import Registry
 
@@ -31,8 +32,9 @@ class Heartbeat:
     """Writes the driver's heartbeat every two seconds.
 
     `state_and_servers` returns the driver's state and store servers. `on_beat` is called at each heartbeat.
-    `deployed_at` is the pipeline's deployment time in epoch seconds. `trouble` returns what is blocking a running
-    query, such as an unavailable sink, and is shown as the driver's error.
+    `deployed_at` is the pipeline's deployment time in epoch seconds. `troubles` returns what is blocking running
+    queries, such as an unavailable sink, most serious first; it is shown as the driver's error. `progress` returns the
+    report on the queries.
     """
 
     def __init__(
@@ -44,9 +46,11 @@ class Heartbeat:
         *,
         deployed_at: float = 0.0,
         revision: int | None = None,
-        trouble: Callable[[], str] = str,
+        troubles: Callable[[], list[tuple[Trouble, str]]] = list,
+        progress: Callable[[], dict[str, Any]] = dict,
     ) -> None:
-        self._trouble = trouble
+        self._troubles = troubles
+        self._progress = progress
         self._pipeline = pipeline
         self._registry = registry
         self._state_and_servers = state_and_servers
@@ -142,8 +146,10 @@ class Heartbeat:
 
     def _write_heartbeat(self) -> None:
         state, servers = self._state_and_servers()
+        troubles = self._troubles()
+        error = "; ".join(text for _, text in troubles)
         with self._write_lock:
-            if self._ended.is_set() or self._write(state, servers, self._trouble()):
+            if self._ended.is_set() or self._write(state, servers, error, trouble=troubles[0][0] if troubles else ""):
                 return
             if self._registry.driver(self._pipeline) is None:
                 # The database was lost and recreated. Without this row, a second driver would be started.
@@ -160,9 +166,24 @@ class Heartbeat:
             revision=self._revision,
         )
 
-    def _write(self, state: str, servers: list[dict[str, Any]], error: str = "", *, is_transient: bool = False) -> bool:
+    def _write(
+        self,
+        state: str,
+        servers: list[dict[str, Any]],
+        error: str = "",
+        *,
+        is_transient: bool = False,
+        trouble: str = "",
+    ) -> bool:
+        progress = {**self._progress(), "trouble": trouble, "deployed_at": self._deployed_at}
         return self._registry.driver_seen(
-            self._pipeline, **self._process, state=state, error=error, servers=servers, is_transient=is_transient
+            self._pipeline,
+            **self._process,
+            state=state,
+            error=error,
+            servers=servers,
+            is_transient=is_transient,
+            progress=progress,
         )
 
     def _poll_requests(self) -> None:

@@ -22,6 +22,7 @@ from pipelines.config.settings import Settings
 from pipelines.driver.batch_reports import BatchDone
 from pipelines.driver.query import QueryDriver
 from pipelines.driver.servers.supervisor import StoreServers
+from pipelines.metastore.progress import Condition, QueryProgress, judge
 from pipelines.metrics import catalogue as names
 from pipelines.metrics.catalogue import METRICS, Metric
 from pipelines.metrics.endpoint import Endpoint
@@ -37,7 +38,7 @@ STATES = ("starting", "recovering", "running", "stopping", "stopped", "failed", 
 class DriverMetrics:
     """Collects and serves the Prometheus metrics of the pipeline `name`.
 
-    `drivers` and `state` are read again at every collection.
+    `drivers`, `state` and `progress` are read again at every collection.
     """
 
     def __init__(
@@ -47,11 +48,13 @@ class DriverMetrics:
         servers: StoreServers,
         drivers: Sequence[QueryDriver],
         state: Callable[[], str],
+        progress: Callable[[], Sequence[QueryProgress]] = tuple,
     ) -> None:
         self._name = name
         self._servers = servers
         self._drivers = drivers
         self._state = state
+        self._progress = progress
         self._states_folder = settings.states
         # Omit the `_created` series that the client would add for each counter.
         disable_created_metrics()  # type: ignore[no-untyped-call]
@@ -136,6 +139,14 @@ class DriverMetrics:
         state = self._state()
         for known in STATES:
             self._set(names.DRIVER_STATE, float(known == state), known)
+        for facts in self._progress():
+            is_stalled = judge(facts) >= Condition.STALLED
+            self._set(names.QUERY_STALLED, float(is_stalled), facts.query)
+            self._set(names.QUERY_SILENT, facts.silent_s, facts.query)
+            self._set(names.TRIGGER_INTERVAL, facts.interval_s, facts.query)
+            if not is_stalled:
+                # This keeps a copy of an earlier release's alert rules from restarting a healthy query.
+                self._set(names.COMMIT_PROGRESS, time.time(), facts.query)
         self._set(names.DRIVER_MEMORY, _memory())
         self._states_folder.mkdir(parents=True, exist_ok=True)
         disk = shutil.disk_usage(self._states_folder)
@@ -170,11 +181,6 @@ class DriverMetrics:
         self._replace(names.RECOVERY_DONE, restored)
         for task in tasks:
             self._task(task)
-        for driver in list(self._drivers):
-            stages = {each.stage.name for each in driver.stages}
-            times = [task.get("progress_at", 0) for task in tasks if _of_task(task["task"])[0] in stages]
-            # Commits wait for a restore. The alert on stalled commits would restart the driver, and with it the restore.
-            self._set(names.COMMIT_PROGRESS, max([*times, self._servers.recoveries.advanced_at]), driver.name)
         for query, loss in list(self._losses.items()):
             ratio = loss.ratio()
             if ratio is not None:

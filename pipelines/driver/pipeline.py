@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -33,6 +33,8 @@ from pipelines.driver.cpu_claims import CpuClaims
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.layers import GroupCoordinator
 from pipelines.driver.metrics import DriverMetrics
+from pipelines.driver.probe import DriverProbe
+from pipelines.driver.progress import Activity, ProgressMonitor
 from pipelines.driver.query import QueryDriver, take_over
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
@@ -44,6 +46,7 @@ from pipelines.engine import jit_warmup
 from pipelines.host.processes import remove_left
 from pipelines.metastore.deploy import deployed_chains, deployed_stages, require_unchanged
 from pipelines.metastore.embedded import with_short_timeout
+from pipelines.metastore.progress import Trouble
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import STOPPED, PipelineDefinition, Registry
 from pipelines.metastore.service import Metastore
@@ -124,7 +127,8 @@ class PipelineDriver:
             self._stop_if_wanted,
             deployed_at=pipeline.deployed_at,
             revision=pipeline.revision,
-            trouble=self._trouble,
+            troubles=self._troubles,
+            progress=lambda: self._progress.report(),
         )
         self._batch_rows = MergedReports(self._write_batch_row, report_window_s(settings))
         self._drivers: list[QueryDriver] = []
@@ -139,7 +143,13 @@ class PipelineDriver:
         cores = 0.0 if until_end else budget_cores(settings)
         self._budget = CpuBudget(cores, CpuClaims(settings.home, self.name)) if cores else None
         self._traces = traces_of(settings, self.name)
-        self._metrics = DriverMetrics(self.name, settings, self._servers, self._drivers, self._reported_state)
+        probe = DriverProbe(self._servers, self._drivers, settings.home.absolute() / "logs" / f"{self.name}-stacks.txt")
+        self._progress: ProgressMonitor = ProgressMonitor(
+            self._activities, probe, timeout_s=settings.progress_timeout_s
+        )
+        self._metrics = DriverMetrics(
+            self.name, settings, self._servers, self._drivers, self._reported_state, self._progress.facts
+        )
         self._metastore = Metastore(with_short_timeout(settings), registry.engine)
         self._log_from = 0.0
 
@@ -187,6 +197,8 @@ class PipelineDriver:
         except OSError as error:
             # Raised once the driver has a row, from which `status` and Dagster take the cause.
             metrics_error = error
+        self._progress.inherit(self._progress_history())
+        self._progress.start()
         self._heartbeat.start(metrics_port=port)
         self._heartbeat.hold_lease(self._settings, self._is_unfenced)
         reached = False
@@ -404,6 +416,7 @@ class PipelineDriver:
             failed = next((each.error for each in self._drivers if isinstance(each.error, Fenced)), failed)
             failed = _named_if_disk_full(failed)
         self._watchdog.close()
+        self._progress.close()
         if self._budget is not None:
             self._budget.close()
         if not self._skip_waits.is_set():
@@ -533,15 +546,37 @@ class PipelineDriver:
         state = self._reported_state()
         return state, self._servers.describe(restoring=state != "stopping")
 
-    def _trouble(self) -> str:
+    def _progress_history(self) -> dict[str, Any]:
+        """What earlier drivers have learnt about the queries. If they reported nothing, the last batches stand in."""
+        earlier = self._registry.driver(self.name)
+        if earlier is not None and earlier.progress and earlier.progress["deployed_at"] == self._row.deployed_at:
+            return dict(earlier.progress["history"])
+        return {row.query: (row.seconds / row.batches, 0) for row in self._registry.newest_batches(self.name)}
+
+    def _query_activities(self) -> list[Activity]:
+        return [driver.activity for driver in list(self._drivers)]
+
+    def _activities(self) -> list[Activity]:
+        """What each query is doing. A wait for executors is an outage, and Spark's start has its own timeout."""
+        activities = self._query_activities()
+        if self._application.trouble:
+            return [replace(each, is_retrying=True, retry_at=math.inf) for each in activities]
+        return [replace(each, retry_at=math.inf) for each in activities] if self._spark.is_awaited else activities
+
+    def _troubles(self) -> list[tuple[Trouble, str]]:
         upstreams = [] if self._layers is None else self._layers.trouble()
         sinks = [driver.waiting_for for driver in list(self._drivers)]
         failures = [driver.failures.failure for driver in list(self._drivers)]
         throttled = ", ".join(driver.name for driver in list(self._drivers) if driver.throttled_s)
         throttling = throttled and str(kafka_error(Fault.THROTTLING, f"a quota delays the commits of {throttled}"))
         splits = [driver.split_warning.text for driver in list(self._drivers)]
-        # The most serious comes first, and decides the pipeline's health.
-        return "; ".join(filter(None, [self._application.trouble, *failures, *sinks, throttling, *upstreams, *splits]))
+        texts = {
+            Trouble.RETRYING: [self._application.trouble, *failures, *sinks],
+            Trouble.THROTTLED: [throttling],
+            Trouble.WAITING: upstreams,
+            Trouble.SPLIT: splits,
+        }
+        return [(kind, text) for kind in Trouble for text in texts[kind] if text]
 
     def _reported_state(self) -> str:
         return "stopping" if self._stop.is_set() else self._state

@@ -33,6 +33,7 @@ from pipelines.driver.executor import BatchExecutor
 from pipelines.driver.lockstep import Lockstep
 from pipelines.driver.pacing import Pacing
 from pipelines.driver.processor_calls import SplitWarning
+from pipelines.driver.progress import Activity
 from pipelines.driver.rounds import GroupMember, ReadLimit
 from pipelines.driver.samples import Samples
 from pipelines.driver.services import Services
@@ -42,6 +43,7 @@ from pipelines.driver.watermark import QueryWatermark
 from pipelines.driver.witnesses import FunctionWitnesses
 from pipelines.engine.runners import Runner
 from pipelines.engine.sink_runner import SinkRunner
+from pipelines.host.activity import working_for
 from pipelines.metastore.deploy import DeployedStage, require_unchanged
 from pipelines.plan.stage import SCRIPT
 from statestore.errors import Unavailable, text_of
@@ -160,6 +162,9 @@ class QueryDriver:
         # The monotonic start time of the latest loop iteration that ended with no work left.
         self._caught_up_at = -1.0
         self._has_ended = False
+        # When the current step began, and when the last trigger ended. See `Activity`.
+        self._step_at: float | None = None
+        self._trigger_at: float | None = None
         self._changed = threading.Condition()
         self._log = log.bind(pipeline=first.deployed.pipeline, query=self.name)
 
@@ -201,8 +206,9 @@ class QueryDriver:
         """Finish the batch that an earlier driver left unfinished, and report it. The last step of `take_over`."""
         self.is_open = True
         sliced = self._backfills if isinstance(self._backfills, SlicedBackfills) else None
-        started = time.monotonic()
-        self._report(self.lockstep.resume(sliced), started)
+        started = self._step_at = time.monotonic()
+        with working_for(self.name):
+            self._report(self.lockstep.resume(sliced), started)
 
     def start(self, *, until_end: bool) -> None:
         """Run batches in the query's thread: until stopped, or with `until_end` over the records that exist now."""
@@ -234,7 +240,8 @@ class QueryDriver:
 
     def _work(self, work: Callable[[], None]) -> None:
         try:
-            work()
+            with working_for(self.name):
+                work()
         except BaseException as error:
             if isinstance(error, BatchAborted) or self._aborted.is_set():
                 self._log.info("batch aborted", batch=self._first.batch)
@@ -264,6 +271,7 @@ class QueryDriver:
         if begins:
             self._announce(self._stable_ends(), now_ms())
         elif not has_begun:
+            self._trigger_at = time.monotonic()
             self._listener.trigger_idle(self._stable_ends())
         while (begins or self.is_in_trigger) and not self.stopping.is_set():
             started = time.monotonic()
@@ -278,6 +286,7 @@ class QueryDriver:
         schedule = TriggerSchedule(stage.interval_s if waits else None, aligned=stage.kind == SCRIPT)
         loop = _Loop(goal, waits, schedule, maintained_at=time.monotonic(), budget=self._budget if waits else None)
         while not self.stopping.is_set() and not (self._member is not None and self._member.is_finished):
+            self._step_at = time.monotonic()
             started = self._between_batches(loop)
             ends = goal if goal is not None else self._stable_ends()
             due_ms = loop.reached_ms or now_ms()
@@ -289,6 +298,7 @@ class QueryDriver:
             if outcome is _Outcome.TIMERS_LEFT and goal is not None:
                 loop.reached_ms = due_ms
             elif outcome is not _Outcome.LOOK_AGAIN:
+                self._step_at = None
                 self._await_next_batch(loop, due_ms, started)
         if not self._aborted.is_set():
             self.lockstep.trim()
@@ -325,6 +335,7 @@ class QueryDriver:
         if fires:
             loop.schedule.fired(time.monotonic() - fired_at, ran=loop.has_run)
         if fires and not runs:
+            self._trigger_at = fired_at
             self._listener.trigger_idle(ends)
         loop.is_behind = loop.has_run and (tracker.left(limit.ends) > 0 or self.lockstep.has_pending)
         if tracker.left(ends) > 0:
@@ -467,6 +478,9 @@ class QueryDriver:
             watermark_ms=self._watermark.after(runs),
         )
         self.last_runs = runs
+        self._step_at = time.monotonic()
+        if not self.is_in_trigger:
+            self._trigger_at = self._step_at
         self.split_warning.check_batch()
         self._pacing.record_batch()
         self._logged.add(done)
@@ -477,6 +491,20 @@ class QueryDriver:
         self._first.log.info("batch done", batch=done.batch, batches=done.batches, **fields)
 
     # Status.
+
+    @property
+    def activity(self) -> Activity:
+        """What the query is doing. The first restore and a backfill may take any time, and have their own alerts."""
+        return Activity(
+            self.name,
+            job_group=self.name,
+            interval_s=max(self._first.stage.interval_s or 0.0, self._settings.batch_interval_s or 0.0),
+            step=None if self._has_ended or self.is_recomputing else self._step_at,
+            trigger=self._trigger_at,
+            finished_batch=self.last_runs[-1].planned.batch if self.last_runs else None,
+            is_retrying=bool(self.waiting_for),
+            retry_at=self.failures.retry_at,
+        )
 
     @property
     def epoch(self) -> int:

@@ -25,6 +25,7 @@ from pipelines.engine.program import Program
 from pipelines.engine.spark_job import SparkJob
 from pipelines.engine.task_steps import ALREADY_COMMITTED
 from pipelines.engine.variants import Choice, Variants
+from pipelines.host.activity import working_for
 from pipelines.plan.flow import SQL_FLOW
 from pipelines.plan.stage import SQL_QUERY, Stage
 from pipelines.plan.table_stages import SQL_BY_ROW
@@ -213,6 +214,7 @@ class ProgramRunner:
                 raise NeedsSpark(f"batch exceeds the in-driver limit of {max_bytes} bytes")
 
         tasks = form.local.tasks(batch, attempts, attempt, count, _GROWTH_MAX * max_bytes)
+        at = working_for(self._stage.query)(at)
         staged = [_STAGING.submit(at, attempts.state_access.sockets[task], work) for task, work in tasks.items()]
         # Even after a failure: no task of this attempt may still be writing when the next one starts.
         wait(staged)

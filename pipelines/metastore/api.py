@@ -46,7 +46,7 @@ from pipelines.metastore.degraded import Fault
 from pipelines.metastore.log import VALUE_BYTES_MAX
 from pipelines.metastore.pipeline_body import PipelineBody
 from pipelines.metastore.schedules import BackfillSchedule, parse_schedule, schedule_of
-from pipelines.metastore.service import Metastore
+from pipelines.metastore.service import KeyReused, Metastore
 from pipelines.metastore.statement import DEPLOY, Statement, read_statement, schedule_backfill
 from pipelines.metastore.validate import (
     DESIRED,
@@ -437,9 +437,9 @@ async def _expected_error(_: Request, error: Exception) -> JSONResponse:
     hint = str(getattr(error, "hint", "") or "")
     message = str(error).removesuffix(f"; hint: {hint}").removesuffix(f"\n  hint: {hint}")
     code = 400 if isinstance(error, InvalidInput | InvalidConfig | SqlError) else 503
-    if isinstance(error, InvalidInput) and "idempotency key was used" in message:
-        code = 409
     kind = "MetastoreDegraded" if isinstance(error, Unrecoverable) else type(error).__name__
+    if isinstance(error, KeyReused):
+        code, kind = 409, InvalidInput.__name__
     answer = _error(kind, message, hint)
     if isinstance(sql_code := getattr(error, "code", None), Code):
         answer["error"]["code"] = sql_code

@@ -120,6 +120,8 @@ class DriverRow(Base):
     revision: Mapped[int | None] = mapped_column(Integer, default=None)
     renewals: Mapped[int] = mapped_column(BigInteger, default=0, server_default="0")
     is_transient: Mapped[bool] = mapped_column(Boolean, default=False, server_default=false())
+    # Read it through `metastore/progress.py`.
+    progress: Mapped[dict[str, Any] | None] = mapped_column(JSON, default=None)
 
 
 class BatchRow(Base):
@@ -296,11 +298,14 @@ class Registry:
         error: str = "",
         servers: Any = None,
         is_transient: bool = False,
+        progress: dict[str, Any] | None = None,
     ) -> bool:
         """Record a heartbeat. Returns False, and changes nothing, if the row is gone, dead or another driver's."""
         values = {"state": state, "error": error, "heartbeat_at": time.time(), "is_transient": is_transient}
         if servers is not None:
             values["servers"] = servers
+        if progress is not None:
+            values["progress"] = {**progress, "process_started": process_started}
         return self._update_driver(values, pipeline=pipeline, pid=pid, process_started=process_started, host=host)
 
     def renew_lease(self, pipeline: str, *, pid: int, process_started: float, host: str) -> bool:

@@ -526,9 +526,13 @@ def _require_applicable(value: bytes, head: Head, snapshot: Snapshot) -> None:
         raise InvariantBroken("command could not be applied", reason=", ".join(reasons) or replay.fault)
 
 
+class KeyReused(InvalidInput):
+    """An idempotency key belongs to another statement."""
+
+
 def _repeated(known: Applied, statement: Statement) -> Outcome:
     if (known.kind, known.pipeline, known.statement) != (statement.kind, statement.pipeline, statement.logged):
-        raise InvalidInput(
+        raise KeyReused(
             "idempotency key was used for another statement", key=known.key, hint="use a new key for each statement"
         )
     return Outcome(known.key, known.sequence, changed=True, repeated=True)

@@ -65,10 +65,11 @@ LAST_COMMIT = _gauge(
     "last_commit_timestamp_seconds", "Unix time of the last commit; 0 before this driver's first.", "query"
 )
 COMMIT_PROGRESS = _gauge(
-    "commit_progress_timestamp_seconds",
-    "Unix time at which a slow commit last delivered records, or a restore last advanced; 0 if none has.",
-    "query",
+    "commit_progress_timestamp_seconds", "Unix time at which the query was last seen not to be stalled.", "query"
 )
+QUERY_STALLED = _gauge("query_stalled", "1 if the query is [stalled or hung](progress.md), otherwise 0.", "query")
+QUERY_SILENT = _gauge("query_silent_seconds", "Time for which the open batch has shown no sign of progress.", "query")
+TRIGGER_INTERVAL = _gauge("trigger_interval_seconds", "The query's trigger interval; 0 if it has none.", "query")
 BATCH = _gauge("newest_batch", "Number of the last batch that this driver committed; absent before its first.", "query")
 EPOCH = _gauge(
     "driver_epoch", "The query's epoch, which increases with each new driver and starts again at a rescale.", "query"
@@ -164,6 +165,7 @@ PARTS = {
     "Batches": (
         *(RECORDS, DEAD_LETTERS, LATE_RECORDS, CHANGED, BATCHES),
         *(BATCH_SECONDS, COMMIT_SECONDS, LAST_COMMIT, COMMIT_PROGRESS, BATCH, EPOCH, LAG, WATERMARK, RECOMPUTE_RUNNING),
+        *(QUERY_STALLED, QUERY_SILENT, TRIGGER_INTERVAL),
     ),
     "Lag, from the API": (LAG_SECONDS, LAG_OFFSETS),
     "Store servers, tasks and stores": (

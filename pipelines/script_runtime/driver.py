@@ -23,6 +23,7 @@ from pyspark.sql.streaming import DataStreamWriter
 from pipelines.config.settings import Settings
 from pipelines.delivery.writer import Writer
 from pipelines.driver.pipeline import PipelineDriver
+from pipelines.driver.progress import Activity
 from pipelines.driver.services import Services
 from pipelines.host.child_environment import keep_environment
 from pipelines.metastore.deploy import deployed_stages
@@ -318,8 +319,10 @@ class ScriptDriver(PipelineDriver):
             if rounds > 1 and not added and sum(query.records for query in active) == before:
                 return
 
-    def _trouble(self) -> str:
-        return "; ".join(filter(None, [super()._trouble(), *(query.warning for query in self._queries.active())]))
+    def _query_activities(self) -> list[Activity]:
+        # One that the script has stopped before its first trigger owes no progress.
+        queries = self._queries.all().values()
+        return [query.activity for query in queries if query.isActive or query.failure or query.activity.trigger]
 
     def _is_unfenced(self) -> bool:
         return self._launcher.is_unfenced()

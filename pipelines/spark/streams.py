@@ -6,6 +6,7 @@ from typing import Any
 
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
+from pyspark.sql.streaming.query import StreamingQuery
 
 
 def stop_query(query: Any, context: SparkContext) -> None:
@@ -31,6 +32,11 @@ def _cancel_jobs(group: str, context: SparkContext) -> None:
     for job in set(tracker.getActiveJobIds()):
         if job in tracker.getJobIdsForGroup(group):
             scala.cancelJob(job, "its streaming query was stopped")
+
+
+def trigger_interval_s(query: StreamingQuery) -> float:
+    """The interval of a running query with a `processingTime` trigger."""
+    return float(query._jsq.streamingQuery().trigger().intervalMs() / 1000)
 
 
 def active_query(session: SparkSession, query_id: str) -> Any:

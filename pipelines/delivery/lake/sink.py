@@ -31,6 +31,7 @@ from pipelines.delivery.lake.parquet import DataFile, NeedsSparkWriter, ParquetF
 from pipelines.delivery.lake.support import DELTA
 from pipelines.delivery.rows import result_rows
 from pipelines.delivery.writer import Writer
+from pipelines.host.activity import current_query, working_for
 from pipelines.sources.parts import SourcePart
 from pipelines.spark.arrow_frames import arrow_schema
 from statestore.failpoints import reach
@@ -104,7 +105,8 @@ class LakeSink:
         parts = sorted((each for each in delivery.parts if each.size), key=lambda each: each.partition)
         shares = [self._rows(parts[task :: self._tasks]) for task in range(min(self._tasks, len(parts)))]
         writers = [self._files.write(rows, work, task) for task, rows in enumerate(shares)]
-        running = [self._threads.submit(self._upload, files, uploaded) for files in writers]
+        upload = working_for(current_query())(self._upload)
+        running = [self._threads.submit(upload, files, uploaded) for files in writers]
         for each in as_completed(running):
             if (error := each.exception()) is not None:
                 self._cancelled.set()

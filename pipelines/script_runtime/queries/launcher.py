@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Callable
 from contextlib import closing
@@ -26,6 +25,7 @@ from pipelines.driver.batch_reports import BatchDone
 from pipelines.driver.query import QueryDriver, take_over
 from pipelines.driver.services import Services
 from pipelines.engine.runners import ProgramRunner, Runner
+from pipelines.host.activity import working_for
 from pipelines.host.processes import own_agent
 from pipelines.metastore.agents import record_checkpoint
 from pipelines.metastore.deploy import DeployedStage, deployed_chains
@@ -56,6 +56,7 @@ from pipelines.scripts.compiler.session import job_session
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from pipelines.scripts.deployment.variables import Secrets, script_folder
 from pipelines.spark.session import SparkStart
+from pipelines.spark.streams import trigger_interval_s
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 from statestore.log.batch_log import QueryBuild
@@ -301,7 +302,7 @@ class Launcher:
         callback = GuardedCallback(writer.function, **self._guarding(name, session)) if is_callback(writer) else None
         arrow = ArrowBatches(name, frame, writer, self._settings, self._secrets.masked)
         if callback is not None:
-            native.foreachBatch(arrow.checked(callback))
+            native.foreachBatch(working_for(name)(arrow.checked(callback)))
         if self._ignores_intervals and "processingTime" in writer.trigger:
             native.trigger(processingTime="0 seconds")
         with arrow.starting(location or f"file:{script_folder(self._settings.home, self._row.name).absolute()}"):
@@ -311,9 +312,17 @@ class Launcher:
                 started = native.toTable(
                     writer.table, **{key: writer.options[key] for key in writer.options.keys() & {"path"}}
                 )
-        limit_s = math.inf if writer.is_continuous else self._settings.check_output_age_s_max
+        interval_s = trigger_interval_s(started) if "processingTime" in writer.trigger else 0.0
         context = session.sparkContext
-        query = SparkQuery(self._queries, planned.record, started, context, self._secrets, long_batch_s=limit_s)
+        query = SparkQuery(
+            self._queries,
+            planned.record,
+            started,
+            context,
+            self._secrets,
+            interval_s=interval_s,
+            is_continuous=writer.is_continuous,
+        )
 
         def close() -> None:
             if callback is not None:

@@ -21,6 +21,7 @@ from pyspark.sql.streaming.listener import (
 )
 from pyspark.sql.streaming.query import StreamingQuery
 
+from pipelines.driver.progress import Activity
 from pipelines.scripts.deployment.definition import QueryRecord
 
 log = structlog.get_logger()
@@ -155,9 +156,9 @@ class LiveQuery(StreamingQuery):
         self._queries.notify("onQueryStarted", event)
 
     @property
-    def warning(self) -> str:
-        """What the pipeline's status should say about a query that has no driver of its own."""
-        return ""
+    def activity(self) -> Activity:
+        """What the query is doing now. This never blocks."""
+        return Activity(self.record.name, self.runId)
 
     def request_stop(self) -> None:
         """Ask the query to stop after its current batch, without waiting."""

@@ -8,6 +8,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -19,10 +20,10 @@ from pyspark.sql.streaming.query import StreamingQuery
 
 from pipelines.delivery.base import SinkFailed
 from pipelines.driver.batch_reports import BatchDone
+from pipelines.driver.progress import Activity
 from pipelines.driver.query import QueryDriver
 from pipelines.driver.triggers import TriggerListener
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
-from pipelines.script_runtime.queries.long_batches import LongBatchWarning
 from pipelines.script_runtime.queries.progress import ProgressReports
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.scripts.deployment.definition import QueryRecord
@@ -133,6 +134,10 @@ class EngineQuery(LiveQuery, TriggerListener):
         self._status = self._idle_status
 
     @property
+    def activity(self) -> Activity:
+        return self.query_driver.activity
+
+    @property
     def _has_interval(self) -> bool:
         return bool(self.query_driver.stages[0].stage.interval_s)
 
@@ -179,16 +184,30 @@ class SparkQuery(LiveQuery):
         context: SparkContext,
         secrets: Secrets,
         *,
-        long_batch_s: float,
+        interval_s: float,
+        is_continuous: bool,
     ) -> None:
         super().__init__(queries, record, native.name, "")
         self._native, self._jsq, self._secrets = native, native._jsq, secrets
         self._context, self._reported = context, -1
-        self._long_batch = LongBatchWarning(record.name, long_batch_s)
+        self._is_continuous = is_continuous
+        self._activity = Activity(record.name, native.runId, interval_s)
 
     @property
-    def warning(self) -> str:
-        return self._long_batch.text
+    def activity(self) -> Activity:
+        return self._activity if self.isActive else replace(self._activity, step=None)
+
+    def _observe(self) -> None:
+        # An idle query reports too, so one that keeps listing an unchanged folder is not in one long step.
+        progress = self._jsq.lastProgress()
+        trigger = None if progress is None else progress.timestamp()
+        is_open = self.status["isTriggerActive"] and not self._is_continuous
+        self._activity = replace(
+            self._activity,
+            step=(self._activity.job_group, trigger) if is_open else None,
+            trigger=trigger,
+            finished_batch=None if self._reported < 0 else self._reported,
+        )
 
     def run(self, on_batch: Callable[[BatchDone], None], close: Callable[[], object]) -> None:
         """Monitor the query in the background. `on_batch` gets each finished batch, and `close` is called when it ends."""
@@ -200,10 +219,11 @@ class SparkQuery(LiveQuery):
             try:
                 while not self._native.awaitTermination(_REPORT_S):  # type: ignore[arg-type]
                     self._report(on_batch)
-                    self._long_batch.observe(self.status, finished=self._reported)
+                    self._observe()
             finally:
                 close()
                 self._report(on_batch)
+                self._observe()
         except Exception as error:
             self._mark_terminated(error, self._secrets.masked(text_of(error)))
         else:

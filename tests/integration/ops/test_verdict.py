@@ -46,25 +46,22 @@ def page(instance, key=overview.KEY):
 
 
 @pytest.mark.parametrize(
-    ("error", "health", "cause"),
+    ("trouble", "error", "headline", "cause"),
     [
-        ("", "ok", "The driver has pid "),
-        (RETRYING, "failing", "Query q is retrying: user code failed: KeyError: `a` (job.py:7) because="),
-        (
-            "query q is waiting for query p of pipeline up, which is stopped",
-            "warning",
-            "Query q is waiting for query p",
-        ),
-        ("queries a, b are waiting for partition t-0, whose event time is behind", "warning", "Queries a, b are"),
-        ("a trigger was split, so query q may call its processor twice", "warning", "A trigger was split"),
-        ("a batch is taking long: Spark has been running one of query q", "warning", "A batch is taking long"),
+        ("", "", "Running", "The driver has pid "),
+        ("retrying", RETRYING, "Failing", "Query q is retrying: user code failed: KeyError: `a` (job.py:7) because="),
+        ("retrying", "a trigger was split", "Failing", "A trigger was split"),
+        ("waiting", "any words", "Waiting for input", "Any words"),
+        ("split", "any words", "Running, with split triggers", "Any words"),
+        ("throttled", "any words", "Running, throttled", "Any words"),
+        (None, "any words", "Failing", "Any words"),
     ],
 )
-def test_a_running_driver_is_judged_by_what_blocks_it(world, living_driver, error, health, cause):
+def test_a_running_driver_is_judged_by_what_blocks_it(world, living_driver, trouble, error, headline, cause):
     world.deploy("sales")
-    world.driver_row("sales", living_driver, error=error)
+    world.driver_row("sales", living_driver, error=error, progress={"trouble": trouble} if trouble else None)
     found = judged(world)
-    assert (health, cause) == (found[0], found[2][: len(cause)])
+    assert (headline, cause) == (found[1], found[2][: len(cause)])
 
 
 def test_a_driver_that_keeps_failing_is_failing_between_its_failures_too(world, living_driver):

@@ -113,6 +113,7 @@ class World:
         host: str = "",
         servers=(),
         age_s: float = 0.0,
+        progress=None,
     ) -> None:
         """Write a driver row for the given process. The row may claim that it runs on another machine."""
         self.log.desire(pipeline, RUNNING)
@@ -126,6 +127,7 @@ class World:
             state=state,
             error=error,
             servers=list(servers),
+            progress=progress,
         )
         if age_s:
             earlier = update(DriverRow).values(started_at=DriverRow.started_at - age_s)

@@ -1,5 +1,6 @@
 """Decides when a fault strikes, and injects those at failpoints and at requests to Kafka."""
 
+import threading
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
@@ -12,7 +13,7 @@ from tests.support.simulation.scheduler import SCHEDULER, travel
 
 KILL, PAUSE, RIVAL = "kill", "pause", "rival driver"
 KILL_SERVER, ZOMBIE = "kill of a store server", "zombie driver"
-ABORT = "aborted batch"
+ABORT, HANG = "aborted batch", "endless hang of a query"
 DISK_ERROR, LONG_PAUSE = "failed write to a store", "pause beyond the tombstones' retention"
 QUOTA = "throttled broker"
 CUT_OFF = "no replies until the timeout"
@@ -34,6 +35,7 @@ _CHANCES = {
     KILL_SERVER: 0.025,
     PAUSE: 0.02,
     RIVAL: 0.008,
+    HANG: 0.15,
     # In a Spark job.
     RETRIED_TASK: 0.4,
     FAILED_JOB: 0.2,
@@ -49,6 +51,7 @@ _CHANCES = {
 }
 # The steps of taking ownership, and those of a command that relies on having it.
 _OWNING = ("driver.before-own", "driver.owned", "own.", "renew.", "Init", "rewrite.o", "generation.", "delivery.")
+_IN_BATCH = ("driver.planned", "driver.job-done", "driver.all-committed", "delivery.before-write")
 
 
 class Faults(clients.Network):
@@ -117,6 +120,7 @@ class Faults(clients.Network):
                 KILL_SERVER: boost,
                 PAUSE: boost,
                 RIVAL: boost * (10 if point.startswith(_OWNING) else 1),
+                HANG: boost * (point in _IN_BATCH and bool(process.program.queries)),
             }
             return next((kind for kind, boost in boosts.items() if self.strikes(kind, point, boost)), None)
         self.count(fault, point)
@@ -131,6 +135,10 @@ class Faults(clients.Network):
             (family[-1] if process is family[0] else process).kill()
         elif fault == ABORT:
             process.program.abort()
+        elif fault == HANG:
+            # Only this thread: the heartbeats go on.
+            process.program.has_hung = True
+            threading.Event().wait()
         elif fault == DISK_ERROR:
             raise translated(
                 OSError(self._random.choice(["IO error: No space left on device", "Corruption: a block"])), Path()

@@ -4,10 +4,12 @@ import time
 from contextlib import closing, suppress
 from dataclasses import replace
 
+from pipelines.driver.progress import ProgressMonitor
 from pipelines.driver.query import QueryDriver, take_over
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
 from pipelines.driver.watchdog import Watchdog
+from pipelines.host.activity import Sample
 from pipelines.metastore.deploy import deployed_chains, deployed_stages, require_unchanged
 from pipelines.metastore.registry import STOPPED
 from pipelines.script_runtime.queries.old_rows import discard_old_rows, discard_rows_of_other_builds
@@ -19,6 +21,8 @@ from statestore.log.batch_log import QueryBuild
 from tests.support.simulation.scheduler import SCHEDULER
 from tests.support.simulation.spark import Spark
 
+PROGRESS_TIMEOUT_S = 20.0
+
 
 class Program:
     """A process that calls `work` with its machine's settings, and exits with 0, or with 1 and an `error`."""
@@ -26,6 +30,7 @@ class Program:
     def __init__(self, settings, work):
         self.settings = settings
         self.servers = []
+        self.queries = []
         self.error = None
         self.started_at = time.time()
         self.process = SCHEDULER.launch(
@@ -62,13 +67,27 @@ class Driver(Program):
     def __init__(self, history, settings, row, body, mode):
         super().__init__(settings, self._run)
         self.row, self.mode = row, mode
-        self.queries = []
+        self.has_hung = False
         self.stop_requests = 0
         self.heartbeat_at = self.started_at
         self.spark = Spark(history.faults, history.records_max)
         self._history, self._body = history, body
+        self.monitor = ProgressMonitor(
+            lambda: [query.activity for query in self.queries], self, timeout_s=PROGRESS_TIMEOUT_S
+        )
+        self.progress = None
+
+    def sample(self, _activity, _others):
+        """The only signs of progress are writes of the store servers, as in a slow commit."""
+        topics = self._history.cluster.topics
+        logs = [each for name, topic in topics.items() if "changelog" in name for each in topic.partitions]
+        return Sample({"changelogs": sum(each.end for each in logs)})
+
+    def save_stacks(self, facts):
+        self._history.trace.note(f"{facts.query} has stalled")
 
     def _run(self, settings):
+        self.monitor.start()
         SCHEDULER.spawn(self._beat)
         for deployed in deployed_stages(self.row):
             require_unchanged(deployed, Admin(settings.kafka_config()))
@@ -103,6 +122,7 @@ class Driver(Program):
         while True:
             time.sleep(0.5)
             self.heartbeat_at = time.time()
+            self.progress = {**self.monitor.report(), "process_started": self.started_at}
             row = self._history.metastore.row
             if row.desired == STOPPED or row.revision > self.row.revision:
                 self.stop_requests = self.stop_requests or 1

@@ -37,6 +37,10 @@ class Supervisor:
         return [each for each in self.programs if isinstance(each, Driver) and each.process.code is None]
 
     def tick(self):
+        for driver in self.drivers:
+            if driver.has_hung and driver is not self.driver:
+                # It has lost its lease.
+                driver.process.kill()
         for program in [each for each in self.programs if each.has_exited]:
             self.programs.remove(program)
             self._history.on_exit(program)
@@ -66,7 +70,7 @@ class Supervisor:
             self.driver.process.kill()
             return
         if situation.status.alive:
-            require(time.time() - self.driver.heartbeat_at > 1, "a healthy driver is replaced")
+            require(self.driver.has_hung or time.time() - self.driver.heartbeat_at > 1, "a healthy driver is replaced")
             # A driver on a machine that cannot be reached lives on.
             if SCHEDULER.random.random() < 0.5:
                 self.driver.process.kill()
@@ -108,6 +112,9 @@ class Supervisor:
         driver = self.driver
         driver.stop_requests = SCHEDULER.random.choice([1, 1, 2])
         while not driver.has_exited:
+            if driver.has_hung:
+                # The stop's timeout expires.
+                driver.process.kill()
             time.sleep(0.05)
 
 
@@ -120,6 +127,7 @@ def _driver_row(driver):
         error=type(error).__name__,
         is_transient=error is not None and fault_of(error) is not None,
         servers=[],
+        progress=driver.progress,
         heartbeat_at=driver.heartbeat_at,
         **dict.fromkeys(("started_at", "process_started"), driver.started_at),
         **dict.fromkeys(("host", "agent"), driver.settings.home.name),

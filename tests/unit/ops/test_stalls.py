@@ -10,14 +10,17 @@ from typer.testing import CliRunner
 
 from ops.cli.main import app
 from ops.dagster.status import running_check
+from ops.drivers import control
 from ops.machine.environment import settings_now
+from ops.observability.health import _fresh
 from ops.observability.lag import PipelineLag, QueryLag
 from ops.observability.verdict import verdicts
 from pipelines.metastore.deploy import deployed_stages
+from pipelines.metastore.progress import QueryProgress
 from tests.support.batches import batch_row
-from tests.support.ops.dagster_world import world
+from tests.support.ops.dagster_world import living_driver, world
 
-__all__ = ["world"]
+__all__ = ["living_driver", "world"]
 
 
 @pytest.fixture
@@ -72,3 +75,53 @@ def test_a_stall_needs_waiting_input_and_a_late_batch(judged, times, headline):
 def test_a_long_batch_interval_is_no_stall(judged, monkeypatch):
     monkeypatch.setenv("ROLLFORWARD_BATCH_INTERVAL_S", "50")
     assert "ok" == judged().health
+
+
+@pytest.mark.parametrize(
+    ("facts", "waited_s", "headline", "behind"),
+    [
+        ({}, 0, "Running", "caught up"),
+        ({}, None, "Running", "lag unknown"),
+        ({"interval_s": 3600}, 900, "Running", "1 offset behind"),
+        ({"interval_s": 300}, 900, "Running, no recent batch", "1 offset behind"),
+        ({"open_s": 200}, 200, "Running", "1 offset behind"),
+        ({"open_s": 900}, 900, "Running, in a long batch", "1 offset behind"),
+        ({"open_s": 70, "silent_s": 70}, 0, "Running, no recent batch", "stalled"),
+        ({"open_s": 310, "silent_s": 310, "of a later release": 1}, None, "Failing", "stalled"),
+    ],
+    ids=str,
+)
+def test_a_query_on_spark_is_judged_by_its_reported_facts(world, monkeypatch, facts, waited_s, headline, behind):
+    world.deploy("sales")
+    world.driver_row("sales", psutil.Process(), age_s=1000, progress={"queries": [{"query": "silver", **facts}]})
+    lag = QueryLag(query="silver", offsets=waited_s and 1, seconds=waited_s)
+    lags = {"sales": PipelineLag(offsets=lag.offsets or 0, queries=(lag,))}
+    monkeypatch.setattr("ops.observability.verdict.measure_lags", lambda *_: lags)
+    verdict = verdicts(settings_now(), world.registry)["sales"]
+    assert (headline, behind) == (verdict.headline, verdict.behind)
+
+
+def test_a_hang_needs_recovery_but_is_not_blamed_on_a_successor_that_reports_nothing(world, living_driver):
+    world.deploy("sales")
+    hung = {"query": "q", "silent_s": 301, "line": "job.py:7 in write"}
+    world.driver_row("sales", psutil.Process(), progress={"queries": [hung]})
+    cause = "query q has made no progress for 300 s, at job.py:7 in write"
+    assert cause == control.status(world.registry, "sales").needs_recovery
+    world.driver_row("sales", living_driver)
+    assert "" == control.status(world.registry, "sales").needs_recovery
+    assert world.registry.driver("sales").progress
+
+
+@pytest.mark.parametrize(
+    ("lag", "facts", "passed"),
+    [
+        (5, {}, False),
+        (5, {"interval_s": 3600}, True),
+        (None, {}, True),
+        (None, {"open_s": 301}, False),
+        (0, {"open_s": 31, "silent_s": 31, "timeout_s": 30}, False),
+    ],
+)
+def test_fresh_allows_for_the_trigger_and_sees_a_stall_without_a_lag(world, lag, facts, passed):
+    newest = batch_row("sales", "q", 0, finished_at=time.time() - 1000)
+    assert passed == _fresh(settings_now(), newest, lag, QueryProgress("q", **facts), desired=True).passed

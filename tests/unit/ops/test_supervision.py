@@ -7,6 +7,7 @@ import pytest
 from ops.drivers.control import PipelineStatus
 from ops.drivers.restarts import STEADY_S, RestartRow
 from ops.drivers.supervision import BACKOFF_MAX_S, STOP_GRACE_S, Observer, Situation, backoff_s, decide
+from pipelines.metastore.progress import progress_of
 from pipelines.metastore.registry import DriverRow
 
 NOW = 1_800_000_000.0
@@ -55,7 +56,7 @@ def test_attempts_back_off_and_end_unless_a_dependency_is_down(in_outage, expect
             pauses.append(now - attempts[-1].ended_at if attempts else 0)
             attempts.append(RestartRow(attempt=len(pauses), detected_at=now - 1, ended_at=now, in_outage=in_outage))
     assert expected == pauses
-    assert in_outage != decision.reason.startswith("is given up after 10 recoveries that did not last a minute: died")
+    assert in_outage != decision.reason.startswith("is given up after 10 recoveries without lasting progress: died")
 
 
 @pytest.mark.parametrize(
@@ -70,3 +71,28 @@ def test_a_steady_driver_ends_the_count_unless_it_is_the_one_being_replaced(age_
 @pytest.mark.parametrize("runs", [0, 1, 50, 10_000])
 def test_the_backoff_is_bounded(runs):
     assert 0 <= backoff_s(runs) <= BACKOFF_MAX_S
+
+
+def running(*queries, **fields):
+    seen = situation("running", alive=True, **fields)
+    seen.driver.progress = {"process_started": None, "queries": [{"query": "q", **each} for each in queries]}
+    return replace(seen, status=replace(seen.status, progress=progress_of(seen.driver)))
+
+
+@pytest.mark.parametrize(
+    ("facts", "ends"),
+    [({}, False), ({"has_progressed": True}, True), ({"has_progressed": True, "silent_s": 301}, False)],
+)
+def test_uptime_ends_the_count_only_if_every_query_has_made_progress(facts, ends):
+    assert ends == running({"has_progressed": True}, facts, attempts=[RestartRow(detected_at=0)]).ends_count
+
+
+@pytest.mark.parametrize(("count", "ago_s", "action"), [(3, 19, "wait"), (3, 20, "replace"), (10, 9_999, "wait")])
+def test_an_alert_obeys_the_backoff_and_the_limit(count, ago_s, action):
+    attempts = [RestartRow(attempt=count, detected_at=NOW - ago_s)] * count
+    assert action == decide(running(attempts=attempts), Observer(alert_at=NOW)).action
+
+
+@pytest.mark.parametrize("facts", [{"cuts": 1}, {"timeout_s": 0}])
+def test_an_alert_does_not_cut_off_a_batch_within_its_allowance(facts):
+    assert "wait" == decide(running({"silent_s": 400, **facts}), Observer(alert_at=NOW)).action

@@ -100,6 +100,20 @@ def test_a_slow_commit_is_a_stall_only_if_it_delivers_nothing(fetched: None, pro
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("minutes", range(10, 15))
+def test_a_five_minute_trigger_never_pages(fetched: None, minutes: int) -> None:
+    commits = {f"rollforward_last_commit_timestamp_seconds{{{LABELS}}}": "0x4 300x4 600x4"}
+    done = firing_after(minutes, CALM | commits | {f"rollforward_query_stalled{{{LABELS}}}": "0x60"}, set())
+    assert 0 == done.returncode, done.stdout + done.stderr
+
+
+@pytest.mark.full
+def test_a_stalled_query_pages_even_if_its_lag_is_unknown(fetched: None) -> None:
+    done = firing_after(5, {f"rollforward_query_stalled{{{LABELS}}}": "1x60"}, {"RollforwardCommitStalled"})
+    assert 0 == done.returncode, done.stdout + done.stderr
+
+
+@pytest.mark.full
 def test_healthy_metrics_fire_no_alert(fetched: None) -> None:
     done = firing_after(30, CALM, set())
     assert 0 == done.returncode, done.stdout + done.stderr

@@ -64,7 +64,7 @@ def test_tables_from_before_migrations_existed_are_upgraded(url: str) -> None:
             connection.execute(text(f"DROP TABLE {table}"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN metrics_port"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN spark_url"))
-        for column in ("agent", "revision", "renewals", "is_transient"):
+        for column in ("agent", "revision", "renewals", "is_transient", "progress"):
             connection.execute(text(f"ALTER TABLE drivers DROP COLUMN {column}"))
         connection.execute(text("ALTER TABLE batches DROP COLUMN late_records"))
         for column in ("batches", "watermark_ms", "late_total"):
@@ -167,6 +167,7 @@ def test_an_upgrade_that_fails_changes_nothing(url: str) -> None:
 
 def revert_to_0012(connection):
     connection.execute(text("DROP TABLE positions"))
+    connection.execute(text("ALTER TABLE drivers DROP COLUMN progress"))
     connection.execute(text("ALTER TABLE agents DROP COLUMN capacity_bytes"))
     connection.execute(text("ALTER TABLE agents DROP COLUMN maintenance_errors"))
     connection.execute(text("ALTER TABLE assignments DROP COLUMN memory_bytes"))
