@@ -13,7 +13,6 @@ from ops.mailbox.client import agent_of
 from pipelines.host.processes import runs
 from pipelines.metastore.progress import QueryProgress, Trouble, hang_of, progress_of, report_of
 from pipelines.metastore.registry import DEAD, RUNNING, BatchRow, DriverRow, Registry
-from statestore.errors import Fault, fault_in
 
 HEARTBEAT_STALE_S = 15.0
 _CLOCK_SKEW_S = 60.0
@@ -160,9 +159,8 @@ def _status(
 
 
 def _trouble(driver: DriverRow) -> str:
-    # Drivers of 0.5.0 and earlier do not report the kind.
-    assumed = Trouble.THROTTLED if fault_in(driver.error) is Fault.THROTTLING else Trouble.RETRYING
-    return str(report_of(driver).get("trouble") or assumed)
+    # Drivers of 0.5.0 and earlier do not report the kind, so the most serious is assumed.
+    return str(report_of(driver).get("trouble") or Trouble.RETRYING)
 
 
 def standbys_of(driver: DriverRow | None) -> tuple[dict[str, Any], ...]:

@@ -226,7 +226,9 @@ def test_failing_attempts_are_red_and_name_their_fault(world, living_driver, sta
 
 def test_throttling_alone_is_a_warning(world, living_driver):
     world.deploy("sales")
-    world.driver_row("sales", living_driver, error=str(kafka_error(Fault.THROTTLING, "x")))
+    world.driver_row(
+        "sales", living_driver, error=str(kafka_error(Fault.THROTTLING, "x")), progress={"trouble": "throttled"}
+    )
     assert ("warning", "Running, throttled") == judged(world)[:2]
     check = running_check(verdicts(settings_now(), world.registry)["sales"])
     assert (False, "WARN") == (check["passed"], check["severity"].value)
