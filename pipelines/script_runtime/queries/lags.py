@@ -9,6 +9,7 @@ import json
 import re
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from datetime import datetime
 from functools import cached_property
 from typing import Any
@@ -45,6 +46,7 @@ class SparkLags:
         self._positions = dict(self._stored)
         self._failing: set[tuple[object, str]] = set()
         self._reports = {each.query: each for each in registry.newest_batches(row.name)}
+        self._connections = ExitStack()
         self._closed = threading.Event()
         self._recorder = threading.Thread(target=self._record_until_closed, daemon=True, name="positions")
 
@@ -59,8 +61,9 @@ class SparkLags:
             publish(name, self.measure(name))
 
         def measure() -> None:
-            while self._settings.metrics and not self._closed.wait(GATHER_EVERY_S):
-                self._for_each(update)
+            with self._connections:
+                while self._settings.metrics and not self._closed.wait(GATHER_EVERY_S):
+                    self._for_each(update)
 
         self._recorder.start()
         threading.Thread(target=measure, daemon=True, name="lags").start()
@@ -94,7 +97,9 @@ class SparkLags:
 
     @cached_property
     def _reader(self) -> BacklogReader:
-        return BacklogReader(with_short_timeout(self._settings).kafka_config(), self._registry)
+        reader = BacklogReader(with_short_timeout(self._settings).kafka_config(), self._registry)
+        self._connections.enter_context(reader.reusing_consumers())
+        return reader
 
     def _record_until_closed(self) -> None:
         while not self._closed.wait(_RECORD_EVERY_S):
