@@ -32,6 +32,7 @@ _ICEBERG_KILLS = f"{_VERSIONS}/test_iceberg.py::test_icebergs_tests_pass_on_spar
 REHEARSAL = "tests/release/production/test_rehearsal.py"
 _SHORT_REHEARSAL = (
     "test_the_installation_is_healthy_on_the_tested_spark",
+    "TestJobsOnSpark",
     "test_a_full_disk_heals_when_it_has_room",
     "test_results_keep_coming_without_the_database_and_s3",
     "test_the_printed_acls_and_the_s3_policy_suffice",

@@ -3,6 +3,7 @@
 from ops.dagster.reload import ask_graphql
 
 _RUNS = "{ runsOrError { ... on Runs { results { jobName status creationTime tags { key value } } } } }"
+_ASSETS = "{ assetNodes { assetKey { path } dependencyKeys { path } } }"
 _CHECK = """{ assetCheckExecutions(assetKey: {path: ["planes", "job"]}, checkName: "running", limit: 1) {
   evaluation { success description } } }"""
 
@@ -18,6 +19,14 @@ class DagsterPages:
             tags = [tag for tag in run.pop("tags") if tag["key"].startswith("rollforward/")]
             run |= {tag["key"].removeprefix("rollforward/"): tag["value"] for tag in tags}
         return found
+
+    def parents(self):
+        """The assets on which each asset depends."""
+        nodes = ask_graphql(self.url, _ASSETS, {}, 120)["assetNodes"]
+        return {
+            "/".join(node["assetKey"]["path"]): {"/".join(key["path"]) for key in node["dependencyKeys"]}
+            for node in nodes
+        }
 
     def check(self):
         """The latest result of the job asset's check `running`."""

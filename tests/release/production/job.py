@@ -36,7 +36,7 @@ def look_up(tailnum: pd.Series) -> pd.Series:
     .outputMode("update")
     .format("kafka")
     .options(**kafka, topic="miles")
-    .trigger(processingTime="5 seconds")
+    .trigger(processingTime="10 seconds")
     .start()
     .awaitTermination()
 )

@@ -2,6 +2,9 @@
 
 Paths move below a temporary folder, and example hosts and secrets get real values. `useradd` only creates the home, and
 `systemctl` is carried out by `units`. Every other command runs as written.
+
+Beside the page's job `planes`, it runs `lake` and `report` on Spark's checkpoints. Two limits are lowered to save time: the
+allowance of a query without progress, and the lag at which Prometheus alerts.
 """
 
 import json
@@ -12,24 +15,30 @@ import shutil
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import requests
 import yaml
 from markdown_it import MarkdownIt
 
 from infra import ports
 from infra.monitoring import ALERTMANAGER
+from ops.actions.access import accesses
 from tests import ROOT
 from tests.release.production.dagster_project import DagsterPages
 from tests.release.production.servers import Kafka, Minio, Prometheus, answers
 from tests.release.production.traffic import Traffic
 from tests.release.production.units import Unit, kill_marked
-from tests.support.databases import Postgres
 from tests.support.environments import UV, wheel
+from tests.support.failover import ReplicatedPostgres
+from tests.support.guarded_broker import grant
 from tests.support.small_disk import SmallDisk
 from tests.support.waiting import await_
 
 PAGE = (ROOT / "docs" / "guides" / "production.md").read_text()
+ALLOWANCE_S = 60
+HIGH_LAG = 15_000
 _NOT_INHERITED = ("ROLLFORWARD_", "DAGSTER_", "PYTHON", "VIRTUAL_ENV", "AWS_", "PYTEST_")
 
 
@@ -40,6 +49,7 @@ class Layout:
         self.root = root
         self.home = root / "var/lib/rollforward/agent"
         self.hang_file = root / "hang"
+        self.lake = root / "lake"
         self.secrets = {name: secrets.token_hex(20) for name in re.findall(r"<[\w-]+>", PAGE)}
         self.secrets["<s3-key>"] = secrets.token_hex(8)
         self._stack = stack
@@ -51,9 +61,13 @@ class Layout:
         self._prepare_shell()
 
     def build(self):
-        self.follow("Install")
+        with ThreadPoolExecutor() as threads:
+            project = threads.submit(self.run, "uvx create-dagster@1.13.27 project analytics --no-uv-sync", ".")
+            self.follow("Install")
+            project.result()
         self.disk = SmallDisk.mounted(self.home, "1g")
         self._stack.callback(self.disk.close)
+        self._stack.callback(self._keep_logs)
         self.follow("Configure")
         shutil.copy(self.kafka.authority, self.root / "etc/rollforward/kafka-ca.pem")
         self.follow("Grant access")
@@ -61,10 +75,9 @@ class Layout:
         self.s3.add_user(self.secrets["<s3-key>"], self.secrets["<s3-secret>"], "my-bucket", policy)
         self.traffic = Traffic(self.kafka)
         self._stack.callback(self.traffic.end)
-        self.follow("Start the processes")
+        self._start_prometheus()
+        self._start_jobs()
         self._start_dagster()
-        _save(self.root / "etc/prometheus/rollforward-token", self.secrets["<read-token>"])
-        self.prometheus.start_with(yaml.safe_load(self._block("Connect Prometheus", "yaml")))
 
     def follow(self, heading, folder="work"):
         """Save the files and run the commands of one section of the page."""
@@ -102,8 +115,8 @@ class Layout:
         assert done.returncode == 0 or not check, f"{line}\n{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
         return done.stdout if check else done.stdout + done.stderr
 
-    def status(self):
-        (pipeline,) = json.loads(self.run("rollforward status --json"))["pipelines"]
+    def status(self, name="planes"):
+        (pipeline,) = json.loads(self.run(f"rollforward status {name} --json"))["pipelines"]
         return pipeline
 
     def change_secret(self, name, value):
@@ -128,19 +141,21 @@ class Layout:
         self.kafka.set_password(self.secrets["<kafka-password>"])
         self.s3 = Minio(self.root / "s3")
         self._stack.callback(self.s3.stop)
-        self.database = Postgres()
+        self.database = ReplicatedPostgres()
         self._stack.callback(self.database.close)
-        self.database.sql("CREATE USER rollforward; ALTER DATABASE postgres OWNER TO rollforward")
+        self.database.primary.sql("CREATE USER rollforward; ALTER DATABASE postgres OWNER TO rollforward")
         self.prometheus = Prometheus.at(self.root / "prometheus")
         self._stack.callback(self.prometheus.stop)
 
     def _adapted_page(self):
         api_port = ports.free_port()
+        self._api = f"http://{ports.HOST}:{api_port}"
         real = {
             "kafka.example.com:9093": self.kafka.address,
             "https://s3.example.com": self.s3.url,
             "http://alerts.example.com:9093": self.prometheus.url(ALERTMANAGER),
-            "db.example.com/rollforward": f"{ports.HOST}:{self.database.port}/postgres",
+            "db.example.com/rollforward": self.database.url.partition("@")[2],
+            'agent = "main"': f'agent = "main"\nprogress_timeout_s = {ALLOWANCE_S}',
             "8088": api_port,
             "8089": ports.free_port(avoid={api_port}),
             "python3.11": f"python3.{sys.version_info.minor}",
@@ -153,7 +168,8 @@ class Layout:
 
     def _prepare_shell(self):
         _save(self.root / "exports", "")
-        for file in (Path(__file__).with_name("job.py"), self.kafka.folder / "admin.properties"):
+        jobs = map(Path(__file__).with_name, ("job.py", "lake.py", "report.py", "flight_stream.py"))
+        for file in (*jobs, self.kafka.folder / "admin.properties"):
             _save(self.root / "work" / file.name, file.read_text())
         python = Path(sys.executable).resolve()
         self._shell = self._environment | {
@@ -177,16 +193,62 @@ class Layout:
                 self._stack.callback(self._units[name].kill)
             self._units[name].start()
 
+    def _start_jobs(self):
+        """Deploy and start the three jobs, and meanwhile add the component to Dagster's project."""
+        grant(self.kafka.admin, accesses("default", ["lake", "report"], ["flights"]))
+        (self.lake / "bronze").mkdir(parents=True)
+
+        def start(name, argument):
+            self.run(f"rollforward deploy {name}.py --pipeline {name} -- {self.kafka.address} {argument}")
+            self.run(f"rollforward start {name}")
+
+        with ThreadPoolExecutor() as threads:
+            steps = [
+                threads.submit(self.follow, "Start the processes"),
+                threads.submit(start, "lake", self.lake),
+                threads.submit(start, "report", 2 * ALLOWANCE_S),
+                threads.submit(self.follow, "Connect Dagster", "analytics"),
+            ]
+        for step in steps:
+            step.result()
+
+    def _start_prometheus(self):
+        _save(self.root / "etc/prometheus/rollforward-token", self.secrets["<read-token>"])
+        config = yaml.safe_load(self._block("Connect Prometheus", "yaml"))
+        # Prometheus's default. The other jobs are scraped more often, but the API asks Kafka at each scrape.
+        config["scrape_configs"][-1]["scrape_interval"] = "1m"
+        file = Path(config["rule_files"][0])
+        rules = yaml.safe_load(file.read_text())
+        (lag,) = (rule for rule in rules["groups"][0]["rules"] if rule["alert"] == "RollforwardLagHigh")
+        lag |= {"expr": lag["expr"].replace("1000000", str(HIGH_LAG)), "for": "10s"}
+        # A copy, because the installed file is a hard link into uv's cache.
+        lowered = self.root / "etc/prometheus/rules.yml"
+        _save(lowered, yaml.safe_dump(rules))
+        self.prometheus.start_with(config | {"rule_files": [str(lowered)]})
+
+    def _keep_logs(self):
+        """Copy the drivers' logs from the disk that is about to be unmounted."""
+        if (self.home / "logs").exists():
+            shutil.copytree(self.home / "logs", self.root / "driver-logs")
+
     def _start_dagster(self):
-        self.run("uvx create-dagster@1.13.27 project analytics --no-uv-sync", ".")
-        self.follow("Connect Dagster", "analytics")
+        # The API imports Dagster at this request. On two busy cores, that takes longer than the component waits.
+        login = {"Authorization": f"Bearer {self.secrets['<api-token>']}"}
+        requests.get(f"{self._api}/dagster/definitions", headers=login, timeout=300).raise_for_status()
         home = self.root / "dagster-home"
         _save(home / "dagster.yaml", "nux: {enabled: false}\ntelemetry: {enabled: false}\n")
         own = {"DAGSTER_HOME": home, "INVOCATION_ID": home, "ROLLFORWARD_API_TOKEN": self.secrets["<api-token>"]}
         port = ports.free_port()
         with (self.root / "dagster.log").open("w") as log:
             command = ["uv", "run", "dg", "dev", "--port", str(port)]
-            subprocess.Popen(command, cwd=self.root / "analytics", env=self._shell | own, stdout=log, stderr=log)
+            subprocess.Popen(
+                command,
+                cwd=self.root / "analytics",
+                env=self._shell | own,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
         self._stack.callback(kill_marked, str(home))
         self.dagster = DagsterPages(f"http://{ports.HOST}:{port}")
         tail = (self.root / "dagster.log").read_text

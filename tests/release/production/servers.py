@@ -16,7 +16,6 @@ from infra import broker, jars, packages, ports, tools
 from infra.java import find_java
 from infra.monitoring import ALERTMANAGER, PROMETHEUS, Monitored, Monitoring
 from tests.support import certificates, conda, guarded_broker
-from tests.support.own_broker import quick_compiler
 from tests.support.waiting import await_
 
 _TOOLS = {"kafka-acls.sh": "org.apache.kafka.tools.AclCommand", "kafka-configs.sh": "kafka.admin.ConfigCommand"}
@@ -66,7 +65,7 @@ class Kafka:
                 return True
             return False
 
-        with patch.object(broker, "answers", shakes_hands), quick_compiler():
+        with patch.object(broker, "answers", shakes_hands):
             self._broker.start(self._java, self._jars)
 
     def stop(self):

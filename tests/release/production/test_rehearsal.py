@@ -11,17 +11,22 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
+import pandas as pd
 import psutil
 import pytest
 
 from ops.actions.access import accesses
 from pipelines.config.spark_version import installed_spark
-from tests.release.production.layout import Layout
+from tests.release.production.layout import ALLOWANCE_S, HIGH_LAG, Layout
 from tests.support.guarded_broker import grant, revoke
 from tests.support.needs import require_program
 from tests.support.waiting import await_
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a tmpfs")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(1800),
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a tmpfs"),
+]
 RECOVERY = "rollforward_recover_pipeline"
 
 
@@ -31,7 +36,6 @@ def site(tmp_path_factory):
     with ExitStack() as stack:
         site = Layout(tmp_path_factory.mktemp("site"), stack)
         site.build()
-        await_healed(site)
         yield site
 
 
@@ -39,7 +43,7 @@ def wait(site, what, found, timeout_s=180):
     def seen():
         return f"{site.dagster.check()}\n{site.dagster.runs()}\n{site.run('rollforward status', check=False)}"
 
-    return await_(what, found, timeout_s, tail=seen, every_s=2)
+    return await_(what, found, timeout_s, tail=seen, every_s=4)
 
 
 def await_healed(site, timeout_s=180):
@@ -67,13 +71,22 @@ def require_named_everywhere(site, words):
             assert words.lower() in output.lower()
 
 
+def recoveries(site, pipeline):
+    return [run for run in site.dagster.runs() if run["jobName"] == RECOVERY and run.get("pipeline") == pipeline]
+
+
+def fired(site, labels):
+    """Whether an alert with these labels has fired so far."""
+    return site.prometheus.value_of(f'max_over_time(ALERTS{{alertstate="firing", {labels}}}[1h])') > 0
+
+
 @contextmanager
 def recovery_run(site, cause, record_property, timeout_s=180):
     """After the block, the pipeline must heal, and a successful run must show why. Its tags fill the given dict."""
     began, found = time.time(), {}
 
     def finished():
-        runs = [run for run in site.dagster.runs() if run["jobName"] == RECOVERY and run["creationTime"] > began]
+        runs = [run for run in recoveries(site, "planes") if run["creationTime"] > began]
         return [run for run in runs if run["status"] == "SUCCESS" and cause in run.get("cause", "")]
 
     yield found
@@ -84,9 +97,82 @@ def recovery_run(site, cause, record_property, timeout_s=180):
 
 
 def test_the_installation_is_healthy_on_the_tested_spark(site):
+    await_healed(site)
     assert any(site.root.glob(f"opt/rollforward/lib/*/site-packages/pyspark-{installed_spark()}.dist-info"))
     assert "rollforward up" not in site.run("rollforward status")
-    wait(site, "a scrape of the driver, the agent and the API", lambda: site.prometheus.value_of("up") == 3)
+    wait(site, "a scrape of three drivers, the agent and the API", lambda: site.prometheus.value_of("up") == 5)
+
+
+class TestJobsOnSpark:
+    """Silver's function hangs once while a burst of flights arrives. The later faults meet only `planes`."""
+
+    @pytest.fixture(scope="class", autouse=True)
+    @classmethod
+    def hang(cls, site):
+        try:
+            wait(
+                site,
+                "silver's first batch",
+                lambda: site.prometheus.value_of('rollforward_batches_total{query="silver"}'),
+            )
+            (site.lake / "hang").touch()
+            wait(site, "the hang", lambda: not (site.lake / "hang").exists())
+            site.traffic.send(HIGH_LAG + 1)
+            yield
+        finally:
+            with ThreadPoolExecutor() as threads:
+                list(threads.map(site.run, ("rollforward stop lake", "rollforward stop report")))
+
+    def test_the_asset_graph_has_topic_bronze_and_silver_in_a_line(self, site):
+        parents = site.dagster.parents()
+        assert {"flights", "lake/job"} == parents["lake/bronze"]
+        assert {"lake/bronze", "lake/job"} == parents["lake/silver"]
+
+    def test_prometheus_fires_the_lag_alert_for_the_hung_query(self, site):
+        wait(site, "the alert", lambda: fired(site, 'alertname="RollforwardLagHigh", query="silver"'), 120)
+
+    def test_the_hung_function_is_replaced_and_the_run_names_its_line(self, site):
+        (run,) = wait(
+            site,
+            "the recovery run",
+            lambda: [run for run in recoveries(site, "lake") if run["status"] == "SUCCESS"],
+            300,
+        )
+        lines = [line.strip() for line in (site.root / "work" / "lake.py").read_text().splitlines()]
+        assert "silver has made no progress" in run["cause"]
+        assert f"lake.py:{lines.index('time.sleep(3600)') + 1}" in run["cause"]
+        assert "agent" in run["restarted_by"]
+
+    def test_a_driver_that_dies_during_a_database_failover_is_restarted(self, site, record_property):
+        driver = site.status()["pid"]
+        with recovery_run(site, "SIGKILL", record_property):
+            try:
+                site.database.fail_over()
+                os.kill(driver, signal.SIGKILL)
+                log = site.root / "rollforward-agent.log"
+                await_("the agent's complaint", lambda: "read-only" in log.read_text(), 60, every_s=1)
+            finally:
+                site.database.move_address()
+
+    def test_silver_gets_every_flight_once(self, site):
+        sent = site.traffic.sent
+        wait(site, "silver's rows", lambda: len(pd.read_parquet(site.lake / "silver")) >= sent, 90)
+        for _, offsets in pd.read_parquet(site.lake / "silver").groupby("partition")["offset"]:
+            assert offsets.is_unique and len(offsets) == offsets.max() + 1
+
+    def test_a_batch_of_twice_the_allowance_finishes(self, site):
+        seconds = wait(
+            site, "the batch", lambda: site.prometheus.value_of('rollforward_batch_seconds_sum{query="slow"}')
+        )
+        assert seconds >= 2 * ALLOWANCE_S
+
+    def test_the_job_with_a_five_minute_trigger_never_pages_and_is_never_restarted(self, site):
+        value_of, started = site.prometheus.value_of, 'rollforward_driver_started_timestamp_seconds{pipeline="report"}'
+        wait(site, "a whole interval", lambda: value_of(f"time() - {started}") > 300, 360)
+        wait(site, "a second batch", lambda: value_of('rollforward_batches_total{query="rare"}') >= 2)
+        assert 0 == value_of(f"changes({started}[1h])")
+        assert [] == recoveries(site, "report")
+        assert not fired(site, 'pipeline="report", severity="page"')
 
 
 def test_a_restarted_agent_starts_its_pipeline(site, record_property):
@@ -116,7 +202,7 @@ def test_a_full_disk_heals_when_it_has_room(site, record_property):
 
 def test_results_keep_coming_without_the_database_and_s3(site):
     with ExitStack() as outage:
-        for server in (site.database, site.s3):
+        for server in (site.database.primary, site.s3):
             server.stop()
             outage.callback(server.start)
         await_cause(site, "database")
@@ -140,11 +226,9 @@ def test_a_quota_slows_a_backlog_without_a_restart(site, record_property):
     assert driver == site.status()["pid"]
 
 
-def test_an_alert_recovers_a_job_whose_own_code_hangs(site, record_property):
-    with recovery_run(site, "RollforwardCommitStalled", record_property, 360) as run:
+def test_a_query_on_the_engine_whose_own_code_hangs_is_replaced(site, record_property):
+    with recovery_run(site, "days has made no progress", record_property, 360):
         site.hang_file.touch()
-        await_cause(site, "no recent batch")
-    assert "RollforwardCommitStalled" == run["alertname"]
 
 
 def test_the_printed_acls_and_the_s3_policy_suffice(site):
