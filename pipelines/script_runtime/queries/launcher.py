@@ -48,7 +48,7 @@ from pipelines.script_runtime.queries.redirects import redirected
 from pipelines.script_runtime.queries.running import EngineQuery, SparkQuery
 from pipelines.script_runtime.queries.unfinished import find_unfinished
 from pipelines.script_runtime.queries.writes import WriteReports
-from pipelines.scripts.compiler.catalyst.keys import query_fingerprint
+from pipelines.scripts.compiler.catalyst.fingerprint import query_fingerprint
 from pipelines.scripts.compiler.latest import Ends, engine_starts
 from pipelines.scripts.compiler.lineage import target_location, with_lineage
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner, is_recoverable, own_checkpoint

@@ -10,6 +10,7 @@ from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
 
+from pipelines.engine.user_errors import java_causes
 from pipelines.operators.event_time import Measured
 from pipelines.operators.rerouting.tasks import NewTasks
 from pipelines.scripts.compiler.catalyst import jvm
@@ -118,7 +119,5 @@ class QueryImport:
 
 def root_cause(error: Py4JJavaError | PySparkException) -> str:
     """The first line of the innermost cause. Spark wraps it in errors about tasks and jobs."""
-    cause = error.java_exception if isinstance(error, Py4JJavaError) else getattr(error, "_origin", None)
-    while cause is not None and cause.getCause() is not None:
-        cause = cause.getCause()
-    return str(error if cause is None else cause.toString()).splitlines()[0][:300]
+    causes = list(java_causes(error))
+    return str(causes[-1].toString() if causes else error).splitlines()[0][:300]

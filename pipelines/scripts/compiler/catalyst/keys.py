@@ -2,23 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterable, Iterator
-
-from pyspark.sql import DataFrame
 
 from pipelines.plan.stage import fingerprint_of
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Expression, Plan, Unsupported
 from pipelines.spark_compat import SORT_MAPS_RULE
 
-_EXPRESSION_ID = re.compile(r"#\d+L?")
-_SEEDED = re.compile(r"\b(uuid|randn?|randstr|uniform)\(([^()]*, )?[^(),]*\)")
-_LITERAL = re.compile(r"'((?:[^'\\]|\\.)*)'|\b(\d+(?:\.\d+)?(?:E\d+)?)")
-# A date, a time of day, an epoch time as a double, or the digits of an epoch time or a UUID.
-_OF_ONE_RUN = re.compile(r"\d[-/.]\d\d[-/.]\d\d|\d:\d\d|^\d\.\d+E(9|12)$|[\da-f]{8}")
-_IN_LIST = re.compile(r"(?<= IN \()(?:[^()]|\([^()]*\))*")
+EXPRESSION_ID = re.compile(r"#\d+L?")
 
 
 def grouping_key(column: Expression) -> Expression:
@@ -38,33 +30,7 @@ def grouping_key(column: Expression) -> Expression:
 
 def sql_fingerprint(expressions: Iterable[Expression]) -> str:
     """A fingerprint of the expressions that is the same in every run. It is a hash because literals may be secrets."""
-    return fingerprint_of([_EXPRESSION_ID.sub("", each.sql()) for each in expressions])[:16]
-
-
-def query_fingerprint(frame: DataFrame) -> str:
-    """A hash of a query's streaming operators and their expressions, which is the same in every process."""
-    plan = frame._jdf.queryExecution().analyzed()
-    nodes = [
-        [jvm.kind(node), *(each.sql() for each in jvm.items(node.expressions()))] for node in streaming_nodes(plan)
-    ]
-    # Sorted, because a script may take its columns from a set.
-    return fingerprint_of([sorted(map(_stable, node)) for node in nodes])
-
-
-def _stable(sql: str) -> str:
-    """An expression without what differs between processes: ids, random seeds, and the order of a set in `isin`."""
-    sql = _SEEDED.sub(r"\1(\2)", _EXPRESSION_ID.sub("", sql))
-    sql = _LITERAL.sub(_unless_of_one_run, sql)
-    return _IN_LIST.sub(lambda found: ", ".join(sorted(found[0].split(", "))), sql)
-
-
-def _unless_of_one_run(literal: re.Match[str]) -> str:
-    """Drop a literal that looks like a start time or a run's id, unless it is the value of an environment variable.
-
-    Otherwise every restart would compute its open trigger again, and a callback would append the new rows as well.
-    """
-    value = literal[1] or literal[2] or ""
-    return "" if _OF_ONE_RUN.search(value) and value not in os.environ.values() else literal[0]
+    return fingerprint_of([EXPRESSION_ID.sub("", each.sql()) for each in expressions])[:16]
 
 
 def keys_fingerprint(plan: Plan) -> str:

@@ -8,7 +8,7 @@ import pytest
 from pyspark.errors import StreamingQueryException
 from pyspark.sql import functions as F
 
-from pipelines.scripts.compiler.catalyst.keys import query_fingerprint
+from pipelines.scripts.compiler.catalyst.fingerprint import query_fingerprint
 from tests.support.script_driver import ScriptPipeline
 
 
