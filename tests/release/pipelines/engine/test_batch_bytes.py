@@ -59,7 +59,8 @@ def test_batches_of_large_records_stay_within_the_byte_limit(
     sizes: dict[int, list[int]] = defaultdict(list)
     for message in read_topic(kafka, unique):
         sizes[present(message.partition())].append(len(present(message.value())))
-    changed = {"max_bytes_per_batch": BATCH_BYTES} | small
+    # With an explicit interval, the reports of quick batches are not merged.
+    changed = {"max_bytes_per_batch": BATCH_BYTES, "batch_interval_s": 0.2} | small
     pipeline = PipelineUnderTest(settings.model_copy(update=changed), unique, SQL.format(topic=unique))
     try:
         assert pipeline.run_until_end() == 0, pipeline.tail()

@@ -32,7 +32,8 @@ def test_quick_batches_grow_to_the_record_limit_and_stay_there(settings: Setting
     for number in range(COUNT):
         producer.produce(unique, b'{"n":%d}' % number, partition=number % PARTITIONS)
     assert producer.flush(120) == 0
-    bounded = settings.model_copy(update=PACE)
+    # With an explicit interval, the reports of quick batches are not merged.
+    bounded = settings.model_copy(update={**PACE, "batch_interval_s": 0.2})
     pipeline = PipelineUnderTest(bounded, unique, SQL.format(topic=unique))
     try:
         assert pipeline.run_until_end(500) == 0, pipeline.tail()

@@ -116,7 +116,8 @@ def test_a_slice_counts_once_and_resets_the_attempts(tmp_path: Path) -> None:
 
 @pytest.fixture
 def pipeline(settings: Settings, visits: Visits, unique: str, points: Path) -> Iterator[PipelineUnderTest]:
-    small = settings.model_copy(update={"tasks": 1, "max_records_per_batch": 300})
+    # With an explicit interval, the reports of quick batches are not merged.
+    small = settings.model_copy(update={"tasks": 1, "max_records_per_batch": 300, "batch_interval_s": 0.2})
     deployed = PipelineUnderTest(small, unique, SQL.format(topic=unique), {"ROLLFORWARD_FAILPOINTS": str(points)})
     yield deployed
     deployed.close()
