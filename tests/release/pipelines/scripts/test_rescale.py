@@ -108,7 +108,7 @@ def test_a_running_script_continues_exactly_with_other_numbers_of_tasks(world, p
     assert hours == again
 
 
-def test_a_trigger_that_began_with_more_tasks_reaches_the_sink_whole(world, points):
+def rescale_within_a_trigger(world, points):
     """The rows of its first batches wait in partitions of the internal topic that no task writes afterwards."""
     world.settings = world.settings.model_copy(update={"max_records_per_batch": 24})
     world.write("job.py", START + UNIQUE)
@@ -121,15 +121,27 @@ def test_a_trigger_that_began_with_more_tasks_reaches_the_sink_whole(world, poin
     world.command("stop", world.name)
     rescale(world, 7)
     rescale(world, 2)
+
+
+def require_whole_trigger(world):
+    assert [[0, [[100 * number + at] for number in range(4) for at in range(len(WORDS))]]] == batches(world)
+
+
+def test_a_replacement_keeps_the_tasks_and_computes_a_rescaled_first_trigger_again(world, points):
+    rescale_within_a_trigger(world, points)
     world.deploy("--replace", "--", "v2")
     assert {"ids": 2, "ids-delivery": 1} == tasks_of(world)
     refused = rescale(world, 3, code=1)
     assert "previous version" in refused.stdout + refused.stderr
-    # Another version would compute the waiting rows again.
-    world.deploy("--replace", "--", "v1")
 
+    assert "will compute the undelivered rows again" in world.run_until_end().stderr
+    require_whole_trigger(world)
+
+
+def test_a_trigger_that_began_with_more_tasks_reaches_the_sink_whole(world, points):
+    rescale_within_a_trigger(world, points)
     world.run_until_end()
-    assert [[0, [[100 * number + at] for number in range(4) for at in range(len(WORDS))]]] == batches(world)
+    require_whole_trigger(world)
 
     clone = f"{world.name}c"
     world.command("clone", world.name, "--as", clone, "--stopped", "--allow-custom-writes")
