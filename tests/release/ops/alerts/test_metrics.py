@@ -16,7 +16,7 @@ from ops.drivers import control
 from ops.observability.health import table_findings
 from ops.observability.top import collect
 from pipelines.metastore.deploy import deployed_stages
-from pipelines.metrics.catalogue import METRICS, RECOVERY_DONE
+from pipelines.metrics.catalogue import LAG_OFFSETS, LAG_SECONDS, METRICS, RECOVERY_DONE, WATERMARK
 from pipelines.metrics.endpoint import targets_folder
 from statestore.kafka.admin import Admin
 from tests.support.crash.fixtures import DRIVERS, Start, deploy, feed
@@ -80,7 +80,9 @@ def test_a_driver_is_a_scrape_target_as_long_as_it_should_be_running(
         )
 
     pipeline.await_("figures gathered after the batch", gathered)
-    missing = {m.name for m in METRICS} - {name.removesuffix("_bucket") for name in found}
+    # Only the API exports the first two, and a query without windows has no watermark.
+    expected = {m.name for m in METRICS if m not in (LAG_OFFSETS, LAG_SECONDS, WATERMARK)}
+    missing = expected - {name.removesuffix("_bucket") for name in found}
     # No snapshot was due, there is no standby, and a recovery of nothing reports no progress.
     assert {name for name in missing if "snapshot" not in name and "standby_lag" not in name} <= {RECOVERY_DONE.name}
     batches = pipeline.registry.batches(pipeline=pipeline.name)
