@@ -86,10 +86,8 @@ def thin_events(
         count += _thin_asset_events(storage, is_ours, now) + _thin_check_results(storage, asset, names, now)
         if isinstance(storage, SqliteEventLogStorage):
             # With SQLite each event is also copied into its run's own database, where nothing reads it without a run.
-            is_check = (Events.c.dagster_event_type == dg.DagsterEventType.ASSET_CHECK_EVALUATION.value) & _mentions(
-                asset
-            )
-            results = [is_check & _mentions(f'"check_name": "{name}"') for name in names]
+            is_check = Events.c.dagster_event_type == dg.DagsterEventType.ASSET_CHECK_EVALUATION.value
+            results = [is_check & _mentions(asset) & _mentions(f'"check_name": "{name}"') for name in names]
             with storage.run_connection(_NO_RUN) as connection:
                 connection.execute(Events.delete().where(Events.c.timestamp < now - ALL_KEPT, or_(is_ours, *results)))
     return count
