@@ -119,7 +119,9 @@ class DriverMetrics:
     def set_lags(self, query: str, lags: Mapping[str, int]) -> None:
         """Replace the lag series of a query on Spark."""
         self._spark_lags[query] = lags
-        series = {(name, part): float(lag) for name, parts in self._spark_lags.items() for part, lag in parts.items()}
+        series: dict[tuple[str, ...], float] = {
+            (name, part): float(lag) for name, parts in self._spark_lags.items() for part, lag in parts.items()
+        }
         self._replace(names.LAG, series)
 
     # Polled metrics.

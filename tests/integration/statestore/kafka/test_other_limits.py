@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from ops.doctor.kafka import _changelog
-from pipelines.metastore.deploy import KafkaResources
+from pipelines.metastore.deploy import keep_tombstones
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import ProducerFatal, TransactionalProducer
 from statestore.log.batch_log import Done, Planned
@@ -59,7 +59,7 @@ class TestUnlimitedTombstoneRetention:
         admin = Admin(settings.kafka_config())
         admin.create(unique, partitions=1, settings={"cleanup.policy": "compact"})
         monkeypatch.setattr(Admin, "configure", lambda *_: pytest.fail("the retention was changed"))
-        KafkaResources(settings)._keep_tombstones(unique)
+        keep_tombstones(admin, unique)
         assert _changelog(settings, admin.configs(unique), unique).text == "compacted; tombstones are kept forever"
 
 

@@ -63,9 +63,9 @@ def test_the_migration_counts_neither_a_backfill_nor_a_dropped_pipeline(registry
     Recomputes(registry.engine).ask("p", "q", from_ms=0, to_ms=1, dry_run=False)
     with registry.engine.begin() as connection:
         connection.execute(text("UPDATE recomputes SET batch = 1"))
-        for table in ("totals", "agents", "agent_requests", "assignments", "restarts"):
+        for table in ("totals", "agents", "agent_requests", "assignments", "restarts", "positions"):
             connection.execute(text(f"DROP TABLE {table}"))
-        for column in ("agent", "revision", "renewals", "is_transient"):
+        for column in ("agent", "revision", "renewals", "is_transient", "progress"):
             connection.execute(text(f"ALTER TABLE drivers DROP COLUMN {column}"))
         for column in ("batches", "watermark_ms", "late_total"):
             connection.execute(text(f"ALTER TABLE batches DROP COLUMN {column}"))
@@ -92,7 +92,10 @@ def test_a_query_s_late_records_add_up_through_the_migration_and_pruning_but_not
             connection.execute(text(f"ALTER TABLE batches DROP COLUMN {column}"))
         for column in ("action", "in_outage"):
             connection.execute(text(f"ALTER TABLE restarts DROP COLUMN {column}"))
-        connection.execute(text("ALTER TABLE agents DROP COLUMN capacity_bytes"))
+        for column in ("capacity_bytes", "maintenance_errors"):
+            connection.execute(text(f"ALTER TABLE agents DROP COLUMN {column}"))
+        connection.execute(text("ALTER TABLE drivers DROP COLUMN progress"))
+        connection.execute(text("DROP TABLE positions"))
         connection.execute(text("ALTER TABLE assignments DROP COLUMN memory_bytes"))
         connection.execute(text("UPDATE alembic_version SET version_num = '0010'"))
     monkeypatch.setattr(registry_module, "ROWS_KEPT", 1)

@@ -25,6 +25,7 @@ def plan(monkeypatch, tmp_path):
     """Plans the query `known` again; the compiler answers `compiled`."""
     monkeypatch.setattr(planner, "Admin", lambda _config: None)
     monkeypatch.setattr(planner, "kafka_sources", lambda _frame: [])
+    monkeypatch.setattr(planner, "with_lineage", lambda record, *_: record)
     monkeypatch.setattr(planner, "reads_socket", lambda _frame: False)
     monkeypatch.setattr(planner, "describe_steps", lambda _request: "all in Spark")
     settings = Settings(home=tmp_path, bootstrap_servers="unused.invalid:9092")
