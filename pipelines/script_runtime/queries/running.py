@@ -255,11 +255,14 @@ class SparkQuery(LiveQuery):
         """
 
         def stop_between_batches() -> None:
-            reported = self._reported
+            reported, was_waiting = self._reported, False
             while self.isActive and not self._finished_batches(after=reported):
                 status = self._native.status
-                if not status["isDataAvailable"] and not status["isTriggerActive"]:
+                is_waiting = not status["isTriggerActive"]
+                # Data counts as available until the next trigger, which may come at once or in minutes.
+                if is_waiting and (was_waiting or not status["isDataAvailable"]):
                     break
+                was_waiting = is_waiting
                 time.sleep(_POLL_S)
             stop_query(self._jsq, self._context)
 

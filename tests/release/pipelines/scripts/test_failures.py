@@ -1,12 +1,14 @@
 """What the user reads when a script or one of its queries on Spark fails."""
 
 import threading
+from unittest.mock import Mock
 
 import pytest
 from pyspark.errors import StreamingQueryException
 from pyspark.sql import functions as F
 
 from pipelines.script_runtime.hosting.failures import failure_of
+from pipelines.script_runtime.queries.running import SparkQuery
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.spark.streams import stop_query
 from tests.support.scripts import ScriptWorld
@@ -59,6 +61,16 @@ def test_stopping_a_query_cancels_its_running_job(lines, script_spark):
     stop_query(query._jsq, script_spark.sparkContext)
     assert (query.awaitTermination(1), query.exception()) == (True, None)
     await_("the job's end", lambda: not tracker.getActiveJobsIds(), 60)
+
+
+def test_a_stop_does_not_wait_for_the_next_trigger(lines, script_spark):
+    native = lines.writeStream.format("noop").trigger(processingTime="1000 days").start()
+    context, batches = script_spark.sparkContext, []
+    query = SparkQuery(Mock(), Mock(), native, context, Secrets(), interval_s=0, is_continuous=False)
+    query.run(batches.append, lambda: None)
+    await_("its batch", lambda: batches, 60)
+    query.request_stop()
+    assert native.awaitTermination(60)
 
 
 def test_a_spark_3_script_gets_one_error_that_names_the_ansi_setting(settings, unique, tmp_path):
