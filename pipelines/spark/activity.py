@@ -23,7 +23,8 @@ def sample_spark(sample: Sample, group: str, other_groups: Collection[str]) -> N
     Jobs of no query count too, since a function may set its own group or start threads.
     """
     context: Any = SparkContext._active_spark_context
-    if context is None or context._jsc is None:
+    # A context is active before it has this attribute.
+    if getattr(context, "_jsc", None) is None:
         return
     scala = context._jsc.sc()
     tracker, store = scala.statusTracker(), scala.statusStore()

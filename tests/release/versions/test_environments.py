@@ -48,6 +48,11 @@ def test_the_short_selection_passes(spark, tmp_path):
     run_tests(spark, tmp_path, *_PRIVATE_API, *_LIBRARIES)
 
 
+def test_the_progress_and_the_sources_of_sparks_queries_are_read(spark, tmp_path):
+    tests = ("tests/release/versions/test_spark_activity.py", f"{_PIPELINES}/delivery/test_table_chains.py")
+    run_tests(spark, tmp_path, "-m", "", *tests)
+
+
 @pytest.mark.slow
 def test_all_comparisons_with_spark_pass(spark, tmp_path):
     run_tests(spark, tmp_path, "-m", "not slow", *_PRIVATE_API, *_FUNCTIONS, *_COMPARISONS)
