@@ -36,6 +36,7 @@ from statestore.iterator import Flat
 from statestore.rocks import files
 from statestore.rocks.cursor import Cursor
 from statestore.rocks.errors import ChangedWhileOpening, LockHeld, translated
+from statestore.rocks.info_log import trim_info_log
 from statestore.rocks.options import rocks_options
 from statestore.rocks.scan import CHUNK, Scan, stop_at_bound
 from statestore.rocks.small_files import SmallFileMerger
@@ -48,7 +49,7 @@ _SPACES = b"spaces"
 _LOADING = "loading"
 _STALL = re.compile(r"Cumulative stall: (\d+):(\d+):([\d.]+)")
 # RocksDB also flushes by itself, and does not report that.
-_WRITES_PER_MERGE_CHECK = 1000
+_WRITES_PER_FILE_CHECK = 1000
 Held = TypeVar("Held", Scan, PinnedIterator)
 
 
@@ -419,14 +420,15 @@ class Database(Backend):
                     self._db.write(batch, self._sync_options if sync else self._write_options)
             except Exception as error:
                 raise translated(error, self.folder) from error
-            if self._writes % _WRITES_PER_MERGE_CHECK == 0:
-                self._merge_small_files()
+            if self._writes % _WRITES_PER_FILE_CHECK == 0:
+                self._maintain_files()
             self._writes += 1
 
-    def _merge_small_files(self) -> None:
+    def _maintain_files(self) -> None:
         # A database without that list is temporary or read-only.
         if self._lists_spaces:
             self._merger.start(self._families.values())
+            trim_info_log(self.folder)
 
     def load(self, space: str, entries: Entries) -> None:
         """Ingest changes as one SST file, bypassing the memtable and WAL. Uses a fraction of `write`'s CPU time.
@@ -491,7 +493,7 @@ class Database(Backend):
         with self._write_lock:
             self._require_open()
             self._flush()
-            self._merge_small_files()
+            self._maintain_files()
 
     def flush_concurrently(self) -> None:
         """Flush without blocking writers. Concurrent writes may or may not be included. Does nothing if closed."""
@@ -522,7 +524,7 @@ class Database(Backend):
                     options.unlink()
             except Exception as error:
                 raise translated(error, self.folder) from error
-            self._merge_small_files()
+            self._maintain_files()
 
     def close(self) -> None:
         """Close the database and release its lock. Open scans return what they have buffered, and then fail.

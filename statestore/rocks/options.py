@@ -23,10 +23,12 @@ def rocks_options(config: RocksConfig, cache: rd.Cache) -> rd.Options:
     options.set_level_zero_file_num_compaction_trigger(8)
     # Flush all column families together, so that their files are consistent even without a WAL.
     options.set_atomic_flush(True)
-    # Keep the MANIFEST small, because every open reads all of it.
-    options.set_max_manifest_file_size(512 * 1024)
+    # Keep the MANIFEST small, because every open reads all of it, and every snapshot stores it.
+    options.set_max_manifest_file_size(128 * 1024)
     options.set_max_background_jobs(2)
     options.set_keep_log_file_num(2)
+    # Statistics would fill the info log of an idle store.
+    options.set_stats_dump_period_sec(0)
     options.set_is_fd_close_on_exec(True)
     # Each block names its codec, and each file its kind of index, so files written with other options stay readable.
     options.set_compression_type(rd.DBCompressionType.lz4())

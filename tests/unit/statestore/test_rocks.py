@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from statestore.config import RocksConfig
 from statestore.errors import InvalidStateStore, TaskCorrupted
+from statestore.rocks import info_log
 from statestore.rocks.database import Database
 from statestore.rocks.options import rocks_options
 
@@ -262,3 +263,27 @@ def test_files_with_snappy_and_whole_indexes_are_read_and_compacted(tmp_path, mo
             if number == 3:
                 database._families["s"].compact_range(None, None)
             assert list(model.values()) == database.get_many("s", list(model))
+
+
+def test_the_info_log_takes_bounded_space(database):
+    log, written, most = database.folder / "LOG", 0, 0
+    for number in range(150):
+        database.put("s", b"%d" % number, b"")
+        database.flush()
+        written, most = max(written, log.stat().st_size), max(most, log.stat().st_blocks * 512)
+    assert most < 1.5 * info_log.BYTES_MAX < written
+
+
+def test_a_copy_opens_whole_after_each_rollover_of_the_manifest(database, tmp_path):
+    """The MANIFEST has each file's first and last key, so long keys fill it soon. The family `s` stays idle."""
+    database.create("busy")
+    entries, manifests = {}, set()
+    for number in range(40):
+        key = b"%d" % (number % 3) * 4000
+        entries[key] = b"%d" % number
+        database.put("busy", key, entries[key])
+        database.copy_to(copy := tmp_path / str(number))
+        manifests.add((copy / "CURRENT").read_text())
+        with closing(Database(copy, [], RocksConfig())) as restored:
+            assert (entries, ENTRIES[0][1]) == (dict(restored.scan("busy")), restored.get("s", ENTRIES[0][0]))
+    assert len(manifests) >= 3
