@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -19,19 +20,25 @@ from ops.dagster.maintenance import snapshot_pipelines
 from ops.dagster.old_history import thin_events
 from ops.dagster.old_runs import delete_old_runs, delete_runs
 from ops.machine.environment import settings_now
+from tests.support.databases import Postgres
 from tests.support.ops.dagster_world import World, world
 
 __all__ = ["world"]
 SOON = datetime.now(UTC) + timedelta(hours=1)
+on_each_storage = pytest.mark.parametrize(
+    "instance", ["sqlite", pytest.param("postgres", marks=pytest.mark.full)], indirect=True
+)
 
 
 @pytest.fixture
-def instance(tmp_path: Path) -> Iterator[dg.DagsterInstance]:
-    """A Dagster instance with SQLite storage, as `rollforward up` configures it."""
-    with dg.instance_for_test(
-        temp_dir=str(tmp_path), overrides={"storage": {"sqlite": {"base_dir": str(tmp_path)}}}
-    ) as made:
-        yield made
+def instance(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[dg.DagsterInstance]:
+    """A Dagster instance, by default with SQLite storage, as `rollforward up` configures it."""
+    storage = {"sqlite": {"base_dir": str(tmp_path)}}
+    with ExitStack() as stack:
+        if getattr(request, "param", "") == "postgres":
+            url = stack.enter_context(closing(Postgres())).url.replace("://", "+psycopg2://")
+            storage = {"postgres": {"postgres_url": url}}
+        yield stack.enter_context(dg.instance_for_test(temp_dir=str(tmp_path), overrides={"storage": storage}))
 
 
 def by_the_clock(job: str) -> dict[str, str]:
@@ -66,6 +73,7 @@ def test_an_old_run_leaves_nothing(world: World, instance: dg.DagsterInstance, t
     assert not instance.get_runs()
 
 
+@on_each_storage
 def test_active_manual_and_foreign_runs_are_kept(instance: dg.DagsterInstance) -> None:
     def made(job: dg.JobDefinition, status: dg.DagsterRunStatus, tags: dict[str, str], **config: Any) -> str:
         return instance.create_run_for_job(job, run_config=config, status=status, tags=tags).run_id
@@ -99,6 +107,7 @@ def test_the_daily_job_keeps_the_runs_of_some_days(
     assert 2 == deleted()
 
 
+@on_each_storage
 def test_old_sensor_events_are_thinned_and_the_latest_and_foreign_ones_stay(instance, monkeypatch):
     now = datetime.now(UTC).replace(minute=30)
     busy, idle, foreign = dg.AssetKey("busy"), dg.AssetKey("idle"), dg.AssetKey("foreign")

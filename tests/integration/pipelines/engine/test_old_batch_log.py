@@ -2,6 +2,7 @@
 
 import math
 import random
+import signal
 from contextlib import closing
 from dataclasses import replace
 
@@ -12,30 +13,16 @@ from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import deploy
 from pipelines.metastore.registry import Registry
 from statestore.config import KafkaConfig, RocksConfig
+from statestore.failpoints import arm, is_armed
 from statestore.kafka.producer import TransactionalProducer
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import BatchesLog, Done, Planned
 from statestore.server.task import Task
-from tests.support.feed import SQL, create_topic
-from tests.support.late_requests import LateRequests
-from tests.support.pipeline import settings_for
+from tests.support.counting_proxies import CountingProxy
+from tests.support.feed import SQL, Feed, create_topic, differences
+from tests.support.pipeline import PipelineUnderTest, settings_for
 from tests.support.slow_kafka import SlowLink
 from tests.support.task import commit_batch
-
-
-class CountingProxy(LateRequests):
-    received = 0
-
-    def _send(self, target, frame, *, source):
-        if source.getpeername() == self._broker:
-            with self._lock:
-                self.received += len(frame)
-        super()._send(target, frame, source=source)
-
-    def cost_of(self, action):
-        before = self.received
-        action()
-        return self.received - before
 
 
 class AgingStage:
@@ -96,6 +83,21 @@ def test_routine_reads_do_not_grow_with_the_log(tmp_path, kafka, unique):
         old = stage.costs(proxy)
     print({name: (young[name], old[name]) for name in old})
     assert ["whole partition"] == [name for name in old if old[name] > 2 * young[name]]
+
+
+@pytest.mark.full
+def test_a_driver_that_is_killed_as_it_writes_a_summary_changes_nothing(settings, kafka, unique, points):
+    create_topic(kafka, unique)
+    feed, short_batches = Feed(kafka, unique, seed=1), settings.model_copy(update={"max_records_per_batch": 20})
+    feed.send(1000)
+    arm(points, "driver.summary-sent")
+    sql, variables = SQL.format(topic=unique), {"ROLLFORWARD_FAILPOINTS": str(points)}
+    with closing(PipelineUnderTest(short_batches, unique, sql, variables)) as pipeline:
+        assert -signal.SIGKILL == pipeline.run_until_end()
+        assert not is_armed(points, "driver.summary-sent")
+        pipeline.await_no_orphans()
+        assert 0 == pipeline.run_until_end()
+    assert [] == differences(kafka, unique, feed)
 
 
 @pytest.mark.full
