@@ -46,6 +46,7 @@ def open_broker(data: Path | None, bootstrap: str | None = None) -> Iterator[tup
     """
     with ExitStack() as cleanup:
         folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="rollforward-bench-")))
+        stack = None
         if not bootstrap:
             stack = Stack(data.resolve() if data else folder / "stack")
             cleanup.callback(stack.down, wipe=data is None)
@@ -54,7 +55,7 @@ def open_broker(data: Path | None, bootstrap: str | None = None) -> Iterator[tup
             topics.delete_all_of(bootstrap, _RUN_PREFIX)
         # Otherwise the first run after a change of the code would compile the Numba loops.
         warm_up(Settings())
-        yield Broker(with_spark(Settings(bootstrap_servers=bootstrap)), cache_folder()), folder
+        yield Broker(with_spark(Settings(bootstrap_servers=bootstrap)), cache_folder(), stack=stack), folder
 
 
 def tell(line: str) -> None:

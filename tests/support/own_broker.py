@@ -30,8 +30,10 @@ def own_broker(home: Path) -> Iterator[Stack]:
     """A local stack with a broker, wiped on exit."""
     stack = Stack(home)
     _up(stack)
-    yield stack
-    stack.down(wipe=True)
+    try:
+        yield stack
+    finally:
+        stack.down(wipe=True)
 
 
 def kill(stack: Stack) -> None:

@@ -131,9 +131,9 @@ def _recovery(system: Rollforward) -> dict:
 
 @contextmanager
 def _on_pool(system: Rollforward) -> Iterator[Pool]:
-    """Move the pipeline to a pool of two hosts, and wait until each has the standbys of the other's tasks."""
+    """Age the pipeline, move it to a pool of two hosts, and wait until each has the standbys of the other's tasks."""
     pipeline = system.pipeline
-    pipeline.stop(RUN_TIMEOUT_S)
+    system.stop_and_age()
     settings = pipeline.settings.model_copy(update={"standby_replicas": 1})
 
     def are_ready() -> bool:

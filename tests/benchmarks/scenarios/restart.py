@@ -119,6 +119,10 @@ class Kills:
 def measure(system: System, options: Options) -> Figures:
     """One run: build the state, do the kills, and compare every key with the model."""
     keys = options.state_keys
+    if isinstance(system, Rollforward):
+        system.start()
+        await_committed(system, keys)
+        system.stop_and_age()
     system.start_supervised()
     await_committed(system, keys)
     tell(f"{system.name}: has {keys:,} keys")

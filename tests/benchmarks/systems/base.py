@@ -18,6 +18,7 @@ from typing import ClassVar
 
 import pyarrow as pa
 
+from infra.stack import Stack
 from pipelines.config.settings import Settings
 from tests.benchmarks import cpu, outputs, topics
 from tests.benchmarks.backlogs import Ends, Numbers
@@ -34,7 +35,7 @@ class Broker:
 
     `interval_s` is the commit interval of Kafka Streams, Quix and Flink. `changed` has the Rollforward settings that
     differ from their defaults. `logs` is a folder that gets a copy of each run's log. `spark_conf` has further
-    properties of stock Spark.
+    properties of stock Spark. `stack` runs the broker, if the benchmark started it.
     """
 
     found: Settings
@@ -43,6 +44,7 @@ class Broker:
     changed: Mapping[str, object] = field(default_factory=dict)
     logs: Path | None = None
     spark_conf: Mapping[str, str] = field(default_factory=dict)
+    stack: Stack | None = None
 
     @property
     def bootstrap(self) -> str:

@@ -26,6 +26,7 @@ from pipelines.sql import SqlError
 from statestore.server.client import StoreClient
 from tests.benchmarks.backlogs import Numbers
 from tests.benchmarks.systems.base import NotPossible, System
+from tests.support.aging import make_old
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.present import present
 
@@ -88,6 +89,12 @@ class Rollforward(System):
     def key_numbers(self, keys: pa.ChunkedArray) -> Numbers:
         plain = keys.combine_chunks().view(pa.binary()).cast(pa.binary(8))
         return np.frombuffer(plain.buffers()[1], ">i8", len(plain), 8 * plain.offset).astype(np.int64)
+
+    def stop_and_age(self) -> None:
+        """Stop the driver, and make the pipeline a year old."""
+        pipeline = self.pipeline
+        pipeline.stop(600)
+        make_old(present(self.broker.stack), pipeline.settings, pipeline.registry, self.run)
 
     def start_supervised(self) -> None:
         """Start the driver, and the local stack's watcher, which then is the root process."""
