@@ -9,9 +9,10 @@ from __future__ import annotations
 import random
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 
 from statestore.kafka.admin import Topic
-from statestore.kafka.reader import Record
+from statestore.kafka.reader import Reader, Record
 
 Change = tuple[bytes, bytes | None]
 Where = tuple[str, int]
@@ -72,6 +73,9 @@ class MemoryLogs:
         self._aborted[topic, partition].clear()
 
     # The `Reader` interface.
+
+    history = Reader.history
+    reusing_consumers = nullcontext
 
     def begin_and_end(self, topic: str, partition: int) -> tuple[int, int]:
         """Compaction never moves a log's beginning."""
