@@ -15,6 +15,8 @@ _PRIVATE_API = (
     f"{_PIPELINES}/scripts/test_outages.py::test_a_rate_limit_costs_one_refused_call_and_no_row",
     f"{_PIPELINES}/scripts/test_outages.py::test_only_a_bad_record_becomes_a_dead_letter",
 )
+# The private API that gives a query's progress, sources and lag.
+_SUPERVISION = ("tests/release/versions/test_spark_activity.py", f"{_PIPELINES}/delivery/test_table_chains.py")
 # Each function that Arrow computes in Spark's place.
 _FUNCTIONS = (
     f"{_PIPELINES}/scripts/lowering",
@@ -48,11 +50,6 @@ def test_the_short_selection_passes(spark, tmp_path):
     run_tests(spark, tmp_path, *_PRIVATE_API, *_LIBRARIES)
 
 
-def test_the_progress_and_the_sources_of_sparks_queries_are_read(spark, tmp_path):
-    tests = ("tests/release/versions/test_spark_activity.py", f"{_PIPELINES}/delivery/test_table_chains.py")
-    run_tests(spark, tmp_path, "-m", "", *tests)
-
-
 @pytest.mark.slow
 def test_all_comparisons_with_spark_pass(spark, tmp_path):
-    run_tests(spark, tmp_path, "-m", "not slow", *_PRIVATE_API, *_FUNCTIONS, *_COMPARISONS)
+    run_tests(spark, tmp_path, "-m", "not slow", *_PRIVATE_API, *_SUPERVISION, *_FUNCTIONS, *_COMPARISONS)
