@@ -6,10 +6,11 @@ from tests.support.late_requests import LateRequests, close_all
 
 
 class CountingProxy(LateRequests):
-    """For Kafka. It leaves out small responses, such as empty fetches, whose number depends on the time taken."""
+    """For Kafka. It leaves out responses that are smaller than `bytes_min`."""
 
-    received = 0
-    _bytes_min = 256
+    def __init__(self, server, *, bytes_min=0):
+        self.received, self._bytes_min = 0, bytes_min
+        super().__init__(server)
 
     def _send(self, target, frame, *, source):
         if source.getpeername() == self._broker and len(frame) >= self._bytes_min:
@@ -25,8 +26,6 @@ class CountingProxy(LateRequests):
 
 class PlainCountingProxy(CountingProxy):
     """For any protocol."""
-
-    _bytes_min = 0
 
     def _requests(self, client, server, _apis):
         self._copy(client, server)

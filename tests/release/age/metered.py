@@ -27,7 +27,8 @@ class Metered:
     def __init__(self, settings, cleanup):
         database = cleanup.enter_context(closing(Postgres()))
         address = f"127.0.0.1:{database.port}"
-        self._kafka = cleanup.enter_context(closing(CountingProxy(settings.bootstrap_servers)))
+        # Without empty fetches, whose number depends on the time taken.
+        self._kafka = cleanup.enter_context(closing(CountingProxy(settings.bootstrap_servers, bytes_min=256)))
         self._database = cleanup.enter_context(closing(PlainCountingProxy(address)))
         self.home, direct_url = settings.home, database.url.replace("://", "+psycopg2://")
         self.direct = settings.model_copy(

@@ -1,7 +1,8 @@
 """Makes a pipeline old in minutes. Its state and its results stay as they are.
 
 With four tasks, a year is 151,200 transactions in the batches topic, 4,032 flushes, a week of snapshots, and full tables
-in the database. The batches topic and the changelog are compacted, and the source records that were read have expired.
+in the database. The batches topic is compacted, and the changelog gets the gap that compaction leaves.
+The source records that were read have expired.
 """
 
 from concurrent.futures import ThreadPoolExecutor

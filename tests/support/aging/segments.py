@@ -1,6 +1,6 @@
 """Appends to a partition of a stopped broker, by repeating the record batches at its end.
 
-A broker commits a few hundred transactions a second, and copies are a thousand times as fast. A batch's checksum leaves
+A broker commits a few hundred transactions a second, and copies are much faster. A batch's checksum leaves
 out its offset, so only that changes. At its start the broker indexes the new segments, and its cleaner compacts them.
 """
 
