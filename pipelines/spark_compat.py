@@ -19,8 +19,12 @@ if TYPE_CHECKING:
 
 LINE = line_of(installed_spark())
 DELTA_VERSION = "4.5.0" if LINE >= (4, 3) else "4.4.1"
-# The only version with which the export of state is tested. Spark 4.1 lacks the API for it.
-EXPORT_LINE = (4, 2)
+# That release is tested without these jars, which not every repository has.
+DELTA_EXCLUDES = (
+    ("io.unitycatalog:unitycatalog-client", "io.unitycatalog:unitycatalog-hadoop") if LINE >= (4, 3) else ()
+)
+# The versions with which the export of state is tested. Spark 4.1 lacks the API for it.
+EXPORT_LINES = ((4, 2), (4, 3))
 # The rule that sorts the maps in an aggregate's keys.
 SORT_MAPS_RULE = "InsertMapSortInAggregate" if LINE >= (4, 3) else "InsertMapSortInGroupingExpressions"
 # The letters that got a case in Unicode 17, which Spark 4.1 does not have, as the inside of a regular expression's class.

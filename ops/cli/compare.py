@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import signal
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from ops.cli import deploy_script
+from ops.cli import deploy_script, launch_line
 from ops.cli.context import configured
 from ops.cli.options import Json
 from ops.cli.past import time_ms
@@ -26,18 +25,20 @@ _CAUTION = (
 def register(app: typer.Typer) -> None:
     """Add the `compare` command to the CLI."""
     app.command(
+        cls=launch_line.SubmitCommand,
         epilog="[bold]rollforward compare job.py -- broker:9092[/]\n\n"
         "[bold]rollforward compare job.py --start-from state --records 100000 -- broker:9092[/]\n\n"
-        f"{_CAUTION}\n\nThe exit code is 0 if every query is the same or is left to Spark, {_DIFFERENT} if one "
-        f"differs, and {_NOT_COMPARED} if something could not be compared."
+        f"{launch_line.HELP}\n\n{_CAUTION}\n\nThe exit code is 0 if every query is the same or is left to Spark, {_DIFFERENT} if one "
+        f"differs, and {_NOT_COMPARED} if something could not be compared.",
     )(compare)
 
 
 def compare(
     ctx: typer.Context,
     file: Annotated[
-        Path, typer.Argument(metavar="FILE", exists=True, dir_okay=False, readable=True, help="A PySpark script.")
-    ],
+        str | None, typer.Argument(metavar="FILE", help="A PySpark script, or an installed console script.")
+    ] = None,
+    module: launch_line.Module = None,
     arguments: deploy_script.Arguments = None,
     records: Annotated[
         int | None,
@@ -55,8 +56,8 @@ def compare(
             "empty state. `earliest` reads the oldest records, and `latest`, the default, the newest."
         ),
     ] = None,
-    py_files: deploy_script.PyFiles = None,
-    files: deploy_script.Files = None,
+    _py_files: deploy_script.PyFiles = None,
+    _files: deploy_script.Files = None,
     env: deploy_script.Variables = None,
     require: deploy_script.Require = None,
     deterministic: deploy_script.Deterministic = False,
@@ -73,7 +74,9 @@ def compare(
     _flags: Annotated[
         bool,
         typer.Option(
-            "--replace", "--keep-undelivered", "--dry-run", "--backfill-current-tables", hidden=True, help="Ignored."
+            *("--replace", "--keep-undelivered", "--dry-run", "--backfill-current-tables", "--verbose", "-v"),
+            hidden=True,
+            help="Ignored.",
         ),
     ] = False,
 ) -> None:
@@ -86,7 +89,7 @@ def compare(
     from ops.scripts.compare import compare_script
     from pipelines.compare.offsets import Selection
 
-    if file.suffix.lower() != ".py":
+    if launch_line.is_sql(file, module):
         raise typer.BadParameter("only a PySpark script (.py) can be compared", param_hint="FILE")
     if start is not None and start_from is not None:
         raise typer.BadParameter("specify --from or --start-from, not both")
@@ -94,9 +97,8 @@ def compare(
     to_ms = time_ms(end)
     if from_ms is not None and to_ms is not None and to_ms <= from_ms:
         raise typer.BadParameter("--to must be after --from")
-    request = deploy_script.request_of(
-        "compare", file, arguments, py_files, files, env, require, start_from, deterministic
-    )
+    given = deploy_script.request_of("compare", file, arguments, env, require, start_from, deterministic)
+    request = launch_line.launched(given, ctx, file, module)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     ctx.obj["error_code"] = _NOT_COMPARED

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from ops.cli import deploy_changes, deploy_script, schedule
+from ops.cli import deploy_changes, deploy_script, launch_line, schedule
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json
 from ops.machine.registry import registry_of
@@ -18,30 +18,31 @@ from ops.terminal.output import answer, say, table
 def register(app: typer.Typer) -> None:
     """Add the `deploy` command to the CLI."""
     app.command(
-        epilog="[bold]rollforward deploy job.py --pipeline orders --require exactly-once -- config.yaml[/]\n\n"
+        cls=launch_line.SubmitCommand,
+        epilog="[bold]rollforward deploy -p orders --conf spark.sql.ansi.enabled=false job.py -- config.yaml[/]\n\n"
+        "[bold]rollforward deploy -p orders -m shop.main --env PYTHONPATH=src[/]\n\n"
         "[bold]rollforward deploy pipelines/examples/flights.sql --pipeline flights[/]\n\n"
         "[bold]rollforward deploy shop.sql -p shop --backfill-cron '0 2 * * *' --backfill-lookback 3d[/]\n\n"
-        "Deploying a script runs its code, up to its first wait for a query.\n\n"
+        f"Deploying a script runs its code, up to its first wait for a query. {launch_line.HELP}\n\n"
         "Deploying the same code again is safe, and changes only the backfill schedule if you give one. "
-        "Different code needs --replace, or a new pipeline name."
+        "Different code needs --replace, or a new pipeline name.",
     )(deploy)
 
 
 def deploy(
-    file: Annotated[
-        Path,
-        typer.Argument(
-            metavar="FILE",
-            exists=True,
-            dir_okay=False,
-            readable=True,
-            help="A PySpark script (.py), or SQL statements in UTF-8.",
-        ),
-    ],
+    ctx: typer.Context,
     pipeline: Annotated[
         str, typer.Option("--pipeline", "-p", help="Pipeline name, from a-z, 0-9 and _. It prefixes the topic names.")
     ],
+    file: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="FILE", help="A PySpark script (.py), an installed console script, or SQL statements in UTF-8."
+        ),
+    ] = None,
+    module: launch_line.Module = None,
     json: Json = False,
+    verbose: deploy_script.Verbose = False,
     cron: Annotated[str | None, typer.Option("--backfill-cron", metavar="CRON", help=schedule.CRON_HELP)] = None,
     lookback: Annotated[
         str | None, typer.Option("--backfill-lookback", metavar="DURATION", help=schedule.LOOKBACK_HELP)
@@ -56,8 +57,8 @@ def deploy(
         bool, typer.Option("--backfill-current-tables", help=schedule.CURRENT_TABLES_HELP)
     ] = False,
     arguments: deploy_script.Arguments = None,
-    py_files: deploy_script.PyFiles = None,
-    files: deploy_script.Files = None,
+    _py_files: deploy_script.PyFiles = None,
+    _files: deploy_script.Files = None,
     env: deploy_script.Variables = None,
     require: deploy_script.Require = None,
     start_from: deploy_script.StartFrom = None,
@@ -84,19 +85,21 @@ def deploy(
     backfill = schedule.from_options(
         cron, lookback, timezone, tables, prefix="--backfill-", current_tables=current_tables
     )
-    for_script = (arguments, py_files, files, env, require, start_from, deterministic, time_columns)
-    if file.suffix.lower() == ".py":
-        request = dataclasses.replace(
-            deploy_script.request_of(pipeline, file, *for_script), replaces=replace, keeps_undelivered=keep_undelivered
+    if file is None or not launch_line.is_sql(file, module):
+        given = deploy_script.request_of(
+            pipeline, file, arguments, env, require, start_from, deterministic, time_columns
         )
-        deploy_script.deploy(request, json=json, dry_run=dry_run, backfill=backfill)
+        request = dataclasses.replace(
+            launch_line.launched(given, ctx, file, module), replaces=replace, keeps_undelivered=keep_undelivered
+        )
+        deploy_script.deploy(request, json=json, dry_run=dry_run, backfill=backfill, verbose=verbose)
         return
     # `--require` is allowed, because every SQL pipeline is exactly-once.
-    if any((arguments, py_files, files, env, start_from, deterministic, time_columns)):
+    if any((arguments, launch_line.submit_words(ctx), env, start_from, deterministic, time_columns)):
         raise typer.BadParameter(
-            "arguments, --py-files, --files, --env, --start-from, --deterministic and --time-column need a .py file"
+            "arguments, options of spark-submit, --env, --start-from, --deterministic and --time-column need a .py file"
         )
-    sql = read_text(file)
+    sql = read_text(Path(file))
     settings = settings_of_here()
     with registry_of(settings) as registry:
         changes: list[QueryChange] = []

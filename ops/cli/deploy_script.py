@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from enum import StrEnum
 from pathlib import Path
@@ -13,11 +14,13 @@ import typer
 from ops.cli import deploy_changes, schedule
 from ops.cli.context import settings_of_here
 from ops.machine.registry import registry_of
-from ops.terminal.output import answer, note, say
+from ops.terminal.output import answer, note, say, table
+from pipelines.scripts.deployment.notices import merged, starts
 from statestore.runtime.logs import only_warnings
 
 if TYPE_CHECKING:
     from pipelines.metastore.schedules import BackfillSchedule
+    from pipelines.plan.backfills import BackfillPlan
     from pipelines.plan.replacement import QueryChange
     from pipelines.scripts.deployment.definition import Inspection, QueryRecord, Request
 
@@ -42,7 +45,9 @@ Arguments = Annotated[
 ]
 PyFiles = Annotated[
     list[str] | None,
-    typer.Option(metavar="FILES", help="Comma-separated .py, .zip, .egg or .whl files for the script to import."),
+    typer.Option(
+        "--py-files", metavar="FILES", help="Comma-separated .py, .zip, .egg or .whl files for the script to import."
+    ),
 ]
 Files = Annotated[
     list[str] | None,
@@ -52,8 +57,11 @@ Variables = Annotated[
     list[str] | None,
     typer.Option(
         metavar="NAME[=VALUE]",
-        help="An environment variable for the script. Those that its files mention are taken from this shell anyway.",
+        help="An environment variable for the script. Those that it is seen to read are taken from this shell anyway.",
     ),
+]
+Verbose = Annotated[
+    bool, typer.Option("--verbose", "-v", help="Print all that is known of each query of a script, and every notice.")
 ]
 Require = Annotated[Guarantee | None, typer.Option(help="Reject a script whose sinks have a weaker guarantee.")]
 StartFrom = Annotated[
@@ -79,10 +87,8 @@ TimeColumns = Annotated[
 
 def request_of(
     pipeline: str,
-    file: Path,
+    file: str | None,
     arguments: list[str] | None,
-    py_files: list[str] | None,
-    files: list[str] | None,
     env: list[str] | None,
     require: Guarantee | None,
     start_from: Start | None,
@@ -99,27 +105,24 @@ def request_of(
         variables[name] = value if has_value else os.environ[name]
     return Request(
         pipeline,
-        file.resolve(),
+        Path(file or "").resolve(),
         tuple(arguments or ()),
-        _paths(py_files, "--py-files"),
-        _paths(files, "--files"),
-        variables,
-        str(require or ""),
-        str(start_from or ""),
-        deterministic,
+        variables=variables,
+        require=str(require or ""),
+        start_from=str(start_from or ""),
+        deterministic=deterministic,
         time_columns=tuple(time_columns or ()),
     )
 
 
-def _paths(lists: list[str] | None, option: str) -> tuple[Path, ...]:
-    paths = tuple(Path(name).resolve() for each in lists or () for name in each.split(",") if name)
-    for path in paths:
-        if not path.exists():
-            raise typer.BadParameter(f"{path} does not exist", param_hint=option)
-    return paths
-
-
-def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: BackfillSchedule | None = None) -> None:
+def deploy(
+    request: Request,
+    *,
+    json: bool,
+    dry_run: bool = False,
+    backfill: BackfillSchedule | None = None,
+    verbose: bool = False,
+) -> None:
     """Deploy the script and report how each of its queries will run."""
     from ops.actions.backfill import plans_of
     from ops.actions.earliest import check_start
@@ -167,25 +170,43 @@ def deploy(request: Request, *, json: bool, dry_run: bool = False, backfill: Bac
         deploy_changes.show_changes(done.changes)
     else:
         say(f"Pipeline {pipeline} {'is deployed' if done.changed else 'was deployed before, nothing changed'}.")
-    say(f"Stored: {', '.join(script.files[:8])}{', ...' if script.files[8:] else ''} (code {script.code[:12]})")
-    if script.time_zone:
+    if verbose:
+        say(f"Stored: {', '.join(script.files[:8])}{', ...' if script.files[8:] else ''} (code {script.code[:12]})")
+    if verbose and script.time_zone:
         say(f"Time zone, unless the script sets one: {script.time_zone}")
     if script.variables:
         where = "encrypted in the snapshot storage" if shared_variables.is_enabled(settings) else "on this machine only"
         say(f"Variables, saved {where}: {', '.join(script.variables)}")
-    for query in script.queries:
-        steps, obstacle = done.evaluation.get(query.name, ""), done.export_obstacles.get(query.name)
-        say("\n" + describe(query, steps, plans[query.name].describe(), obstacle))
+    if verbose:
+        for query in script.queries:
+            steps, obstacle = done.evaluation.get(query.name, ""), done.export_obstacles.get(query.name)
+            say("\n" + describe(query, steps, plans[query.name].describe(), obstacle))
+    else:
+        say()
+        _show_queries(script.queries, plans, starts(done.notices))
     say()
     for each in done.imported:
         say(f"Imported {each.entries:,} entries into {each.query}, which continues after Spark's batch {each.batch}.")
-    for notice in done.notices:
+    for notice in done.notices if verbose else merged(done.notices):
         say(f"Notice: {notice}.")
     schedule.show_schedule(scheduled, warnings)
     if dagster:
         say(f"Dagster {dagster}")
     if done.row.desired != "running":
         say(f"Next: rollforward start {pipeline}")
+
+
+def _show_queries(queries: Sequence[QueryRecord], plans: Mapping[str, BackfillPlan], start: Mapping[str, str]) -> None:
+    columns = {
+        "query": [query.name for query in queries],
+        "runs on": [query.engine.capitalize() for query in queries],
+        "starts from": [start.get(query.name, "") for query in queries],
+        "sink": [query.locations[0] if query.locations else query.sink for query in queries],
+        "guarantee": [query.guarantee for query in queries],
+        "backfill": [plans[query.name].summary for query in queries],
+    }
+    shown = {header: cells for header, cells in columns.items() if any(cells)}
+    table(list(shown), zip(*shown.values(), strict=True))
 
 
 def _show_dry_run(pipeline: str, found: Inspection, changes: list[QueryChange], *, json: bool) -> None:

@@ -21,6 +21,7 @@ from infra.errors import InfraError
 from ops.cli.help import group_by_task, tidy_help
 from ops.observability.runbooks import page_of, pointer
 from ops.terminal.output import answer, note, printable
+from pipelines.host import library_versions
 from statestore.errors import InvalidInput, RollforwardError
 
 _WRONG_USAGE = 2
@@ -61,7 +62,7 @@ class ErrorHandlingGroup(TyperGroup):
             note("interrupted")
             raise typer.Exit(130) from None
         except Exception as error:
-            described = describe(error)
+            described = describe(error) or _library_conflict(error)
             if described is None:
                 raise
             if ctx.obj["json"]:
@@ -135,6 +136,13 @@ def _described(error: Exception) -> dict[str, str] | None:
     if isinstance(error, OSError) and not isinstance(error, BrokenPipeError):
         return {"kind": kind, "message": str(error), "hint": ""}
     return None
+
+
+def _library_conflict(error: Exception) -> dict[str, str] | None:
+    """Describe an unexpected error if a library has a version that we do not support."""
+    is_expected = isinstance(error, typer.TyperException | typer.Exit | BrokenPipeError)
+    text = "" if is_expected else library_versions.explanation(error)
+    return {"kind": "InvalidConfig", "message": text, "hint": library_versions.HINT} if text else None
 
 
 def _is_database_error(error: Exception) -> bool:

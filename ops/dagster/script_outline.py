@@ -26,6 +26,7 @@ def _result(query: QueryRecord, stages: Sequence[Stage], program: Program, code:
     repeated = {(kind, target): count for kind, target, count in query.repeated_writes}
     if repeated:
         writes["repeated writes"] = str(sum(repeated.values()))
+    sink, state = query.current
     return Result(
         name=query.name,
         is_table=query.output_mode != "append",
@@ -41,12 +42,13 @@ def _result(query: QueryRecord, stages: Sequence[Stage], program: Program, code:
         rows_exact=query.output_mode == "append",
         details={
             "runs on": query.runs_on,
-            "state": query.state,
-            "sink": query.sink,
+            "state": state,
+            "sink": sink,
             "guarantee": query.guarantees,
+            **({"warning": query.moved} if query.moved else {}),
             **writes,
         },
-        sink=query.sink,
+        sink=sink,
         targets=tuple(Target(*write, repeated.get(write[:2], 0)) for write in query.writes),
         stages={stage.name: stage.tasks for stage in stages},
         tables=query.tables,

@@ -14,6 +14,7 @@ from ops.drivers import control
 from ops.observability.verdict import Health, Verdict, verdicts
 from pipelines.config.home import in_home
 from pipelines.config.settings import Settings
+from pipelines.host.library_versions import HINT, conflicts
 from pipelines.metastore.registry import Registry
 
 
@@ -24,6 +25,8 @@ def examine(settings: Settings) -> Iterator[Finding]:
     """
     # Create the home directory first, so that it does not matter which check writes to it first.
     in_home(settings.home)
+    for conflict in conflicts():
+        yield (error if conflict.is_essential else warning)("libraries", conflict.text, HINT)
     yield from machine(settings)
     yield from dependencies(settings)
     with closing(Registry(settings.metastore)) as registry:

@@ -98,6 +98,7 @@ def status(registry: Registry, name: str) -> PipelineStatus:
 
 def _query_status(query: Mapping[str, Any]) -> dict[str, Any]:
     shown = {field: query[field] for field in ("engine", "state", "sink", "guarantee")}
+    shown |= zip(("sink", "state"), query.get("in_use") or query.get("locations", ()), strict=False)
     repeated = sum(count for _, _, count in query.get("repeated_writes", ()))
     return {"query": query["name"], **shown, "steps": query.get("steps") or None, "repeated_writes": repeated}
 

@@ -29,6 +29,7 @@ from pipelines.metastore.progress import LATE_S, Condition, Trouble, judge
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, PipelineDefinition, Registry
 from pipelines.metastore.validate import DESIRED
+from pipelines.scripts.deployment.definition import Script
 from statestore.errors import FAULT_FIELD, Fault, fault_in
 
 STARTING = "starting"
@@ -151,6 +152,7 @@ def verdicts(
             or _unproven_restart(registry, seen, restart, lag)
             or _stuck_start(registry, row, state, seen, driver, restarts.get(row.name))
             or _warning(settings, seen, state, cause, lag, reasons, queries)
+            or _moved(row, state)
             or (Health.OK, state.capitalize(), cause)
         )
         estimate_s = estimated_s(live)
@@ -315,6 +317,14 @@ def _stuck_start(
         return None
     advice = f"Check the agent or Dagster's sensors, or run `rollforward start {row.name}`."
     return Health.FAILING, "Failing", f"No driver has started for over {duration(WAITING_S_MAX)}. {advice}"
+
+
+def _moved(row: PipelineDefinition, state: str) -> _Outcome:
+    """A query whose sink or checkpoint is not the one that its deploy saw."""
+    queries = Script.from_json(row.script).queries if row.script and state in (RUNNING, FINISHED) else ()
+    moved = next((query.moved for query in queries if query.moved), "")
+    cause = f"Query {moved}. Check its variables, files and relative paths; then deploy it again and restart it."
+    return (Health.WARNING, f"{state.capitalize()}, not as deployed", cause) if moved else None
 
 
 def _warning(

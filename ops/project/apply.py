@@ -19,7 +19,9 @@ from pipelines.metastore.statement import describe_pipeline, schedule_backfill
 from pipelines.metastore.timing_warnings import deploy_warnings
 from pipelines.plan.replacement import QueryChange
 from pipelines.scripts.deployment.definition import Request
+from pipelines.scripts.deployment.launch import with_console_script, with_module, with_submit_line
 from pipelines.sql.planner.pipeline import notices_of
+from statestore.errors import InvalidInput
 
 DEPLOYED, REPLACED, UPDATED, UNCHANGED = "deployed", "replaced", "updated", "unchanged"
 
@@ -100,7 +102,7 @@ def _sql_warnings(sql: str, row: PipelineDefinition, settings: Settings, registr
 
 
 def _request(folder: Path, name: str, entry: Entry, replace: bool) -> Request:
-    return Request(
+    request = Request(
         name,
         (folder / entry.file).resolve(),
         tuple(entry.arguments),
@@ -114,3 +116,9 @@ def _request(folder: Path, name: str, entry: Entry, replace: bool) -> Request:
         directory=folder,
         time_columns=(entry.time_column,) if isinstance(entry.time_column, str) else tuple(entry.time_column),
     )
+    request = with_submit_line(request, entry.spark_submit)
+    if not entry.console_script:
+        return with_module(request, entry.module) if entry.module else request
+    if installed := with_console_script(request, entry.console_script):
+        return installed
+    raise InvalidInput("no such console script is installed", console_script=entry.console_script, pipeline=name)

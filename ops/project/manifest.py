@@ -12,10 +12,21 @@ from pipelines.config.names import require_name
 from pipelines.config.settings import check_owner
 from pipelines.config.textfiles import read_text
 from pipelines.metastore.schedules import BackfillSchedule, parse_schedule
+from pipelines.scripts.deployment.submit_line import parse_line
 from statestore.errors import InvalidInput
 
 MANIFEST = "pipelines.toml"
-_FOR_SCRIPTS = {"arguments", "py_files", "files", "env", "start_from", "deterministic", "time_column", "schedule"}
+_FOR_SCRIPTS = {
+    "spark_submit",
+    "arguments",
+    "py_files",
+    "files",
+    "env",
+    "start_from",
+    "deterministic",
+    "time_column",
+    "schedule",
+}
 
 
 class _Table(BaseModel):
@@ -43,7 +54,10 @@ class Entry(_Table):
     Paths are relative to the folder. Fields named like options of `rollforward deploy` mean the same.
     """
 
-    file: str
+    file: str = ""
+    module: str = ""
+    console_script: str = ""
+    spark_submit: str | list[str] = []
     owners: list[Annotated[str, AfterValidator(check_owner)]] = []
     start: bool = True
     schedule: Schedule | None = None
@@ -59,8 +73,8 @@ class Entry(_Table):
 
     @property
     def is_script(self) -> bool:
-        """Whether the pipeline's file is a PySpark script, as opposed to SQL."""
-        return self.file.lower().endswith(".py")
+        """Whether the pipeline is a PySpark script, as opposed to SQL."""
+        return not self.file or self.file.lower().endswith(".py")
 
     def backfill_schedule(self) -> BackfillSchedule | None:
         """Parse this pipeline's backfill schedule; None if it has none. Raises `InvalidInput` for an invalid one."""
@@ -106,6 +120,9 @@ def _entry(folder: Path, table: object) -> Entry:
     except ValidationError as error:
         problems = (f"{'.'.join(map(str, each['loc'])) or 'table'}: {each['msg']}" for each in error.errors())
         raise InvalidInput(f"invalid entry in {MANIFEST}: {'; '.join(problems)}") from None
+    if sum(map(bool, (entry.file, entry.module, entry.console_script))) != 1:
+        raise InvalidInput(f"invalid entry in {MANIFEST}: it needs one of file, module and console_script")
+    parse_line(entry.spark_submit, folder).require_valid()
     if not entry.is_script and (misplaced := entry.model_fields_set & _FOR_SCRIPTS):
         raise InvalidInput(f"a SQL pipeline takes no {', '.join(sorted(misplaced))}")
     for name in (entry.file, *entry.py_files, *entry.files):

@@ -76,6 +76,8 @@ def compare_script(request: Request, selection: Selection, settings: Settings, o
         assignment = Assignment(request, selection, source, folder / "checkpoints", on_cluster=is_cluster(settings))
         on_progress("Spark", "running the script")
         first = _run_side(assignment, None, on_progress)
+        for notice in dict.fromkeys(first.notices):
+            note(f"Notice: {notice}.")
         source = source.model_copy(update={"bootstrap_servers": first.bootstrap_servers})
         assignment = replace(assignment, source=source)
         results = {case.number: judge(case) for case in first.cases}

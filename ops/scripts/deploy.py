@@ -218,4 +218,8 @@ def _inspect(request: Request, settings: Settings, registry: Registry, spool: IO
         found: Inspection | Exception = pickle.loads(result.read_bytes())
     if isinstance(found, Exception):
         raise found
-    return replace(found, script=replace(found.script, spark_version=version_to_record(deployed)))
+    # This shell's temporary credentials must not displace permanent ones that an earlier deploy has saved.
+    permanent = variables.temporary_credentials(environment) - variables.temporary_credentials(saved)
+    values = {name: saved[name] for name in permanent & saved.keys()} | dict(found.variables)
+    script = replace(found.script, spark_version=version_to_record(deployed), variables=tuple(sorted(values)))
+    return replace(found, script=script, variables=values)

@@ -188,6 +188,8 @@ class ScriptClone:
             writes=(),
             repeated_writes=(),
             outputs=(),
+            locations=(),
+            in_use=(),
         )
 
     def _stage(self, stage: Stage) -> Stage:

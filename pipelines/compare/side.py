@@ -35,7 +35,7 @@ from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.deployment.definition import SPARK, STATE, Inspection, Packages, QueryRecord, Request
 from pipelines.scripts.spark_state.script import Importing
-from statestore.errors import InvalidInput
+from statestore.errors import InvalidInput, RollforwardError
 from statestore.kafka.admin import Admin
 
 # Marks a line of stderr as progress, for the parent process to show.
@@ -69,6 +69,7 @@ class Outcome:
     cases: tuple[Case, ...]
     bootstrap_servers: str
     later_start: str
+    notices: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -83,7 +84,7 @@ class StartedQuery:
 class Side(Inspector):
     """Collects a script's queries for one side of a comparison. `on_progress` shows progress, given a step and a detail."""
 
-    _plans_backfills = False
+    _is_deploy = False
 
     def __init__(
         self,
@@ -143,7 +144,11 @@ class Side(Inspector):
         if not self._settings.bootstrap_servers:
             self._settings = self._settings.model_copy(update={"bootstrap_servers": sources[0].get(SERVERS, "")})
             self._import.settings = self._settings
-        Admin(self._settings.kafka_config()).check()
+        try:
+            Admin(self._settings.kafka_config()).check()
+        except RollforwardError as error:
+            hint = "; ".join(dict.fromkeys(self._kafka_advice(frame, writer))) or error.hint
+            raise type(error)(error.message, **error.fields, hint=hint) from None
 
         # As in Spark, later changes to the session's settings do not reach the query.
         session = cloned(frame.sparkSession)
@@ -206,7 +211,7 @@ class Side(Inspector):
             later = "it has done so meanwhile"
         elif self._has_failed:
             later = "it has failed before its first wait, perhaps because its output is not written"
-        return Outcome(tuple(cases), self._settings.bootstrap_servers, later)
+        return Outcome(tuple(cases), self._settings.bootstrap_servers, later, tuple(self._option_notices))
 
 
 @contextmanager

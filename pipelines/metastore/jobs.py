@@ -48,7 +48,7 @@ from pipelines.plan.stage import stage_from_json
 from statestore.errors import InvalidInput
 
 # The fields of a known query that its driver may change.
-_REPORTED = ("writes", "repeated_writes", "sources", "outputs")
+_REPORTED = ("writes", "repeated_writes", "sources", "outputs", "in_use")
 
 
 def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources: ExternalResources) -> Accepted:
@@ -84,7 +84,7 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
     }
     kept = [{**query, **reported.get(query["name"], {})} for query in body["script"]["queries"]]
     script = {**body["script"], "queries": [*kept, *added]}
-    script = _with_backfills(script, job.script) if statement.kind == DEPLOY_JOB else _with_learned(script, job.script)
+    script = _redeployed(script, job.script) if statement.kind == DEPLOY_JOB else _with_learned(script, job.script)
     if not changes and script == body["script"]:
         return Accepted(())
     names = tuple(query["name"] for query in added)
@@ -130,13 +130,27 @@ def awaiting_state(entries: Iterable[StageEntry]) -> frozenset[str]:
     return frozenset(stage_from_json(each["plan"]).query for each in entries if each.get("origin") == SPARK_CHECKPOINT)
 
 
-def _with_backfills(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[str, Any]:
-    """The script with the time columns and backfill plans of a later deploy of the same code."""
-    plans = {
-        query["name"]: {"backfill": query["backfill"]} for query in deployed_again["queries"] if query.get("backfill")
-    }
+def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[str, Any]:
+    """The script with what a later deploy of the same code may change.
+
+    That is its time columns, backfill plans and expected locations, and variables that are no longer saved.
+    """
+    again = {query["name"]: query for query in deployed_again["queries"]}
+    queries = []
+    for query in script["queries"]:
+        new = again.get(query["name"], {})
+        changes = {"backfill": new["backfill"]} if new.get("backfill") else {}
+        if "locations" in query and new.get("locations", query["locations"]) != query["locations"]:
+            changes |= {"locations": new["locations"], "in_use": query.get("in_use", query["locations"])}
+        queries.append(query | changes)
     columns = {field: value for field, value in deployed_again.items() if field == "time_columns"}
-    return {**script, **columns, "queries": [{**query, **plans.get(query["name"], {})} for query in script["queries"]]}
+    variables = [name for name in script["variables"] if name in deployed_again["variables"]]
+    return {**script, **columns, "variables": variables, "queries": queries}
+
+
+def _unseen(query: dict[str, Any]) -> dict[str, Any]:
+    """The record of a query that the newest deploy has not seen, and of which it therefore expects nothing."""
+    return {field: value for field, value in query.items() if field != "locations"}
 
 
 def _with_learned(script: dict[str, Any], other: dict[str, Any]) -> dict[str, Any]:
@@ -172,11 +186,14 @@ def _replaced(
     for topic in written:
         require_writable(topic, snapshot)
     body = _with_queries(pipeline, old, stage_changes(old, job.stages), job, resources)
-    same = _with_backfills(old["script"], job.script)
+    same = _redeployed(old["script"], job.script)
     is_same_script = all(same.get(field) == value for field, value in job.script.items() if field != "queries")
     if body == old and is_same_script and not job.is_changed:
         return Accepted(() if same == old["script"] else (put(PIPELINE, pipeline, {**old, "script": same}),))
-    records = [*records, *(query for name, query in before.items() if name not in names and not query["stages"])]
+    records = [
+        *records,
+        *(_unseen(query) for name, query in before.items() if name not in names and not query["stages"]),
+    ]
     read = sorted({topic for query in records for topic in query["topics"]})
     earlier = [each for each in old.get("earlier", ()) if each["script"]["code"] in job.keep]
     earlier.append({"script": old["script"], "queries": old["queries"], "revision": revision_of(old)})

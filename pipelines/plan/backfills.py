@@ -76,6 +76,13 @@ class BackfillPlan:
         """The shortest time range in words: `hour` or `day`."""
         return "day" if self.unit_ms == DAY_MS else "hour"
 
+    @property
+    def summary(self) -> str:
+        """How the query can be backfilled, for a table's cell."""
+        if self.is_in_place:
+            return f"by {self.time_column or self.unit}"
+        return "with --into" if self.method == DESTINATION else "no"
+
     def describe(self) -> str:
         """Say in one line for users whether the query can be backfilled, and how or why not."""
         if self.is_in_place:

@@ -39,6 +39,7 @@ from pipelines.script_runtime.hosting.context import ScriptContext
 from pipelines.script_runtime.hosting.failures import failure_of, with_ansi_hint
 from pipelines.script_runtime.hosting.host import Host
 from pipelines.script_runtime.hosting.intercept import intercept_process, intercept_queries
+from pipelines.script_runtime.hosting.stop_handler import StopHandler
 from pipelines.script_runtime.queries.launcher import Launcher
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import check_batch_writes
@@ -47,6 +48,8 @@ from pipelines.script_runtime.queries.redirects import redirect_writes
 from pipelines.scripts.deployment import shared_variables, variables
 from pipelines.scripts.deployment.bundle import Bundle
 from pipelines.scripts.deployment.definition import Packages, Script, ScriptFailed
+from pipelines.scripts.deployment.lake_packages import is_lake_package
+from pipelines.scripts.deployment.submit_line import PACKAGES, items
 from pipelines.scripts.deployment.time_zone import TZ, local_zone, use_zone
 from pipelines.spark.background import run_in_background, warm_up_in_background
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
@@ -86,6 +89,7 @@ class ScriptDriver(PipelineDriver):
         logs.mask_with(self._secrets.masked)
         self._folder = variables.script_folder(settings.home, self.name)
         self._host = Host(self._run_script, self._queries, self._secrets)
+        self._handler = StopHandler()
         services = Services(
             settings,
             self._servers,
@@ -165,27 +169,30 @@ class ScriptDriver(PipelineDriver):
         use_zone(script.time_zone)
         folder = self._folder / script.code[:16]
         archives = program.unpack(bundle, folder)
-        context = ScriptContext(
+        context: ScriptContext = ScriptContext(
             *(self._settings, self.name, self._work, self._secrets),
-            jars=self._jars,
+            jars=lambda packages: self._jars(packages, items(context.submitted.get(PACKAGES, ""))),
             archives=lambda: archives,
             variables=values.keys,
-            notice=log.warning,
+            notice=lambda text: log.warning(str(text)),
+            options=bundle.options,
             on_jvm=self._application.remove_predecessors,
             on_created=self._context_created,
         )
-        intercept_process(context, self._queries)
+        intercept_process(context, self._queries, self._handler)
         intercept_queries(self._queries, self._start_query, self._secrets.learn)
         check_batch_writes(self._settings)
         redirect_writes(script.cloning)
         program.run_main(bundle, program.enter(bundle, folder, archives[1:]))
 
-    def _jars(self, packages: Packages) -> Sequence[Path]:
+    def _jars(self, packages: Packages, submitted: Sequence[str]) -> Sequence[Path]:
         """The jar files of the Maven packages that the script asks for.
 
-        The launcher of this process has already resolved the deployed ones into `spark_jars`.
+        The launcher of this process has already resolved the deployed ones into `spark_jars`. Earlier releases did not
+        deploy the `submitted` packages if the code named others.
         """
-        if missing := set(packages.coordinates) - set(self._script.packages.coordinates):
+        asked = {each for each in packages.coordinates if each not in submitted and not is_lake_package(each)}
+        if missing := asked - set(self._script.packages.coordinates):
             raise InvalidConfig(
                 "the script asks for packages that it did not name when it was deployed",
                 packages=", ".join(sorted(missing)),
@@ -233,7 +240,19 @@ class ScriptDriver(PipelineDriver):
                 return True
             if ending is not None and ending.done():
                 ending.result()
+        self._signal_script()
         return False
+
+    def _signal_script(self) -> None:
+        """Call the script's SIGTERM handler, and give the script time to stop its queries in its own way."""
+        self._queries.is_signalled = True
+        if not self._handler.start():
+            return
+        self._state = "stopping"
+        self._heartbeat.beat_now()
+        deadline = Deadline(_GRACE_S)
+        while not (self._host.has_ended or self._handler.has_raised or self._aborted.is_set() or deadline.has_passed):
+            self._host.join(_POLL_S)
 
     def _update_state(self) -> None:
         if self._state == "running":
@@ -346,6 +365,8 @@ class ScriptDriver(PipelineDriver):
         queries.interrupt()
         if was_waiting and not self._aborted.is_set():
             self._host.join(_GRACE_S)
+        if not self._aborted.is_set():
+            self._handler.join(_GRACE_S)
 
     def _active_queries(self) -> list[str]:
         if self._aborted.is_set():

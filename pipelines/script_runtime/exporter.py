@@ -39,6 +39,7 @@ from pipelines.metastore.statement import Job, add_query
 from pipelines.script_runtime.driver import deployed_variables
 from pipelines.script_runtime.hosting import program
 from pipelines.script_runtime.hosting.context import ScriptContext
+from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.script_runtime.hosting.host import Host
 from pipelines.script_runtime.hosting.intercept import intercept_process, intercept_queries
 from pipelines.script_runtime.queries.exported import require_not_continued
@@ -136,10 +137,15 @@ class Exporter:
             variables=values.keys,
             # The deploy has shown them.
             notice=lambda _text: None,
+            options=bundle.options,
         )
         intercept_process(context, self._queries)
         intercept_queries(self._queries, self._start, self.secrets.learn)
-        program.run_main(bundle, program.enter(bundle, self.work / "code", archives[1:]))
+        file = program.enter(bundle, self.work / "code", archives[1:])
+        deletions = Deletions()
+        deletions.guard_python()
+        deletions.guard_hadoop()
+        program.run_main(bundle, file)
 
     def _start(self, frame: DataFrame, writer: Writer, _native: DataStreamWriter) -> LiveQuery:
         try:

@@ -10,11 +10,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
-from typing import Any
 
 from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame
@@ -29,30 +27,43 @@ from pipelines.metastore.jobs import require_same_code
 from pipelines.plan.stage import Stage
 from pipelines.script_runtime.hosting import program
 from pipelines.script_runtime.hosting.context import ScriptContext
+from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.script_runtime.hosting.host import Host
 from pipelines.script_runtime.hosting.intercept import intercept_process, intercept_queries
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
-from pipelines.script_runtime.queries.locations import check_batch_writes, require_shared_query, unshared_notices
+from pipelines.script_runtime.queries.locations import (
+    check_batch_writes,
+    require_shared_query,
+    sink_and_state,
+    unshared_notices,
+)
 from pipelines.script_runtime.queries.redirects import redirect_writes, redirected
+from pipelines.script_runtime.queries.restarts import require_restartable
 from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.lake import engine_steps
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner
 from pipelines.scripts.compiler.task_counts import idle_core_notices
 from pipelines.scripts.deployment import variables
-from pipelines.scripts.deployment.bundle import Bundle, collect
-from pipelines.scripts.deployment.definition import Inspection, Packages, Request, Script
-from pipelines.scripts.deployment.lake_packages import require_built_for_spark
+from pipelines.scripts.deployment.bundle import Bundle
+from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT, Inspection, Packages, Request, Script
+from pipelines.scripts.deployment.java_kafka import equivalent_settings
 from pipelines.scripts.deployment.libraries import is_installed
 from pipelines.scripts.deployment.missing_packages import require_delta
+from pipelines.scripts.deployment.notices import Notice
 from pipelines.scripts.deployment.other_brokers import unreachable_notices
+from pipelines.scripts.deployment.project_files import ProjectFiles
 from pipelines.scripts.deployment.spark_options import without_included
+from pipelines.scripts.deployment.submit_line import JAVA_OPTIONS
 from pipelines.scripts.deployment.time_zone import TZ, local_zone, use_zone
+from pipelines.scripts.deployment.variable_reads import VariableReads
 from pipelines.scripts.spark_state.exportable import why_not_exportable
 from pipelines.scripts.spark_state.script import Importing, ScriptImport
 from statestore.errors import InvalidInput, RollforwardError
 
 _QUIET_S = 10.0
+# Its folders are stored with the code, not as a variable.
+_PYTHONPATH = "PYTHONPATH"
 # Spark's errors for output that a query would have created by now, had it run.
 _NO_OUTPUT_YET = (
     *("TABLE_OR_VIEW_NOT_FOUND", "PATH_NOT_FOUND", "UNABLE_TO_INFER_SCHEMA"),
@@ -66,7 +77,8 @@ class Inspector:
     For a pipeline that exists already, `deployed` is its script's description and `stored` has its queries' stages.
     """
 
-    _plans_backfills = True
+    # False in a comparison, which stores nothing, and which rejects writes through the JVM by itself.
+    _is_deploy = True
 
     def __init__(
         self,
@@ -90,13 +102,16 @@ class Inspector:
         self.work = spark_folder(settings.home, request.pipeline)
         self._secrets, self._queries = variables.Secrets(), Queries(self._pause)
         self._notices: list[str] = []
+        self._option_notices = list(request.notices)
+        self._reads, self._deletions = VariableReads(self._environment), Deletions()
         self._context = ScriptContext(
             *(settings, request.pipeline, self.work, self._secrets),
             jars=jars,
             archives=lambda: program.unpack(self._collect(), self.work / "code"),
             variables=lambda: self._variables(self._collect()),
-            notice=self._notices.append,
-            check=require_built_for_spark,
+            notice=self._option_notices.append,
+            options=request.options,
+            is_deploy=True,
             on_created=lambda _context: self._note_zone(),
         )
         self._paused, self._lock = threading.Event(), threading.RLock()
@@ -106,9 +121,7 @@ class Inspector:
         self._cores = 0
         self._rejected: RollforwardError | None = None
         self._first: tuple[Bundle, Script, Planner] | None = None
-        self._directory = os.getcwd()
-        self._opened: set[str] = set()
-        self._loaded = set(sys.modules)
+        self._files = ProjectFiles(request, deployed, settings.home, self.work)
 
     def run(self) -> Inspection:
         """Run the PySpark script until it has started its streaming queries and waits, and return what to deploy.
@@ -147,12 +160,12 @@ class Inspector:
             raise InvalidInput(rejected.message, **fields, hint=rejected.hint) from None
         self._notices += self._import.notices
         bundle, script, _ = self._first
-        script = replace(script, queries=tuple(each.record for each in self._planned))
+        values = self._variables(bundle)
+        script = replace(script, queries=tuple(each.record for each in self._planned), variables=tuple(sorted(values)))
         stages = tuple(stage for each in self._planned for stage in each.stages)
-        values, notices = self._variables(bundle), [*self._notices, *self._unstored(bundle)]
-        notices += [
-            f"the libraries in {each} are not stored; other machines need them too" for each in bundle.libraries
-        ]
+        notices = [*self._option_notices, *self._notices, *self._files.unstored_notices(bundle), *self._reads.notices()]
+        kept = "deploy has not let the script delete these, but every start of the pipeline will"
+        notices += [Notice(f"{kept}: {path}", kept, path) for path in sorted(self._deletions.skipped)[:5]]
         # A cluster's executors may not have registered yet.
         cores = spark_cores(self._settings, None) or self._cores
         if script.tasks == Settings.model_fields["tasks"].default:
@@ -164,14 +177,13 @@ class Inspector:
     def _main(self) -> None:
         request = self._request
         use_zone(self._zone)
-        os.environ.update(request.variables)
+        os.environ.update({name: value for name, value in request.variables.items() if name != _PYTHONPATH})
         self._given_tz = os.environ.get(TZ)
-        sys.path.insert(0, str(request.script.parent))
+        self._notices += self._files.extend_import_path()
         bundle = self._collect()
         self._secrets.learn(self._variables(bundle))
         folder = self.work / "code"
         script = program.enter(bundle, folder, program.unpack(bundle, folder)[1:])
-        self._loaded = set(sys.modules)
         intercept_process(self._context, self._queries)
         intercept_queries(self._queries, self._start, self._secrets.learn)
         check_batch_writes(self._settings)
@@ -186,17 +198,28 @@ class Inspector:
             sleep(seconds)
 
         time.sleep = pause_or_sleep  # type: ignore[assignment]
-        sys.addaudithook(self._audit)
+        self._files.watch()
+        self._reads.watch()
+        self._deletions.guard_python()
+        if self._is_deploy:
+            self._deletions.guard_hadoop()
         program.run_main(bundle, script)
 
     def _variables(self, bundle: Bundle) -> dict[str, str]:
         """The environment variables to save with a deployed script.
 
-        They are those that its files mention, that `--env` names, or that an earlier deploy saved.
+        They are those that it reads, that `--env` names, or that an earlier deploy saved.
         """
-        named = {*self._request.variables, *(self._deployed.variables if self._deployed else ())}
+        named = {*self._request.variables.keys() - {_PYTHONPATH}, *(self._deployed.variables if self._deployed else ())}
         found = {name: value for name, value in self._environment.items() if name in named}
-        values = variables.mentioned(bundle, self._environment) | found
+        values = self._reads.found(bundle) | found
+        self._secrets.learn(values)
+        temporary = variables.temporary_credentials(self._environment) - self._request.variables.keys()
+        if left_out := ", ".join(sorted(temporary & values.keys())):
+            self._notices.append(
+                f"the temporary credentials in {left_out} are not saved, so the driver needs its own; --env saves them"
+            )
+        values = {name: value for name, value in values.items() if name not in temporary}
         # This shell's zone must not become that of a deployed pipeline.
         if self._zone and TZ in values:
             values[TZ] = self._zone
@@ -216,25 +239,7 @@ class Inspector:
         threading.Event().wait()
 
     def _collect(self) -> Bundle:
-        request = self._request
-        search_path = [entry for entry in sys.path if not Path(entry).is_relative_to(self.work)]
-        collected = partial(
-            collect,
-            request.script,
-            request.arguments,
-            search_path,
-            py_files=request.py_files,
-            files=request.files,
-            imported=[name for name in sys.modules.copy() if name not in self._loaded and "." not in name],
-        )
-        bundle, deployed = collected(), self._deployed
-        if deployed is not None and not request.replaces and bundle.fingerprint != deployed.code:
-            # An unchanged script that an earlier release deployed must still count as unchanged.
-            with suppress(InvalidInput):
-                legacy = collected(legacy=True)
-                bundle = legacy if legacy.fingerprint == deployed.code else bundle
-        # The script may have changed its directory by now.
-        return replace(bundle, directory=self._directory)
+        return self._files.collect(self._context.files)
 
     def _start(self, frame: DataFrame, writer: Writer, _native: DataStreamWriter) -> LiveQuery:
         with self._lock:
@@ -254,9 +259,12 @@ class Inspector:
         planned = planner.plan(frame, writer, self._queries)
         require_shared_query(frame, planned, self._request.pipeline, self._settings)
         self._notices += unshared_notices(frame, planned, self._request.pipeline, self._settings)
-        if self._plans_backfills and (planned.is_new or self._request.replaces or self._request.time_columns):
+        if self._is_deploy and (planned.is_new or self._request.replaces or self._request.time_columns):
             query = ScriptQuery(self._request.pipeline, script, self._settings, frame, planned)
             planned = with_backfill(query, self._secrets)
+        if self._is_deploy:
+            self._notices += require_restartable(frame.sparkSession, planned, self._deletions)
+            planned = self._with_locations(frame, planned)
         self._import.add(script, frame, planned)
         self._planned.append(planned)
         self._cores = frame.sparkSession.sparkContext.defaultParallelism
@@ -267,10 +275,26 @@ class Inspector:
             self._steps[planned.record.name] = planned.record.steps
         self._notices += planned.notices
         servers = [options.get(SERVERS, "") for options in (*kafka_sources(frame), writer.options)]
-        self._notices += map(self._secrets.masked, unreachable_notices(planned.record.name, servers, self._settings))
+        unreachable = unreachable_notices(planned.record.name, servers, self._settings)
+        self._notices += [notice.masked(self._secrets.masked) for notice in unreachable]
+        self._notices += self._kafka_advice(frame, writer)
         live = LiveQuery(self._queries, planned.record, writer.query_name, planned.record.name)
         self._queries.add(live)
         return live
+
+    def _with_locations(self, frame: DataFrame, planned: PlannedQuery) -> PlannedQuery:
+        sink, state = sink_and_state(frame.sparkSession, planned, self._request.pipeline, self._settings)
+        # The default is below this machine's home, and must not make a deploy from another one a change.
+        if state.startswith(DEFAULT_CHECKPOINT) and planned.record.state.startswith(DEFAULT_CHECKPOINT):
+            state = planned.record.state
+        locations = (self._secrets.masked(sink), self._secrets.masked(state))
+        return replace(planned, record=replace(planned.record, locations=locations))
+
+    def _kafka_advice(self, frame: DataFrame, writer: Writer) -> list[str]:
+        """The service's settings for the Java truststores and logins of a query."""
+        java_options = frame.sparkSession.conf.get(JAVA_OPTIONS, None) or ""
+        found = (equivalent_settings(options, java_options) for options in (*kafka_sources(frame), writer.options))
+        return [self._secrets.masked(advice) for advice in found if advice]
 
     def _describe(self) -> tuple[Bundle, Script, Planner]:
         """Collect the PySpark script's files and settings for deployment, and create the planner for its queries.
@@ -346,24 +370,3 @@ class Inspector:
                 f"the pipeline keeps the time zone {zone}; to change it, use --replace --env {TZ}=ZONE"
             )
         return zone
-
-    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open" and isinstance(arguments[0], str | os.PathLike) and arguments[1] in ("r", "rb"):
-            self._opened.add(os.path.abspath(os.fsdecode(arguments[0])))
-
-    def _unstored(self, bundle: Bundle) -> list[str]:
-        """A warning that lists the nearby data files that the script has read but the deploy will not store.
-
-        Another machine would lack them. The list is empty if there are none.
-        """
-        near = (Path(bundle.directory), Path(bundle.script).parent)
-        stored = [*self._request.files, *self._request.py_files, self._settings.home]
-        stored += [Path(root, name) for name in bundle.contents if (root := bundle.origins.get(name.partition("/")[0]))]
-        paths = [
-            str(path)
-            for path in map(Path, sorted(self._opened.copy()))
-            if any(map(path.is_relative_to, near)) and not any(map(path.is_relative_to, stored))
-            if path.suffix != ".py" and path.parent.name != "__pycache__" and path.is_file() and not is_installed(path)
-        ]
-        listed = ", ".join(paths[:5])
-        return [f"the script reads {listed}; store with --files what another machine would lack"] if paths else []

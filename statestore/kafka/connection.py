@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import confluent_kafka as ck
 from confluent_kafka.admin import AdminClient
-from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_exponential_jitter
+from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_exponential, wait_random
 
 from statestore.config import KafkaConfig
 from statestore.errors import DataCorrupted, Fault, InvalidConfig, Unavailable
@@ -223,7 +223,7 @@ def _retry_policy(seconds: float) -> Retrying:
     return Retrying(
         retry=retry_if_exception(is_transient),
         stop=stop_after_delay(seconds),
-        wait=wait_exponential_jitter(multiplier=0.05, max=1.0),
+        wait=wait_exponential(multiplier=0.05, max=0.5) + wait_random(0, 0.5),
         before_sleep=lambda state: _refresh(state.args[0]),
         reraise=True,
     )

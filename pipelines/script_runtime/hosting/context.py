@@ -6,7 +6,8 @@ The JVM starts only then, so that it inherits the variables that the script has 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,14 +17,25 @@ from pipelines.config.settings import Settings
 from pipelines.script_runtime.hosting import workers
 from pipelines.scripts.compiler.session import SCRIPT_OPTIONS, script_conf
 from pipelines.scripts.deployment.definition import Packages
-from pipelines.scripts.deployment.spark_options import sort_options, submit_options
+from pipelines.scripts.deployment.lake_packages import replace_other_builds, require_built_for_spark
+from pipelines.scripts.deployment.notices import Notice, ignored
+from pipelines.scripts.deployment.spark_options import SparkOptions, sort_options
+from pipelines.scripts.deployment.submit_line import (
+    AT_LAUNCH,
+    FILES,
+    JAVA_OPTIONS,
+    PY_FILES,
+    combined,
+    items,
+    parse_line,
+)
 from pipelines.scripts.deployment.time_zone import TZ, local_zone
 from pipelines.scripts.deployment.variables import Secrets, for_workers
 from pipelines.spark import jvm
 from pipelines.spark.cluster import is_cluster
+from statestore.errors import InvalidInput
 
-# A driver's JVM needs our options too.
-_APPENDED = "spark.driver.extraJavaOptions"
+_NOT_STORED = "these files are not stored, so the agent's machine needs them at the same paths"
 
 
 class ScriptContext:
@@ -33,7 +45,8 @@ class ScriptContext:
     archives: gives the script's modules for the workers.
     variables: gives the names of the script's environment variables.
     notice: tells the user what was overridden.
-    check: called with the packages before they are downloaded, and then with all jars. It may reject them.
+    options: the Spark properties of the launch line.
+    is_deploy: reject what cannot work. A driver only warns, because an earlier release may have accepted it.
     on_jvm: called with the Py4J gateway before each context is created.
     on_created: called with each new context.
     """
@@ -49,7 +62,8 @@ class ScriptContext:
         archives: Callable[[], Sequence[Path]],
         variables: Callable[[], Collection[str]],
         notice: Callable[[str], None],
-        check: Callable[[Sequence[Path | str]], None] = lambda _packages: None,
+        options: Mapping[str, str],
+        is_deploy: bool = False,
         on_jvm: Callable[[Any], None] = lambda _gateway: None,
         on_created: Callable[[SparkContext], None] = lambda _context: None,
     ) -> None:
@@ -57,42 +71,53 @@ class ScriptContext:
         self._settings, self._pipeline, self._work, self._secrets = settings, pipeline, work, secrets
         self._jars, self._archives, self._notice, self._on_created = jars, archives, notice, on_created
         self._variables, self._on_jvm, self._inherited = variables, on_jvm, dict(os.environ)
-        self._check = check
-        self._submitted: dict[str, str] = {}
+        self._is_deploy = is_deploy
+        # The launch line's properties with those of PYSPARK_SUBMIT_ARGS, and the properties files that the latter names.
+        self.submitted = dict(options)
+        self.files: list[Path] = []
 
     def launch_jvm(self, options: Mapping[str, str]) -> None:
         """Launch the JVM unless it runs."""
         self._read_submit_args()
+        # Only these must be known at launch. Everything on the JVM's command line is visible to other users.
+        options = _with_our_flags(
+            {name: value for name, value in {**self.submitted, **options}.items() if name in AT_LAUNCH}
+        )
         # Not `jvm.launch`: its thread would wait for PySpark's lock, which `getOrCreate` holds in this one.
         SparkContext._ensure_initialized(conf=jvm.spark_conf(self._settings, self._work, {**SCRIPT_OPTIONS, **options}))
 
     def _read_submit_args(self) -> None:
-        self._submitted |= submit_options(os.environ.pop("PYSPARK_SUBMIT_ARGS", ""))
+        line = parse_line(os.environ.pop("PYSPARK_SUBMIT_ARGS", ""), Path())
+        if self._is_deploy:
+            line.require_valid()
+        for notice in (*line.notices, *(f"PYSPARK_SUBMIT_ARGS: {error}" for error in line.errors)):
+            self._notice(notice)
+        self.submitted = combined(line.options, self.submitted)
+        self.files += line.files
 
     def conf(self, asked: Mapping[str, str]) -> SparkConf:
         """The Spark configuration for a context that the script creates with these options. Raises `InvalidInput`."""
         self._read_submit_args()
-        asked = {**self._submitted, **asked}
+        asked = combined(self.submitted, asked)
         self._secrets.learn(asked)
         service = dict(jvm.spark_conf(self._settings, self._work, SCRIPT_OPTIONS).getAll())
         # A `SparkConf` that is made after the JVM has started includes the service's values.
         service["spark.submit.deployMode"] = "client"
         wanted = sort_options({name: value for name, value in asked.items() if value != service.get(name)}, service)
-        for notice in wanted.notices:
-            self._notice(notice)
+        jars = self._resolved(wanted)
         self.packages = wanted.packages
-        self._check(wanted.packages.coordinates)
-        jars: list[Path | str] = [*self._jars(wanted.packages), *wanted.jars]
-        self._check(jars)
+        for notice in (*wanted.notices, *self._other_notices(wanted)):
+            self._notice(notice)
         # Ours is deleted with the driver's other files. Tables must outlive it, as they do with Spark's default.
         options = {"spark.sql.warehouse.dir": str(Path("spark-warehouse").absolute()), **wanted.options}
         if is_cluster(self._settings) and (zone := local_zone()):
             # For the executors' JVMs and their Python workers. Local ones inherit it.
             options.setdefault(f"spark.executorEnv.{TZ}", zone)
-        if jvm.JAVA_OPTIONS not in options.get(_APPENDED, jvm.JAVA_OPTIONS):
-            options[_APPENDED] = f"{jvm.JAVA_OPTIONS} {options[_APPENDED]}"
-        # Only these must be known at launch. Everything on the JVM's command line is visible to other users.
-        self.launch_jvm({name: options[name] for name in (_APPENDED, "spark.driver.memory") if name in options})
+        if is_cluster(self._settings) and options.get(PY_FILES):
+            # spark-submit does this, so that executors fetch them.
+            options[FILES] = ",".join(items(options.get(FILES, "")) + items(options[PY_FILES]))
+        options = _with_our_flags(options)
+        self.launch_jvm(options)
         java: Any = SparkContext._jvm
         java.System.setProperty("derby.system.home", os.getcwd())
         conf = script_conf(self._settings, self._work, jars, options)
@@ -101,8 +126,38 @@ class ScriptContext:
         named = {**options, **self._settings.spark_conf}.get("spark.app.name")
         return conf.setAppName(named or f"rollforward-{self._pipeline}")
 
+    def _resolved(self, wanted: SparkOptions) -> list[Path | str]:
+        """All jars of the context. Builds for another Spark are replaced in `wanted`."""
+        if not self._is_deploy:
+            with suppress(InvalidInput):
+                replace_other_builds(wanted)
+            return [*self._jars(wanted.packages), *wanted.jars]
+        replace_other_builds(wanted)
+        downloaded = self._jars(wanted.packages)
+        if replace_other_builds(wanted, downloaded):
+            downloaded = self._jars(wanted.packages)
+        require_built_for_spark(downloaded)
+        return [*downloaded, *wanted.jars]
+
+    def _other_notices(self, wanted: SparkOptions) -> Iterator[str]:
+        for name, value in self._settings.spark_conf.items():
+            if wanted.options.get(name, value) != value:
+                yield ignored(name, "the setting spark_conf has another value")
+        if self._is_deploy and self._settings.agent:
+            lists = (wanted.options.get(name, "") for name in (FILES, PY_FILES, "spark.archives"))
+            for file in (*wanted.jars, *items(",".join(lists))):
+                if "://" not in file.removeprefix("file://"):
+                    yield Notice(f"{_NOT_STORED}: {file}", _NOT_STORED, file)
+
     def created(self, context: SparkContext) -> None:
         """Ship the script's code, files and variables to the workers of a newly created Spark context."""
         variables = for_workers(self._variables(), self._inherited) if is_cluster(self._settings) else None
         workers.ship(context, self._archives(), variables)
         self._on_created(context)
+
+
+def _with_our_flags(options: dict[str, str]) -> dict[str, str]:
+    """A driver's JVM needs our Java options as well as the script's."""
+    if jvm.JAVA_OPTIONS in options.get(JAVA_OPTIONS, jvm.JAVA_OPTIONS):
+        return options
+    return {**options, JAVA_OPTIONS: f"{jvm.JAVA_OPTIONS} {options[JAVA_OPTIONS]}"}

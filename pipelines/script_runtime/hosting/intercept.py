@@ -7,7 +7,6 @@ import inspect
 import os
 import signal
 import sys
-import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
@@ -25,6 +24,7 @@ from pyspark.sql.utils import to_str
 from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.hosting.context import ScriptContext
 from pipelines.script_runtime.hosting.failures import log_errors_once
+from pipelines.script_runtime.hosting.stop_handler import StopHandler
 from pipelines.script_runtime.queries.live import Queries
 from pipelines.scripts.compiler.kafka_options import ISOLATION
 
@@ -204,13 +204,13 @@ def intercept_queries(queries: Queries, start: Start, learn: Callable[[dict[str,
     )
 
 
-def intercept_process(context: ScriptContext, queries: Queries) -> ExitStack:
+def intercept_process(context: ScriptContext, queries: Queries, handler: StopHandler | None = None) -> ExitStack:
     """Patch PySpark so that a user's script creates its SparkContext with the service's configuration.
 
     Also keeps the script from ending the driver's process. Closing the returned stack undoes the patches.
     """
     create, stop, set_property = SparkContext.__init__, SparkContext.stop, SparkContext.setSystemProperty
-    set_handler, read_line = signal.signal, builtins.input
+    handler, read_line = handler or StopHandler(), builtins.input
 
     def create_context(self: SparkContext, *arguments: Any, **keywords: Any) -> None:
         given = inspect.signature(create).bind(self, *arguments, **keywords).arguments
@@ -229,12 +229,6 @@ def intercept_process(context: ScriptContext, queries: Queries) -> ExitStack:
         context.launch_jvm({})
         set_property(key, value)
 
-    def handle_signal(number: int, handler: Any) -> Any:
-        # The script is not in the main thread, and the driver needs its signals. An ignored alarm would kill it.
-        if threading.current_thread() is threading.main_thread() or number == signal.SIGALRM:
-            return set_handler(number, handler)
-        return signal.SIG_DFL
-
     def await_enter(prompt: object = "") -> str:
         if queries.active():
             queries.wait(lambda: not queries.active())
@@ -248,7 +242,8 @@ def intercept_process(context: ScriptContext, queries: Queries) -> ExitStack:
         (SparkContext, "stop", stop_context),
         (SparkContext, "setSystemProperty", staticmethod(set_system_property)),
         (SparkSession.Builder, "remote", SparkSession.Builder.master),
-        (signal, "signal", handle_signal),
+        (signal, "signal", handler.set),
+        (signal, "getsignal", handler.get),
         (builtins, "input", await_enter),
     )
 

@@ -14,13 +14,15 @@ from collections.abc import Sequence
 from importlib.abc import Loader, MetaPathFinder, SourceLoader
 from importlib.machinery import ModuleSpec
 from importlib.resources.abc import Traversable, TraversableResources
-from importlib.util import decode_source, spec_from_file_location
+from importlib.util import decode_source, find_spec, spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
+from typing import Any
 
 from pipelines.script_runtime.hosting import stored_files
 from pipelines.scripts.deployment import libraries
 from pipelines.scripts.deployment.bundle import FILES, MAIN, PY_FILES, Bundle
+from statestore.errors import InvalidInput
 
 # The module that the script replaces. Its functions are still running.
 _replaced: list[ModuleType] = []
@@ -108,6 +110,9 @@ def unpack_files(bundle: Bundle, folder: Path) -> list[Path]:
     """Write the bundle's files into the folder. Returns the archives among its `--py-files`."""
     archives = []
     for name, data in bundle.contents.items():
+        if name == MAIN and bundle.entry:
+            # Its package may have the same name.
+            continue
         relative = Path(bundle.script).name if name == MAIN else name.removeprefix(FILES).removeprefix(PY_FILES)
         # Spark recognises an archive by its suffix, and a wheel is a ZIP archive.
         path = folder / (f"{relative}.zip" if name.startswith(PY_FILES) and name.endswith(".whl") else relative)
@@ -132,7 +137,7 @@ def enter(bundle: Bundle, folder: Path, archives: Sequence[Path]) -> Path:
         script = folder / script.name
     os.chdir(bundle.directory if script == Path(bundle.script) and os.path.isdir(bundle.directory) else folder)
     sys.argv = [str(script), *bundle.arguments]
-    libraries.add_to_path(bundle.libraries)
+    libraries.add_to_path(dict.fromkeys((*bundle.roots, *bundle.libraries)))
     sys.path[:0] = map(str, archives)
     use_stored(bundle, folder)
     return script
@@ -155,9 +160,26 @@ def run_main(bundle: Bundle, script: Path) -> None:
 
     That module stays in place afterwards, because Spark pickles the script's functions as members of it.
     """
-    loader = _StoredLoader(str(script), bundle.contents[MAIN], script.parent)
     module = ModuleType("__main__")
-    module.__file__, module.__loader__ = str(script), loader
+    if bundle.entry and ":" not in bundle.entry:
+        spec = module.__spec__ = _main_spec(bundle.entry)
+        module.__package__ = spec.parent
+        sys.argv[0] = str(spec.origin)
+    else:
+        loader = _StoredLoader(str(script), bundle.contents[MAIN], script.parent)
+        spec = ModuleSpec("__main__", loader, origin=str(script))
+    source: Any = spec.loader
+    module.__file__, module.__loader__ = spec.origin, source
     _replaced.append(sys.modules["__main__"])
     sys.modules["__main__"] = module
-    exec(loader.get_code("__main__"), vars(module))
+    exec(source.get_code(spec.name), vars(module))
+
+
+def _main_spec(name: str) -> ModuleSpec:
+    """What `python -m` would run. This imports the packages above it."""
+    spec = find_spec(name.partition(".")[0]) and find_spec(name)
+    if spec is None:
+        raise InvalidInput(
+            "no such module", module=name, hint="check its name, or add its folder as in --env PYTHONPATH=src"
+        )
+    return spec if spec.submodule_search_locations is None else _main_spec(f"{name}.__main__")

@@ -21,25 +21,19 @@ from pipelines.scripts.deployment.bundle import FILES, Bundle
 _OF_OS = [name for name in ("open", "stat", "listdir", "scandir", "listxattr", "getxattr") if hasattr(os, name)]
 
 
-class _WithCopies:
-    """A function such as `open` that falls back to a file's stored copy.
+class ReplacedFunction:
+    """The base for an object that stands in for the function `module:name`, and is pickled as that function.
 
     It compares equal to the function, since the standard library looks functions up in sets like `os.supports_fd`.
     """
 
-    def __init__(self, name: str, copy_of: Callable[[Any], str | None]) -> None:
-        self._name, self._copy_of = name, copy_of
+    def __init__(self, name: str) -> None:
+        self._name = name
         self.__wrapped__ = pkgutil.resolve_name(name)
-        self.__name__ = self.__wrapped__.__name__
+        self.__name__: str = self.__wrapped__.__name__
 
-    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
-        try:
-            return self.__wrapped__(*arguments, **keywords)
-        except FileNotFoundError:
-            copy = self._copy_of(arguments[0]) if arguments and keywords.get("dir_fd") is None else None
-            if copy is None:
-                raise
-        return self.__wrapped__(copy, *arguments[1:], **keywords)
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)
 
     def __eq__(self, other: object) -> bool:
         return other is self or bool(other == self.__wrapped__)
@@ -49,6 +43,23 @@ class _WithCopies:
 
     def __reduce__(self) -> tuple[object, ...]:
         return pkgutil.resolve_name, (self._name,)
+
+
+class _WithCopies(ReplacedFunction):
+    """A function such as `open` that falls back to a file's stored copy."""
+
+    def __init__(self, name: str, copy_of: Callable[[Any], str | None]) -> None:
+        super().__init__(name)
+        self._copy_of = copy_of
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        try:
+            return self.__wrapped__(*arguments, **keywords)
+        except FileNotFoundError:
+            copy = self._copy_of(arguments[0]) if arguments and keywords.get("dir_fd") is None else None
+            if copy is None:
+                raise
+        return self.__wrapped__(copy, *arguments[1:], **keywords)
 
 
 class _Mkdir(_WithCopies):

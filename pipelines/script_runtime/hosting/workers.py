@@ -10,12 +10,13 @@ import os
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
+from urllib.parse import unquote
 
 import structlog
 from pyspark import SparkContext, SparkFiles
 
 from pipelines.script_runtime.hosting import program, stored_files
-from pipelines.scripts.deployment.bundle import FILES, Bundle
+from pipelines.scripts.deployment.bundle import FILES, OWN, Bundle
 from pipelines.scripts.deployment.time_zone import local_zone, use_zone
 from statestore.errors import Unavailable
 
@@ -39,7 +40,9 @@ def ship(context: SparkContext, archives: Sequence[Path], variables: Mapping[str
     files = _add_spark_files(bundle)
     if variables is None:
         return
-    libraries = {"PYTHONPATH": os.pathsep.join(bundle.libraries)} if bundle.libraries else {}
+    _send_to_jvms(context, _by_base_name(bundle, files), archives[0].parent / OWN)
+    path = os.pathsep.join(dict.fromkeys((*bundle.roots, *bundle.libraries)))
+    libraries = {"PYTHONPATH": path} if path else {}
     for name, value in {**variables, **libraries}.items():
         context.environment.setdefault(name, value)
     if edited := [name for name, data in files.items() if data != bundle.contents[FILES + name]]:
@@ -71,10 +74,32 @@ def enter() -> None:
 def _add_spark_files(bundle: Bundle) -> Mapping[str, bytes]:
     """Put the `--files` where `SparkFiles.get` looks, which on a cluster is also the workers' working directory.
 
-    `addFile` takes no folders on a cluster, and would reject a script's own call for the same name. Returns the files.
+    `addFile` takes no folders on a cluster. Returns the files.
     """
     files, root = stored_files.given_files(bundle), Path(SparkFiles.getRootDirectory())
-    for name, data in files.items():
+    for name, data in {**_by_base_name(bundle, files), **files}.items():
         if not (root / name).exists():
             program.write_file(root / name, data)
     return files
+
+
+def _by_base_name(bundle: Bundle, files: Mapping[str, bytes]) -> dict[str, bytes]:
+    """The `--files` that are no folders, under the names that `spark-submit` gives them."""
+    nested = {Path(name).name: files[name] for name in bundle.nested_files}
+    return nested | {name: data for name, data in files.items() if "/" not in name}
+
+
+def _send_to_jvms(context: SparkContext, files: Mapping[str, bytes], folder: Path) -> None:
+    """Have Spark fetch the files into each executor's working directory before any task, with or without Python."""
+    add_file = context.addFile
+    for name in files.keys() - {unquote(url).rpartition("/")[2] for url in context.listFiles}:
+        program.write_file(folder / name, files[name])
+        add_file((folder / name).absolute().as_uri())
+
+    def add_once(path: str, recursive: bool = False) -> None:
+        # Spark rejects a second path for a name, even with the same content.
+        file = Path(path.removeprefix("file://"))
+        if not (file.name in files and file.is_file() and file.read_bytes() == files[file.name]):
+            add_file(path, recursive)
+
+    vars(context)["addFile"] = add_once

@@ -42,7 +42,7 @@ from pipelines.script_runtime.queries.delivery import query_sink
 from pipelines.script_runtime.queries.exported import require_not_continued
 from pipelines.script_runtime.queries.lags import SparkLags
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
-from pipelines.script_runtime.queries.locations import default_checkpoints, require_shared_query
+from pipelines.script_runtime.queries.locations import default_checkpoints, require_shared_query, sink_and_state
 from pipelines.script_runtime.queries.old_rows import discard_rows_of_other_builds, query_build
 from pipelines.script_runtime.queries.redirects import redirected
 from pipelines.script_runtime.queries.running import EngineQuery, SparkQuery
@@ -109,6 +109,8 @@ class Launcher:
         self.variables = set(script.variables)
         # The queries on Spark's own engine whose checkpoints are on this machine only.
         self._local: set[str] = set()
+        # The queries that the deploy saw and that have not started yet, in order.
+        self._expected = dict.fromkeys(query.name for query in script.queries if query.locations)
         self._has_batches, self._has_waited = bool(registry.newest_batches(row.name)), False
         # A pipeline that is dropped and deployed again must not find the old one's checkpoints.
         self._deployment = f"{row.deployed_at * 1000:.0f}"
@@ -129,15 +131,17 @@ class Launcher:
 
     def run(self, frame: DataFrame, planned: PlannedQuery, native: DataStreamWriter) -> LiveQuery:
         """Register the query if it is new, and start it."""
-        if self._queries.is_closing:
+        if self._queries.is_signalled or self._queries.is_closing:
             raise KeyboardInterrupt
         for notice in planned.notices:
-            log.warning(notice)
+            log.warning(str(notice))
         if planned.is_new:
             self._register(planned := self.backfills.recorded(frame, planned))
         self.backfills.finish_exchange(frame, planned)
         record = self._with_lineage(frame, planned)
         planned = replace(planned, record=record)
+        if self.reports_writes:
+            self._report_locations(frame, planned)
         log.info("starting query", query=record.name, engine=record.engine, guarantee=record.guarantee)
         query = self._on_spark(frame, planned, native) if planned.compiled is None else self._on_engine(frame, planned)
         self.backfills.find_start(frame, planned, lambda: query.isActive)
@@ -154,6 +158,18 @@ class Launcher:
         if self.reports_writes:
             self.writes.report_lineage(record)
         return record
+
+    def _report_locations(self, frame: DataFrame, planned: PlannedQuery) -> None:
+        found = sink_and_state(frame.sparkSession, planned, self._row.name, self._settings)
+        in_use = tuple(map(self._secrets.masked, found))
+        self.writes.report_in_use(planned.record.name, in_use)
+        if planned.record.locations:
+            self._expected.pop(planned.record.name, None)
+        elif self._expected and not planned.writer.query_name and not self._has_waited:
+            # With another sink and checkpoint, an unnamed query counts as new. It runs in place of the next deployed one.
+            replaced = next(iter(self._expected))
+            del self._expected[replaced]
+            self.writes.report_in_use(replaced, in_use)
 
     def finish_batch(self, session: SparkSession, planned: PlannedQuery, stages: int) -> None:
         """Finish the batch that a query left unfinished, by running only the query's first `stages` stages.

@@ -37,7 +37,8 @@ class Queries:
         self.last_terminated: LiveQuery | None = None
         self.last_start: float | None = None
         self.waiters = 0
-        self.is_closing = self.is_interrupted = False
+        # The steps of a stop, in order.
+        self.is_signalled = self.is_closing = self.is_interrupted = False
         self.changed = threading.Condition()
         self._newest: dict[str, LiveQuery] = {}
         self._events: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()

@@ -1,16 +1,21 @@
-"""Checks that what Spark's executors write for a script goes to storage that all machines share."""
+"""Where a script's queries write, and whether Spark's executors do so on storage that all machines share."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.config.settings import Settings
+from pipelines.delivery.guarantees import describe_sink
 from pipelines.delivery.local_paths import REMEDY, require_shared, unshared_path, write_check, written_location
 from pipelines.delivery.writes import capture
 from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.lineage import location_of
 from pipelines.scripts.compiler.planner import PlannedQuery, checkpoint_root, is_recoverable, own_checkpoint
+from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT
+from pipelines.scripts.deployment.notices import Notice
 from pipelines.spark.cluster import is_cluster
 
 # The beginnings of the names of logical plan nodes that have a state store when all their inputs are streams.
@@ -35,10 +40,30 @@ def unshared_notices(frame: DataFrame, planned: PlannedQuery, pipeline: str, set
     if settings.agent:
         for purpose, location in _written_by_executors(frame, planned, pipeline, settings):
             if path := unshared_path(frame.sparkSession, location, settings):
-                yield (
+                yield Notice(
                     f"the {purpose} of {planned.record.name} is the local path {path}, so the query will not start if "
-                    f"the agent runs Spark on a cluster; {REMEDY}"
+                    f"the agent runs Spark on a cluster; {REMEDY}",
+                    "these queries write to local paths, and need shared_dirs if the agent runs Spark on a cluster",
+                    planned.record.name,
                 )
+
+
+def sink_and_state(session: SparkSession, planned: PlannedQuery, pipeline: str, settings: Settings) -> tuple[str, str]:
+    """The `sink` and `state` of the query's record as they are in this process, with absolute paths."""
+
+    def absolute(path: str, format_name: str) -> str:
+        if not path or path.startswith("/") or ":" in path or (format_name.lower() == "iceberg" and "/" not in path):
+            return path
+        return location_of(session, format_name, path, None).removeprefix("file://") or path
+
+    writer = planned.writer
+    path = absolute(writer.options.get("path", ""), writer.format)
+    sink = describe_sink(replace(writer, options={**writer.options, "path": path}))
+    if planned.compiled is not None or not is_recoverable(writer):
+        return sink, planned.record.state
+    if location := own_checkpoint(session, writer):
+        return sink, f"Spark checkpoint {absolute(location, 'parquet')}"
+    return sink, DEFAULT_CHECKPOINT + default_checkpoints(session, pipeline, settings)
 
 
 def default_checkpoints(session: SparkSession, pipeline: str, settings: Settings) -> str:

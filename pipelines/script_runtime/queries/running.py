@@ -310,9 +310,14 @@ class SparkQuery(LiveQuery):
         self._native.processAllAvailable()
 
     def stop(self) -> None:
-        if self.isActive:
+        if not self.isActive:
+            return
+        # Stopping the pipeline interrupts no batch. But a `foreachBatch` function would wait for itself.
+        if self._queries.is_signalled and threading.current_thread().name in ("script", "sigterm"):
+            self.request_stop()
+        else:
             stop_query(self._jsq, self._context)
-            self._await_end()
+        self._await_end()
 
     def explain(self, extended: bool = False) -> None:
         self._native.explain(extended)

@@ -46,6 +46,14 @@ class WriteReports:
             self._lineage_reports[name] += 1
             self._put(name, sources=list(map(list, now.sources)), outputs=list(now.outputs))
 
+    def report_in_use(self, query: str, in_use: tuple[str, ...]) -> None:
+        """Queue a report of the sink and the state that a query uses, unless the metastore shows those."""
+        known = self._records[query]
+        if in_use != known.current and self._lineage_reports[query] < _REPORTS_MAX:
+            self._records[query] = replace(known, in_use=in_use)
+            self._lineage_reports[query] += 1
+            self._put(query, in_use=list(in_use))
+
     def report_output(self, query: str, location: str) -> None:
         """Add the location of a `foreachBatch` function's write, if it has one, to the query's `outputs`."""
         known = self._records[query]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from pipelines.scripts.deployment.notices import IGNORED, Notice
+
 Options = Mapping[str, str]
 SERVERS = "kafka.bootstrap.servers"
 ISOLATION = "kafka.isolation.level"
@@ -37,12 +39,16 @@ def ignored_notices(query: str, sources: Iterable[Options], sink: Options, *, is
 
     Only a query that `is_new` is told about options that do not change its results.
     """
-    sources, notices = list(sources), []
+    sources, notices = list(sources), list[str]()
     if needed := ", ".join(filter(None, (java_source_options(sources), java_sink_options(sink)))):
         notices.append(f"{query} was deployed on the engine, which ignores {needed}; a new queryName applies that")
     names = {name for each in (*sources, sink) for name in each if name.startswith("kafka.")} if is_new else set()
     if any(name.startswith(_SECURITY) for name in names):
-        notices.append(f"{query} connects to Kafka with the service's credentials, not the script's")
+        text = "to Kafka with the service's credentials, not the script's"
+        notices.append(Notice(f"{query} connects {text}", f"these queries connect {text}", query))
     if others := sorted(name for name in names - {SERVERS, *_OF_SINK, *_OF_SOURCE} if not name.startswith(_SECURITY)):
-        notices.append(f"{query} uses the service's Kafka client settings and ignores {', '.join(others)}")
+        listed = ", ".join(others)
+        notices.append(
+            Notice(f"{query} uses the service's Kafka client settings and ignores {listed}", IGNORED, listed)
+        )
     return notices

@@ -46,6 +46,7 @@ from pipelines.scripts.deployment.definition import (
     Script,
 )
 from pipelines.scripts.deployment.missing_packages import package_hint
+from pipelines.scripts.deployment.notices import Notice
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.sources.trigger_limits import LIMITS, SourceLimit
 from statestore.errors import InvalidConfig, InvalidInput
@@ -242,7 +243,7 @@ class Planner:
         notices = report.with_checkpoint(start)
         if ends and location is not None:
             require_known_outcome(session, request.writer, location)
-            notices += (f"{request.name} first repeats batch {first_batch}, which Spark has not committed",)
+            notices += (Notice(f"{request.name} first repeats batch {first_batch}, which Spark has not committed"),)
         return tuple(stages), notices
 
     def _record(
@@ -344,7 +345,8 @@ def _notices(request: QueryRequest, compiled: CompiledQuery, *, is_new: bool) ->
     sink = {} if is_delivered else request.writer.options
     notices = ignored_notices(request.name, compiled.source_options, sink, is_new=is_new)
     if is_new and is_delivered and (needed := _java_sink_options(request)):
-        notices.append(f"{request.name} sets {needed}, so Spark's Kafka sink writes its results, at least once")
+        text = f"{request.name} sets {needed}, so Spark's Kafka sink writes its results, at least once"
+        notices.append(Notice(text, f"with {needed}, Spark's Kafka sink writes these at least once", request.name))
     # A location that comes from the session would change with the name.
     if keeps_checkpoint(compiled) and request.writer.options.get("checkpointlocation"):
         notices.append(

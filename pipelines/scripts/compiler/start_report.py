@@ -10,6 +10,7 @@ from pipelines.delivery.hadoop import Folder
 from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.offsets import named_start
 from pipelines.scripts.compiler.query import QueryRequest
+from pipelines.scripts.deployment.notices import Notice
 from pipelines.scripts.deployment.variables import Secrets
 from statestore.errors import InvalidInput
 
@@ -29,20 +30,24 @@ class StartReport:
         if self.location is not None and "://" in self.location and not self.needs_checkpoint:
             return ()
         if self.location is not None and (self._folder.names("offsets") or self._folder.names("sources")):
-            return (f"{self.request.name} continues from its checkpoint at {self._url}",)
+            return self._notice(f"continues from its checkpoint at {self._url}", "its checkpoint")
         return self.without_checkpoint(kafka_sources(self.request.frame))
 
     def with_checkpoint(self, start: str) -> tuple[str, ...]:
         """For a query on our engine that has a checkpoint of Spark's, and begins at `start`."""
-        name = self.request.name
-        return (f"{name} has a Spark checkpoint at {self._url} and starts from {start}; stop the Spark job first",)
+        text = f"has a Spark checkpoint at {self._url} and starts from {start}; stop the Spark job first"
+        return self._notice(text, start, "stop the Spark job before these queries start")
 
     def without_checkpoint(self, sources: Sequence[Mapping[str, str]]) -> tuple[str, ...]:
         """For a query that starts as the options of its Kafka `sources` say."""
         name = self.request.name
-        start = f"starts from {named_start(sources) or 'the position that its source options give'}"
+        start = named_start(sources) or "the position that its source options give"
         if self.location is None:
-            return (f"{name} has no checkpointLocation, and {start}",) if self.needs_checkpoint else ()
+            return (
+                self._notice(f"has no checkpointLocation, and starts from {start}", start)
+                if self.needs_checkpoint
+                else ()
+            )
         if self.needs_checkpoint:
             raise InvalidInput(
                 "the query's checkpointLocation holds no checkpoint",
@@ -51,7 +56,12 @@ class StartReport:
                 hint="write the location as a full URL such as hdfs://..., or deploy on the machine and from the folder in "
                 "which Spark ran; if Spark has not run the query, deploy with another --start-from, or without one",
             )
-        return (f"{name} finds no checkpoint at {self._url}, and {start}",)
+        text = f"finds no checkpoint at {self._url}, and starts from {start}"
+        return self._notice(text, f"{named_start(sources) or 'its source options'} (no checkpoint found)")
+
+    def _notice(self, text: str, start: str, heading: str = "") -> tuple[str, ...]:
+        name = self.request.name
+        return (Notice(f"{name} {text}", heading, name, start),)
 
     @property
     def _folder(self) -> Folder:

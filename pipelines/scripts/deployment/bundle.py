@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
 from pathlib import Path
 
-from pipelines.scripts.deployment.libraries import is_in_environment, is_library
+from pipelines.scripts.deployment.libraries import OUR_PACKAGES, is_in_environment, is_library
 from statestore.errors import DataCorrupted, InvalidInput
 
 OWN = "__rollforward__"
@@ -31,7 +31,6 @@ _PACKAGE_DATA_MAX = BYTES_MAX // 4
 _READS_RESOURCES = re.compile(
     rb"importlib[._]resources|from\s+importlib\s+import[\w\s,(]*\bresources|pkgutil|pkg_resources"
 )
-_OUR_PACKAGES = ("pipelines", "statestore", "ops", "infra")
 _OUR_ROOT = Path(__file__).resolve().parents[3]
 
 
@@ -43,6 +42,10 @@ class Bundle:
     origins: the folder that each top-level module came from.
     libraries: the folders of the `pip install --target` libraries that the code imports. They are not stored.
     sources: the path of each of the `--files` that is not in the script's folder, by its stored name.
+    entry: what runs in place of a file, as `module` or `module:function`. `script` is then its name in the working directory.
+    options: the Spark properties of the launch line.
+    roots: the entries of the PYTHONPATH that it was deployed with.
+    nested_files: the stored names of those `--files` that are single files in a subfolder of the script's.
     """
 
     contents: Mapping[str, bytes] = field(repr=False)
@@ -52,12 +55,17 @@ class Bundle:
     origins: Mapping[str, str]
     libraries: tuple[str, ...] = ()
     sources: Mapping[str, str] = field(default_factory=dict)
+    entry: str = ""
+    options: Mapping[str, str] = field(default_factory=dict, repr=False)
+    roots: tuple[str, ...] = ()
+    nested_files: tuple[str, ...] = ()
 
     @property
     def fingerprint(self) -> str:
-        """SHA-256 of the script's stored files and arguments, independent of the folder they came from."""
+        """SHA-256 of the script's stored files, arguments and options, independent of the folder they came from."""
         hashes = {name: hashlib.sha256(data).hexdigest() for name, data in self.contents.items()}
-        return hashlib.sha256(json.dumps([hashes, self.arguments], sort_keys=True).encode()).hexdigest()
+        options = [self.options] if self.options else []
+        return hashlib.sha256(json.dumps([hashes, self.arguments, *options], sort_keys=True).encode()).hexdigest()
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -80,7 +88,8 @@ class Bundle:
     def packed(self) -> bytes:
         """Serialize the script's files and arguments as a ZIP archive. Raises `InvalidInput` if it is too large."""
         manifest = {name: getattr(self, name) for name in ("arguments", "script", "directory", "origins")}
-        manifest |= {name: value for name in ("libraries", "sources") if (value := getattr(self, name))}
+        optional = ("libraries", "sources", "entry", "options", "roots", "nested_files")
+        manifest |= {name: value for name in optional if (value := getattr(self, name))}
         # Without an entry for a folder, Python finds no namespace package in an archive.
         folders = {f"{parent}/": b"" for name in self.contents for parent in Path(name).parents[:-1]}
         entries = {**folders, **self.contents, _MANIFEST: json.dumps(manifest).encode()}
@@ -98,8 +107,8 @@ class Bundle:
         with zipfile.ZipFile(io.BytesIO(packed)) as archive:
             contents = {name: archive.read(name) for name in archive.namelist() if not name.endswith("/")}
         manifest = json.loads(contents.pop(_MANIFEST))
-        libraries = tuple(manifest.pop("libraries", ()))
-        return cls(contents, tuple(manifest.pop("arguments")), libraries=libraries, **manifest)
+        manifest |= {name: tuple(value) for name, value in manifest.items() if isinstance(value, list)}
+        return cls(contents, **manifest)
 
     @classmethod
     def unpacked(cls, packed: bytes, fingerprint: str) -> Bundle:
@@ -118,6 +127,7 @@ def collect(
     py_files: Sequence[Path] = (),
     files: Sequence[Path] = (),
     imported: Iterable[str] = (),
+    entry: str = "",
     legacy: bool = False,
 ) -> Bundle:
     """The script with every module that it can import from `search_path`, except installed ones.
@@ -127,7 +137,7 @@ def collect(
 
     legacy: choose the files as earlier releases did, with `--target` libraries and without data files.
     """
-    contents, origins = {MAIN: _read(script)}, {}
+    contents, origins = {MAIN: _source_of(entry) if entry else _read(script)}, {}
     for path in py_files:
         if path.suffix not in (".py", ".zip", ".egg", ".whl"):
             raise InvalidInput("--py-files takes .py, .zip, .egg and .whl files", file=path)
@@ -161,17 +171,28 @@ def collect(
     if not legacy and any(_READS_RESOURCES.search(data) for file, data in contents.items() if file.endswith(".py")):
         for package in packages:
             contents |= _data_files(package)
-    for name in set(origins) & set(_OUR_PACKAGES):
+    for name in set(origins) & set(OUR_PACKAGES):
         raise InvalidInput(
             "the script imports a module that has the name of one of Rollforward's packages",
             module=name,
             folder=origins[name],
-            hint=f"rename it; {', '.join(_OUR_PACKAGES)} are taken",
+            hint=f"rename it; {', '.join(OUR_PACKAGES)} are taken",
         )
     sources = {path.name: str(path) for path in files if not path.is_relative_to(script.parent)}
+    nested = [path.relative_to(script.parent) for path in files if script.parent in path.parents[1:] and path.is_file()]
     return Bundle(
-        contents, tuple(arguments), str(script), str(Path.cwd()), origins, tuple(dict.fromkeys(libraries)), sources
+        *(contents, tuple(arguments), str(script), str(Path.cwd()), origins, tuple(dict.fromkeys(libraries)), sources),
+        entry=entry,
+        nested_files=tuple(path.as_posix() for path in nested),
     )
+
+
+def _source_of(entry: str) -> bytes:
+    """The main file for a console script. That for a module is not run, and only shows what to store."""
+    module, _, function = entry.partition(":")
+    if not function:
+        return f"import {module}\n".encode()
+    return f"import sys\nfrom {module} import {function.partition('.')[0]}\nsys.exit({function}())\n".encode()
 
 
 def _locations(name: str, folders: list[str]) -> list[Path]:
@@ -180,7 +201,7 @@ def _locations(name: str, folders: list[str]) -> list[Path]:
     if spec is None:
         return []
     locations = [Path(location) for location in spec.submodule_search_locations or [spec.origin or ""]]
-    if name in _OUR_PACKAGES:
+    if name in OUR_PACKAGES:
         # Python prefers our package to a plain folder of that name, which the script means all the same.
         locations = [location for location in (*locations, Path(folders[0], name)) if location.parent != _OUR_ROOT]
     return [location for location in locations if not is_in_environment(location)]

@@ -20,6 +20,8 @@ EXACTLY_ONCE = "exactly-once"
 ALL_IN_SPARK = "all in Spark"
 # Where a stateful query starts if Spark has left a checkpoint for it.
 STATE, CHECKPOINT, EARLIEST, LATEST = "state", "checkpoint", "earliest", "latest"
+# How the `state` of a query on Spark begins if the driver chooses the location.
+DEFAULT_CHECKPOINT = "Spark checkpoint under "
 # Sinks that write nothing outside the driver.
 HARMLESS_SINKS = ("console", "memory", "noop")
 
@@ -71,6 +73,8 @@ class QueryRecord:
     steps: which of its steps run in Arrow, in words, as found when it was registered. Empty if by an earlier release.
     sources: each source's `SourceKind`, with the option's value or the table's location.
     outputs: the locations of the folders and tables that it writes. Its driver keeps these two fields up to date.
+    locations: `sink` and `state` with absolute paths, as a deploy saw them. Empty if none has recorded them.
+    in_use: the same as a driver found them. Empty until one finds others.
     """
 
     name: str
@@ -94,6 +98,22 @@ class QueryRecord:
     steps: str = ""
     sources: tuple[tuple[str, str], ...] = ()
     outputs: tuple[str, ...] = ()
+    locations: tuple[str, ...] = ()
+    in_use: tuple[str, ...] = ()
+
+    @property
+    def current(self) -> tuple[str, ...]:
+        """The sink and the state that the query really uses, in words."""
+        return self.in_use or self.locations or (self.sink, self.state)
+
+    @property
+    def moved(self) -> str:
+        """How the sink or checkpoint in use differs from the deploy's; empty if neither does."""
+        return "; ".join(
+            f"{self.name} uses {now}, but its deploy saw {before}"
+            for before, now in zip(self.locations, self.in_use, strict=False)
+            if before != now and not all(each.startswith(DEFAULT_CHECKPOINT) for each in (before, now))
+        )
 
     @property
     def tables(self) -> tuple[str, ...]:
@@ -212,7 +232,7 @@ class Script:
             if not plain[optional]:
                 del plain[optional]
         for query in plain["queries"]:
-            for optional in ("sources", "outputs"):
+            for optional in ("sources", "outputs", "locations", "in_use"):
                 if not query[optional]:
                     del query[optional]
         return plain
@@ -233,7 +253,8 @@ class Script:
 class Request:
     """What `rollforward deploy` was given. Paths are absolute. `variables` are those named with `--env`.
 
-    `directory` is the script's working directory; None for this process's.
+    `directory` is the script's working directory; None for this process's. `entry` and `options` are as in a `Bundle`,
+    and `notices` are those about the launch line.
     """
 
     pipeline: str
@@ -249,6 +270,9 @@ class Request:
     directory: Path | None = None
     time_columns: tuple[str, ...] = ()
     keeps_undelivered: bool = False
+    entry: str = ""
+    options: Mapping[str, str] = field(default_factory=dict, repr=False)
+    notices: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,56 @@ import sys
 import sysconfig
 from collections.abc import Iterable
 from functools import cache
+from importlib.util import find_spec
 from pathlib import Path, PurePosixPath
+from types import FrameType
+
+OUR_PACKAGES = ("pipelines", "statestore", "ops", "infra")
+# An installed package with more source than this is a framework rather than a job.
+_ADOPTED_BYTES_MAX = 4 * 1024 * 1024
+_adopted: list[Path] = []
+
+
+def adopt(package: str) -> list[Path]:
+    """Count the top-level package that a job starts in as its own code, even if it is installed. Returns its locations.
+
+    One with compiled code stays a library.
+    """
+    spec = find_spec(package)
+    if spec is None:
+        return []
+    locations = [Path(each).resolve() for each in spec.submodule_search_locations or [spec.origin or ""]]
+    for location in locations:
+        size = sum(file.stat().st_size for file in location.rglob("*.py"))
+        if size <= _ADOPTED_BYTES_MAX and not any(location.rglob("*.so")):
+            _adopted.append(location)
+    return locations
+
+
+def calling_user_frame() -> FrameType | None:
+    """The innermost frame of the script's own code above the function that asks.
+
+    None if there is none, or if Rollforward or Spark makes the call for it.
+    """
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None and top_package(frame) not in (*OUR_PACKAGES, "pyspark", "py4j"):
+        file = frame.f_code.co_filename
+        # This test comes first, because the next one calls functions that may ask again.
+        is_pythons = file.startswith(("<", os.path.dirname(os.__file__))) and "-packages" not in file
+        if not is_pythons and not _is_installed_file(file):
+            return frame
+        frame = frame.f_back
+    return None
+
+
+def top_package(frame: FrameType) -> str:
+    """The name of the top-level package or module whose code the frame runs."""
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+@cache
+def _is_installed_file(file: str) -> bool:
+    return is_installed(Path(file))
 
 
 def is_installed(path: Path) -> bool:
@@ -18,6 +67,8 @@ def is_installed(path: Path) -> bool:
 
 def is_in_environment(path: Path) -> bool:
     """Whether the path is in Python's standard library or in a `site-packages` folder."""
+    if any(map(path.is_relative_to, _adopted)):
+        return False
     standard = Path(sysconfig.get_path("stdlib")).resolve()
     return bool(set(path.parts) & {"site-packages", "dist-packages"}) or path.is_relative_to(standard)
 
@@ -27,13 +78,13 @@ def is_library(module: Path) -> bool:
 
     Pure Python in a folder that is not on PYTHONPATH counts as the script's own, vendored code.
     """
-    is_compiled = _installed_in(module.parent).get(module.name)
+    is_compiled = None if module in _adopted else _installed_in(module.parent).get(module.name)
     return is_compiled is not None and (is_compiled or module.parent.resolve() in _python_path())
 
 
 def add_to_path(folders: Iterable[str]) -> None:
     """Make the libraries in these folders importable, in this process and in Spark's local workers."""
-    missing = [folder for folder in folders if os.path.isdir(folder) and Path(folder) not in _python_path()]
+    missing = [folder for folder in folders if os.path.exists(folder) and Path(folder) not in _python_path()]
     if missing:
         sys.path[:0] = missing
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (*missing, os.environ.get("PYTHONPATH"))))

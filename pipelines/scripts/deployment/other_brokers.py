@@ -13,18 +13,25 @@ from functools import cache
 
 from pipelines.config.settings import Settings
 from pipelines.config.urls import broker_addresses, share_a_broker
+from pipelines.scripts.deployment.notices import Notice
 
 _CONNECT_TIMEOUT_S = 3.0
 
 
-def unreachable_notices(query: str, server_lists: Iterable[str], settings: Settings) -> list[str]:
+def unreachable_notices(query: str, server_lists: Iterable[str], settings: Settings) -> list[Notice]:
     """A notice for each of a query's `bootstrap.servers` lists that is not the service's and accepts no connection."""
     ours = [settings.bootstrap_servers, *settings.kafka_aliases]
     others = [servers for servers in dict.fromkeys(server_lists) if servers and not share_a_broker(servers, ours)]
+    advice = (
+        f"It is treated as another Kafka cluster; the service's own is at {settings.bootstrap_servers}. If the address "
+        "is a mistake, correct it and drop the pipeline before you deploy it again"
+    )
     return [
-        f"nothing listens at {servers}, so {query} will fail to connect. It is treated as another Kafka cluster; "
-        f"the service's own is at {settings.bootstrap_servers}. If the address is a mistake, correct it and drop the "
-        "pipeline before you deploy it again"
+        Notice(
+            f"nothing listens at {servers}, so {query} will fail to connect. {advice}",
+            f"nothing listens at {servers}. {advice}. These queries will fail to connect",
+            query,
+        )
         for servers in others
         if not _has_listener(servers)
     ]

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import argparse
 import re
-import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -15,6 +13,8 @@ import pyspark
 
 from pipelines.config import urls
 from pipelines.scripts.deployment.definition import Packages
+from pipelines.scripts.deployment.notices import ignored
+from pipelines.scripts.deployment.submit_line import parse_line
 from pipelines.spark_compat import DELTA_VERSION
 from statestore.errors import InvalidInput
 
@@ -22,6 +22,11 @@ SCALA = "2.13"
 _SPARK = pyspark.__version__
 _SPARK_LINE = ".".join(_SPARK.split(".")[:2])
 DELTA_PACKAGE = f"io.delta:delta-spark_{_SPARK_LINE}_{SCALA}:{DELTA_VERSION}"
+# `lake_packages.py` replaces these if they are for another Spark or Scala.
+LAKE_PACKAGE = re.compile(
+    r"(?P<name>delta-(?:spark|core)|iceberg-spark(?:-runtime|-extensions)?)"
+    r"(?:[-_](?P<spark>\d+\.\d+))?_(?P<scala>2\.1\d)[-:](?P<version>\d+\.\d+)"
+)
 _CONNECTOR = re.compile(
     r"spark-(sql-kafka|streaming-kafka|token-provider-kafka)-0-\d+.*|kafka-clients.*|commons-pool2.*"
 )
@@ -36,18 +41,7 @@ _SERVICE = re.compile(
     r"|driver\.(host|bindAddress|defaultJavaOptions)|ui\.enabled|pyspark\.(driver\.)?python|python\.daemon\.module)"
 )
 _JAR_LISTS = ("spark.jars", "spark.driver.extraClassPath", "spark.executor.extraClassPath")
-_FLAGS = {
-    "--master": "spark.master",
-    "--packages": "spark.jars.packages",
-    "--exclude-packages": "spark.jars.excludes",
-    "--repositories": "spark.jars.repositories",
-    "--jars": "spark.jars",
-    "--driver-class-path": "spark.driver.extraClassPath",
-    "--driver-memory": "spark.driver.memory",
-    "--driver-java-options": "spark.driver.extraJavaOptions",
-    "--py-files": "spark.submit.pyFiles",
-    "--files": "spark.files",
-}
+_PACKAGE_LISTS = ("spark.jars.packages", "spark.jars.repositories", "spark.jars.excludes")
 
 
 @dataclass
@@ -64,12 +58,7 @@ class SparkOptions:
 
 def submit_options(submit_args: str) -> dict[str, str]:
     """The configuration in a `PYSPARK_SUBMIT_ARGS` value."""
-    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
-    for flag in (*_FLAGS, "--conf"):
-        parser.add_argument(flag, dest=flag, action="append", default=[])
-    given = vars(parser.parse_known_args(shlex.split(submit_args))[0])
-    options = {name: ",".join(given[flag]) for flag, name in _FLAGS.items() if given[flag]}
-    return options | {name: value for name, _, value in (each.partition("=") for each in given["--conf"])}
+    return parse_line(submit_args, Path()).options
 
 
 def sort_options(asked: Mapping[str, str], service: Mapping[str, str]) -> SparkOptions:
@@ -83,8 +72,13 @@ def sort_options(asked: Mapping[str, str], service: Mapping[str, str]) -> SparkO
         if _SERVICE.fullmatch(name):
             if value.lower() != service.get(name, "").lower():
                 instead = f"`{service[name]}`" if name in service and "JavaOptions" not in name else "its own value"
-                found.notices.append(f"{name} is ignored; the service uses {instead}")
-        elif name not in _JAR_LISTS and not name.startswith("spark.jars."):
+                found.notices.append(ignored(name, f"the service uses {instead}"))
+        elif name.startswith("spark.yarn."):
+            found.notices.append(ignored(name, "the service does not use YARN"))
+            found.options[name] = value
+        elif name.startswith("spark.jars.") and name not in _PACKAGE_LISTS:
+            found.notices.append(ignored(name, "Maven resolves packages, with ~/.m2/settings.xml"))
+        elif name not in (*_JAR_LISTS, *_PACKAGE_LISTS):
             found.options[name] = value
     coordinates = [kept for each in _items(asked, "spark.jars.packages") if (kept := _package(each, found.notices))]
     repositories = _items(asked, "spark.jars.repositories")
@@ -114,7 +108,7 @@ def _package(coordinate: str, notices: list[str]) -> str | None:
     if _is_included(coordinate):
         notices.append(_included(coordinate))
         return None
-    if _SCALA_SUFFIX.search(name):
+    if _SCALA_SUFFIX.search(name) and not LAKE_PACKAGE.search(coordinate):
         name = _SCALA_SUFFIX.sub(f"_{SCALA}", name)
         right = {
             "org.apache.spark": f"{group}:{name}:{_SPARK}",
@@ -129,11 +123,11 @@ def _package(coordinate: str, notices: list[str]) -> str | None:
 
 def _supplied(jar: str) -> str:
     what = "the Avro module" if _AVRO.search(jar) else "the Kafka connector"
-    return f"{jar} is ignored; the service supplies {what} for Spark {_SPARK}"
+    return ignored(jar, f"the service supplies {what} for Spark {_SPARK}")
 
 
 def _included(jar: str) -> str:
-    return f"{jar} is ignored; Spark {_SPARK} includes it"
+    return ignored(jar, f"Spark {_SPARK} includes it")
 
 
 def without_included(packages: Packages) -> Packages:
@@ -168,6 +162,8 @@ def _jars(asked: Mapping[str, str], notices: list[str]) -> Iterator[str]:
                 notices.append(_supplied(name))
             elif (module := _MODULE_JAR.fullmatch(name)) and module[1] in _modules():
                 notices.append(_included(name))
+            elif _SCALA_SUFFIX.search(name) and LAKE_PACKAGE.search(name):
+                yield jar
             elif _SCALA_SUFFIX.search(name):
                 artifact = name[: next(_SCALA_SUFFIX.finditer(name)).start()]
                 raise _other_scala(name, f"{artifact}_{SCALA}, in a release for Spark {_SPARK_LINE}")

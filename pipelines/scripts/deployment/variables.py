@@ -1,6 +1,6 @@
 """A script's environment variables.
 
-Deploy saves the variables that the script's files mention. Values may be secrets, so they stay in a private file on the
+Deploy saves the variables that `variable_reads.py` finds. Values may be secrets, so they stay in a private file on the
 deploying machine; the metastore has only their names. On another machine they come from `shared_variables.py`, or else
 from the driver's environment.
 """
@@ -18,7 +18,11 @@ from pipelines.config.secrets import MACHINE_VARIABLE, RUNTIME_VARIABLE, Secrets
 from pipelines.scripts.deployment.bundle import Bundle
 from statestore.errors import InvalidConfig
 
-__all__ = ["Secrets", "for_workers", "load", "mentioned", "save", "script_folder"]
+__all__ = ["Secrets", "for_workers", "load", "mentioned", "save", "script_folder", "temporary_credentials"]
+_SHORT_LIVED = re.compile(
+    r"AWS_(SESSION_TOKEN|SECURITY_TOKEN|\w+_EXPIRATION|WEB_IDENTITY_TOKEN_FILE|CONTAINER_\w+)"
+    r"|AZURE_(FEDERATED_TOKEN_FILE|ACCESS_TOKEN)|(GOOGLE_OAUTH|CLOUDSDK_AUTH)_ACCESS_TOKEN"
+)
 
 
 def mentioned(bundle: Bundle, environment: Mapping[str, str]) -> dict[str, str]:
@@ -29,6 +33,16 @@ def mentioned(bundle: Bundle, environment: Mapping[str, str]) -> dict[str, str]:
         for name, value in environment.items()
         if os.fsencode(name) in words and not MACHINE_VARIABLE.fullmatch(name)
     }
+
+
+def temporary_credentials(environment: Mapping[str, str]) -> set[str]:
+    """The names of the cloud credentials that expire. Saved, they would outrank the role of the driver's machine."""
+    names = {name for name, value in environment.items() if value and _SHORT_LIVED.fullmatch(name)}
+    if names & {"AWS_SESSION_TOKEN", "AWS_SECURITY_TOKEN"}:
+        names |= {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"}
+    if "AWS_WEB_IDENTITY_TOKEN_FILE" in names:
+        names |= {"AWS_ROLE_ARN", "AWS_ROLE_SESSION_NAME"}
+    return names & environment.keys()
 
 
 def for_workers(names: Collection[str], inherited: Mapping[str, str]) -> dict[str, str]:

@@ -29,7 +29,7 @@ from pipelines.scripts.spark_state.buffers import buffer_fields
 from pipelines.scripts.spark_state.comparison import PlanComparison
 from pipelines.scripts.spark_state.exporters import EXPORTERS
 from pipelines.scripts.spark_state.stored import NotCovered
-from pipelines.spark_compat import EXPORT_LINE, LINE
+from pipelines.spark_compat import EXPORT_LINES, LINE
 
 # The types with which the export is tested. A processor's key passes through Python, which may change its bytes.
 _PROCESSOR_KEYS = {"boolean", "byte", "short", "integer", "long", "decimal", "string", "date", "timestamp"}
@@ -46,8 +46,9 @@ _SETTINGS = {
 
 def why_not_exportable(session: SparkSession, compiled: CompiledQuery, writer: Writer) -> str:
     """The end of "it cannot be exported, because ..."; empty if the query can be."""
-    if LINE != EXPORT_LINE:
-        return f"the export is tested with Spark {'.'.join(map(str, EXPORT_LINE))}, and not with {installed_spark()}"
+    if LINE not in EXPORT_LINES:
+        tested = " and ".join(f"{major}.{minor}" for major, minor in EXPORT_LINES)
+        return f"the export is tested with Spark {tested}, and not with {installed_spark()}"
     if keeps_checkpoint(compiled):
         return "it has no state, and keeps its own Spark checkpoint up to date"
     if writer.format.lower() == "iceberg":

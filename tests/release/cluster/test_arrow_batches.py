@@ -25,7 +25,7 @@ def test_a_backlog_reaches_files_and_a_function(settings, unique, cluster, tmp_p
         world.write("job.py", JOB)
         # Only Spark parses the first record.
         world.send("{'n': -1}", *backlog())
-        assert 2 == world.deploy().stdout.count("steps      all in Arrow\n")
+        assert 2 == world.deploy("--verbose").stdout.count("steps      all in Arrow\n")
         log = world.run_until_end().stderr
     assert (2, 0) == (log.count("using Arrow in large batches"), log.count("could not use Arrow")), log
     files = listed_files(world.folder / "files")

@@ -47,7 +47,7 @@ def test_a_local_sink_runs_only_once_it_is_declared_shared(settings, unique, clu
         world.send("a", "b")
         # As in the chart's API pod, which has no master.
         world.variables |= {"ROLLFORWARD_SPARK_MASTER": "local[1]", "ROLLFORWARD_AGENT": "main"}
-        deployed = world.deploy()
+        deployed = world.deploy("--verbose")
         assert f"the sink of private is the local path {private}/out" in " ".join(
             (deployed.stdout + deployed.stderr).split()
         )

@@ -47,7 +47,8 @@ def test_the_demo_is_exact(spark, tmp_path):
 
 
 def test_the_short_selection_passes(spark, tmp_path):
-    run_tests(spark, tmp_path, *_PRIVATE_API, *_LIBRARIES)
+    exports = () if spark == "4.1" else (f"{_PIPELINES}/scripts/spark_state/test_export.py",)
+    run_tests(spark, tmp_path, *_PRIVATE_API, *_LIBRARIES, *exports)
 
 
 @pytest.mark.slow

@@ -224,7 +224,6 @@ def test_the_service_overrides_the_master_and_the_connector_and_keeps_the_rest(t
             "org.apache.spark:spark-protobuf_2.12:3.5.0",
             "org.apache.spark:spark-protobuf_2.13:4.2.0",
         ),
-        ("spark.jars.packages", "io.delta:delta-core_2.12:2.4.0", "io.delta:delta-spark_4.2_2.13:"),
         ("spark.jars", "/opt/mongo-spark-connector_2.12-10.2.0.jar", "mongo-spark-connector_2.13"),
     ],
 )

@@ -100,7 +100,7 @@ def test_a_replacement_keeps_the_state_and_gives_the_command_that_starts_afresh(
     with closing(ScriptWorld(settings, unique, tmp_path / "project")) as world:
         world.write("job.py", JOB.format(1))
         world.send(*map(str, range(20)))
-        shown = " ".join(world.deploy().stdout.split())
+        shown = " ".join(world.deploy("--verbose").stdout.split())
         assert f"ids finds no checkpoint at file:{world.folder}/checkpoint1, and starts from earliest" in shown
         world.run_until_end()
         world.send(*map(str, range(18, 25)))

@@ -28,7 +28,6 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 config = json.loads((Path(__file__).parent / "config.json").read_text())
 sc = SparkContext("local[7]", "habits")
 spark = SparkSession(sc)
-spark.conf.set("spark.sql.session.timeZone", "Asia/Tokyo")
 assert sc._jvm.java.lang.Math.abs(-1) == 1
 seen = []
 hours = [time.localtime(0).tm_hour, sc._jvm.java.util.Date(0).getHours()]
@@ -107,7 +106,8 @@ def test_a_script_with_the_usual_habits_runs_unchanged(world):
     world.send("never", aborted=True)
     # The driver's machine has another zone.
     world.variables["TZ"] = "America/New_York"
-    shown = world.deploy("--", "--password", PASSWORD).stdout
+    world.write("job.conf", "spark.sql.session.timeZone Asia/Tokyo")
+    shown = world.deploy("--verbose", "--properties-file", "job.conf", "--", "--password", PASSWORD).stdout
     for text in (
         "Stored: job.py, helpers/words.py",
         "BROKERS, TOPIC",
@@ -121,7 +121,7 @@ def test_a_script_with_the_usual_habits_runs_unchanged(world):
         "config.json; store with --files",
     ):
         assert text in shown
-    assert sorted(path.name for path in world.folder.iterdir()) == ["config.json", "helpers", "job.py"]
+    assert sorted(path.name for path in world.folder.iterdir()) == ["config.json", "helpers", "job.conf", "job.py"]
 
     world.write("helpers/words.py", "raise SystemExit('the stored code must run')")
     ran = world.run_until_end(TZ="Europe/Berlin")

@@ -86,7 +86,7 @@ class Flights(ScriptWorld):
             self.driver.stop()
             self.command("stop", self.name)
             self.driver.close()
-        said = self.deploy(*flags, "--", version, *self.queries).stdout
+        said = self.deploy("--verbose", *flags, "--", version, *self.queries).stdout
         self.driver = PipelineUnderTest(self.settings, self.name, None, {"ROLLFORWARD_FAILPOINTS": str(self.points)})
         self.driver.start()
         return said
@@ -321,7 +321,7 @@ def test_a_backfill_in_the_night_that_clocks_go_back_keeps_every_row(settings, u
         world.send(*map(str, times_s))
         for query in ("spark", "engine"):
             postgres.sql(f"CREATE TABLE {unique}_{query} (ts timestamp, id bigint)")
-        assert "by day of day" in world.deploy("--time-column", "ts", "--time-column", "bydate=day").stdout
+        assert "by day of day" in world.deploy("--verbose", "--time-column", "ts", "--time-column", "bydate=day").stdout
         with closing(PipelineUnderTest(world.settings, unique, None)) as driver:
             driver.start()
             driver.await_("the rows", lambda: len(stored("spark")) == len(stored("engine")) == len(times_s))

@@ -21,7 +21,7 @@ def test_a_backlog_arrives_at_the_first_start(settings, unique, tmp_path):
     with closing(ScriptWorld(settings, unique, tmp_path / "project")) as world:
         world.write("job.py", JOB)
         world.send(*backlog())
-        shown = world.deploy().stdout
+        shown = world.deploy("--verbose").stdout
         world.run_until_end()
     assert list(range(BACKLOG)) == numbers_in(world.folder.glob("out/*.parquet"))
     assert "spark.executor.pyspark.memory is set" in " ".join(shown.split())

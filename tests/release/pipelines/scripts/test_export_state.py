@@ -143,7 +143,7 @@ def test_a_third_on_spark_a_third_here_and_a_third_on_spark_again(session, setti
         world.write("job.py", generated_script())
         send_third(0)
         run_on_spark(world)
-        shown = world.deploy("--start-from", "state").stdout
+        shown = world.deploy("--verbose", "--start-from", "state").stdout
         assert shown.count("export     to Spark, with export-state") == len(QUERIES)
         send_third(1)
         world.run_until_end()

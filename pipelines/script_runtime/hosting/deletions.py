@@ -1,0 +1,142 @@
+"""Keeps a script from deleting existing files while it is only inspected, and records what it tried to delete.
+
+Many scripts begin by removing their checkpoint and output, which may be those of a running job. At that point no query
+has named them, so every deletion is skipped unless Python created the path during this run. This guards against
+accidents: it sees neither other programs, such as `rm`, nor the clients of an object storage.
+"""
+
+from __future__ import annotations
+
+import ast
+import linecache
+import os
+import re
+import shutil
+import sys
+import time
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from pipelines.script_runtime.hosting.stored_files import ReplacedFunction
+from pipelines.scripts.deployment.libraries import calling_user_frame
+from pipelines.spark.file_calls import intercept_file_calls
+
+_DELETING = re.compile(r"rmtree|remove|unlink|rmdir|rm|delete")
+_TESTING = re.compile(r"exists|is_?dir|isDirectory")
+
+
+class Deletions:
+    """What a script has done to absolute paths and URLs.
+
+    attempted: those that it has tried to delete, or would delete if they existed, each with the place in its code.
+    skipped: those among them that were kept.
+    temporary: the folders that `tempfile` has made for it.
+    """
+
+    def __init__(self) -> None:
+        self.attempted: dict[str, str] = {}
+        self.skipped: set[str] = set()
+        self.temporary: set[str] = set()
+        self._created: set[str] = set()
+        self._started_at = time.time()
+
+    def guard_python(self) -> None:
+        """From now on, skip the deletions through `os`, `shutil` and `pathlib`."""
+        sys.addaudithook(self._note_creation)
+        for name in ("remove", "unlink", "rmdir", "rename", "replace", "mkdir"):
+            setattr(os, name, _Guarded(f"os:{name}", self))
+        vars(shutil)["rmtree"] = _Guarded("shutil:rmtree", self)
+        vars(os)["stat"] = _Stat("os:stat", self)
+
+    def guard_hadoop(self) -> None:
+        """From now on, skip the deletions through Hadoop's file systems."""
+        intercept_file_calls(calling_user_frame, self._skips_deletion, self.note_missing)
+
+    def skips(self, function: str, path: str, caller: FrameType) -> bool:
+        """Whether to leave out this call of one of Python's functions."""
+        exists = os.path.lexists(path)
+        if function == "mkdir":
+            # The script believes that the folder is gone.
+            return exists and is_within(path, *self.skipped)
+        if function in ("rename", "replace") and os.path.isfile(path) and os.path.getmtime(path) >= self._started_at:
+            # The end of an atomic write, perhaps by a library in C.
+            return False
+        return self._skips_deletion(path, exists, caller)
+
+    def note_missing(self, path: str, caller: FrameType) -> None:
+        """Record a path that the script has looked for in vain, if it would have deleted it."""
+        if _deletes_if_found(caller):
+            self._skips_deletion(path, False, caller)
+
+    def _skips_deletion(self, path: str, exists: bool, caller: FrameType) -> bool:
+        self.attempted.setdefault(path, f"{Path(caller.f_code.co_filename).name}:{caller.f_lineno}")
+        if not exists or is_within(path, *self._created):
+            return False
+        self.skipped.add(path)
+        return True
+
+    def _note_creation(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "tempfile.mkdtemp":
+            self.temporary.add(_absolute(arguments[0]))
+        creates = event == "os.mkdir" or (event == "open" and arguments[2] & os.O_CREAT)
+        if creates and not isinstance(arguments[0], int) and not os.path.lexists(arguments[0]):
+            self._created.add(_absolute(arguments[0]))
+
+
+class _Guarded(ReplacedFunction):
+    def __init__(self, name: str, deletions: Deletions) -> None:
+        super().__init__(name)
+        self._deletions = deletions
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        path = arguments[0] if arguments else keywords.get("path", keywords.get("src"))
+        if path and (caller := calling_user_frame()):
+            if (folder := keywords.get("dir_fd", keywords.get("src_dir_fd"))) is not None:
+                path = f"/proc/self/fd/{folder}/{os.fsdecode(path)}"
+            if self._deletions.skips(self.__name__, _absolute(path), caller):
+                return None
+        return self.__wrapped__(*arguments, **keywords)
+
+
+class _Stat(_Guarded):
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        try:
+            return self.__wrapped__(*arguments, **keywords)
+        except FileNotFoundError:
+            if arguments and arguments[0] and (caller := calling_user_frame()):
+                self._deletions.note_missing(_absolute(arguments[0]), caller)
+            raise
+
+
+def is_within(location: str, *folders: str) -> bool:
+    """Whether a path or URL is one of these folders, or below one."""
+    return any(f"{location}/".startswith(f"{folder.rstrip('/')}/") for folder in folders)
+
+
+def _absolute(path: Any) -> str:
+    return os.path.realpath(os.fsdecode(path))
+
+
+def _deletes_if_found(caller: FrameType) -> bool:
+    """Whether the caller is in the condition of a statement like `if os.path.exists(path): shutil.rmtree(path)`."""
+    lines = linecache.getlines(caller.f_code.co_filename, caller.f_globals)
+    if not _TESTING.search("".join(lines[caller.f_lineno - 1 : caller.f_lineno])):
+        return False
+    for node in ast.walk(ast.parse("".join(lines))):
+        if isinstance(node, ast.If) and node.test.lineno <= caller.f_lineno <= (node.test.end_lineno or 0):
+            # Conditions before the last one hold, or the script would not have looked.
+            last = node.test.values[-1] if isinstance(node.test, ast.BoolOp) else node.test
+            body = [inner for each in node.body for inner in (each.body if isinstance(each, ast.Try) else [each])]
+            deleted = {_path_of(each.value, _DELETING) for each in body if isinstance(each, ast.Expr)}
+            return _path_of(last, _TESTING) in deleted - {""}
+    return False
+
+
+def _path_of(call: ast.expr, functions: re.Pattern[str]) -> str:
+    """The source text of the path in a call such as `exists(path)` or `Path(path).exists()`. Empty for other code."""
+    if not isinstance(call, ast.Call):
+        return ""
+    owner, _, function = ast.unparse(call.func).rpartition(".")
+    path = ast.unparse(call.args[0]) if call.args else owner
+    return re.sub(r"^(?:str|[\w.]*Path)\((.*)\)$", r"\1", path) if functions.fullmatch(function) else ""

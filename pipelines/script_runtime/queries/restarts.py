@@ -1,0 +1,57 @@
+"""Checks at deploy that a query survives what its script does at every start, and so at every recovery."""
+
+from __future__ import annotations
+
+from pyspark.sql import SparkSession
+
+from pipelines.script_runtime.hosting.deletions import Deletions, is_within
+from pipelines.scripts.compiler.lineage import location_of
+from pipelines.scripts.compiler.planner import PlannedQuery, is_recoverable, own_checkpoint
+from pipelines.scripts.deployment.notices import Notice
+from pipelines.spark.file_calls import comparable
+from statestore.errors import InvalidInput
+
+_AFRESH = "the script keeps no checkpoint, so these queries start afresh at every restart, and may lose or repeat rows"
+
+
+def require_restartable(session: SparkSession, planned: PlannedQuery, deletions: Deletions) -> list[str]:
+    """Raise `InvalidInput` if a restart would fail or silently lose output. Returns a notice if it starts afresh."""
+    if not deletions.attempted and not deletions.temporary:
+        return []
+    name, writer = planned.record.name, planned.writer
+    checkpoint = comparable(location_of(session, "parquet", own_checkpoint(session, writer) or "", None))
+    output = comparable(location_of(session, writer.format, writer.options.get("path", ""), writer.table))
+    is_temporary = is_within(checkpoint, *deletions.temporary)
+    deletes_checkpoint = "" if is_temporary else _place_of_deletion(deletions, checkpoint, "offsets")
+    deletes_output = _place_of_deletion(deletions, output, "_spark_metadata", "_delta_log")
+
+    starts_afresh = planned.compiled is None and (is_temporary or deletes_checkpoint)
+    if deletes_output and not starts_afresh:
+        raise _rejected("deletes the query's output, whose rows a restart would not write again", name, deletes_output)
+    if deletes_checkpoint and planned.compiled is not None:
+        raise _rejected("deletes the query's checkpoint, so the query could not restart", name, deletes_checkpoint)
+    if not starts_afresh or not is_recoverable(writer):
+        return []
+    # Such a sink's own log would make it skip the new batches.
+    is_file_sink = output and writer.table is None and writer.format.lower() not in ("delta", "iceberg")
+    if is_file_sink and not deletes_output and not is_within(output, *deletions.temporary):
+        what = "keeps the query's files but not its checkpoint, so the query could not restart"
+        raise _rejected(what, name, deletes_checkpoint or "a temporary folder")
+    return [Notice(f"{_AFRESH}: {name}", _AFRESH, name)]
+
+
+def _place_of_deletion(deletions: Deletions, location: str, *logs: str) -> str:
+    """Where the script deletes the folder or one of these logs in it; empty if it does not."""
+    for path, place in list(deletions.attempted.items()) if location else ():
+        if is_within(location, path) or is_within(path, *(f"{location}/{log}" for log in logs)):
+            return place
+    return ""
+
+
+def _rejected(what: str, query: str, place: str) -> InvalidInput:
+    return InvalidInput(
+        f"the script {what}",
+        query=query,
+        at=place,
+        hint="nothing was deleted; the script runs again at every recovery, so let it keep its checkpoint and output",
+    )

@@ -1,0 +1,67 @@
+"""Intercepts the calls from Python to Hadoop's file systems that delete or look for a path. All pass through Py4J."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+from py4j.java_gateway import JavaMember, JavaObject
+from pyspark import SparkContext
+
+_DELETING = re.compile(r"delete\w*|fullyDelete\w*|rename|moveTo\w*Trash")
+_TESTING = ("exists", "isDirectory")
+_PATH, _FILE = "org.apache.hadoop.fs.Path", "java.io.File"
+
+
+def intercept_file_calls(
+    caller_of_interest: Callable[[], FrameType | None],
+    skips_deletion: Callable[[str, bool, FrameType], bool],
+    on_missing: Callable[[str, FrameType], None],
+) -> None:
+    """From now on, pass such calls to the last two functions if the first finds their caller.
+
+    Both get a local path or a URL, and `skips_deletion` also whether that exists. Renaming a folder counts as deleting.
+    """
+    call = JavaMember.__call__
+
+    def intercepted(member: JavaMember, *arguments: Any) -> Any:
+        caller = caller_of_interest() if member.name in _TESTING or _DELETING.fullmatch(member.name) else None
+        if caller is None or (path := _path_among(arguments)) is None:
+            return call(member, *arguments)
+        files = _file_system(member, path)
+        location = comparable(files.makeQualified(path).toString())
+        if member.name in _TESTING:
+            if not files.exists(path):
+                on_missing(location, caller)
+        elif (member.name != "rename" or not files.isFile(path)) and skips_deletion(
+            location, files.exists(path), caller
+        ):
+            return True
+        return call(member, *arguments)
+
+    JavaMember.__call__ = intercepted
+
+
+def comparable(url: str) -> str:
+    """One spelling for a location: the real path of a local file, or else the URL without a login."""
+    if url.startswith("file:"):
+        return os.path.realpath("/" + url.removeprefix("file:").lstrip("/"))
+    return re.sub(r"//[^/]*:[^/]*@", "//", re.sub(r"^s3[an]:", "s3:", url)).rstrip("/")
+
+
+def _path_among(arguments: tuple[Any, ...]) -> Any:
+    java: Any = SparkContext._jvm
+    for each in arguments:
+        kind = each.getClass().getName() if isinstance(each, JavaObject) else ""
+        if kind in (_PATH, _FILE):
+            return each if kind == _PATH else java.org.apache.hadoop.fs.Path(each.toURI())
+    return None
+
+
+def _file_system(member: JavaMember, path: Any) -> Any:
+    if isinstance(member.container, JavaObject) and member.container.getClass().getName().endswith("FileSystem"):
+        return member.container
+    return path.getFileSystem(SparkContext.getOrCreate()._jsc.hadoopConfiguration())
