@@ -79,6 +79,8 @@ RELOAD_POINTS = (
     "reload.in-overwrite",
     "reload.in-restore",
     "reload.in-trim",
+    # The query's own function has returned from a slice.
+    "reload.sent",
 )
 # In a run that archives a topic.
 ARCHIVE_POINTS = ("archive.before-put", "archive.put")

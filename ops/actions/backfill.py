@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -16,12 +16,21 @@ from pipelines.metastore.recomputes import DONE, FAILED, RecomputeRow, Recompute
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from pipelines.metastore.validate import require_writable
 from pipelines.plan import Query
-from pipelines.plan.backfills import BackfillOptions, BackfillPlan, as_backfill_plan, backfill_plans, chosen_backfills
+from pipelines.plan.backfills import (
+    FUNCTION,
+    BackfillOptions,
+    BackfillPlan,
+    as_backfill_plan,
+    backfill_plans,
+    chosen_backfills,
+)
 from statestore.errors import InvalidInput, Unavailable
 from statestore.runtime.clock import Deadline
 
 _POLL_S = 0.2
 SHOWN_COUNTS = ("keys", "equal", "changed", "added", "removed", "expired", "state", "records", "slices")
+_SENT_COUNTS = ("sent", "state", "records", "slices")
+_LEFT_OLDER = "the sink may now hold older rows than before; the query's next backfill repairs them"
 
 
 class PipelineStopped(Unavailable):
@@ -33,7 +42,8 @@ class BackfillResult:
     """The result of one query's backfill. `batch` is its last slice's batch, or None for a dry run.
 
     `counts` has the fields of `ComparisonCounts`: how many keys, or rows of a sink, were equal, changed, added or removed.
-    A general backfill adds `state`, the corrected entries of state that is still open, and `unreplaced`.
+    A general backfill adds `state`, the corrected entries of state that is still open, and `unreplaced`. One through a
+    query's function compares nothing, and counts the rows that it has `sent`.
     """
 
     query: str
@@ -56,7 +66,7 @@ class BackfillResult:
     @property
     def shown_counts(self) -> dict[str, int]:
         """The counts that the command's table and a Dagster run's log show, in their order."""
-        return {name: self.counts.get(name, 0) for name in SHOWN_COUNTS}
+        return {name: self.counts.get(name, 0) for name in (_SENT_COUNTS if "sent" in self.counts else SHOWN_COUNTS)}
 
     @property
     def warning(self) -> str:
@@ -125,6 +135,8 @@ def backfill(
     """
     options = options or BackfillOptions()
     require_aligned(query, from_ms, to_ms, options)
+    plan = as_backfill_plan(query)
+    options = replace(options, destination=options.destination or plan.destination)
     deployed = registry.pipeline(pipeline)
     if options.time_column and deployed.script is None:
         hint = "a SQL table's range applies to its window or date, and a stream's to ROWTIME"
@@ -156,6 +168,7 @@ def backfill(
             start=utc_text(from_ms),
             end=utc_text(to_ms),
             reason=row.error,
+            hint=_LEFT_OLDER if plan.method == FUNCTION and row.batch is not None else "",
         )
     return BackfillResult.of(row)
 

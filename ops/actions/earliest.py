@@ -42,7 +42,7 @@ def check_start(row: PipelineDefinition, settings: Settings, registry: Registry)
     """
     now, settings = time.time(), with_short_timeout(settings)
     stages = [each.stage for each in deployed_stages(row) if not each.stage.output.internal]
-    plans = {name: plan for name, plan in backfill_plans(stages, row.script).items() if plan.is_in_place}
+    plans = {name: plan for name, plan in backfill_plans(stages, row.script).items() if plan.is_schedulable}
     if not plans:
         return
     tables = [plan for stage in stages if stage.query in plans and (plan := sql_plan_of(stage))]

@@ -85,7 +85,7 @@ def backfilled_letters(row: PipelineDefinition, applied: Sequence[RecomputeRow])
 def _corrects(backfill: RecomputeRow, plan: BackfillPlan) -> bool:
     """Whether a backfill is of the kind that `late_backfills` offers for this query."""
     options = BackfillOptions(**backfill.options)
-    is_copy = plan.is_in_place and options.destination
+    is_copy = plan.is_schedulable and options.destination != plan.destination
     return backfill.query == plan.name and not is_copy and options.time_column in ("", plan.time_column)
 
 
@@ -101,7 +101,7 @@ def _backfill(
         notes.append(_WIDEN)
     command = ["rollforward", "backfill", pipeline, "--query", plan.name]
     options = ["--current-tables"] if plan.needs_current_tables else []
-    options += [] if plan.is_in_place else ["--into", "DESTINATION"]
+    options += [] if plan.is_schedulable else ["--into", "DESTINATION"]
     commands = tuple(
         shlex.join([*command, "--from", utc_text(start), "--to", utc_text(end), *options])
         for start, end in _ranges(_with_windows(_sql_windows(stages[-1]), times), plan.unit_ms)

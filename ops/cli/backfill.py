@@ -37,7 +37,7 @@ def backfill(
         str | None,
         typer.Option("--query", help="Backfill only this query. Default: the plain aggregations if any, else --all."),
     ] = None,
-    every: Annotated[bool, typer.Option("--all", help="Backfill every query that can be corrected in place.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="Backfill every query that needs no --into.")] = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only compare with the stream's result; change nothing.")
     ] = False,
@@ -62,8 +62,8 @@ def backfill(
     The keys of a table that differ are corrected, and the range's rows in a script's sink are replaced. So repeating a
     backfill changes nothing. If one query's backfill is rejected, the others still run and the command then fails.
     """
-    from ops.actions.backfill import SHOWN_COUNTS, periods_of, plans_of
     from ops.actions.backfill import backfill as run
+    from ops.actions.backfill import periods_of, plans_of
     from pipelines.plan.backfills import BackfillOptions
 
     if every and query is not None:
@@ -77,7 +77,7 @@ def backfill(
         chosen = {plan.name: plan for plan in periods_of(registry, pipeline, query, options, every=every)}
         others = () if query or into else plans_of(registry.pipeline(pipeline)).values()
         skipped = {
-            plan.name: _NOT_PLAIN if plan.is_in_place else plan.reason for plan in others if plan.name not in chosen
+            plan.name: _NOT_PLAIN if plan.is_schedulable else plan.reason for plan in others if plan.name not in chosen
         }
         ask = partial(run, registry, pipeline, from_ms=from_ms, to_ms=to_ms, dry_run=dry_run, timeout_s=timeout_s)
         for plan in chosen.values():
@@ -86,7 +86,8 @@ def backfill(
             except InvalidInput as error:
                 failures.append(error)
     if done and not json:
-        table(("query", "batch", *SHOWN_COUNTS), [(one.query, one.batch, *one.shown_counts.values()) for one in done])
+        names = list(dict.fromkeys(name for one in done for name in one.shown_counts))
+        table(("query", "batch", *names), [(one.query, one.batch, *map(one.shown_counts.get, names)) for one in done])
         for name, reason in skipped.items():
             say(f"Skipped {name}: {reason}.")
         if dry_run:

@@ -64,6 +64,8 @@ def deploy(
     start_from: deploy_script.StartFrom = None,
     deterministic: deploy_script.Deterministic = False,
     time_columns: deploy_script.TimeColumns = None,
+    idempotent: deploy_script.Idempotent = None,
+    backfill_into: deploy_script.BackfillInto = None,
     replace: deploy_changes.Replace = False,
     keep_undelivered: deploy_changes.KeepUndelivered = False,
     dry_run: deploy_changes.DryRun = False,
@@ -72,6 +74,7 @@ def deploy(
     from ops.actions.backfill import plans_of
     from ops.actions.earliest import check_start
     from ops.actions.replace import sql_file_changes
+    from pipelines.backfill.scripts.declarations import with_declarations
     from pipelines.config.textfiles import read_text
     from pipelines.metastore.deploy import deployed_stages
     from pipelines.metastore.embedded import deploy as deploy_pipeline
@@ -92,6 +95,7 @@ def deploy(
         request = dataclasses.replace(
             launch_line.launched(given, ctx, file, module), replaces=replace, keeps_undelivered=keep_undelivered
         )
+        request = with_declarations(request, idempotent, backfill_into)
         deploy_script.deploy(request, json=json, dry_run=dry_run, backfill=backfill, verbose=verbose)
         return
     # `--require` is allowed, because every SQL pipeline is exactly-once.
@@ -99,6 +103,8 @@ def deploy(
         raise typer.BadParameter(
             "arguments, options of spark-submit, --env, --start-from, --deterministic and --time-column need a .py file"
         )
+    if idempotent or backfill_into:
+        raise typer.BadParameter("--idempotent and --backfill-into need a .py file")
     sql = read_text(Path(file))
     settings = settings_of_here()
     with registry_of(settings) as registry:

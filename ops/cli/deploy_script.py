@@ -75,6 +75,19 @@ Deterministic = Annotated[
         help="Declare that the script's UDFs and static tables give the same result on a retry. This saves a stage.",
     ),
 ]
+Idempotent = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="QUERY",
+        help="Declare that the query's foreachBatch function may get the same rows again, so that backfills call it.",
+    ),
+]
+BackfillInto = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="QUERY=DESTINATION", help="Store a destination for a query's backfills, so that they can be scheduled."
+    ),
+]
 TimeColumns = Annotated[
     list[str] | None,
     typer.Option(
@@ -189,6 +202,8 @@ def deploy(
         say(f"Imported {each.entries:,} entries into {each.query}, which continues after Spark's batch {each.batch}.")
     for notice in done.notices if verbose else merged(done.notices):
         say(f"Notice: {notice}.")
+    if not verbose and (names := ", ".join(name for name, plan in plans.items() if "--idempotent" in plan.hint)):
+        say(f"If the function of {names} upserts, --idempotent lets backfills call it.")
     schedule.show_schedule(scheduled, warnings)
     if dagster:
         say(f"Dagster {dagster}")

@@ -1,4 +1,4 @@
-"""Results that can be backfilled in place, as partitioned assets: materializing partitions backfills them.
+"""Results whose backfills need only a range, as partitioned assets: materializing partitions backfills them.
 
 A run takes a whole range of partitions and sends one request to the pipeline's driver. If the run is killed, the driver
 still finishes the request. The check `equals_stream` warns if the stream's result had to be corrected.
@@ -20,7 +20,7 @@ from ops.machine.environment import settings_now
 from pipelines.metastore.data_starts import DataStarts
 from pipelines.metastore.registry import Registry
 from pipelines.plan import Query
-from pipelines.plan.backfills import KEYS, BackfillOptions, BackfillPlan
+from pipelines.plan.backfills import RANGE, BackfillOptions, BackfillPlan
 
 if TYPE_CHECKING:
     from ops.actions.backfill import BackfillResult
@@ -37,7 +37,7 @@ class BackfillConfig(dg.Config):
 
 
 def backfill_assets(pipelines: Sequence[Deployed], starts: DataStarts | None = None) -> list[dg.AssetsDefinition]:
-    """The assets of all results that can be backfilled in place.
+    """The assets of all results whose backfills need only a range.
 
     Those with the same partition size share a multi-asset, which loads much faster.
     """
@@ -75,7 +75,7 @@ def _assets(
 def _spec(result: Result, live: Outlined) -> dg.AssetSpec:
     plan, topics = result.query, [source.topic for source in live.sources]
     command = f"rollforward backfill {result.pipeline} --query {plan.name} --from … --to … --dry-run"
-    effect = "corrects the keys that differ" if plan.method == KEYS else "replaces their rows in the sink"
+    effect = "replaces their rows in the sink" if plan.method == RANGE else markdown.text(plan.effect)
     joins_tables = plan.reads.tables or plan.needs_current_tables
     details = {
         "table": plan.name,
@@ -168,4 +168,5 @@ def check_fields(done: "BackfillResult") -> dict[str, Any]:
     """
     counts = {**done.counts, "corrected": done.corrected}
     passed = not (done.corrected or done.counts.get("state"))
-    return {"passed": passed, "severity": dg.AssetCheckSeverity.WARN, "metadata": counts}
+    about = {"description": "Only open state was compared. The rows were sent."} if "sent" in counts else {}
+    return {"passed": passed, "severity": dg.AssetCheckSeverity.WARN, "metadata": counts, **about}

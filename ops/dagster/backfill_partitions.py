@@ -75,7 +75,7 @@ def backfill_partitions(context: dg.SensorEvaluationContext) -> dg.SensorResult:
 
 
 def _with_partitions(pipelines: Sequence[Deployed]) -> list[Deployed]:
-    return [p for p in pipelines if any(plan.is_in_place for plan in p.backfills.values())]
+    return [p for p in pipelines if any(plan.is_schedulable for plan in p.backfills.values())]
 
 
 def fill_partitions(

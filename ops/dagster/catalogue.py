@@ -128,6 +128,10 @@ def _result(pipeline: Deployed, result: Result, inputs: Sequence[dg.AssetKey], d
             if source not in drawn[key]
         ),
     ]
+    if (plan := pipeline.backfills.get(result.name)) is not None and not plan.is_schedulable:
+        paragraphs.append(
+            markdown.text(f"No backfill in Dagster: {'; '.join(filter(None, (plan.reason, plan.hint)))}.")
+        )
     return dg.AssetSpec(
         key,
         deps=[*drawn[key], outline.keys.job],

@@ -88,7 +88,7 @@ def first_day_ms(pipeline: Deployed, starts: DataStarts | None) -> int:
 
 
 def _sizes(query: BackfillPlan) -> list[str]:
-    return [size for size, unit_ms in _UNIT_MS.items() if query.is_in_place and unit_ms >= query.unit_ms]
+    return [size for size, unit_ms in _UNIT_MS.items() if query.is_schedulable and unit_ms >= query.unit_ms]
 
 
 @cache

@@ -10,6 +10,7 @@ from ops.actions.replace import is_switching, sql_file_changes, switch_driver
 from ops.machine.environment import Progress
 from ops.project.manifest import Entry
 from ops.scripts.deploy import deploy_script, script_changes
+from pipelines.backfill.scripts.declarations import with_declarations
 from pipelines.config.settings import Settings
 from pipelines.config.textfiles import read_text
 from pipelines.metastore.embedded import deploy, execute
@@ -116,6 +117,7 @@ def _request(folder: Path, name: str, entry: Entry, replace: bool) -> Request:
         directory=folder,
         time_columns=(entry.time_column,) if isinstance(entry.time_column, str) else tuple(entry.time_column),
     )
+    request = with_declarations(request, entry.idempotent, list(map("=".join, entry.backfill_into.items())))
     request = with_submit_line(request, entry.spark_submit)
     if not entry.console_script:
         return with_module(request, entry.module) if entry.module else request

@@ -25,6 +25,8 @@ _FOR_SCRIPTS = {
     "start_from",
     "deterministic",
     "time_column",
+    "idempotent",
+    "backfill_into",
     "schedule",
 }
 
@@ -70,6 +72,8 @@ class Entry(_Table):
     start_from: Literal["", "state", "earliest", "checkpoint", "latest"] = ""
     deterministic: bool = False
     time_column: str | list[str] = []
+    idempotent: list[str] = []
+    backfill_into: dict[str, str] = {}
 
     @property
     def is_script(self) -> bool:

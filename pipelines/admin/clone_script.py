@@ -34,6 +34,7 @@ from statestore.kafka.admin import Admin
 from statestore.log.batch_log import slot_label, slot_of
 
 _FUNCTIONS = ("foreach", "foreachbatch")
+_NO_DESTINATION = {"destination": "", "reason": "a clone does not write to the destination of its original"}
 _CHECKPOINT = "Spark checkpoint "
 _TOPIC = re.compile(r"[\w.-]{1,249}", re.ASCII)
 _BATCHES_MAX = 1_000_000
@@ -168,6 +169,7 @@ class ScriptClone:
             time_zone=self._options.variables.get(TZ, script.time_zone),
             queries=tuple(map(self._record, script.queries)),
             cloning=replace(self._cloning, starts=starts),
+            destinations={},
         )
         stages = tuple(self._stage(each.stage) for each in deployed_stages(self._row))
         statement = deploy_job(self._name, Job(script.to_json(), stages, self._archive))
@@ -190,6 +192,7 @@ class ScriptClone:
             outputs=(),
             locations=(),
             in_use=(),
+            backfill={**query.backfill, **_NO_DESTINATION} if query.backfill.get("destination") else query.backfill,
         )
 
     def _stage(self, stage: Stage) -> Stage:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from pipelines.backfill.aggregation import ComparisonCounts
+from pipelines.backfill.first_offsets import FirstOffsets
 from pipelines.engine.clock import Progress
 from pipelines.engine.record_size import ResultLimit
 from pipelines.engine.task_context import AttemptContext
@@ -46,6 +47,16 @@ class Counts(ComparisonCounts):
     unreplaced: int = 0
 
 
+@dataclass(frozen=True)
+class SentCounts(Counts):
+    """What a backfill through a query's own function did. It has `sent` rows, and has compared none."""
+
+    sent: int = 0
+
+    def to_json(self) -> dict[str, int]:
+        return {name: getattr(self, name) for name in ("tasks", "records", "sent", "state", "slices")}
+
+
 Steps = Generator[Corrections | None, None, Counts]
 
 
@@ -57,15 +68,16 @@ class Request:
     to_ms: int
     dry_run: bool = False
     options: BackfillOptions = field(default_factory=BackfillOptions)
+    id: str = ""
 
 
 class Topics(Protocol):
     """A backfill's access to Kafka and the archive. `number` is the position of an input of the query's first stage."""
 
-    def stream_starts(self, number: int, from_ms: int | None) -> Offsets:
+    def stream_starts(self, number: int, from_ms: int | None, known: Offsets | None = None) -> Offsets:
         """The slots and offsets from which to read to get all records of a stream from this event time on, or all.
 
-        Raises `InvalidInput` if some may have been deleted.
+        No record before the `known` offsets is needed. Raises `InvalidInput` if one that is may have been deleted.
         """
         ...
 
@@ -90,6 +102,10 @@ class Topics(Protocol):
         """Read a topic's committed records from `positions` to its end, and advance `positions` in place."""
         ...
 
+    def first_written(self, topic: str, from_ms: int) -> Offsets:
+        """The positions before which a topic has no record with this timestamp or a later one."""
+        ...
+
     def destination(self, topic: str, from_ms: int, *, create: bool) -> ResultLimit | None:
         """The limits of a topic that the user has named for a backfill's rows; None if it does not exist.
 
@@ -104,12 +120,14 @@ class LiveQuery(Protocol):
     stages: its stages, with the `on_error` that applies.
     folder: an empty folder for scratch files. It is deleted when the backfill ends.
     page: the most keys to compare in one step.
+    indexes: kept for later backfills, for as long as the records that the query has read stay the same.
     """
 
     stages: Sequence[Stage]
     topics: Topics
     folder: Path
     page: int
+    indexes: dict[object, FirstOffsets]
 
     def positions(self) -> Offsets:
         """The next source offset of each slot."""

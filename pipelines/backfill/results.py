@@ -161,6 +161,8 @@ class AppendedResults(_Results):
         super().__init__(live, database, position, request.options.destination)
         self._times, self._serials = range(request.from_ms, request.to_ms), count()
         self._limit = live.topics.destination(self._topic, request.from_ms, create=not request.dry_run)
+        if self._limit is not None:
+            self._read_to = live.topics.first_written(self._topic, request.from_ms)
 
     def _store(self, space: str, records: Iterator[Record]) -> None:
         changes = []

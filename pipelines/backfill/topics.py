@@ -117,9 +117,13 @@ class KafkaTopics:
         source = self._stage.inputs[number].source
         return source is None or source.timestamp is None
 
-    def stream_starts(self, number: int, from_ms: int | None) -> Offsets:
+    def stream_starts(self, number: int, from_ms: int | None, known: Offsets | None = None) -> Offsets:
         ends, from_ms = of_input(self._positions(), number), from_ms if self._is_timestamped(number) else None
-        starts = first_offsets(self._stage.query, self.sources.topics[number], ends, from_ms)
+        source, skipped = self.sources.topics[number], of_input(known or {}, number)
+        # It does not matter what was deleted before the first record that is needed.
+        begins = source.begins() if skipped else {}
+        needed = {each: end for each, end in ends.items() if skipped.get(each, -1) < begins.get(each, 0)}
+        starts = first_offsets(self._stage.query, source, needed, from_ms) | skipped
         # The live query may be behind, and has yet to read what lies between.
         return {slot_of(number, partition): min(starts.get(partition, 0), end) for partition, end in ends.items()}
 
@@ -172,6 +176,9 @@ class KafkaTopics:
                 until = min(end, start + self._limit)
                 yield from BlockReader(self._kafka).read(topic, partition, start=start, end=until, headers=headers)
                 positions[partition] = until
+
+    def first_written(self, topic: str, from_ms: int) -> Offsets:
+        return self._admin.at_time(topic, max(0, from_ms), partitions=self._admin.describe([topic])[topic].partitions)
 
     def destination(self, topic: str, from_ms: int, *, create: bool) -> ResultLimit | None:
         if parse_destination(topic).kind != TOPIC:

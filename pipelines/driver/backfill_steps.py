@@ -15,6 +15,7 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import TYPE_CHECKING
 
+from pipelines.backfill.first_offsets import FirstOffsets
 from pipelines.backfill.live import Backfill, Corrections, Offsets, Request, Steps, Topics
 from pipelines.backfill.requests import BackfillRequests
 from pipelines.backfill.topics import KafkaTopics
@@ -44,11 +45,14 @@ _PAGE_MAX = 50_000
 class _Live:
     """The `LiveQuery` of a query's stage drivers."""
 
-    def __init__(self, drivers: Sequence[StageDriver], folder: Path, *, in_place: bool) -> None:
+    def __init__(
+        self, drivers: Sequence[StageDriver], folder: Path, indexes: dict[object, FirstOffsets], *, in_place: bool
+    ) -> None:
         first = drivers[0]
         settings = drivers[0].services.settings
         self._drivers = drivers
         self.folder = folder
+        self.indexes = indexes
         self.stages: Sequence[Stage] = [each.services.with_defaults(each.stage) for each in drivers]
         self.page = min(_PAGE_MAX, settings.max_records_per_batch)
         topics = KafkaTopics(first.stage, settings, self.positions, partial(first.replays.corrected, in_place=in_place))
@@ -97,6 +101,8 @@ class BackfillSteps:
         self._settings = self._first.services.settings
         self._folder = self._settings.states / self._first.deployed.pipeline / f".backfill-{self._first.stage.query}"
         self._begun: _Begun | None = None
+        # Those of the last backfill, by its basis.
+        self._indexes: dict[object, dict[object, FirstOffsets]] = {}
         # A driver that was killed has left its scratch files.
         for left in self._folder.parent.glob(f"{self._folder.name}.*"):
             shutil.rmtree(left, ignore_errors=True)
@@ -159,10 +165,11 @@ class BackfillSteps:
             self._folder.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             first.log.info("computing backfill", request=asked.id)
             self._samples.find_witnesses()
-            request = Request(asked.next_ms, asked.to_ms, asked.dry_run, BackfillOptions(**asked.options))
+            request = Request(asked.next_ms, asked.to_ms, asked.dry_run, BackfillOptions(**asked.options), asked.id)
             # A name of its own, so that a fenced driver does not delete its successor's files.
             folder = Path(mkdtemp(prefix=f"{self._folder.name}.", dir=self._folder.parent))
-            live = _Live(self._drivers, folder, in_place=not request.options.destination)
+            self._indexes = {basis: self._indexes.get(basis, {})}
+            live = _Live(self._drivers, folder, self._indexes[basis], in_place=not request.options.destination)
             self._begun = _Begun(asked.id, basis, folder, self._backfill(request, live))
         return self._begun
 

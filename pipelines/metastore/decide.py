@@ -20,7 +20,7 @@ from pipelines.metastore.pipeline_body import empty_body
 from pipelines.metastore.relations import RELATION, TYPE, SnapshotCatalogue, put_relation
 from pipelines.metastore.replacement import stored_editions
 from pipelines.metastore.schedules import schedule_of, with_schedule
-from pipelines.metastore.statement import DROP, SQL, START, Job, Statement, deploy_script
+from pipelines.metastore.statement import DEPLOY_JOB, DROP, SQL, START, Job, Statement, deploy_script
 from pipelines.metastore.validate import (
     DESIRED,
     DROPPED,
@@ -89,7 +89,7 @@ def _job(statement: Statement, job: Job, snapshot: Definitions, resources: Exter
     """Validate a statement about a PySpark script, together with the backfill schedule that the script is to have."""
     pipeline = statement.pipeline
     desired = snapshot.get(DESIRED, pipeline) or {"state": STOPPED}
-    schedule = statement.backfill or (schedule_of(desired) if statement.replaces else None)
+    schedule = statement.backfill or (schedule_of(desired) if statement.kind == DEPLOY_JOB else None)
     if schedule is not None:
         # The deployed script may have started more queries than a deploy sees.
         deployed = None if statement.replaces else (find_body(snapshot, pipeline) or empty_body()).get("script")

@@ -49,6 +49,8 @@ from statestore.errors import InvalidInput
 
 # The fields of a known query that its driver may change.
 _REPORTED = ("writes", "repeated_writes", "sources", "outputs", "in_use")
+# What a deploy declares for backfills. It leaves out those that it removes.
+_DECLARED = ("idempotent", "destinations")
 
 
 def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources: ExternalResources) -> Accepted:
@@ -133,7 +135,7 @@ def awaiting_state(entries: Iterable[StageEntry]) -> frozenset[str]:
 def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[str, Any]:
     """The script with what a later deploy of the same code may change.
 
-    That is its time columns, backfill plans and expected locations, and variables that are no longer saved.
+    That is its backfills' declarations and plans and expected locations, and variables that are no longer saved.
     """
     again = {query["name"]: query for query in deployed_again["queries"]}
     queries = []
@@ -143,9 +145,10 @@ def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[
         if "locations" in query and new.get("locations", query["locations"]) != query["locations"]:
             changes |= {"locations": new["locations"], "in_use": query.get("in_use", query["locations"])}
         queries.append(query | changes)
-    columns = {field: value for field, value in deployed_again.items() if field == "time_columns"}
+    kept = {field: value for field, value in script.items() if field not in _DECLARED}
+    declared = {field: value for field, value in deployed_again.items() if field in (*_DECLARED, "time_columns")}
     variables = [name for name in script["variables"] if name in deployed_again["variables"]]
-    return {**script, **columns, "variables": variables, "queries": queries}
+    return {**kept, **declared, "variables": variables, "queries": queries}
 
 
 def _unseen(query: dict[str, Any]) -> dict[str, Any]:

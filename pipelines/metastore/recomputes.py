@@ -47,6 +47,9 @@ class RecomputeRow(Base):
     `report` sums the comparison counts of the finished slices, which end at `done_until_ms`. While the request is open,
     it also counts the attempts at the current slice. It holds the request's options too. Dagster's partitions are filled
     up to `published_until_ms`.
+
+    `batch` is the last batch of corrections. A stateless query's function has none, and until that backfill is done the
+    column holds the most rows that an attempt had sent before a call.
     """
 
     __tablename__ = "recomputes"
@@ -188,6 +191,21 @@ class Recomputes:
         # A fenced driver may still report a slice that its successor has recorded already.
         self._move(request, (ASKED, RUNNING), _DONE_UNTIL == from_ms, **changed)
 
+    def sending(self, request: str, rows: int) -> bool:
+        """Record that a function is about to get older rows, after `rows` others. Returns whether that is progress."""
+        return self._move(request, (RUNNING,), func.coalesce(RecomputeRow.batch, -1) < rows, batch=rows)
+
+    def unfinished_from(self, pipeline: str, query: str, *, since: float) -> int | None:
+        """The earliest start of the query's backfills that were requested from `since` on, and failed after `sending`."""
+        start = select(func.min(RecomputeRow.from_ms)).where(*_unfinished(pipeline, query))
+        with self._begin() as session:
+            return session.scalar(start.where(RecomputeRow.asked_at >= since))
+
+    def forget_unfinished(self, pipeline: str, query: str) -> None:
+        """Make `unfinished_from` leave out the backfills that have failed so far."""
+        with self._begin() as session, session.begin():
+            session.execute(update(RecomputeRow).where(*_unfinished(pipeline, query)).values(batch=None))
+
     def applied(self, pipeline: str, *, since: float) -> list[RecomputeRow]:
         """The finished backfills that were requested at or after `since`, without dry runs."""
         done = select(RecomputeRow).filter_by(pipeline=pipeline, state=DONE, dry_run=False)
@@ -225,6 +243,11 @@ def _is_obsolete() -> ColumnElement[bool]:
     had_letters = func.coalesce(RecomputeRow.report[_LETTERS_END].as_float(), 0) > 0
     settles_letters = (RecomputeRow.state == DONE) & ~RecomputeRow.dry_run & had_letters
     return (RecomputeRow.finished_at < time.time() - _FINISHED_KEPT_S) & ~settles_letters
+
+
+def _unfinished(pipeline: str, query: str) -> tuple[ColumnElement[bool], ...]:
+    has_failed = (RecomputeRow.state == FAILED) & RecomputeRow.batch.is_not(None)
+    return RecomputeRow.pipeline == pipeline, RecomputeRow.query == query, has_failed
 
 
 def _open(pipeline: str) -> tuple[ColumnElement[bool], ...]:

@@ -19,6 +19,13 @@ from statestore.errors import InvalidInput
 # How a backfill writes: it commits the keys that differ, replaces the range's rows in the sink, writes to a destination
 # that the user names, or is not possible.
 KEYS, RANGE, DESTINATION, NONE = "keys", "range", "destination", "none"
+# It sends the rows to the query's own `foreachBatch` function.
+FUNCTION = "function"
+_EFFECTS = {
+    KEYS: "corrects the keys that differ",
+    RANGE: "replaces the range's rows",
+    FUNCTION: "sends the rows to its function",
+}
 _RESET = "`rollforward reset` recomputes the whole result"
 
 
@@ -45,7 +52,7 @@ class BackfillPlan:
     """How one query can be backfilled.
 
     name: the query's.
-    method: `KEYS`, `RANGE`, `DESTINATION` or `NONE`.
+    method: `KEYS`, `RANGE`, `FUNCTION`, `DESTINATION` or `NONE`.
     unit_ms: a time range consists of whole units, which are hours or days.
     reason, hint: why the result cannot be corrected in place, and what to do instead.
     time_column: the result's column that a range applies to, for a window or a script's query that has one.
@@ -53,6 +60,8 @@ class BackfillPlan:
     needs_current_tables: the query joins a static table, whose earlier rows are never known.
     reads: what a backfill in place needs to be kept. It is derived from the query, and never stored.
     is_plain: the query aggregates one stream in one stage. This is never stored either.
+    destination: where a backfill writes unless it names another destination.
+    by_timestamps: a range applies to the timestamps of the source records, and not to a column.
     """
 
     name: str
@@ -65,11 +74,23 @@ class BackfillPlan:
     needs_current_tables: bool = False
     reads: BackfillReads = field(default_factory=BackfillReads, compare=False, repr=False)
     is_plain: bool = field(default=False, compare=False)
+    destination: str = ""
+    by_timestamps: bool = False
 
     @property
     def is_in_place(self) -> bool:
-        """Whether a backfill corrects the query's own result, so that it can be scheduled and have partitions."""
-        return self.method in (KEYS, RANGE)
+        """Whether a backfill corrects the query's own result."""
+        return self.method in _EFFECTS
+
+    @property
+    def is_schedulable(self) -> bool:
+        """Whether a backfill needs only a range, so that it can be scheduled and have partitions."""
+        return self.is_in_place or bool(self.destination)
+
+    @property
+    def effect(self) -> str:
+        """What a scheduled backfill does, in words."""
+        return f"writes the rows to {self.destination}" if self.destination else _EFFECTS[self.method]
 
     @property
     def unit(self) -> str:
@@ -79,15 +100,16 @@ class BackfillPlan:
     @property
     def summary(self) -> str:
         """How the query can be backfilled, for a table's cell."""
-        if self.is_in_place:
-            return f"by {self.time_column or self.unit}"
-        return "with --into" if self.method == DESTINATION else "no"
+        if not self.is_schedulable:
+            return "with --into" if self.method == DESTINATION else "no"
+        if self.method == FUNCTION and not self.time_column:
+            return "by the records' timestamps" if self.by_timestamps else "all groups, whatever the range"
+        return f"by {self.time_column or self.unit}"
 
     def describe(self) -> str:
         """Say in one line for users whether the query can be backfilled, and how or why not."""
-        if self.is_in_place:
-            unit = f"by {self.unit} of {self.time_column}" if self.time_column else f"by {self.unit}"
-            parts = [unit, "corrects the keys that differ" if self.method == KEYS else "replaces the range's rows"]
+        if self.is_schedulable:
+            parts = [f"by {self.unit} of {self.time_column}" if self.time_column else self.summary, self.effect]
         else:
             parts = [f"{'only to another destination' if self.method == DESTINATION else 'no'}: {self.reason}"]
         return "; ".join(filter(None, (*parts, self.reason if self.is_in_place else self.hint)))
@@ -97,6 +119,7 @@ class BackfillPlan:
         unit = None if self.method == NONE else self.unit
         texts = {"time_column": self.time_column, "reason": self.reason, "hint": self.hint}
         given = {name: text or None for name, text in texts.items()}
+        given |= {"destination": self.destination} if self.destination else {}
         return {"method": self.method, "in_place": self.is_in_place, "unit": unit, **given}
 
     def require(self, options: BackfillOptions) -> None:
@@ -107,7 +130,7 @@ class BackfillPlan:
             hint = "leave out --into; --dry-run shows what would change"
             raise InvalidInput("a result that is keyed by time is corrected in place", query=self.name, hint=hint)
         has_option = options.destination or (self.needs_time_column and options.time_column)
-        if not self.is_in_place and not (self.method == DESTINATION and has_option):
+        if not self.is_schedulable and not (self.method == DESTINATION and has_option):
             raise InvalidInput(self.reason, query=self.name, hint=self.hint)
 
 
@@ -154,7 +177,7 @@ def _script_plan(record: Mapping[str, Any]) -> BackfillPlan:
     if not record.get("backfill"):
         reason = "query is from an earlier release, and must be deployed again before it can be backfilled"
         return BackfillPlan(record["name"], NONE, reason=reason, hint="deploy the script again with --replace")
-    reads = BackfillReads(dict.fromkeys(record["topics"]))
+    reads = BackfillReads(dict.fromkeys(record["topics"], 0 if record["backfill"].get("by_timestamps") else None))
     return replace(BackfillPlan(record["name"], **dict(record["backfill"])), reads=reads)
 
 
@@ -176,9 +199,11 @@ def chosen_backfills(
     for name in names:
         if name not in plans:
             raise InvalidInput("pipeline has no such table", query=name[:100], hint=f"choose from: {', '.join(plans)}")
-    wanted = (RANGE, DESTINATION) if options.destination else (KEYS, RANGE)
     able = (
-        plan for plan in plans.values() if plan.method in wanted or (plan.needs_time_column and options.time_column)
+        plan
+        for plan in plans.values()
+        if (plan.method in (RANGE, FUNCTION, DESTINATION) if options.destination else plan.is_schedulable)
+        or (plan.needs_time_column and options.time_column)
     )
     plain = [] if every or options != BackfillOptions() else [plan for plan in plans.values() if plan.is_plain]
     found = [plans[name] for name in names] or plain or list(able)

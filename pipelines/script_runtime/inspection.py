@@ -19,6 +19,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.backfill.scripts.analysis import ScriptQuery, require_used, with_backfill
+from pipelines.backfill.scripts.declarations import require_declared
 from pipelines.config.cores import spark_cores
 from pipelines.config.names import spark_folder
 from pipelines.config.settings import Settings
@@ -152,6 +153,7 @@ class Inspector:
                 hint="it must call writeStream.start() or toTable(); its output is above",
             )
         self._notices += require_used(self._request.time_columns, self._planned)
+        self._notices += require_declared(self._first[1], [each.record for each in self._planned])
         try:
             imports = self._import.run(script_sets_tz=self._jvm_tz != self._given_tz)
         except InvalidInput as rejected:
@@ -259,7 +261,7 @@ class Inspector:
         planned = planner.plan(frame, writer, self._queries)
         require_shared_query(frame, planned, self._request.pipeline, self._settings)
         self._notices += unshared_notices(frame, planned, self._request.pipeline, self._settings)
-        if self._is_deploy and (planned.is_new or self._request.replaces or self._request.time_columns):
+        if self._is_deploy and (planned.is_new or self._request.replaces or self._declares_backfills(script)):
             query = ScriptQuery(self._request.pipeline, script, self._settings, frame, planned)
             planned = with_backfill(query, self._secrets)
         if self._is_deploy:
@@ -281,6 +283,11 @@ class Inspector:
         live = LiveQuery(self._queries, planned.record, writer.query_name, planned.record.name)
         self._queries.add(live)
         return live
+
+    def _declares_backfills(self, script: Script) -> bool:
+        before = self._deployed or script
+        has_changed = (before.idempotent, before.destinations) != (script.idempotent, script.destinations)
+        return has_changed or bool(self._request.time_columns)
 
     def _with_locations(self, frame: DataFrame, planned: PlannedQuery) -> PlannedQuery:
         sink, state = sink_and_state(frame.sparkSession, planned, self._request.pipeline, self._settings)
@@ -330,7 +337,13 @@ class Inspector:
                 script = replace(script, packages=deployed.packages)
             require_same_code(request.pipeline, deployed.to_json(), script.to_json())
             script = replace(deployed, variables=script.variables, require=request.require or deployed.require)
-        script = replace(script, time_columns=request.time_columns or (deployed.time_columns if deployed else ()))
+        before = deployed or script
+        script = replace(
+            script,
+            time_columns=request.time_columns or before.time_columns,
+            idempotent=before.idempotent if request.idempotent is None else request.idempotent,
+            destinations=before.destinations if request.destinations is None else request.destinations,
+        )
         planner = Planner(
             request.pipeline,
             script,

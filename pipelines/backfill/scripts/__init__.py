@@ -1,7 +1,8 @@
 """Backfills of a PySpark script's queries, on top of the general backfill (`pipelines/backfill`).
 
 analysis    decides how a query can be backfilled, from its plan (`lineage`, `keyed`) and its sink (`appends`)
-run         recomputes the range, corrects open `state`, and then the results
+run         recomputes the range from where `source_times` says, corrects open `state`, and then the results
+function    calls a query's own function, for `through_function` and `resend`
 spool       holds recomputed rows on disk; `delta`, `files` and `jdbc` replace a `slice` of them in a sink
 boundaries  keeps ranges and slices from dividing an hour that the clocks repeat
 first_time  finds where the results begin, for Dagster's partitions

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -10,17 +10,18 @@ import structlog
 from pyspark.sql import DataFrame
 
 from pipelines.backfill.scripts import lineage
-from pipelines.backfill.scripts.appends import Append, append_of
-from pipelines.backfill.scripts.keyed import Keyed, keyed_of
+from pipelines.backfill.scripts.appends import Append, append_of, only_appends
+from pipelines.backfill.scripts.function import NotIdempotent, require_idempotent
+from pipelines.backfill.scripts.keyed import Keyed, group_columns, keyed_of
+from pipelines.backfill.scripts.time_choice import inferred_time, named_time, sink_columns, traced_time
 from pipelines.backfill.scripts.time_column import TimeColumn
 from pipelines.backfill.scripts.trace import NotInPlace, Trace, require_repeatable
 from pipelines.config.settings import Settings
-from pipelines.engine.program import ArrowSegment
-from pipelines.plan.backfills import DESTINATION, KEYS, NONE, RANGE, BackfillPlan
+from pipelines.delivery.guarantees import is_callback
+from pipelines.plan.backfills import DESTINATION, FUNCTION, KEYS, NONE, RANGE, BackfillPlan
+from pipelines.plan.destinations import TOPIC, parse_destination
 from pipelines.plan.flow_periods import NoBackfill
 from pipelines.scripts.compiler.catalyst import compile_query, jvm
-from pipelines.scripts.compiler.catalyst.jvm import Expression
-from pipelines.scripts.compiler.kafka_columns import SinkColumns
 from pipelines.scripts.compiler.query import CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.compiler.task_counts import planned_tasks
 from pipelines.scripts.deployment.definition import Script
@@ -31,11 +32,11 @@ if TYPE_CHECKING:
     from pipelines.scripts.compiler.planner import PlannedQuery
 
 log = structlog.get_logger()
-INTO = "name a destination with --into: a topic, delta:PATH or parquet:PATH"
+INTO = "name a destination with --into, or store one with `deploy --backfill-into`: a topic, delta:PATH or parquet:PATH"
 _NAME_IT = "name it with `deploy --time-column`"
 _ANEW = "to recompute all results, run the query under a new name with a new sink"
-_TIME_MARKS = {"spark.timeWindow", "spark.sessionWindow", "spark.watermarkDelayMs"}
 _STORED = ("method", "unit_ms", "reason", "hint", "time_column", "needs_time_column", "needs_current_tables")
+_STORED_IF_SET = ("destination", "by_timestamps")
 
 
 @dataclass(frozen=True)
@@ -43,7 +44,8 @@ class Analysis:
     """How to backfill one query. `keyed` or `append` is set if its own result can be corrected.
 
     volatile: the positions of the result's columns that differ from run to run.
-    trace: where the time comes from, if that is known.
+    trace: where the time comes from, if that is known. `traced` describes the values of the traced expression.
+    groups: for an aggregate's function, the positions of the columns that identify a group.
     """
 
     plan: BackfillPlan
@@ -53,6 +55,8 @@ class Analysis:
     trace: Trace | None = None
     keyed: Keyed | None = None
     append: Append | None = None
+    traced: TimeColumn | None = None
+    groups: tuple[int, ...] | None = None
 
 
 @dataclass(frozen=True)
@@ -102,12 +106,14 @@ def with_backfill(query: ScriptQuery, secrets: Secrets) -> PlannedQuery:
     """The planned query, with its backfill plan in its record."""
     try:
         found = analysed(query, query.script.time_columns)
-        plan = replace(found.plan, needs_current_tables=found.reads_tables)
+        plan = replace(_with_destination(query, found), needs_current_tables=found.reads_tables)
     except Exception as error:
         # A query must not be kept from running by the analysis of something that it may never need.
         log.warning("could not plan backfills", query=query.name, error=secrets.masked(repr(error))[:500])
         plan = BackfillPlan(query.name, NONE, reason="the query's plan could not be analysed", hint=_ANEW)
-    fields = {name: value for name, value in asdict(plan).items() if name in _STORED}
+    fields = {
+        name: value for name, value in asdict(plan).items() if name in _STORED or (name in _STORED_IF_SET and value)
+    }
     fields |= {name: secrets.masked(fields[name]) for name in ("reason", "time_column")}
     return replace(query.planned, record=replace(query.planned.record, backfill=fields))
 
@@ -130,19 +136,24 @@ def _analysed(query: ScriptQuery, compiled: CompiledQuery, own: str, shared: lis
     notes = ["it joins a static table, so it needs --current-tables"] * reads_tables
     found = Analysis(BackfillPlan(query.name, DESTINATION, hint=INTO), None, volatile, reads_tables)
     try:
+        if query.name in query.script.idempotent:
+            return _through_function(query, compiled, found, named_time(query.frame.schema, own, shared), notes)
         if compiled.delivered is None and query.planned.writer.output_mode == "update":
             analysed_plan = query.frame._jdf.queryExecution().analyzed()
-            keyed = keyed_of(analysed_plan, compiled.nodes[-1], _columns(query, compiled), [own] if own else shared)
+            keyed = keyed_of(
+                analysed_plan, compiled.nodes[-1], sink_columns(query.frame, compiled), [own] if own else shared
+            )
             notes += ["a surplus key of a closed window stays, since its record does not show its time"] * (
                 not keyed.shown
             )
             plan = BackfillPlan(query.name, KEYS, keyed.time.unit_ms, "; ".join(notes), time_column=keyed.time.name)
-            return replace(found, plan=plan, time=keyed.time, trace=keyed.trace, keyed=keyed)
+            return replace(found, plan=plan, time=keyed.time, trace=keyed.trace, traced=keyed.time, keyed=keyed)
         found = replace(found, append=append_of(query.frame, query.planned.writer))
-        if query.planned.compiled is None and len(set(query.planned.record.topics)) < _topics_read(compiled):
-            raise NotInPlace("the query reads a topic twice, and Spark may be at two positions in it")
+        _require_one_position(query, compiled)
     except InvalidInput as error:
-        hint = "; or ".join(filter(None, (error.hint, INTO)))
+        may_declare = is_callback(query.planned.writer) and query.name not in query.script.idempotent
+        upserts = f"if the function upserts, deploy with --idempotent {query.name}" if may_declare else ""
+        hint = "; or ".join(filter(None, (error.hint, upserts, INTO)))
         found = replace(found, plan=replace(found.plan, reason=error.message, hint=hint), append=None)
     return _with_time(query, compiled, found, own, shared, "; ".join(notes))
 
@@ -152,14 +163,14 @@ def _with_time(
 ) -> Analysis:
     plan = found.plan
     try:
-        time = _time_column(query, compiled, own, shared)
-        position = query.frame.columns.index(time.path[0])
-        if position in found.volatile:
-            raise InvalidInput(f"the time column {time.name} holds the time of the run", hint="name an event time")
+        time = named_time(query.frame.schema, own, shared) or inferred_time(query.frame, compiled, found.volatile)
+        if time is None:
+            raise InvalidInput("the result's time column is not known", hint=_NAME_IT)
+        _require_event_time(query, found, time)
         plan = replace(plan, unit_ms=time.unit_ms, time_column=time.name)
         found = replace(found, plan=plan, time=time)
-        if compiled.delivered is not None:
-            found = replace(found, trace=Trace().of_column(compiled.nodes[-1], position))
+        trace, traced = traced_time(query.frame, compiled, time)
+        found = replace(found, trace=trace, traced=traced)
     except InvalidInput as error:
         if found.append is not None:
             hint = INTO if isinstance(error, NotInPlace) else error.hint
@@ -171,46 +182,70 @@ def _with_time(
     return found if found.append is None else replace(found, plan=replace(plan, method=RANGE, reason=note, hint=""))
 
 
+def _through_function(
+    query: ScriptQuery, compiled: CompiledQuery, found: Analysis, time: TimeColumn | None, notes: list[str]
+) -> Analysis:
+    """Plan the calls of a function that is declared idempotent. `time` is the named column. Raises `InvalidInput`."""
+    writer, sink = query.planned.writer, compiled.nodes[-1]
+    if not is_callback(writer):
+        raise NotInPlace("the query has no foreachBatch function")
+    if writer.output_mode == "complete":
+        raise NotInPlace("in complete mode the function expects all groups in each call")
+    if only_appends(query.frame, writer.function):
+        raise NotIdempotent.of(query.planned.record, "appends its rows")
+    require_idempotent(writer.function, query.planned.record)
+    _require_one_position(query, compiled)
+
+    groups = group_columns(sink) if sink.stateful_upstream() else None
+    if time is None and groups is not None:
+        others = set(range(len(query.frame.columns))) - set(groups)
+        time = inferred_time(query.frame, compiled, others)
+        time = None if time is None or query.frame.columns.index(time.path[0]) in others else time
+    plan = BackfillPlan(query.name, FUNCTION, reason="; ".join(notes))
+    if time is not None:
+        _require_event_time(query, found, time)
+        trace, _ = traced_time(query.frame, compiled, time)
+        plan = replace(plan, unit_ms=time.unit_ms, time_column=time.name)
+    elif groups is None:
+        trace = Trace()
+        trace.slack_ms = {each.topic: 0 for each in compiled.stages[0][0].inputs}
+        plan = replace(plan, by_timestamps=True)
+    else:
+        # With a constant as its time, all state belongs to the range.
+        trace = Trace().of_input(sink.feeds[0].fragments[0], jvm.literal(None, sink.feeds[0].columns[0].dataType()))
+    return replace(found, plan=plan, time=time, trace=trace, traced=time, groups=groups)
+
+
+def _with_destination(query: ScriptQuery, found: Analysis) -> BackfillPlan:
+    """The plan with the query's stored destination, or else with the reason why it cannot have that one."""
+    plan, destination = found.plan, query.script.destinations.get(query.name)
+    if destination is None or plan.method == NONE:
+        return plan
+    compiled = query.planned.compiled
+    is_updated = query.planned.writer.output_mode != "append" and compiled and jvm.contains(compiled.plan, "AGGREGATE")
+    if plan.method == KEYS:
+        return replace(plan, reason="a result that is keyed by time is corrected in place")
+    if found.time is None:
+        return replace(plan, reason=f"the result's time column is not known; {_NAME_IT}")
+    if is_updated and parse_destination(destination).kind == TOPIC:
+        return replace(plan, reason="its rows change, and the records of a destination topic cannot be replaced")
+    return replace(plan, method=DESTINATION, destination=destination, reason="", hint="", needs_time_column=False)
+
+
+def _require_event_time(query: ScriptQuery, found: Analysis, time: TimeColumn) -> None:
+    if query.frame.columns.index(time.path[0]) in found.volatile:
+        raise InvalidInput(f"the time column {time.name} holds the time of the run", hint="name an event time")
+
+
+def _require_one_position(query: ScriptQuery, compiled: CompiledQuery) -> None:
+    if query.planned.compiled is None and len(set(query.planned.record.topics)) < _topics_read(compiled):
+        raise NotInPlace("the query reads a topic twice, and Spark may be at two positions in it")
+
+
 def _topics_read(compiled: CompiledQuery) -> int:
     fragments = compiled.nodes[0].feeds[0].fragments
     sources = {jvm.identity(each.leaf.output().head()): getattr(each.origin, "topics", ()) for each in fragments}
     return sum(map(len, sources.values()))
-
-
-def _columns(query: ScriptQuery, compiled: CompiledQuery) -> list[str]:
-    """The names of the columns that the compiled query hands to its sink."""
-    (step,) = compiled.nodes[-1].steps
-    is_kafka = isinstance(step, ArrowSegment) and isinstance(step.function, SinkColumns)
-    return list(step.function.names) if is_kafka else query.frame.columns  # type: ignore[union-attr]
-
-
-def _time_column(query: ScriptQuery, compiled: CompiledQuery, own: str, shared: list[str]) -> TimeColumn:
-    schema = query.frame.schema
-    for name in [own] if own else shared:
-        if (found := TimeColumn.find(schema, name)) is not None:
-            return found
-    if own:
-        raise InvalidInput(f"the result has no column {own}", hint=f"choose from: {', '.join(schema.names)}")
-    marked = [field.name for field in schema if _TIME_MARKS & (field.metadata or {}).keys()]
-    names = marked or list(_windows_shown(query, compiled))
-    if len(names) != 1 or (found := TimeColumn.find(schema, names[0])) is None:
-        raise InvalidInput("the result's time column is not known", hint=_NAME_IT)
-    return found
-
-
-def _windows_shown(query: ScriptQuery, compiled: CompiledQuery) -> Iterator[str]:
-    """For each window or watermark column of the last operator, the name of a result column or JSON field that shows it."""
-    (feed,) = compiled.nodes[-1].feeds
-    best: dict[int, tuple[bool, str]] = {}
-    for name, column in zip(_columns(query, compiled), feed.columns, strict=True):
-        value: Expression | None = lineage.over_input(feed.fragments[0], column)[0]
-        for path, each in () if value is None else (((), value), *lineage.json_fields(value)):
-            bound, is_column = lineage.window_bound(each), jvm.kind(each) == "AttributeReference"
-            if bound or lineage.is_window(each) or (is_column and jvm.watermark_delay_ms(each) is not None):
-                (identity,) = lineage.references(each)
-                shown = bound == "end", ".".join((name, *path, *["start"] * bool(path and lineage.is_window(each))))
-                best[identity] = min(best.get(identity, shown), shown, key=lambda pair: pair[0])
-    return (name for _, name in best.values())
 
 
 def _why_unused(plan: Mapping[str, Any]) -> str:

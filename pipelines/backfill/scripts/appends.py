@@ -22,6 +22,8 @@ from pipelines.delivery.writes.base import Write
 from pipelines.scripts.compiler.catalyst import jvm
 
 DELTA, JDBC = "delta", "jdbc"
+# Kinds of writes. For other connectors, such as Cassandra's, the mode `append` upserts.
+APPENDING = (JDBC, DELTA, "iceberg", "table", "files", "kafka", "sqlalchemy")
 # The file formats from which rows can be read back and rewritten unchanged.
 _FILES = ("parquet", "orc", "json")
 _DATABASES = re.compile(r"jdbc:(postgresql|mysql|mariadb):", re.IGNORECASE)
@@ -63,6 +65,18 @@ def append_of(frame: DataFrame, writer: Writer) -> Append:
     if name.lower() == "kafka":
         raise NotInPlace("the query appends to Kafka, whose records cannot be replaced")
     raise NotInPlace("rows can be replaced only in Delta, in Parquet, ORC and JSON files, and through JDBC")
+
+
+def only_appends(frame: DataFrame, function: object) -> bool:
+    """Whether the source shows that a `foreachBatch` function does nothing but append."""
+    write = _only_write(frame, function)
+    return write is not None and is_append(write)
+
+
+def is_append(write: Write) -> bool:
+    """Whether repeating the write would repeat its rows."""
+    kind, _, _ = write.destination({})
+    return kind == "kafka" or (kind in APPENDING and write.mode == "append")
 
 
 def _of_function(frame: DataFrame, function: object) -> Append:

@@ -89,13 +89,38 @@ def keyed_of(plan: Plan, sink: Node, columns: list[str], names: list[str]) -> Ke
         hint = "make the key of all grouping columns and no others, as with to_json(struct(...))"
         raise NotInPlace("the Kafka key does not identify the group with its time", hint=hint)
     group = groups[position]
-    field = {"name": name, "type": wire.type_json(group), "nullable": True, "metadata": {}}
-    time = TimeColumn.find(StructType.fromJson({"fields": [field]}), name)
-    assert time is not None
+    time = time_column_of(group, name)
     shown = next(
         (path + time.path[1:] * (jvm.kind(each) != "GetStructField") for path, each in _showing(group, fields)), ()
     )
     return Keyed(node, groups, position, time, key, shown, Trace().of_input(fragment, group))
+
+
+def group_columns(sink: Node) -> tuple[int, ...]:
+    """The positions of the result's columns that identify a group of its last aggregate. Raises `NotInPlace`."""
+    fragment, *others = sink.feeds[0].fragments
+    node = fragment.origin
+    if others or not isinstance(node, Node) or not isinstance(operator := node.steps[0], RestoreBuffers):
+        raise NotInPlace("a function gets the rows of a query with state again only if they are an aggregate's groups")
+    groups = jvm.items(fragment.leaf.output())[: operator.buffers.keys]
+    wanted, steps_us = lineage.identities(groups), _steps_us(node, groups)
+    values = [lineage.over_input(fragment, each)[0] for each in sink.feeds[0].columns]
+    shown = {
+        at: _identified(value, steps_us)
+        for at, value in enumerate(values)
+        if value is not None and value.deterministic() and lineage.references(value) <= wanted
+    }
+    if set().union(*shown.values()) != wanted or not set(fragment.steps) <= {"Project", "Filter"}:
+        raise NotInPlace("the rows do not identify their groups, so an older group could overwrite a newer one")
+    return tuple(at for at, identified in shown.items() if identified)
+
+
+def time_column_of(value: Expression, name: str) -> TimeColumn:
+    """Describe a column that has the values of this expression. Raises `InvalidInput` if they cannot be times."""
+    field = {"name": name, "type": wire.type_json(value), "nullable": True, "metadata": {}}
+    time = TimeColumn.find(StructType.fromJson({"fields": [field]}), name)
+    assert time is not None
+    return time
 
 
 def _group_names(plan: Plan, groups: list[Attribute]) -> list[str]:

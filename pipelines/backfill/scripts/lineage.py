@@ -171,6 +171,13 @@ def reads_tables(plan: Plan) -> bool:
     return any(not leaf.isStreaming() and jvm.kind(leaf) not in _IN_CODE for leaf in leaves)
 
 
+def or_null(expression: Expression) -> Expression:
+    """An expression that is null where this one fails. `spark/try_eval.py` explains the condition."""
+    partition = jvm.expression("SparkPartitionID")
+    always = jvm.expression("GreaterThanOrEqual", partition, jvm.literal(0, partition.dataType()))
+    return jvm.expression("TryEval", jvm.expression("If", always, expression, jvm.literal(None, expression.dataType())))
+
+
 def evaluated(
     session: SparkSession, expression: Expression, columns: Sequence[Attribute], values: Sequence[pa.Array]
 ) -> pa.Array:

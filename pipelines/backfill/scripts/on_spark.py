@@ -14,6 +14,7 @@ import pyarrow as pa
 import structlog
 from pyspark.sql import SparkSession
 
+from pipelines.backfill.first_offsets import FirstOffsets
 from pipelines.backfill.live import Backfill, Offsets, Request, Topics
 from pipelines.backfill.requests import BackfillRequests
 from pipelines.backfill.scripts.analysis import ScriptQuery
@@ -91,7 +92,10 @@ class Execution:
 class _Live:
     """The `LiveQuery` of a query that Spark runs. Its position is the one in its checkpoint."""
 
-    def __init__(self, query: ScriptQuery, execution: Execution, folder: Path) -> None:
+    def __init__(
+        self, query: ScriptQuery, execution: Execution, folder: Path, indexes: dict[object, FirstOffsets]
+    ) -> None:
+        self.indexes = indexes
         ((stage, _),) = query.with_rows().stages
         # A row that fails stops Spark's query, so none was left out.
         self.stages: Sequence[Stage] = [replace(stage, on_error="stop")]
@@ -155,6 +159,7 @@ class SparkBackfills:
         self._query, self._execution, self._requests, self._backfill = query, execution, requests, backfill
         self._fence, self._masked = fence, masked
         self._folder = query.settings.states / query.pipeline / f".backfill-{query.name}"
+        self._indexes: dict[object, FirstOffsets] = {}
         self._log = log.bind(pipeline=query.pipeline, query=query.name)
 
     def serve(self, is_active: Callable[[], bool]) -> None:
@@ -179,7 +184,7 @@ class SparkBackfills:
     def _run(self, asked: RecomputeRow) -> None:
         self._log.info("computing backfill", request=asked.id)
         self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        request = Request(asked.next_ms, asked.to_ms, asked.dry_run, BackfillOptions(**asked.options))
+        request = Request(asked.next_ms, asked.to_ms, asked.dry_run, BackfillOptions(**asked.options), asked.id)
         # Until its first batch the query has no position.
         with self._execution.held():
             pass
@@ -187,7 +192,7 @@ class SparkBackfills:
             is_written = request.options.destination and ":" not in request.options.destination and not asked.dry_run
             output = stack.enter_context(closing(_Output(self._query, self._fence))) if is_written else None
             steps = stack.enter_context(
-                closing(self._backfill(request, _Live(self._query, self._execution, self._folder)))
+                closing(self._backfill(request, _Live(self._query, self._execution, self._folder, self._indexes)))
             )
             while True:
                 try:

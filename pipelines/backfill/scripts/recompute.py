@@ -8,9 +8,8 @@ from functools import partial
 
 import pyarrow as pa
 
-from pipelines.backfill.live import LiveQuery, Offsets, Request
+from pipelines.backfill.live import LiveQuery, Offsets
 from pipelines.backfill.scratch import ScratchRun, ScratchStage, StageTime
-from pipelines.backfill.scripts.trace import Trace
 from pipelines.backfill.shadow import Pass, Shadow
 from pipelines.engine.attempt import Attempts
 from pipelines.engine.batch_input import Batch
@@ -27,8 +26,6 @@ from statestore.rocks.database import Database
 from statestore.server.dead_letter import header_reason
 
 _SEARCHED_MAX = 100
-# For a sink that rounds a time up into the range.
-_MARGIN_MS = 1_000
 
 
 class FailingRows:
@@ -108,26 +105,20 @@ class _Executor(LocalExecutor):
 class Recomputation:
     """The scratch `run` of a query's `programs`, and the `shadow` that moves it. `output` gets its records.
 
-    It reads each topic from the beginning, whatever the query's starting offsets were, unless the `trace` allows a later
-    start. `is_whole` says whether it reads all records. Raises `InvalidInput` if records that it needs may be gone.
+    It reads from `starts`, whatever the query's starting offsets were. `is_whole` says whether that is all records.
     """
 
     def __init__(
         self,
-        request: Request,
         live: LiveQuery,
         programs: Sequence[Program],
-        trace: Trace | None,
+        starts: Offsets,
         database: Database,
         failing: FailingRows,
         output: Callable[[pa.RecordBatch], None],
     ) -> None:
         self._live, self._programs = live, programs
-        inputs, starts = live.stages[0].inputs, Offsets()
-        for number, each in enumerate(inputs):
-            slack_ms = None if trace is None else trace.slack_ms.get(each.topic)
-            from_ms = None if slack_ms is None else request.from_ms - slack_ms - _MARGIN_MS
-            starts |= live.topics.stream_starts(number, from_ms)
+        inputs = live.stages[0].inputs
         self.is_whole = not any(starts.values())
         self.run = ScratchRun(live, programs, database, output, partial(_Executor, live, failing))
         for stage in self.run.stages:

@@ -11,9 +11,9 @@ So the slice holds the rows of exactly those records that the live query has del
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
 
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
@@ -23,7 +23,6 @@ from pipelines.backfill.live import Counts, LiveQuery, Request, Steps
 from pipelines.backfill.results import AppendedResults, Counted
 from pipelines.backfill.scratch import scratch_database
 from pipelines.backfill.scripts.analysis import Analysis, ScriptQuery, analysed
-from pipelines.backfill.scripts.appenders import Appender
 from pipelines.backfill.scripts.appends import DELTA, JDBC, Append
 from pipelines.backfill.scripts.boundaries import Boundaries
 from pipelines.backfill.scripts.delta import DeltaSink
@@ -33,14 +32,18 @@ from pipelines.backfill.scripts.keyed import Keyed
 from pipelines.backfill.scripts.keyed_results import GroupResults, InRange, local_boundaries
 from pipelines.backfill.scripts.recompute import FailingRows, Recomputation
 from pipelines.backfill.scripts.slices import Sink, Slice
+from pipelines.backfill.scripts.source_times import SourceTimes
 from pipelines.backfill.scripts.spool import Spool
 from pipelines.backfill.scripts.state import OpenState
+from pipelines.backfill.scripts.surroundings import Surroundings
+from pipelines.backfill.scripts.through_function import FunctionBackfill
 from pipelines.backfill.scripts.time_column import NEVER, TimeColumn, quoted
 from pipelines.config.names import dead_letter_topic
 from pipelines.delivery.hadoop import describe_table
 from pipelines.delivery.local_paths import require_shared
 from pipelines.delivery.stock_query import cloned
 from pipelines.engine.program import Program
+from pipelines.plan.backfills import FUNCTION
 from pipelines.plan.destinations import TOPIC, Destination, parse_destination
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.lake import keeps_checkpoint
@@ -58,37 +61,14 @@ _SESSION = {
 }
 
 
-@dataclass(frozen=True)
-class Surroundings:
-    """What a backfill needs from the driver, besides the `LiveQuery`.
-
-    time_columns: the pipeline's values of `--time-column`, as they are now.
-    identities: the ids under which sinks know the query's batches; the first is that of its `foreachBatch` writes.
-    written_topics: the topics that any script's query writes, once for each.
-    held: keeps the live query between two batches.
-    fence: raises `Fenced` if another driver has taken over.
-    on_earliest: gets the time of the earliest result that was recomputed, in epoch seconds, also outside the range.
-    appenders: lists the database tables that deployed queries write.
-    earlier_owners: "pipeline/query" of each removed query whose checkpoint this one continues.
-    """
-
-    time_columns: Sequence[str]
-    identities: Sequence[str]
-    written_topics: Collection[str]
-    held: Callable[[], AbstractContextManager[object]]
-    fence: Callable[[], None]
-    masked: Callable[[str], str] = str
-    on_earliest: Callable[[int], None] = lambda _time_s: None
-    appenders: Callable[[], Sequence[Appender]] = tuple
-    earlier_owners: Sequence[str] = ()
-
-
 def script_backfill(query: ScriptQuery, around: Surroundings, request: Request, live: LiveQuery) -> Steps:
     """Backfill a script's query. Raises `InvalidInput` if that is not possible."""
     options, named = request.options, request.options.time_column
+    if options.destination:
+        query = replace(query, script=replace(query.script, idempotent=()))
     found = analysed(query, [f"{query.name}={named}"] if named else around.time_columns)
     replace(found.plan, needs_time_column=False).require(options)
-    if found.time is None or (named and found.time.name != named):
+    if (found.time is None and found.plan.method != FUNCTION) or named not in ("", found.plan.time_column):
         hint = "name a timestamp, date, window, epoch number or ISO 8601 string of the result with --time-column"
         raise InvalidInput(
             "the result has no such time column" if named else "the result's time column is not known", hint=hint
@@ -96,8 +76,12 @@ def script_backfill(query: ScriptQuery, around: Surroundings, request: Request, 
     if found.reads_tables and not options.current_tables:
         hint = "add --current-tables to join with its rows of today"
         raise InvalidInput("the query joins a static table, whose earlier rows are not known", hint=hint)
+    # A backfill in place leaves out some dead letters, so it has an index of its own.
+    times = SourceTimes(live, found.trace, found.traced, (found.plan.time_column, bool(options.destination)))
     with closing(scratch_database(live.folder)) as database:
-        backfill = _Backfill(query, around, request, live, found, found.time, database)
+        if found.time is None or found.plan.method == FUNCTION:
+            return (yield from FunctionBackfill(query, around, request, live, found, times, database).run())
+        backfill = _Backfill(query, around, request, live, found, found.time, times, database)
         if found.keyed is not None:
             counts = yield from backfill.keys(found.keyed)
         else:
@@ -114,10 +98,11 @@ class _Backfill:
         live: LiveQuery,
         found: Analysis,
         time: TimeColumn,
+        times: SourceTimes,
         database: Database,
     ) -> None:
         self._query, self._around, self._request, self._live = query, around, request, live
-        self._found, self._time, self._database = found, time, database
+        self._found, self._time, self._times, self._database = found, time, times, database
         self._seconds = range(request.from_ms // 1000, request.to_ms // 1000)
         self._owner = f"{query.pipeline}/{query.name}"
 
@@ -125,11 +110,21 @@ class _Backfill:
         self._seconds = seconds = boundaries.around(self._seconds)
         self._request = replace(self._request, from_ms=seconds.start * 1000, to_ms=seconds.stop * 1000)
 
-    def _recomputation(self, programs: Sequence[Program], output: Callable[[pa.RecordBatch], None]) -> Recomputation:
+    def _recomputed(
+        self, programs: Sequence[Program], output: Callable[[pa.RecordBatch], None]
+    ) -> Generator[None, None, Recomputation]:
         failing = FailingRows(self._live, programs, dead_letter_topic(self._query.pipeline), self._around.masked)
-        return Recomputation(self._request, self._live, programs, self._found.trace, self._database, failing, output)
+        # Only all records can show that the sink has rows from before the topics' first result.
+        uses_index = bool(self._request.options.destination) or self._times.has_earlier_results(self._seconds)
+        starts = self._times.starts(self._seconds, uses_index=uses_index)
+        yield from self._times.extend_index()
+        scratch = Recomputation(self._live, programs, starts, self._database, failing, output)
+        yield from scratch.shadow.begin()
+        return scratch
 
-    def _report(self, earliest_s: int) -> None:
+    def _report(self, scratch: Recomputation, earliest_s: int) -> None:
+        if scratch.is_whole:
+            self._times.index.earliest_s = earliest_s
         if earliest_s != NEVER and not self._request.options.time_column:
             self._around.on_earliest(earliest_s)
 
@@ -145,10 +140,9 @@ class _Backfill:
         in_range = InRange(keyed, self._seconds, live.session)
         programs = [program for _, program in compiled.stages]
         results = GroupResults(live, self._database, keyed, self._seconds)
-        scratch = self._recomputation([*programs[:-1], in_range.added_to(programs[-1])], results.add)
-        yield from scratch.shadow.begin()
+        scratch = yield from self._recomputed([*programs[:-1], in_range.added_to(programs[-1])], results.add)
         results.end_first_pass()
-        self._report(in_range.earliest_s)
+        self._report(scratch, in_range.earliest_s)
         state = OpenState(live, scratch, keyed.time, self._seconds, keyed)
         corrected = yield from state.reconcile(self._found.trace.states)
         earliest_s = in_range.earliest_s if scratch.is_whole else None
@@ -169,10 +163,11 @@ class _Backfill:
         if not isinstance(sink, AppendedResults):
             self._widen(Boundaries(session, time, sink.as_stored, sink.margin_s))
         spool = Spool(self._database, self._query.frame.schema, time, self._seconds, session)
-        scratch, counts = self._recomputation(programs, spool.add), Counter[str]()
-        yield from scratch.shadow.begin()
-        spool.require_times()
-        self._report(spool.earliest_s)
+        scratch = yield from self._recomputed(programs, spool.add)
+        counts = Counter[str]()
+        if self._times.index.earliest_s in (None, NEVER):
+            spool.require_times()
+        self._report(scratch, spool.earliest_s)
         if destination is None:
             assert self._found.trace is not None
             counts["state"] = yield from OpenState(live, scratch, time, self._seconds).reconcile(

@@ -20,8 +20,9 @@ from pipelines.backfill.scripts.analysis import ScriptQuery, analysed, with_back
 from pipelines.backfill.scripts.appenders import appenders_of
 from pipelines.backfill.scripts.first_time import first_times_s
 from pipelines.backfill.scripts.on_spark import Execution, SparkBackfills
-from pipelines.backfill.scripts.run import Surroundings, script_backfill
+from pipelines.backfill.scripts.run import script_backfill
 from pipelines.backfill.scripts.sink_log import SinkLog
+from pipelines.backfill.scripts.surroundings import Surroundings
 from pipelines.backfill.scripts.time_column import DAY_S
 from pipelines.config import names
 from pipelines.config.settings import Settings
@@ -42,7 +43,7 @@ from pipelines.plan.backfills import backfill_plans
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.compiler.session import job_session
-from pipelines.scripts.deployment.definition import Script
+from pipelines.scripts.deployment.definition import BACKFILL_FIELDS, Script
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.spark.background import run_in_background
 from statestore.errors import Fenced
@@ -67,7 +68,7 @@ class ScriptBackfills:
 
     def recorded(self, frame: DataFrame, planned: PlannedQuery) -> PlannedQuery:
         """The planned query, with its backfill plan in its record."""
-        script = replace(self._script, time_columns=self._time_columns())
+        script = self._declared()
         return with_backfill(ScriptQuery(self._row.name, script, self._settings, frame, planned), self._secrets)
 
     def finish_exchange(self, frame: DataFrame, planned: PlannedQuery) -> None:
@@ -105,7 +106,7 @@ class ScriptBackfills:
     def find_start(self, frame: DataFrame, planned: PlannedQuery, is_active: Callable[[], bool]) -> None:
         """Find where a query's results begin, in the background, unless an earlier driver has."""
         record = planned.record
-        if (plan := backfill_plans((), {"queries": [asdict(record)]})[record.name]).is_in_place:
+        if (plan := backfill_plans((), {"queries": [asdict(record)]})[record.name]).is_schedulable:
             step = partial(self._find_start, self._query(frame, planned), plan.time_column, is_active)
             run_in_background(f"start-of-{record.name}", step)
 
@@ -115,7 +116,7 @@ class ScriptBackfills:
         try:
             if DataStarts(self._registry.engine).get(marker, deployed_at) is not None:
                 return
-            times_s = first_times_s(query, analysed(query, self._time_columns()), is_active)
+            times_s = first_times_s(query, analysed(query, self._declared().time_columns), is_active)
             if times_s is not None:
                 for time_s in times_s:
                     self._record_start(time_s)
@@ -152,8 +153,12 @@ class ScriptBackfills:
         location = own_checkpoint(session, query.planned.writer)
         if location is not None:
             identities = [*identities, *query_ids(Folder(session, location))]
+        # The stored record has the writes that the query's function was seen to make.
+        script, rows = self._declared(), Recomputes(self._registry.engine)
+        writes = next((each.writes for each in script.queries if each.name == query.name), ())
+        planned = replace(query.planned, record=replace(query.planned.record, writes=writes))
         around = Surroundings(
-            self._time_columns(),
+            script.time_columns,
             identities,
             self._written_topics(),
             held,
@@ -162,8 +167,11 @@ class ScriptBackfills:
             self._record_start,
             lambda: list(appenders_of(self._registry.pipelines())),
             self._owners_of(identities),
+            partial(rows.sending, request.id),
+            rows.unfinished_from(query.pipeline, query.name, since=self._row.deployed_at),
+            partial(rows.forget_unfinished, query.pipeline, query.name),
         )
-        return script_backfill(query, around, request, live)
+        return script_backfill(replace(query, script=script, planned=planned), around, request, live)
 
     def _owners_of(self, identities: Sequence[str]) -> list[str]:
         """The queries on the engine, removed ones included, that have written under one of these ids."""
@@ -172,8 +180,11 @@ class ScriptBackfills:
         chains = deployed_chains(replace(self._row, queries=all_entries(body)))
         return [f"{self._row.name}/{name}" for name, chain in chains.items() if _sink_identity(chain[-1]) in identities]
 
-    def _time_columns(self) -> tuple[str, ...]:
-        return tuple((self._registry.pipeline(self._row.name).script or {}).get("time_columns", ()))
+    def _declared(self) -> Script:
+        """The script with what a later deploy of the same code may have declared."""
+        stored = self._registry.pipeline(self._row.name).script
+        now = self._script if stored is None else Script.from_json(stored)
+        return replace(self._script, **{name: getattr(now, name) for name in (*BACKFILL_FIELDS, "queries")})
 
     def _written_topics(self) -> list[str]:
         queries = [query for row in self._registry.pipelines() for query in (row.script or {}).get("queries", ())]

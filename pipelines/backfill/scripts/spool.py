@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import reduce
 from itertools import count, pairwise
@@ -17,11 +17,14 @@ from pyspark.sql.types import StructType
 
 from pipelines.backfill.scripts.time_column import HOUR_S, NEVER, TimeColumn, earliest
 from pipelines.formats.internal import encode_rows
+from pipelines.operators.canonical import encode_keys
 from pipelines.spark.arrow_frames import arrow_schema, frame_of
 from statestore.errors import InvalidInput
 from statestore.rocks.database import Database
 
 _SPACE, _SECONDS = "spool", "__seconds"
+# By group, the key of the block that has its last row.
+_NEWEST = "newest"
 # The most rows, in bytes, that are in the driver's memory at once.
 _CHUNK_BYTES = 16 * 1024 * 1024
 
@@ -44,8 +47,7 @@ class Spool:
 
     def add(self, records: pa.RecordBatch) -> None:
         """Take the records that a scratch run writes to its internal topic."""
-        batches = [rows for value in records["value"].to_pylist() for rows in pa.ipc.open_stream(value)]
-        rows = pa.concat_batches(batches)
+        rows = rows_of(records)
         seconds = self._time.seconds(rows[self._time.path[0]], lambda: self._session)
         self._given += len(rows)
         self.earliest_s = earliest(seconds, self.earliest_s)
@@ -110,6 +112,65 @@ class Spool:
                     stack.callback(stored.sparkContext().unpersistRDD, stored.id(), False)
                 frames.append(chunk)
             yield reduce(lambda first, second: first.union(second), frames) if frames else self._frame([])
+
+
+class GroupSpool:
+    """The last row of each group of an aggregate whose `time` is in `seconds`, or of every group if there is no time.
+
+    `keys` are the positions of the columns that identify a group.
+    """
+
+    def __init__(
+        self, database: Database, keys: Sequence[int], time: TimeColumn | None, seconds: range, session: SparkSession
+    ) -> None:
+        self._database, self._keys, self._time, self._seconds, self._session = database, keys, time, seconds, session
+        self._blocks = 0
+        database.create(_SPACE)
+        database.create(_NEWEST)
+
+    def add(self, records: pa.RecordBatch) -> None:
+        """Take the records that a scratch run writes to its internal topic. They have each group at most once."""
+        rows = rows_of(records)
+        if self._time is not None:
+            seconds = self._time.seconds(rows[self._time.path[0]], lambda: self._session)
+            rows = rows.filter((seconds >= self._seconds.start) & (seconds < self._seconds.stop))
+        for value in encode_rows(rows):
+            block = _key(0, self._blocks)
+            self._blocks += 1
+            groups = self._groups(pa.ipc.open_stream(value).read_next_batch())
+            self._database.write({_SPACE: [(block, value)], _NEWEST: [(group, block) for group in groups]})
+
+    def slices(self, rows_max: int, catch_up: Callable[[], None]) -> Iterator[pa.Table]:
+        """Yield the rows so far, without the groups that `catch_up`, which precedes each slice, has updated since."""
+        catch_up()
+        pieces: list[tuple[bytes, pa.RecordBatch]] = []
+        count = size = 0
+        for block in (_key(0, serial) for serial in range(self._blocks)):
+            stored = pa.ipc.open_stream(self._database.get(_SPACE, block)).read_all()
+            for rows in stored.to_batches(rows_max):
+                if count + len(rows) > rows_max or size >= _CHUNK_BYTES:
+                    yield self._current(pieces)
+                    catch_up()
+                    pieces, count, size = [], 0, 0
+                pieces.append((block, rows))
+                count += len(rows)
+                size += rows.nbytes
+        if pieces:
+            yield self._current(pieces)
+
+    def _current(self, pieces: Sequence[tuple[bytes, pa.RecordBatch]]) -> pa.Table:
+        return pa.Table.from_batches(
+            rows.filter([newest == block for newest in self._database.get_many(_NEWEST, self._groups(rows))])
+            for block, rows in pieces
+        )
+
+    def _groups(self, rows: pa.RecordBatch) -> list[bytes]:
+        return list(encode_keys([rows.column(at) for at in self._keys], len(rows)).to_pylist())
+
+
+def rows_of(records: pa.RecordBatch) -> pa.RecordBatch:
+    """The rows in the records of an internal topic."""
+    return pa.concat_batches([rows for value in records["value"].to_pylist() for rows in pa.ipc.open_stream(value)])
 
 
 def _key(hour: int, serial: int) -> bytes:

@@ -49,10 +49,18 @@ class _SamePlace(Scope):
 
 
 class OpenState:
-    """Corrects the entries whose result `time` is in `seconds`. `removed` counts the tombstones of `keyed` groups."""
+    """Corrects the entries whose result `time` is in `seconds`, or all if there is no time.
+
+    `removed` counts the tombstones of `keyed` groups.
+    """
 
     def __init__(
-        self, live: LiveQuery, scratch: Recomputation, time: TimeColumn, seconds: range, keyed: Keyed | None = None
+        self,
+        live: LiveQuery,
+        scratch: Recomputation,
+        time: TimeColumn | None,
+        seconds: range,
+        keyed: Keyed | None = None,
     ) -> None:
         self.removed = 0
         self._live, self._scratch, self._time, self._seconds, self._keyed = live, scratch, time, seconds, keyed
@@ -81,7 +89,9 @@ class OpenState:
                 pairs, lower = page_of(wanted, known, scope, self._live.page)
             yield [Pair(key[len(prefix) :], _content(wanted), _content(known)) for key, wanted, known in pairs]
 
-    def _in_range(self, state: TimedState, values: Sequence[pa.Array]) -> list[bool]:
+    def _in_range(self, state: TimedState, values: Sequence[pa.Array], count: int) -> list[bool]:
+        if self._time is None:
+            return [True] * count
         times = evaluated(self._live.session(), state.time, state.columns, values)
         seconds = self._time.seconds(times, self._live.session)
         return list((seconds >= self._seconds.start) & (seconds < self._seconds.stop))
@@ -99,7 +109,9 @@ class OpenState:
         for page in self._pages(store, Scope(), position, task, scratch):
             pairs = [pair for pair in page if pair.wanted != pair.known]
             pairs = pairs and [
-                pair for pair, is_in in zip(pairs, self._in_range(state, decoded(pairs)), strict=True) if is_in
+                pair
+                for pair, is_in in zip(pairs, self._in_range(state, decoded(pairs), len(pairs)), strict=True)
+                if is_in
             ]
             surplus, keyed, gone = [pair for pair in pairs if pair.wanted is None], self._keyed, _binary(())
             if surplus and keyed is not None and keyed.node is state.node and not keyed.shown:
@@ -122,7 +134,7 @@ class OpenState:
                 if rows:
                     values = side.codec.decode(_binary(value for _, value, _ in rows))[-len(side.payload) :]
                     differing[at] = [
-                        row for row, is_in in zip(rows, self._in_range(state, values), strict=True) if is_in
+                        row for row, is_in in zip(rows, self._in_range(state, values, len(rows)), strict=True) if is_in
                     ]
             yield sum(map(len, differing)), partial(_write_rows, operator.join, state.side, differing[0], differing[1])
 

@@ -64,12 +64,24 @@ class Trace:
     states: the state to correct, the first operator's first.
     slack_ms: by topic, how much earlier than its result a record's timestamp can be; None if that is unknown.
     computed: the topics whose records hold the time elsewhere than in their timestamp, with the expression that reads it.
+    is_single: no record has several times, as it has in sliding windows.
     """
 
     def __init__(self) -> None:
         self.computed: list[tuple[Sequence[str], Expression]] = []
         self.states: list[TimedState] = []
+        self.is_single = True
+        # By topic, the time's expression for each time that the query reads it; None if it is unknown.
+        self._times: dict[str, list[Expression | None]] = {}
         self.slack_ms: dict[str, int | None] = {}
+
+    def payload_times(self) -> dict[str, list[Expression]]:
+        """By topic, the expressions that give all times of its records, where Kafka's timestamps do not bound them."""
+        return {
+            topic: times
+            for topic, times in self._times.items()
+            if self.slack_ms[topic] is None and all(each is not None and is_evaluable(each) for each in times)
+        }
 
     def of_column(self, sink: Node, position: int) -> Trace:
         """Trace the result's column at this position."""
@@ -81,7 +93,8 @@ class Trace:
         """Trace an expression over the input of a chain of stateless steps. None is a time of unknown origin."""
         origin, output = fragment.origin, jvm.items(fragment.leaf.output())
         if isinstance(origin, Source):
-            self._read(origin, slack_ms := None if time is None else _slack_ms(time))
+            self.is_single &= is_single
+            self._read(origin, slack_ms := None if time is None else _slack_ms(time), time)
             if time is not None and slack_ms is None:
                 self.computed.append((origin.topics, time))
             return self
@@ -102,8 +115,9 @@ class Trace:
             self.states.append(TimedState(origin, keys, time))
         return self
 
-    def _read(self, source: Source, slack_ms: int | None) -> None:
+    def _read(self, source: Source, slack_ms: int | None, time: Expression | None = None) -> None:
         for topic in source.topics:
+            self._times.setdefault(topic, []).append(time)
             before = self.slack_ms.get(topic, 0)
             self.slack_ms[topic] = None if before is None or slack_ms is None else max(before, slack_ms)
 
@@ -152,6 +166,12 @@ class Trace:
                 raise NotInPlace("the time column is not computed from the one side whose rows a join preserves")
             for each in origin.feeds:
                 self._beside(each)
+
+
+def is_evaluable(time: Expression) -> bool:
+    """Whether an expression depends on a record and on nothing else. A UDF may give another value at each call."""
+    is_foreign = jvm.contains(time, "PYTHON_UDF", "SCALA_UDF", "PLAN_EXPRESSION", "CURRENT_LIKE")
+    return bool(references(time)) and time.deterministic() and not is_foreign
 
 
 def _preserved(operator: FindTimelyPairs) -> list[int]:

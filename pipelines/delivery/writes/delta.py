@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pyspark.sql import DataFrame
+from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.delta_log import are_rows_unchanged, commits_since, committed_version, delta_table
@@ -91,6 +91,11 @@ class DeltaTarget(FrameTarget):
 def has_own_transaction(write: Write) -> bool:
     """Whether the script sets `txnAppId` or `txnVersion`."""
     return any(_own_transaction(write))
+
+
+def has_session_transaction(session: SparkSession) -> bool:
+    """Whether the script has set `txnAppId` for all writes of this session."""
+    return bool(session.conf.get(_SESSION + "txnAppId", None))
 
 
 def append_with_own_transaction(write: Write, call: Call) -> bool:

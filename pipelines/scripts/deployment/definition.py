@@ -20,6 +20,8 @@ EXACTLY_ONCE = "exactly-once"
 ALL_IN_SPARK = "all in Spark"
 # Where a stateful query starts if Spark has left a checkpoint for it.
 STATE, CHECKPOINT, EARLIEST, LATEST = "state", "checkpoint", "earliest", "latest"
+# The fields of a `Script` that a deploy of the same code may change.
+BACKFILL_FIELDS = ("time_columns", "idempotent", "destinations")
 # How the `state` of a query on Spark begins if the driver chooses the location.
 DEFAULT_CHECKPOINT = "Spark checkpoint under "
 # Sinks that write nothing outside the driver.
@@ -206,6 +208,8 @@ class Script:
     first_checkpoints: for each query that the script has started with several checkpoint locations, the hash of the first.
     spark_version: the version of Spark with which it was deployed. Empty if an earlier release deployed it.
     exports: the query, the location and the query id of each checkpoint that was exported to Spark.
+    idempotent: the queries whose function may get the same rows again.
+    destinations: where backfills write, by query.
     """
 
     file: str
@@ -224,11 +228,13 @@ class Script:
     first_checkpoints: Mapping[str, str] = field(default_factory=dict, hash=False)
     spark_version: str = ""
     exports: tuple[tuple[str, str, str], ...] = ()
+    idempotent: tuple[str, ...] = ()
+    destinations: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     def to_json(self) -> dict[str, Any]:
         """The script as JSON, as the metastore returns it: with lists for tuples."""
         plain: dict[str, Any] = json.loads(json.dumps(asdict(self)))
-        for optional in ("cloning", "time_columns", "time_zone", "first_checkpoints", "spark_version", "exports"):
+        for optional in ("cloning", *BACKFILL_FIELDS, "time_zone", "first_checkpoints", "spark_version", "exports"):
             if not plain[optional]:
                 del plain[optional]
         for query in plain["queries"]:
@@ -254,7 +260,8 @@ class Request:
     """What `rollforward deploy` was given. Paths are absolute. `variables` are those named with `--env`.
 
     `directory` is the script's working directory; None for this process's. `entry` and `options` are as in a `Bundle`,
-    and `notices` are those about the launch line.
+    and `notices` are those about the launch line. `idempotent` and `destinations` are as in a `Script`; None keeps the
+    deployed ones.
     """
 
     pipeline: str
@@ -273,6 +280,8 @@ class Request:
     entry: str = ""
     options: Mapping[str, str] = field(default_factory=dict, repr=False)
     notices: tuple[str, ...] = ()
+    idempotent: tuple[str, ...] | None = None
+    destinations: Mapping[str, str] | None = None
 
 
 @dataclass(frozen=True)

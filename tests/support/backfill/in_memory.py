@@ -26,6 +26,7 @@ class MemoryLive:
         self.memory, self.page, self.chunk, self.session, self._backfill = memory, page, chunk, session, backfill
         self.stages, self.topics = [replace(each.stage, tasks=len(each.tasks)) for each in memory.stages], self
         self.output, self.without_history, self.corrections = [], set(), 0
+        self.indexes = {}
         self._inputs = [each.topic for each in self.stages[0].inputs]
 
     def run(self, *batches, now_ms=10**12):
@@ -75,7 +76,10 @@ class MemoryLive:
         tasks = self.memory.stages[position].tasks
         yield AttemptContext(_MemoryAttempt(tasks[task], {}, ANY), task, len(tasks), BatchTime(), "")
 
-    def stream_starts(self, number, from_ms):
+    def stream_starts(self, number, from_ms, known=None):
+        return dict(known or {})
+
+    def first_written(self, topic, from_ms):
         return {}
 
     def kept_from_ms(self, number):

@@ -13,6 +13,7 @@ from pyspark.sql import functions as F
 from pipelines.backfill.scripts import run
 from pipelines.backfill.scripts.analysis import ScriptQuery, analysed
 from pipelines.config.settings import Settings
+from pipelines.delivery.guarantees import describe_sink
 from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst import compile_query
 from pipelines.scripts.compiler.planner import PlannedQuery
@@ -38,13 +39,13 @@ def orders(session, topic="orders"):
     )
 
 
-def script_query(frame, writer):
+def script_query(frame, writer, **declared):
     """The query as the driver would plan it."""
     compiled = compile_query(QueryRequest("p", "q", frame, writer, "code", 2, lambda _: 2, lambda _: True))
     compiled = compiled if isinstance(compiled, CompiledQuery) else None
-    record = QueryRecord("q", "", "", "", "", "", "", topics=("orders",))
+    record = QueryRecord("q", "", "", "", describe_sink(writer), "", "", topics=("orders",))
     planned = PlannedQuery(record, writer, compiled, (), is_new=True)
-    return ScriptQuery("p", Script("job.py", "code", tasks=2), SETTINGS, frame, planned)
+    return ScriptQuery("p", Script("job.py", "code", tasks=2, **declared), SETTINGS, frame, planned)
 
 
 def analysis(frame, writer=DELTA, *time_columns):
@@ -56,10 +57,10 @@ class MemoryScript:
 
     margin_s = 0
 
-    def __init__(self, frame, writer=DELTA, *time_columns, **options):
+    def __init__(self, frame, writer=DELTA, *time_columns, idempotent=(), **options):
         self._writer, self._session = writer, frame.sparkSession
-        self._around = run.Surroundings(time_columns, ["id"], ["out"], nullcontext, lambda: None)
-        self._query = script_query(frame, writer)
+        self.around = run.Surroundings(time_columns, ["id"], ["out"], nullcontext, lambda: None)
+        self._query = script_query(frame, writer, idempotent=idempotent)
         memory = MemoryQuery(self._stages(), lambda: self._session)
         self.live = MemoryLive(memory, session=lambda: self._session, backfill=self._backfill, **options)
         self.live.stages = [replace(stage, on_error="dead-letter") for stage in self.live.stages]
@@ -69,11 +70,12 @@ class MemoryScript:
         return (self._query.planned.compiled or self._query.with_rows()).stages
 
     def _backfill(self, request, live):
-        return run.script_backfill(self._query, self._around, request, live)
+        return run.script_backfill(self._query, self.around, request, live)
 
     def deploy(self, frame):
         """Replaces the code, and keeps the state."""
-        self._query = script_query(frame, self._writer)
+        self._query = replace(script_query(frame, self._writer), script=self._query.script)
+        self.live.indexes.clear()
         for stage, (_, program) in zip(self.live.memory.stages, self._stages(), strict=True):
             stage._program = program
 
@@ -82,7 +84,10 @@ class MemoryScript:
         new, self._delivered = self.live.output[self._delivered :], len(self.live.output)
         for message in new:
             if message.topic == self.live.stages[-1].output.topic != "out":
-                self.rows.update(_tuples(pa.ipc.open_stream(message.value).read_all()))
+                self.deliver(pa.ipc.open_stream(message.value).read_all())
+
+    def deliver(self, rows):
+        self.rows.update(_tuples(rows))
 
     def backfill(self, from_ms, to_ms, **options):
         with patch.object(run._Backfill, "_sink", lambda *_: self):

@@ -1,0 +1,40 @@
+"""What the backfill of a script's query needs from its driver."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+
+from pipelines.backfill.scripts.appenders import Appender
+
+
+@dataclass(frozen=True)
+class Surroundings:
+    """What a backfill needs from the driver, besides the `LiveQuery`.
+
+    time_columns: the pipeline's values of `--time-column`, as they are now.
+    identities: the ids under which sinks know the query's batches; the first is that of its `foreachBatch` writes.
+    written_topics: the topics that any script's query writes, once for each.
+    held: keeps the live query between two batches.
+    fence: raises `Fenced` if another driver has taken over.
+    on_earliest: gets the time of the earliest result that was recomputed, in epoch seconds, also outside the range.
+    appenders: lists the database tables that deployed queries write.
+    earlier_owners: "pipeline/query" of each removed query whose checkpoint this one continues.
+    on_sending: as in `Resend`.
+    unfinished_ms: the start of the earliest backfill that failed while it sent a stateless query's rows to the function.
+    forget_unfinished: called once those need no repair, or cannot get one.
+    """
+
+    time_columns: Sequence[str]
+    identities: Sequence[str]
+    written_topics: Collection[str]
+    held: Callable[[], AbstractContextManager[object]]
+    fence: Callable[[], None]
+    masked: Callable[[str], str] = str
+    on_earliest: Callable[[int], None] = lambda _time_s: None
+    appenders: Callable[[], Sequence[Appender]] = tuple
+    earlier_owners: Sequence[str] = ()
+    on_sending: Callable[[int], bool] = lambda _rows: True
+    unfinished_ms: int | None = None
+    forget_unfinished: Callable[[], None] = lambda: None
