@@ -31,6 +31,7 @@ from pipelines.script_runtime.hosting.context import ScriptContext
 from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.script_runtime.hosting.host import Host
 from pipelines.script_runtime.hosting.intercept import intercept_process, intercept_queries
+from pipelines.script_runtime.hosting.restarts import require_restartable
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import (
     check_batch_writes,
@@ -39,7 +40,6 @@ from pipelines.script_runtime.queries.locations import (
     unshared_notices,
 )
 from pipelines.script_runtime.queries.redirects import redirect_writes, redirected
-from pipelines.script_runtime.queries.restarts import require_restartable
 from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.lake import engine_steps
