@@ -29,7 +29,7 @@ from pipelines.metastore.progress import LATE_S, Condition, Trouble, judge
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, PipelineDefinition, Registry
 from pipelines.metastore.validate import DESIRED
-from pipelines.scripts.deployment.definition import Script
+from pipelines.scripts.deployment.definition import QueryRecord
 from statestore.errors import FAULT_FIELD, Fault, fault_in
 
 STARTING = "starting"
@@ -321,8 +321,8 @@ def _stuck_start(
 
 def _moved(row: PipelineDefinition, state: str) -> _Outcome:
     """A query whose sink or checkpoint is not the one that its deploy saw."""
-    queries = Script.from_json(row.script).queries if row.script and state in (RUNNING, FINISHED) else ()
-    moved = next((query.moved for query in queries if query.moved), "")
+    stored = row.script["queries"] if row.script and state in (RUNNING, FINISHED) else ()
+    moved = next(filter(None, (QueryRecord(**query).moved for query in stored if "in_use" in query)), "")
     cause = f"Query {moved}. Check its variables, files and relative paths; then deploy it again and restart it."
     return (Health.WARNING, f"{state.capitalize()}, not as deployed", cause) if moved else None
 

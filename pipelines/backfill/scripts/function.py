@@ -24,6 +24,7 @@ from pipelines.delivery.guarantees import AT_LEAST_ONCE, IDEMPOTENT
 from pipelines.delivery.stock_query import cloned
 from pipelines.delivery.writes import capture, delta
 from pipelines.delivery.writes.base import Write
+from pipelines.host.activity import working_for
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.deployment.libraries import is_installed
@@ -113,7 +114,12 @@ class BatchFunction:
         self._require_accepted()
         self._fence()
         try:
-            with jvm.active(self._session), capture.capturing(self._session, self._write):
+            # The batch that waits for this call is hung only if the call is.
+            with (
+                working_for(self._record.name),
+                jvm.active(self._session),
+                capture.capturing(self._session, self._write),
+            ):
                 self._function(frame, batch_id)
         except Exception as error:
             self._require_accepted()

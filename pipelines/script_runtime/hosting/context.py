@@ -18,6 +18,7 @@ from pipelines.script_runtime.hosting import workers
 from pipelines.scripts.compiler.session import SCRIPT_OPTIONS, script_conf
 from pipelines.scripts.deployment.definition import Packages
 from pipelines.scripts.deployment.lake_packages import replace_other_builds, require_built_for_spark
+from pipelines.scripts.deployment.launch import secret_notices
 from pipelines.scripts.deployment.notices import Notice, ignored
 from pipelines.scripts.deployment.spark_options import SparkOptions, sort_options
 from pipelines.scripts.deployment.submit_line import (
@@ -28,6 +29,7 @@ from pipelines.scripts.deployment.submit_line import (
     combined,
     items,
     parse_line,
+    read_properties,
 )
 from pipelines.scripts.deployment.time_zone import TZ, local_zone
 from pipelines.scripts.deployment.variables import Secrets, for_workers
@@ -90,6 +92,7 @@ class ScriptContext:
         line = parse_line(os.environ.pop("PYSPARK_SUBMIT_ARGS", ""), Path())
         if self._is_deploy:
             line.require_valid()
+            line.notices += [notice for file in line.files for notice in secret_notices(read_properties(file))]
         for notice in (*line.notices, *(f"PYSPARK_SUBMIT_ARGS: {error}" for error in line.errors)):
             self._notice(notice)
         self.submitted = combined(line.options, self.submitted)

@@ -121,7 +121,8 @@ def _absolute(path: Any) -> str:
 def _deletes_if_found(caller: FrameType) -> bool:
     """Whether the caller is in the condition of a statement like `if os.path.exists(path): shutil.rmtree(path)`."""
     lines = linecache.getlines(caller.f_code.co_filename, caller.f_globals)
-    if not _TESTING.search("".join(lines[caller.f_lineno - 1 : caller.f_lineno])):
+    is_template = not caller.f_code.co_filename.endswith(".py") and caller.f_globals.get("__name__") != "__main__"
+    if is_template or not _TESTING.search("".join(lines[caller.f_lineno - 1 : caller.f_lineno])):
         return False
     for node in ast.walk(ast.parse("".join(lines))):
         if isinstance(node, ast.If) and node.test.lineno <= caller.f_lineno <= (node.test.end_lineno or 0):

@@ -34,7 +34,8 @@ def replace_other_builds(wanted: SparkOptions, downloaded: Iterable[Path] = ()) 
     Some packages can be judged only by their `downloaded` jars. Raises `InvalidInput` if this Spark has no build.
     """
     coordinates = wanted.packages.coordinates
-    unfit = {_right_package(found) for each in (*coordinates, *wanted.jars, *downloaded) if (found := _unfit(each))}
+    named = (*coordinates, *wanted.jars, *map(str, downloaded))
+    unfit = {_right_package(found) for each in named if (found := _unfit(each))}
     replacements = {}
     for old in (*coordinates, *wanted.jars):
         if (found := _match(old)) and (right := _right_package(found)) in unfit:

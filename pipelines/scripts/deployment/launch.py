@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from glob import glob
 from importlib import metadata
@@ -58,20 +58,23 @@ def with_submit_line(request: Request, line: str | Iterable[str]) -> Request:
     if options.get("spark.submit.deployMode") == "cluster":
         matches = filter(None, map(_DRIVER_VARIABLE.fullmatch, list(options)))
         variables = {match[1]: options.pop(match[0]) for match in matches}
-    secrets = Secrets()
-    secrets.learn(options)
-    if secret := [name for name, value in options.items() if secrets.masked(value) != value]:
-        parsed.notices.append(
-            f"the command log stores {', '.join(secret)} unencrypted; pass a secret in --env PYSPARK_SUBMIT_ARGS instead"
-        )
     return replace(
         request,
         py_files=(*request.py_files, *py_files),
         files=(*request.files, *files),
         variables={**variables, **request.variables},
         options=options,
-        notices=tuple(parsed.notices),
+        notices=(*parsed.notices, *secret_notices(options)),
     )
+
+
+def secret_notices(options: Mapping[str, str]) -> list[str]:
+    """A notice if one of these properties, which are to be stored with the code, seems to be a secret."""
+    secrets = Secrets()
+    secrets.learn(options)
+    names = ", ".join(name for name, value in options.items() if secrets.masked(value) != value)
+    advice = "pass a secret as --conf in --env PYSPARK_SUBMIT_ARGS instead"
+    return [f"the command log stores {names} unencrypted; {advice}"] if names else []
 
 
 def _files(listed: str, directory: Path) -> tuple[list[Path], list[str]]:

@@ -37,9 +37,10 @@ def adopt(package: str) -> list[Path]:
 def calling_user_frame() -> FrameType | None:
     """The innermost frame of the script's own code above the function that asks.
 
-    None if there is none, or if Rollforward or Spark makes the call for it.
+    None if Rollforward or Spark makes the call. In a thread pool, or in a job that is all installed, it is the caller's.
     """
-    frame: FrameType | None = sys._getframe(2)
+    frame: FrameType | None = sys._getframe(1).f_back
+    caller = frame
     while frame is not None and top_package(frame) not in (*OUR_PACKAGES, "pyspark", "py4j"):
         file = frame.f_code.co_filename
         # This test comes first, because the next one calls functions that may ask again.
@@ -47,7 +48,7 @@ def calling_user_frame() -> FrameType | None:
         if not is_pythons and not _is_installed_file(file):
             return frame
         frame = frame.f_back
-    return None
+    return caller if frame is None or (frame is not caller and frame.f_code.co_name == "run_main") else None
 
 
 def top_package(frame: FrameType) -> str:

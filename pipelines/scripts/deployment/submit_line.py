@@ -103,7 +103,7 @@ def parse_line(line: str | Iterable[str], directory: Path) -> SubmitLine:
     for name in (*given["--properties-file"][-1:], *given["--extra-properties-file"]):
         found.files.append((directory / name).resolve())
         try:
-            found.options |= _properties(found.files[-1])
+            found.options |= read_properties(found.files[-1])
         except InvalidInput as error:
             found.errors.append(error)
 
@@ -157,7 +157,8 @@ def _options(words: list[str], errors: list[InvalidInput]) -> Iterator[tuple[str
             errors.append(InvalidInput(f"{option} needs a value"))
 
 
-def _properties(path: Path) -> dict[str, str]:
+def read_properties(path: Path) -> dict[str, str]:
+    """Read a properties file. Raises `InvalidInput`."""
     # Imported late, because every command lists the options.
     import javaproperties
 

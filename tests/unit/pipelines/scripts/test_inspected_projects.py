@@ -129,6 +129,7 @@ def test_temporary_credentials_are_saved_if_env_names_them(project):
 def test_only_what_the_script_has_created_is_deleted(project):
     job = """
         import os, pickle, shutil, tempfile
+        from concurrent.futures import ThreadPoolExecutor
         from pathlib import Path
 
         shutil.rmtree("a", ignore_errors=True)
@@ -140,7 +141,7 @@ def test_only_what_the_script_has_created_is_deleted(project):
         Path("e/0").rename("moved")
         os.unlink("0", dir_fd=os.open("f", os.O_RDONLY))
         os.makedirs("g", exist_ok=True)
-        shutil.rmtree("g")
+        ThreadPoolExecutor().submit(shutil.rmtree, "g").result()
         assert pickle.loads(pickle.dumps(shutil.rmtree)) == shutil.rmtree
 
         with tempfile.TemporaryDirectory(dir=".") as own:
@@ -164,6 +165,14 @@ def test_only_what_the_script_has_created_is_deleted(project):
     assert sorted(os.listdir(project)) == [*"abcdefg", "job.py", "renamed"]
     assert [path.read_text() for path in project.glob("*/0")] == ["offsets"] * 7
     assert deleted & {"a", "missing", "missing too", "only on request", "wanted"} == {"a", "missing", "missing too"}
+
+
+def test_a_job_that_stays_installed_is_watched_too(project):
+    main = "import os, shutil\nshutil.rmtree(os.environ['CHECKPOINT'])"
+    write(project, {"site-packages/shop/__main__.py": main, "site-packages/shop/fast.so": "", "kept/0": ""})
+    found = inspect(project, {"CHECKPOINT": "kept"}, name="shop", entry="shop")
+    assert (found["variables"], os.listdir(project / "kept")) == (["CHECKPOINT"], ["0"])
+    assert "shop is installed and not stored" in found["notices"]
 
 
 @pytest.mark.parametrize("words", [("doctor",), ("deploy", "job.py", "-p", "p")])

@@ -92,6 +92,12 @@ def test_a_module_gets_all_arguments(deploy, arguments):
     assert (request.entry, request.arguments) == ("shop.main", arguments)
 
 
+def test_a_secret_on_the_line_is_warned_of_by_name(deploy):
+    request = deploy("--conf spark.hadoop.fs.s3a.secret.key=hunter2 job.py")
+    assert "stores spark.hadoop.fs.s3a.secret.key unencrypted" in request.notices[0]
+    assert "hunter2" not in repr(request)
+
+
 def test_the_variables_for_a_driver_in_cluster_mode_reach_ours(deploy):
     request = deploy("--deploy-mode cluster --conf spark.yarn.appMasterEnv.STAGE=prod job.py")
     assert request.variables == {"STAGE": "prod"}
