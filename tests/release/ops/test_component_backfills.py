@@ -67,7 +67,7 @@ JOBS = {
             with psycopg2.connect(sys.argv[3]) as connection:
                 connection.cursor().executemany(
                     "INSERT INTO totals VALUES (%s, %s) ON CONFLICT (hour) DO UPDATE SET n = excluded.n",
-                    batch.selectExpr("long(hour)", "n").collect())
+                    batch.selectExpr("unix_seconds(hour)", "n").collect())
 
         rows = hourly(orders(records()).withWatermark("ts", "10 minutes"))
         rows.writeStream.queryName("q").outputMode("update").foreachBatch(upsert).start().awaitTermination()
@@ -83,7 +83,7 @@ import json
 rows = orders(spark.read.text("records.json"))
 results = {
     "merge": newest(rows, 10),
-    "totals": hourly(rows).selectExpr("long(hour)", "n"),
+    "totals": hourly(rows).selectExpr("unix_seconds(hour)", "n"),
     "unique": rows.dropDuplicates(["id", "ts"]).select("id", "account"),
 }
 print(json.dumps({name: each.collect() for name, each in results.items()}))

@@ -230,7 +230,7 @@ def test_an_installed_job_on_koheesio(world, agent, tmp_path):
 def test_status_and_dagster_show_a_sink_that_is_not_the_deployed_one(world, agent, tmp_path, monkeypatch):
     job = f"""
 folder = "{tmp_path}/" + os.getenv("STAGE", "prod")
-days = words.selectExpr("string(to_date(timestamp_seconds(long(word)))) AS day")
+days = words.selectExpr("string(to_date(timestamp_seconds(bigint(word)))) AS day")
 days.writeStream.queryName("named").start("relative", checkpointLocation=folder + "-named")
 days.writeStream.start(folder, checkpointLocation=folder + "-checkpoint").awaitTermination()
 """
