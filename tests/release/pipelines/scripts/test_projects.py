@@ -12,11 +12,11 @@ from contextlib import closing
 
 import pyarrow.parquet as pq
 import pytest
-from deltalake import DeltaTable
 
 from ops.dagster.script_outline import script_outline
 from pipelines.scripts.deployment.definition import Script
 from tests.support.agent import AgentWorld
+from tests.support.delivery.delta_reader import read_delta
 from tests.support.environments import UV
 from tests.support.scripts import ScriptWorld
 from tests.support.sinks import DELTA, DELTA_OPTIONS
@@ -149,7 +149,7 @@ def kill_after(world, records):
 
 
 def finish(world, is_complete):
-    await_("the last record", is_complete, 400)
+    await_("the last record", is_complete, 400, every_s=1)
     assert "not as deployed" not in json.dumps(world.status())
     world.command("stop", world.name)
     assert world.status()["state"] == "stopped"
@@ -197,7 +197,7 @@ def test_a_line_for_spark_3_5_with_a_properties_file_and_a_zip(world, agent, tmp
     assert "--queue, spark.master, spark.submit.deployMode" in shown
 
     def rows():
-        return sorted(tuple(row.values()) for row in DeltaTable(tmp_path / "days").to_pyarrow_table().to_pylist())
+        return sorted(tuple(row.values()) for row in read_delta(tmp_path / "days").to_pylist())
 
     kill_after(world, 2)
     world.send("0")

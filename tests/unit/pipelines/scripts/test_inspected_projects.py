@@ -69,7 +69,11 @@ def inspect(project, environment=(), **request):
 
 @pytest.mark.parametrize(
     ("root", "entry", "printed"),
-    [("src", "shop.main", "__main__"), ("src", "shop", "shop.main"), ("site-packages", "shop.main:run", "shop.main")],
+    [
+        ("src", "shop.main", "__main__"),
+        pytest.param("src", "shop", "shop.main", marks=pytest.mark.full),
+        ("site-packages", "shop.main:run", "shop.main"),
+    ],
 )
 def test_a_module_or_console_script_runs_on_a_machine_without_it(project, root, entry, printed):
     main = (
@@ -120,6 +124,7 @@ def test_variables_are_found_however_they_are_read_and_no_others(project):
     assert "variables that are read in job.py;" in found["notices"]
 
 
+@pytest.mark.full
 def test_temporary_credentials_are_saved_if_env_names_them(project):
     write(project, {"job.py": "import os\nos.getenv('A'), os.environ.get('B'), 'C' in os.environ"})
     found = inspect(project, variables={"AWS_SESSION_TOKEN": "1"})
