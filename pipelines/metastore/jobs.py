@@ -147,8 +147,9 @@ def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[
         queries.append(query | changes)
     kept = {field: value for field, value in script.items() if field not in _DECLARED}
     declared = {field: value for field, value in deployed_again.items() if field in (*_DECLARED, "time_columns")}
-    variables = [name for name in script["variables"] if name in deployed_again["variables"]]
-    return {**kept, **declared, "variables": variables, "queries": queries}
+    if script.get("variables"):
+        kept["variables"] = [name for name in script["variables"] if name in deployed_again.get("variables", ())]
+    return {**kept, **declared, "queries": queries}
 
 
 def _unseen(query: dict[str, Any]) -> dict[str, Any]:

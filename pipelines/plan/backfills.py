@@ -177,8 +177,8 @@ def _script_plan(record: Mapping[str, Any]) -> BackfillPlan:
     if not record.get("backfill"):
         reason = "query is from an earlier release, and must be deployed again before it can be backfilled"
         return BackfillPlan(record["name"], NONE, reason=reason, hint="deploy the script again with --replace")
-    reads = BackfillReads(dict.fromkeys(record["topics"], 0 if record["backfill"].get("by_timestamps") else None))
-    return replace(BackfillPlan(record["name"], **dict(record["backfill"])), reads=reads)
+    plan = BackfillPlan(record["name"], **dict(record["backfill"]))
+    return replace(plan, reads=BackfillReads(dict.fromkeys(record["topics"], 0 if plan.by_timestamps else None)))
 
 
 def chosen_backfills(

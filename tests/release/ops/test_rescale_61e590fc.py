@@ -35,4 +35,4 @@ def test_every_result_equals_the_model(world, database, schemas):
         upgrade.test_a_topic_of_the_script_equals_the_model(world, script, query)
     upgrade.test_the_file_sink_has_each_row_once(world, script)
     upgrade.test_the_appends_in_foreach_batch_have_each_row_once(world, database, script)
-    upgrade.test_no_record_became_a_dead_letter(world, sql, script)
+    upgrade.test_only_the_script_s_late_rows_became_dead_letters(world, sql, script)

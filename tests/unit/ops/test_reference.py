@@ -9,9 +9,11 @@ import pytest
 from typer.testing import CliRunner
 
 from docs.tools import reference
+from ops.cli.launch_line import SubmitCommand
 from ops.cli.main import app
 from pipelines.config.settings import Settings
 from pipelines.config.settings_table import PARTS
+from pipelines.scripts.deployment.submit_line import OPTIONS
 
 COMMANDS = dict(reference.commands())
 
@@ -47,4 +49,5 @@ def test_every_example_uses_a_command_and_flags_that_exist():
     for words in map(shlex.split, examples):
         command = COMMANDS.get(" ".join(words[:2])) or COMMANDS[words[0]]
         flags = {flag for parameter in command.params for flag in (*parameter.opts, *parameter.secondary_opts)}
+        flags.update(OPTIONS if isinstance(command, SubmitCommand) else ())
         assert {word for word in words if re.match(r"--?[a-z]", word)} <= flags, words
