@@ -82,7 +82,9 @@ def produce(
     columns = [each for reader in readers for each in reader.source.columns]
     texts = frozenset(each.name.upper() for each in columns if each.type == "string")
     declared = [each.field for each in columns if not (each.key and key and not same_letters(key, each.field))]
-    read = read_file(data, Options(form, encoding, delimiter, decimal, skip_lines, text or (), texts, declared))
+    text_key = key if all(each.type == "string" for each in columns if each.key) else None
+    options = Options(form, encoding, delimiter, decimal, skip_lines, text or (), texts, declared, text_key)
+    read = read_file(data, options)
     for notice in read.notices:
         note(notice)
     if print_stream:

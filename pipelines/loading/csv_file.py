@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import csv as arrow_csv
 
+from pipelines.loading.csv_types import MISSING
 from statestore.errors import InvalidInput
 
 _DELIMITERS = ",;\t|"
@@ -21,11 +22,14 @@ _DECLARED = re.compile(r'"?sep=(.)"?(?:\r\n?|\n)', re.IGNORECASE)
 _LINE = re.compile(r"[^\r\n]*(?:\r\n?|\n)?")
 _EMPTY_LINES = re.compile(r"(?:[ \t,;|]*(?:\r\n?|\n))*")
 _NUMBER = re.compile(r"[+-]?[0-9][0-9.,]*")
+# How a number, an amount or a date begins.
+_FIGURE = re.compile(r"\W{0,2}[0-9]")
+_TITLE_ROWS_MAX = 10
 _TITLE_HINT = "if the header is not the first line, use --skip-lines"
 
 
-def read_csv(text: str, delimiter: str | None, skip_lines: int) -> tuple[pa.Table, str]:
-    """Parse CSV text into a table of strings, without empty rows. Also returns the delimiter.
+def read_csv(text: str, delimiter: str | None, skip_lines: int) -> tuple[pa.Table, str, list[str]]:
+    """Parse CSV text into a table of strings, without empty rows. Also returns the delimiter, and notices.
 
     An empty field is null. Raises `InvalidInput` for malformed text.
     """
@@ -36,6 +40,44 @@ def read_csv(text: str, delimiter: str | None, skip_lines: int) -> tuple[pa.Tabl
     text = _EMPTY_LINES.sub("", text, count=1).rstrip("\x1a")
     if not text.strip():
         raise InvalidInput("file has no header line")
+    try:
+        return *_table(text, delimiter), []
+    except InvalidInput:
+        # Only a first line that cannot be the header may be a title, and not if the user has named the header's line.
+        titles = {_title_lines(text, each) for each in delimiter or _DELIMITERS} - {0}
+        if skip_lines or len(titles) != 1:
+            raise
+    table, delimiter = _table(_LINE.sub("", text, count=titles.pop()), delimiter)
+    title, header = _sample(text, delimiter)[0][0], ", ".join(table.column_names)
+    return table, delimiter, [f"skipped the title {title[:40]!r} above the header {header[:80]!r}"]
+
+
+def _title_lines(text: str, delimiter: str) -> int:
+    """The number of lines above a clear header that hold only a first cell, or nothing. 0 if there is no such header.
+
+    A header is clear if it has only names, and either follows an empty row or stands above a column of figures.
+    """
+    reader = csv.reader(io.StringIO(text[:_SAMPLE_CHARS], newline=""), delimiter=delimiter)
+    rows = ([cell.strip() for cell in row] for row in reader)
+    lines, follows_empty_row = 0, False
+    for header in islice(rows, _TITLE_ROWS_MAX + 1):
+        if any(header[1:]):
+            break
+        lines, follows_empty_row = reader.line_num, not any(header)
+    else:
+        return 0
+    if any(_FIGURE.match(name) or name.upper() in MISSING for name in header):
+        return 0
+    below = [row for row in islice(rows, _SAMPLE_ROWS) if len(row) == len(header)]
+    columns = [[cell for cell in each if cell and cell.upper() not in MISSING] for each in zip(*below, strict=True)]
+    if not any(columns) or any(cells and not name for name, cells in zip(header, columns, strict=True)):
+        return 0
+    has_figures = any(cells and all(map(_FIGURE.match, cells)) for cells in columns)
+    return lines if follows_empty_row or has_figures else 0
+
+
+def _table(text: str, delimiter: str | None) -> tuple[pa.Table, str]:
+    """Parse CSV text whose first line is the header."""
     delimiter = delimiter or _delimiter(text)
     _require_closed_quotes(text, delimiter)
     first = _sample(text, delimiter)[0]

@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.formats.row_decoder import fitted
+from pipelines.loading.csv_dates import iso_dates
 from pipelines.plan.types import parse_type
 from statestore.errors import InvalidInput
 
@@ -19,7 +20,7 @@ _NUMBERS = {
     mark: rf"-?(?:(?:0|[1-9]\d*|[1-9]\d{{0,2}}(?:{group}\d{{3}})+)(?:[{mark}]\d+)?|[{mark}]\d+)(?:[eE][+-]?\d{{1,2}})?"
     for mark, group in _GROUPING.items()
 }
-_MISSING = ("NA", "N/A", "#N/A", "NULL", "NONE", "NAN", "\\N")
+MISSING = ("NA", "N/A", "#N/A", "NULL", "NONE", "NAN", "\\N")
 _TOTAL = re.compile(r"(?:grand )?(?:totals?|sum):?", re.IGNORECASE)
 _DATE = r"\d{4}-\d\d-\d\d"
 _TIMES = {"date": _DATE, "timestamp": rf"{_DATE}[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:?\d\d)?"}
@@ -31,12 +32,13 @@ _DOUBLE_LENGTH_LIMIT = 300
 
 
 def typed_columns(
-    cells: pa.Table, delimiter: str, decimal: str | None, texts: Collection[str]
+    cells: pa.Table, delimiter: str, decimal: str | None, texts: Collection[str], as_written: Collection[str]
 ) -> tuple[pa.Table, dict[str, str], list[str]]:
     """Infer the types of a CSV table's string columns, and convert those that hold numbers or booleans.
 
     Returns the table, the SQL types of the string columns that hold times, and notices for the user. `decimal` is the
-    decimal mark, if the user named it. Columns in `texts` stay text. Raises `InvalidInput`.
+    decimal mark, if the user named it. Columns in `texts` stay text, and dates in those of `as_written` are not
+    rewritten in ISO 8601. Raises `InvalidInput`.
     """
     values = {name: _present(cells[name].combine_chunks()) for name in cells.column_names if name not in texts}
     values = {name: each for name, each in values.items() if each.null_count < len(each)}
@@ -53,6 +55,10 @@ def typed_columns(
             columns[name] = pc.equal(pc.utf8_lower(each), "true")
         elif kind := next((kind for kind, form in _TIMES.items() if _are_times(each, kind, form)), None):
             columns[name], times[name] = each, kind
+        elif name not in as_written and (dates := iso_dates(each)):
+            columns[name], times[name] = dates
+            written, read = (column.drop_null()[0].as_py() for column in (each, columns[name]))
+            notices.append(f"column {name} is loaded as {times[name]}s: {written!r} is {read}; --text keeps the text")
         elif notice := _why_text(each):
             notices.append(f"column {name} is loaded as text: {notice}")
     first = next((each for each in cells.columns if len(each) and each[-1].is_valid), None)
@@ -63,7 +69,7 @@ def typed_columns(
 
 def _present(cells: pa.StringArray) -> pa.StringArray:
     bare = pc.utf8_trim_whitespace(cells)
-    return pc.if_else(pc.is_in(pc.ascii_upper(bare), pa.array(_MISSING)), None, bare)
+    return pc.if_else(pc.is_in(pc.ascii_upper(bare), pa.array(MISSING)), None, bare)
 
 
 def _matches(values: pa.StringArray, form: str) -> pa.BooleanArray:

@@ -19,7 +19,7 @@ from pipelines.formats.json.row_writer import dump
 from pipelines.formats.row_decoder import exact_json
 from pipelines.loading.csv_file import read_csv
 from pipelines.loading.csv_types import typed_columns
-from pipelines.loading.names import column_named, notices_of, renamed
+from pipelines.loading.names import column_named, notices_of, renamed, same_letters
 from pipelines.plan.types import SqlType, parse_type
 from statestore.errors import InvalidInput
 
@@ -42,7 +42,7 @@ class Options:
 
     `texts` names CSV columns to keep as strings, which the file must have. `declared` are the target's column names, to
     which the file's are matched. `declared_texts`, in upper case, are those of them to keep as strings. The file need
-    not have the columns in these two.
+    not have the columns in these two. `text_key` names the column of a record key that cannot be a date.
     """
 
     format: str | None = None
@@ -53,6 +53,7 @@ class Options:
     texts: Sequence[str] = ()
     declared_texts: frozenset[str] = frozenset()
     declared: Sequence[str] = ()
+    text_key: str | None = None
 
 
 @dataclass(frozen=True)
@@ -83,13 +84,14 @@ def read_file(data: bytes, options: Options) -> DataFile:
     text = _text(data, options.encoding)
     if options.format == JSONL or (options.format is None and text.lstrip()[:1] in ("{", "[")):
         return _of_json(text, options.declared)
-    cells, delimiter = read_csv(text, options.delimiter, options.skip_lines)
+    cells, delimiter, of_title = read_csv(text, options.delimiter, options.skip_lines)
     _require_distinct(cells.column_names)
     cells, notices = _with_declared_names(cells, options.declared)
     texts = [column_named(name, cells.column_names) for name in options.texts]
     texts += [name for name in cells.column_names if name.upper() in options.declared_texts]
-    table, times, of_types = typed_columns(cells, delimiter, options.decimal, texts)
-    return _of_table(CSV, table, times, [*notices, *of_types])
+    as_written = [name for name in cells.column_names if options.text_key and same_letters(name, options.text_key)]
+    table, times, of_types = typed_columns(cells, delimiter, options.decimal, texts, as_written)
+    return _of_table(CSV, table, times, [*of_title, *notices, *of_types])
 
 
 def _with_declared_names(table: pa.Table, declared: Sequence[str]) -> tuple[pa.Table, list[str]]:

@@ -4,14 +4,18 @@ import io
 import json
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
+from unittest.mock import Mock
 
 import pyarrow as pa
 import pytest
 from pyarrow import parquet
+from typer.testing import CliRunner
 
+from ops.cli.main import app
 from pipelines.formats.registry import value_codec
 from pipelines.loading.files import Options, read_file
 from pipelines.loading.load import create_stream, records_of, undeclared
+from pipelines.plan.conventions import Conventions
 from pipelines.sql import parse_statement
 from pipelines.sql.planner.create_source import define
 from statestore.errors import InvalidInput
@@ -41,6 +45,9 @@ def rows_of(data, **options):
         (f"sep=;\r\n{EUROPEAN};;;;;\n\n", {}),
         (PLAIN.replace("\n", ",\n").replace(",\nLtd", "\nLtd"), {}),
         (f"Orders\n\n{PLAIN}", {"skip_lines": 1}),
+        (f"Orders\n{PLAIN}", {}),
+        (f"Sales,,,,,\r\n,,,,,\r\n{PLAIN}", {}),
+        (f'"Sales\nby shop";;;;;\nMarch, 2026;;;;;\n\n{EUROPEAN}', {}),
     ],
 )
 def test_variants_of_a_csv_file_give_the_same_rows(data, options):
@@ -56,8 +63,11 @@ def test_variants_of_a_csv_file_give_the_same_rows(data, options):
         ('a,b\nx,"1,234"\n', "number is ambiguous"),
         ("a,b\n1,2\n1,2,3\n", "3 fields, but the header has 2.*row=`3`"),
         ('a,b\n1,"open\n2,x\n', "not closed properly.*line=`2`"),
-        (f"Orders\n{PLAIN}", "--skip-lines"),
-        (f"Orders,,,,,\n{PLAIN}", "--skip-lines"),
+        ("name\nSmith, Ann\nJones, Bo\n", "--skip-lines"),
+        ("shop,,\nnorth,tea,hot\nsouth,mug,red\n", "--skip-lines"),
+        ("shop,\nnorth,NA\nsouth,2\n", "--skip-lines"),
+        ("Sales,\n,\nnorth,1\nsouth,2\n", "--skip-lines"),
+        ("Sales,,\n,,\nshop,,n\nnorth,tea,1\n", "--skip-lines"),
         ("1,2\n3,4\n", "add a header"),
         ("a,A\n1,2\n", "same name"),
         ("", "no header"),
@@ -71,6 +81,71 @@ def test_variants_of_a_csv_file_give_the_same_rows(data, options):
 def test_an_ambiguous_or_broken_file_names_the_cause(data, cause):
     with pytest.raises(InvalidInput, match=cause):
         rows_of(data)
+
+
+@pytest.mark.parametrize(
+    "days",
+    [
+        ("1 Feb 2026", "14 Mar 2026"),
+        ("01-FEB-2026", "14-MAR-2026"),
+        ('"February 1, 2026"', '"March 14th, 2026"'),
+        ("01.02.2026", "14.03.2026"),
+        ("2/1/2026", "3/14/2026"),
+        ("2026/02/01", "2026/03/14"),
+    ],
+)
+def test_dates_with_one_reading_are_dates(days):
+    file = "n,day\n1,{}\n2,N/A\n3,{}\n"
+    assert rows_of(file.format("2026-02-01", "2026-03-14")) == rows_of(file.format(*days))
+
+
+def test_dates_with_a_time_are_timestamps():
+    rows = rows_of("at\n1/1/1970 12:01 AM\n1/1/1970 12:00:01.5 PM\n1/13/1970\n")
+    assert [[60_000], [43_201_500], [12 * 86_400_000]] == rows
+
+
+@pytest.mark.parametrize(
+    "days",
+    [
+        ("01/02/2026", "03/04/2026"),
+        ("14/03/2026", "03/14/2026"),
+        ("14.03.2026", "30.02.2026"),
+        ("14.03.26", "15.03.26"),
+        ("2026.1.12", "2026.2.13"),
+    ],
+)
+def test_other_dates_stay_text_with_a_notice(days):
+    data = "\n".join(["day", *days]).encode()
+    assert [[day] for day in days] == rows_of(data)
+    assert "PARSE_DATE" in read_file(data, Options()).notices[0]
+
+
+@pytest.mark.parametrize(
+    ("declared", "flags", "key", "day"),
+    [
+        ("", [], None, "2026-03-14"),
+        ("", ["--text", "sale day"], None, "14.03.2026"),
+        ("", ["--key", "sale day"], b"14.03.2026", "14.03.2026"),
+        ("sale_day DATE", [], None, "2026-03-14"),
+        ("sale_day STRING", [], None, "14.03.2026"),
+        ("n INT", ["--key", "sale day"], b"14.03.2026", "14.03.2026"),
+        ("id STRING KEY, n INT", ["--key", "sale day"], b'"14.03.2026"', "14.03.2026"),
+        ("id DATE KEY, n INT", ["--key", "sale day"], b"20526", "2026-03-14"),
+    ],
+)
+def test_produce_keeps_a_date_as_written_where_text_is_wanted(monkeypatch, declared, flags, key, day):
+    statement = f"CREATE STREAM s ({declared}) WITH (kafka_topic='t', format='json');"
+    readers, sent = [define(parse_statement(statement).statement)] if declared else [], []
+    monkeypatch.setattr("ops.cli.produce.settings_of_here", Mock())
+    monkeypatch.setattr("ops.cli.produce._readers", Mock(return_value=readers))
+    monkeypatch.setattr("pipelines.loading.target.require_no_schema", Mock())
+    monkeypatch.setattr("pipelines.loading.target.declared_conventions", Mock(return_value=Conventions()))
+    monkeypatch.setattr("pipelines.loading.load.load", lambda records, *_, **__: sent.extend(records) or False)
+    result = CliRunner().invoke(app, ["produce", "t", "-", *flags], input="Sales,\n,\nSale Day,n\n14.03.2026,1\n")
+    assert 0 == result.exit_code, result.output
+    assert [(key, [day, 1])] == [(each, list(json.loads(value).values())) for each, value in sent]
+    assert "skipped the title 'Sales'" in result.stderr
+    assert (day == "2026-03-14") == ("loaded as dates" in result.stderr)
 
 
 def test_numbers_keep_their_digits():
