@@ -116,8 +116,9 @@ def reset(
                 results=not stage.stateless and bool(stage.output.topic) and not stage.output.internal,
                 in_record_order=sql is not None and sql.in_record_order,
                 key_header=b"" if sql is None else result_key_codec(sql).header(),
-                # Only a SQL flow's table. A script's sink topic is the user's, and may have other producers.
-                clear_topic=stage.output.compacted,
+                # Only a SQL table whose keys no store lists: that of a flow, or the copy of a table. A script's sink
+                # topic is the user's, and may have other producers.
+                clear_topic=stage.output.compacted or (sql is not None and sql.stateless and sql.changelog),
             )
             deleted += sum(one.deletes for one in written)
     return _result(name, batch, before, ranges, deleted)

@@ -101,6 +101,25 @@ def test_a_timestamp_in_the_future_hides_no_gap(users, monkeypatch):
         read(users.resumed(1, now_ms()), 1)
 
 
+@pytest.mark.full
+def test_a_reset_removes_a_row_from_a_copy_once_the_source_has_lost_it(users, settings, kafka, unique):
+    def keys():
+        newest = {each.key(): each.value() for each in read_topic(kafka, f"{unique}-copied")}
+        return {key for key, value in newest.items() if value is not None}
+
+    sql = f"""
+    CREATE TABLE users (id STRING PRIMARY KEY, city STRING) WITH (kafka_topic='{unique}', value_format='json');
+    CREATE TABLE copied AS SELECT * FROM users;
+    """
+    users.write("ab")
+    with closing(PipelineUnderTest(settings, unique, sql)) as pipeline:
+        assert (0, {b"a", b"b"}) == (pipeline.run_until_end(), keys()), pipeline.tail()
+        (stage,) = deployed_stages(pipeline.registry.pipeline(unique))
+        # From this offset on, the source has no trace of the first key, as after its tombstone has expired.
+        reset(stage, settings, pipeline.registry, Target(offsets={0: 1}), dry_run=False)
+        assert (0, {b"b"}) == (pipeline.run_until_end(), keys()), pipeline.tail()
+
+
 def backdate(stage, settings):
     """Make the stage's last batch two days older."""
     *_, last = (each for each in read_topic(settings.bootstrap_servers, stage.batches_topic) if each.key() == DONE)
