@@ -59,8 +59,11 @@ def backfill(
 ) -> None:
     """Recompute a time range from the source topic, late records included, while the pipeline runs.
 
-    The keys of a table that differ are corrected, and the range's rows in a script's sink are replaced. So repeating a
-    backfill changes nothing. If one query's backfill is rejected, the others still run and the command then fails.
+    Use it when one time range is wrong, or lacks late records. The range's open state is corrected. The range's written
+    rows are corrected. With --into, or a destination stored at deploy, the rows go there, and the query's state and
+    sink stay as they are.
+
+    A backfill is safe to repeat. If one query's backfill is rejected, the others still run and the command then fails.
     """
     from ops.actions.backfill import backfill as run
     from ops.actions.backfill import periods_of, plans_of

@@ -32,8 +32,10 @@ def bootstrap(
 ) -> None:
     """Start a new pipeline from the oldest archived record, then continue with the live topic.
 
-    The pipeline must never have run. The archive keeps Kafka's offsets, so no record is skipped or read twice at the
-    changeover.
+    Use it when a new pipeline needs records that Kafka has deleted. The state is built from the archive. The pipeline
+    must never have run. For one that has, use `reset --to history`.
+
+    The archive keeps Kafka's offsets, so no record is skipped or read twice at the changeover.
     """
     from ops.actions.reset import bootstrap_all
     from ops.drivers import control

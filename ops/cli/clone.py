@@ -60,6 +60,8 @@ def clone(
 ) -> None:
     """Copy a pipeline with its state under a new name, and start the copy.
 
+    Use it to try a repair or a change first. The state is copied. Written rows stay, and are not copied.
+
     The copy reads the same source topics, from where the copied batch ended, and writes to its own topics. Every
     destination that the pipeline names needs a new one. The original is not changed and may keep running.
     """

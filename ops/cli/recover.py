@@ -37,12 +37,12 @@ def recover(
 ) -> None:
     """Restore a pipeline's stores to their last commit and restart it, or rewind it to an earlier state.
 
-    Shows each task's recovery plan, ends a dead or hung driver, and starts a new one. If a task cannot be restored,
-    shows why each strategy fails, starts nothing, and exits with 1.
+    Use it when the driver is dead or hung, or a store is lost. The state is restored to the last commit. Written rows
+    stay. If a task cannot be restored, the command shows why each strategy fails, starts nothing, and exits with 1.
 
-    With --to-batch or --at, rewinds a stopped pipeline instead. When you start it, it reprocesses the source records
-    since that point. The table of a join, session, subquery, ranking or final result goes back too. Other results stay
-    in their topics until they are overwritten.
+    To rewind, stop the pipeline and add --at or --to-batch. Do that when everything since a known time is wrong. State
+    and offsets go back to that point. SQL tables are corrected. Streams and scripts write the later rows again. The
+    table of a plain aggregation or projection is corrected only as the pipeline catches up.
     """
     require_one(to_batch, at)
     if to_batch is not None or at is not None:

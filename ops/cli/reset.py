@@ -59,7 +59,10 @@ def reset(
 ) -> None:
     """Delete a stopped pipeline's state and choose where its input starts again.
 
-    Every key of a SQL result table gets a tombstone. Earlier results of streams and scripts stay.
+    Use it when all state is wrong, or the input must start elsewhere. The state is deleted. SQL tables get tombstones.
+    Streams and scripts keep their rows, and repeat those whose input is read again.
+
+    To keep the state up to a point, rewind with `recover --at`. To correct one time range, use `backfill`.
     """
     from ops.actions.reset import reset_all
 

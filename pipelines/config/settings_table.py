@@ -11,7 +11,22 @@ from pydantic.fields import FieldInfo
 
 from pipelines.config.settings import Settings
 
-# Sections of the page, each with the first of its settings.
+# The page begins with these.
+PRODUCTION = (
+    "bootstrap_servers",
+    "kafka",
+    "service",
+    "home",
+    "metastore_url",
+    "agent",
+    "snapshot_url",
+    "checkpoint_url",
+    "variables_key",
+    "spark_master",
+    "store_servers",
+    "tasks",
+)
+# The other sections of the page, each with the first of its settings.
 PARTS = {
     "Locations and Kafka": "home",
     "Spark and store servers": "spark_master",
@@ -30,7 +45,10 @@ _HEAD = """# Settings
 <!-- Generated from pipelines/config/settings.py by `python -m docs.tools.reference`. Do not edit. -->
 
 Settings are read from `rollforward.toml` in the working directory, or from the file that `ROLLFORWARD_CONFIG` names. The
-file is optional.
+file is optional. [Run in production](../guides/production.md#configure) has a complete example.
+"""
+_SYNTAX = """
+## Syntax
 
 ```toml
 bootstrap_servers = "kafka-1:9093,kafka-2:9093"
@@ -48,21 +66,30 @@ table as JSON: `ROLLFORWARD_TASKS=8`, `ROLLFORWARD_KAFKA='{"sasl.password": "…
 - Only `kafka`, `schema_registry`, `schema_registry_url`, `variables_key`,
   `sinks`, `spark_conf`, `metastore_url`, `otlp_endpoint`, `alertmanager_url` and `alert_webhook_url` may contain
   credentials. Other settings appear in logs and in Dagster.
-- Each command reads the settings when it starts. Dagster, and the drivers that it starts, keep the settings that
-  `rollforward up` had. After a change, run `rollforward down` and `rollforward up`, and start each pipeline again.
+- Running processes keep their settings until you [restart them](../guides/operations.md#change-a-setting).
 """
 
 
 def document() -> str:
     """docs/reference/settings.md, without its final newline."""
     titles = {first: title for title, first in PARTS.items()}
-    lines = [_HEAD.rstrip()]
-    for name, field in Settings.model_fields.items():
+    lines = [_HEAD.rstrip(), _section("What production needs"), *map(_row, PRODUCTION), _SYNTAX.rstrip()]
+    for name in Settings.model_fields:
         if name in titles:
-            lines += ["", f"## {titles[name]}", "", "| Setting | Default | Description |", "|---|---|---|"]
-        text = markdown(f"{field.description} {_allowed(field)}".strip()).replace("|", "\\|")
-        lines.append(f"| `{name}` | {_default(field)} | {text} |")
+            lines.append(_section(titles[name]))
+        if name not in PRODUCTION:
+            lines.append(_row(name))
     return "\n".join(lines)
+
+
+def _section(title: str) -> str:
+    return f"\n## {title}\n\n| Setting | Default | Description |\n|---|---|---|"
+
+
+def _row(name: str) -> str:
+    field = Settings.model_fields[name]
+    text = markdown(f"{field.description} {_allowed(field)}".strip()).replace("|", "\\|")
+    return f"| `{name}` | {_default(field)} | {text} |"
 
 
 def markdown(text: str) -> str:

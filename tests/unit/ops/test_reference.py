@@ -12,7 +12,7 @@ from docs.tools import reference
 from ops.cli.launch_line import SubmitCommand
 from ops.cli.main import app
 from pipelines.config.settings import Settings
-from pipelines.config.settings_table import PARTS
+from pipelines.config.settings_table import PARTS, PRODUCTION, document
 from pipelines.scripts.deployment.submit_line import OPTIONS
 
 COMMANDS = dict(reference.commands())
@@ -30,6 +30,20 @@ def test_the_page_lists_every_command():
 def test_every_setting_is_described_and_every_part_begins_with_one():
     assert [] == [name for name, field in Settings.model_fields.items() if not field.description]
     assert set(PARTS.values()) <= set(Settings.model_fields)
+
+
+def test_the_page_lists_every_setting_once_and_those_of_production_first():
+    listed = re.findall(r"^\| `(\w+)`", document(), re.MULTILINE)
+    assert sorted(Settings.model_fields) == sorted(listed)
+    assert list(PRODUCTION) == listed[: len(PRODUCTION)]
+
+
+def test_the_help_of_each_repair_says_what_the_table_says():
+    page = (reference.DOCS.parent / "guides" / "reprocess.md").read_text()
+    rows = re.findall(r"^\|.+\| \[`(\w+).+\| (.+) \| (.+) \|$", page, re.MULTILINE)
+    assert {"recover", "backfill", "reset", "bootstrap", "clone"} == {name for name, _, _ in rows}
+    for name, state, written in rows:
+        assert f"{state} {written}" in COMMANDS[name].help
 
 
 @pytest.mark.parametrize("name", COMMANDS)
