@@ -20,7 +20,7 @@ _HEAD = """# Command line
 
 <!-- Generated from the commands by `python -m docs.tools.reference`. Do not edit. -->
 
-This page lists the commands. `rollforward COMMAND --help` has a command's arguments, options and examples. Every command
+`rollforward --help` says what each command does, and `rollforward COMMAND --help` has its options and examples. Every command
 reads the [settings](settings.md) of its working directory and environment.
 
 ## Output and exit codes
@@ -66,16 +66,11 @@ def commands(group: Any = None, prefix: str = "") -> Iterator[tuple[str, Any]]:
 def cli_page() -> str:
     """The text of docs/reference/cli.md."""
     found = dict(commands())
-    blocks = [_HEAD.rstrip()]
+    lines = [_HEAD, "## Commands", "", "| Task | Commands |", "|---|---|"]
     for task, first_words in PANELS.items():
         names = [name for word in first_words for name in sorted(found) if name.split()[0] == word]
-        blocks += [f"## {task}", "\n".join(f"- `{name}`: {_summary(found[name])}" for name in names)]
-    return "\n\n".join(blocks) + "\n"
-
-
-def _summary(command: Any) -> str:
-    """The first paragraph of a command's help, as one line of Markdown."""
-    return settings_table.markdown(" ".join(command.help.partition("\n\n")[0].split()))
+        lines.append(f"| {task} | {', '.join(f'`{name}`' for name in names)} |")
+    return "\n".join(lines) + "\n"
 
 
 if __name__ == "__main__":

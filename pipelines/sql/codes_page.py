@@ -30,14 +30,16 @@ raised as `InvalidInput`, with the same `code` attribute. The [SQL reference](sq
 
 ## Codes
 
-| Code | Meaning | What to do |
-|---|---|---|
+An error's hint says what to do, and [codes.py](../../pipelines/sql/codes.py) has a general remedy for each code.
+
+| Code | Meaning |
+|---|---|
 """
 
 
 def page() -> str:
-    """Return the Markdown of the reference page that lists every SQL error code with its meaning and remedy."""
-    rows = (f"| `{code}` | {_escaped(code.meaning)} | {_escaped(code.remedy)} |\n" for code in sorted(Code))
+    """Return the Markdown of the reference page that lists every SQL error code with its meaning."""
+    rows = (f"| `{code}` | {_escaped(code.meaning)} |\n" for code in sorted(Code))
     return _INTRODUCTION + "".join(rows)
 
 

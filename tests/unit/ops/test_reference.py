@@ -24,7 +24,7 @@ def test_the_pages_are_current():
 
 
 def test_the_page_lists_every_command():
-    assert sorted(COMMANDS) == sorted(re.findall(r"^- `(.+?)`: \w", reference.cli_page(), re.MULTILINE))
+    assert sorted(COMMANDS) == sorted(re.findall(r"`(.+?)`", reference.cli_page().partition("## Commands")[2]))
 
 
 def test_every_setting_is_described_and_every_part_begins_with_one():
