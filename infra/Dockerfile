@@ -7,7 +7,7 @@ COPY . .
 RUN python -m venv /tmp/uv && /tmp/uv/bin/pip install --no-cache-dir uv==0.13.9
 RUN python -m venv /opt/rollforward \
     && /tmp/uv/bin/uv pip install --python /opt/rollforward/bin/python --no-cache --compile-bytecode \
-        --constraint requirements.lock ".[kubernetes,traces]"
+        --constraint requirements.lock ".[cloud,kubernetes,traces]"
 
 FROM python:3.11-slim-bookworm
 # Spark's scripts call ps. tini reaps the processes that a killed driver leaves.

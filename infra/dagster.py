@@ -78,8 +78,8 @@ INHERITED = (
     # Proxy settings, with which the drivers that Dagster starts reach object storage. Both spellings are in use.
     *("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"),
 )
-# All AWS variables are inherited too, for object storage credentials.
-INHERITED_PREFIX = "AWS_"
+# The clouds' variables are inherited too, for object storage credentials.
+INHERITED_PREFIX = ("AWS_", "AZURE_", "GOOGLE_")
 
 
 @dataclass(frozen=True)

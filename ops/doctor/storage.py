@@ -1,18 +1,27 @@
-"""Checks the snapshot storage with a probe object."""
+"""Checks object storage with probe objects."""
 
 from __future__ import annotations
 
 import secrets
 from collections.abc import Iterator
+from contextlib import closing
 
 from ops.doctor.finding import Finding, error, from_error, ok, warning
 from pipelines.config.settings import Settings
+from statestore.config import ObjectsConfig
 from statestore.errors import RollforwardError
 from statestore.objects.open import open_objects
 
 
 def storage(settings: Settings) -> Iterator[Finding]:
-    """Write a probe object, check that a second conditional write is rejected, read it back, and delete it."""
+    """Check the storage of snapshots, and that of the archive if there is one."""
+    yield from _snapshots(settings)
+    if (config := settings.archive_config()) is not None:
+        yield _archive(config)
+
+
+def _snapshots(settings: Settings) -> Iterator[Finding]:
+    """Write a probe object conditionally, read it back, and delete it."""
     try:
         config = settings.snapshot_config()
     except RollforwardError as raised:
@@ -28,18 +37,22 @@ def storage(settings: Settings) -> Iterator[Finding]:
     key, body = f"doctor/{secrets.token_hex(8)}", b"a probe of rollforward doctor"
     url = config.objects.url
     try:
-        objects = open_objects(config.objects)
-        try:
-            first, second = objects.put_if_absent(key, body), objects.put_if_absent(key, b"other")
-            same = objects.get(key) == body
+        with closing(open_objects(config.objects)) as objects:
+            is_intact = objects.put_if_absent(key, body) and objects.get(key) == body
             objects.delete([key])
-        finally:
-            objects.close()
     except (RollforwardError, OSError) as raised:
         yield from_error(f"snapshots at {url}", raised)
         return
-    if not (first and same) or second:
-        fix = "use storage with conditional writes (If-None-Match), or two writers can overwrite each other"
-        yield error("snapshots", f"{url} overwrote an existing object on a conditional write", fix)
-    else:
+    if is_intact:
         yield ok("snapshots", f"{url} accepts writes, reads and deletes")
+    else:
+        yield error("snapshots", f"{url} did not return what was written", "use storage with consistent reads")
+
+
+def _archive(config: ObjectsConfig) -> Finding:
+    try:
+        with closing(open_objects(config)) as objects:
+            objects.require_conditional_writes()
+    except RollforwardError as raised:
+        return from_error(f"archive at {config.url}", raised)
+    return ok("archive", f"{config.url} supports conditional writes")

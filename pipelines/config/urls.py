@@ -20,6 +20,7 @@ _HTTP = re.compile(
     rf"https?://(?P<login>[^/?#\s]*@)?{_HOST}{_PORT}(/[^?#@\s]*)?(?P<query>\?[^@=\s]*(=\S*)?)?", re.IGNORECASE
 )
 _OBJECTS = re.compile(r"file:(//)?/(?!/).*|s3://[\w.-]+(/[^?]*)?", re.IGNORECASE)
+_CLOUD_OBJECTS = re.compile(r"((gs|az)://[\w.-]+|abfss://[\w-]+@\w+\.dfs\.core\.windows\.net)(/[^?#]*)?", re.IGNORECASE)
 _STORE_SERVER = re.compile(rf"tls://{_HOST}{_PORT}/?|/.*")
 
 
@@ -75,9 +76,13 @@ def check_s3_endpoint(url: str) -> str:
 
 
 def check_object_storage(url: str) -> str:
-    """Raise ValueError unless the text is a folder's URL, an S3 bucket with an optional prefix, or `off`."""
-    if url not in ("", "off") and _OBJECTS.fullmatch(url) is None:
-        raise ValueError('expected s3://bucket/prefix, file:///absolute/folder or "off", without credentials')
+    """Raise ValueError unless the text is a folder's URL, a bucket or container with an optional prefix, or `off`."""
+    if url not in ("", "off") and not (_OBJECTS.fullmatch(url) or _CLOUD_OBJECTS.fullmatch(url)):
+        raise ValueError(
+            "expected s3://bucket/prefix, gs://bucket/prefix, az://container/prefix, "
+            "abfss://container@account.dfs.core.windows.net/prefix, "
+            'file:///absolute/folder or "off", without credentials'
+        )
     return url
 
 

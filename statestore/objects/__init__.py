@@ -1,1 +1,1 @@
-"""Object storage: one interface, implemented for a local directory and for S3."""
+"""Object storage: one interface, implemented for a local directory, S3, Google Cloud Storage and Azure."""

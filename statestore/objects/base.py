@@ -10,6 +10,7 @@ write. So each writer's body must be unique, for example by including a random i
 from __future__ import annotations
 
 import re
+import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
@@ -17,9 +18,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from statestore.errors import InvalidInput, RollforwardError
+from statestore.errors import InvalidConfig, InvalidInput, RollforwardError
 
 _KEY = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]*(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*")
+# Spark and Delta skip a file whose name starts with an underscore.
+PROBE_KEY = "_conditional_write_probe"
 
 
 class ObjectMissing(RollforwardError):
@@ -74,6 +77,9 @@ class ObjectStore(ABC):
     @abstractmethod
     def put_if_absent(self, key: str, body: bytes) -> bool:
         """Write an object unless the key exists. Returns True if the object now has exactly this body."""
+
+    def require_conditional_writes(self) -> None:  # noqa: B027  (a folder has them)
+        """Raise `InvalidConfig` if the storage ignores the condition of `put_if_absent`."""
 
     @abstractmethod
     def get(self, key: str) -> bytes:
@@ -149,3 +155,45 @@ class ObjectStore(ABC):
                 future.cancel()
             for future in done:
                 future.result()
+
+
+class RemoteObjects(ObjectStore):
+    """An object store on a server, which may lose the reply to a conditional write, or ignore its condition."""
+
+    _has_conditional_writes = False
+
+    def put_if_absent(self, key: str, body: bytes) -> bool:
+        self.require_conditional_writes()
+        return self._put_if_absent(key, body)
+
+    @abstractmethod
+    def _put_if_absent(self, key: str, body: bytes) -> bool:
+        """Send a conditional write, and trust the server's answer."""
+
+    def require_conditional_writes(self) -> None:
+        if self._has_conditional_writes:
+            return
+        # The probe object stays, so the check needs no right to delete, and concurrent checks agree.
+        if all(self._put_if_absent(PROBE_KEY, secrets.token_hex(16).encode()) for _ in range(2)):
+            raise InvalidConfig(
+                "object storage ignores conditional writes, so two writers could overwrite each other",
+                url=self.url,
+                hint="use a server that supports If-None-Match, or gs:// for snapshots and the archive on Google Cloud",
+            )
+        self._has_conditional_writes = True
+
+    def _has_body(self, key: str, body: bytes) -> bool:
+        try:
+            return self.get(key) == body
+        except ObjectMissing:
+            # The object does not exist now, so our write is not in effect.
+            return False
+
+    def _resolve_put(self, key: str, body: bytes, doubt: RollforwardError) -> bool:
+        """After a conditional put has raised an error, read the object back to learn whether the put took effect.
+
+        Returns True if it did. Otherwise raises `doubt`, the put's error.
+        """
+        if isinstance(doubt, InvalidConfig) or not self._has_body(key, body):
+            raise doubt
+        return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib.util import find_spec
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -19,7 +20,7 @@ def modules_of(config: ObjectsConfig) -> tuple[str, ...]:
 
 
 def open_objects(config: ObjectsConfig) -> ObjectStore:
-    """The store of `file:///folder` or `s3://bucket/prefix`. Raises `InvalidConfig` for another URL."""
+    """The store of a `file`, `s3`, `gs`, `az` or `abfss` URL. Raises `InvalidConfig` for any other."""
     url = urlsplit(config.url)
     if url.scheme == "file" and not url.netloc and url.path.startswith("/"):
         return LocalObjects(
@@ -30,4 +31,13 @@ def open_objects(config: ObjectsConfig) -> ObjectStore:
         from statestore.objects.s3 import S3Objects
 
         return S3Objects(url.netloc, url.path, config)
-    raise InvalidConfig("invalid storage URL", url=config.url, hint="use file:///absolute/folder or s3://bucket/prefix")
+    if url.scheme in ("gs", "az", "abfss") and url.netloc:
+        if find_spec("obstore") is None:
+            raise InvalidConfig(
+                f"{url.scheme}:// storage needs the package obstore", hint="pip install 'rollforward[cloud]'"
+            )
+        from statestore.objects.cloud import CloudObjects
+
+        return CloudObjects(config)
+    hint = "use file:///absolute/folder, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix"
+    raise InvalidConfig("invalid storage URL", url=config.url, hint=hint)

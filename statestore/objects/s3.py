@@ -31,7 +31,7 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_attempt
 
 from statestore.config import ObjectsConfig
 from statestore.errors import Fault, InvalidConfig, RollforwardError, Unavailable
-from statestore.objects.base import ObjectInfo, ObjectMissing, ObjectStore, UnfinishedUpload, require_key
+from statestore.objects.base import ObjectInfo, ObjectMissing, RemoteObjects, UnfinishedUpload, require_key
 from statestore.objects.s3_client import new_client
 from statestore.objects.throttle import Throttle
 
@@ -66,7 +66,7 @@ def _code(error: ClientError) -> str:
     return str(error.response.get("Error", {}).get("Code", ""))
 
 
-class S3Objects(ObjectStore):
+class S3Objects(RemoteObjects):
     """An object store under a prefix of one S3 bucket. The bucket has to exist."""
 
     def __init__(self, bucket: str, prefix: str, config: ObjectsConfig) -> None:
@@ -145,7 +145,7 @@ class S3Objects(ObjectStore):
         with self._errors("put", key):
             self._client.put_object(Bucket=self._bucket, Key=self._key(key), Body=body, **self._extra)
 
-    def put_if_absent(self, key: str, body: bytes) -> bool:
+    def _put_if_absent(self, key: str, body: bytes) -> bool:
         for attempt in range(1, _CONFLICT_TRIES + 1):
             try:
                 self._client.put_object(
@@ -163,22 +163,6 @@ class S3Objects(ObjectStore):
             except (BotoCoreError, OSError) as error:
                 return self._resolve_put(key, body, self._unavailable("put_if_absent", key, error))
         raise AssertionError("the last attempt answers or raises")
-
-    def _has_body(self, key: str, body: bytes) -> bool:
-        try:
-            return self.get(key) == body
-        except ObjectMissing:
-            # The object does not exist now, so our write is not in effect.
-            return False
-
-    def _resolve_put(self, key: str, body: bytes, doubt: RollforwardError) -> bool:
-        """After an S3 conditional put has raised an error, read the object back to learn whether the put took effect.
-
-        Returns True if it did. Otherwise raises `doubt`, the put's error.
-        """
-        if isinstance(doubt, InvalidConfig) or not self._has_body(key, body):
-            raise doubt
-        return True
 
     def get(self, key: str) -> bytes:
         # botocore retries only until the response headers arrive, so a truncated body is retried here.

@@ -69,6 +69,8 @@ def take_snapshot(
     """
     started = time.monotonic()
     objects, layout = repository.objects, repository.layout
+    # Checked now, so that no files are uploaded for a manifest that cannot be written.
+    objects.require_conditional_writes()
     found = hashes.of_folder(copy)
     files = tuple(SnapshotFile(name, sha256, size) for name, (sha256, size) in found.items())
     reach("snapshot.hashed")

@@ -12,7 +12,7 @@ image:
 settings:
   # Required.
   bootstrap_servers: ""
-  # Required: s3://bucket/prefix
+  # Required: an s3://, gs://, az:// or abfss:// URL.
   snapshot_url: ""
   # The agents' group.
   agent: main
@@ -71,6 +71,8 @@ api:
 
 # For both service accounts, for example a cloud role that may use the bucket.
 serviceAccountAnnotations: {}
+# For every pod, for example `azure.workload.identity/use: "true"`.
+podLabels: {}
 
 # For every pod, for example the CA certificate that `settings.kafka` names.
 volumes: []

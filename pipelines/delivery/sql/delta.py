@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import configparser
 import re
+from contextlib import closing
 
 import pyarrow as pa
 from deltalake import CommitProperties, DeltaTable, Transaction, write_deltalake
@@ -13,6 +14,7 @@ from pipelines.delivery.sql.target import DELETED, Changes, Rejected, Target, sc
 from pipelines.plan.sink import SinkColumn
 from statestore.config import ObjectsConfig
 from statestore.failpoints import reach
+from statestore.objects.open import open_objects
 
 # Spark cannot read a Delta table with these in a column name, unless it uses column mapping.
 _RESERVED = re.compile(r"""[ ,;{}()\n\t=`"]""")
@@ -31,6 +33,9 @@ class DeltaTarget(Target):
     def prepare(self) -> None:
         names = self._schema.names
         self.require_fit([f"Delta does not allow the column name '{name}'" for name in names if _RESERVED.search(name)])
+        # delta-rs commits with a conditional write.
+        with closing(open_objects(self._config)) as objects:
+            objects.require_conditional_writes()
         options = _storage_options(self._config)
         table = DeltaTable.create(self._config.url, self._schema, mode="ignore", storage_options=options)
         self.require_fit(schema_problems(self._schema, pa.schema(table.schema().to_arrow())))

@@ -21,7 +21,7 @@ from statestore.errors import InvalidConfig
 __all__ = ["Secrets", "for_workers", "load", "mentioned", "save", "script_folder", "temporary_credentials"]
 _SHORT_LIVED = re.compile(
     r"AWS_(SESSION_TOKEN|SECURITY_TOKEN|\w+_EXPIRATION|WEB_IDENTITY_TOKEN_FILE|CONTAINER_\w+)"
-    r"|AZURE_(FEDERATED_TOKEN_FILE|ACCESS_TOKEN)|(GOOGLE_OAUTH|CLOUDSDK_AUTH)_ACCESS_TOKEN"
+    r"|AZURE_(FEDERATED_TOKEN_FILE|ACCESS_TOKEN|STORAGE_TOKEN)|GOOGLE_BEARER_TOKEN|(GOOGLE_OAUTH|CLOUDSDK_AUTH)_ACCESS_TOKEN"
 )
 
 

@@ -124,6 +124,14 @@ def test_settings_that_cannot_work_or_hold_a_secret_are_rejected(tmp_path, setti
     assert message in done.stderr and "hunter2" not in done.stderr
 
 
+@pytest.mark.parametrize("url", ["gs://bucket/a", "az://container/a", "abfss://container@me.dfs.core.windows.net/a"])
+def test_cloud_storage_is_accepted_and_every_kind_of_pod_gets_the_labels(tmp_path, url):
+    values = {"settings": SETTINGS | {"snapshot_url": url}, "podLabels": {"azure.workload.identity/use": True}}
+    done = helm(tmp_path, "template", CHART, values=VALUES | values)
+    assert f'snapshot_url = "{url}"' in done.stdout, done.stderr
+    assert 4 == done.stdout.count('\n        azure.workload.identity/use: "true"\n')
+
+
 def test_numbers_and_booleans_reach_spark_and_kafka_as_text(tmp_path):
     spark = {"spark.executor.instances": 4, "spark.memory.fraction": 0.5, "spark.sql.ansi.enabled": False}
     settings = {**SETTINGS, "spark_conf": spark, "kafka": {"message.max.bytes": 20_000_000}}

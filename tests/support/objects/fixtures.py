@@ -11,7 +11,30 @@ import pytest
 from statestore.config import ObjectsConfig
 from statestore.objects.base import ObjectStore
 from statestore.objects.open import open_objects
+from tests.support.objects import emulators
+from tests.support.objects.loopback import use_only
 from tests.support.s3 import RunningServer
+
+_EMULATED = {"azurite": "az", "fake_gcs": "gs"}
+
+
+@pytest.fixture(scope="module")
+def azurite(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+    with emulators.azurite(tmp_path_factory.mktemp("azurite")) as variables:
+        yield variables
+
+
+@pytest.fixture(scope="module")
+def fake_gcs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+    with emulators.fake_gcs(tmp_path_factory.mktemp("gcs")) as variables:
+        yield variables
+
+
+def emulated_url(request: pytest.FixtureRequest, emulator: str) -> str:
+    """Point this test's environment at an emulator, and return the URL of an empty store there."""
+    variables = request.getfixturevalue(emulator)
+    use_only(request.getfixturevalue("monkeypatch"), variables)
+    return f"{_EMULATED[emulator]}://{emulators.BUCKET}/{uuid.uuid4().hex}/deep"
 
 
 @pytest.fixture(params=["s3proxy", "ministack"])
@@ -20,11 +43,15 @@ def server(request: pytest.FixtureRequest) -> RunningServer:
     return found
 
 
-@pytest.fixture(params=["local", "s3proxy", "ministack"])
+@pytest.fixture(
+    params=["local", "s3proxy", "ministack", *(pytest.param(name, marks=pytest.mark.full) for name in _EMULATED)]
+)
 def objects(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ObjectStore]:
     """An empty store of each kind."""
     if request.param == "local":
         config = ObjectsConfig((tmp_path / "objects").as_uri())
+    elif request.param in _EMULATED:
+        config = ObjectsConfig(emulated_url(request, request.param))
     else:
         config = request.getfixturevalue(request.param).under(f"{uuid.uuid4().hex}/deep")
     store = open_objects(config)

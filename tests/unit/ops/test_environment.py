@@ -21,6 +21,8 @@ def test_dagster_inherits_credentials_and_proxies_from_its_launcher(
     theirs = {
         "AWS_PROFILE": "production",
         "AWS_SHARED_CREDENTIALS_FILE": "/etc/aws",
+        "AZURE_STORAGE_ACCOUNT_NAME": "shop",
+        "GOOGLE_APPLICATION_CREDENTIALS": "/etc/google.json",
         "HTTPS_PROXY": "http://proxy:3128",
         "no_proxy": "127.0.0.1",
         "REQUESTS_CA_BUNDLE": "/etc/ca.pem",

@@ -6,6 +6,13 @@ app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
+{{- define "rollforward.podLabels" -}}
+{{ include "rollforward.selector" . }}
+{{- range $name, $value := (first .).Values.podLabels }}
+{{ $name }}: {{ quote $value }}
+{{- end }}
+{{- end }}
+
 {{- define "rollforward.labels" -}}
 app.kubernetes.io/name: rollforward
 app.kubernetes.io/instance: {{ .Release.Name | quote }}

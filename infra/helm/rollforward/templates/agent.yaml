@@ -10,7 +10,7 @@ spec:
   {{- include "rollforward.statefulSet" $agent | nindent 2 }}
   template:
     metadata:
-      labels: {{- include "rollforward.selector" $agent | nindent 8 }}
+      labels: {{- include "rollforward.podLabels" $agent | nindent 8 }}
       annotations:
         checksum/config: {{ include (print .Template.BasePath "/config.yaml") . | sha256sum }}
     spec:

@@ -20,7 +20,7 @@ spec:
     matchLabels: {{- include "rollforward.selector" $api | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "rollforward.selector" $api | nindent 8 }}
+      labels: {{- include "rollforward.podLabels" $api | nindent 8 }}
       annotations:
         checksum/config: {{ include (print .Template.BasePath "/config.yaml") . | sha256sum }}
     spec:

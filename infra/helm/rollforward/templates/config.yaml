@@ -1,7 +1,7 @@
 {{- $settings := deepCopy .Values.settings }}
 {{- $_ := required "set settings.bootstrap_servers to your Kafka brokers" $settings.bootstrap_servers }}
-{{- if not (hasPrefix "s3://" (toString $settings.snapshot_url)) }}
-  {{- fail "set settings.snapshot_url to s3://bucket/prefix, which every store server can reach" }}
+{{- if not (regexMatch "^(s3|gs|az|abfss)://" (toString $settings.snapshot_url)) }}
+  {{- fail "set settings.snapshot_url to an s3://, gs://, az:// or abfss:// URL, which every store server can reach" }}
 {{- end }}
 {{- range list "home" "metastore_url" "spark_master" "spark_driver_host" "store_server_addresses" "variables_key" }}
   {{- if hasKey $settings . }}{{ fail (printf "remove settings.%s: the chart sets it" .) }}{{ end }}
@@ -45,7 +45,7 @@ data:
     apiVersion: v1
     kind: Pod
     metadata:
-      labels: {{- include "rollforward.selector" $executor | nindent 8 }}
+      labels: {{- include "rollforward.podLabels" $executor | nindent 8 }}
     spec:
       {{- include "rollforward.pod" $executor | nindent 6 }}
       containers:

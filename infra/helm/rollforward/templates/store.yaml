@@ -10,7 +10,7 @@ spec:
   {{- include "rollforward.statefulSet" $store | nindent 2 }}
   template:
     metadata:
-      labels: {{- include "rollforward.selector" $store | nindent 8 }}
+      labels: {{- include "rollforward.podLabels" $store | nindent 8 }}
       annotations:
         # Not of the ConfigMap, so that adding a server does not restart the others.
         checksum/settings: {{ toJson .Values.settings | sha256sum }}

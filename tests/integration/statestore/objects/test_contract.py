@@ -1,4 +1,4 @@
-"""The contract of an object store, tested on a local folder and on S3 servers."""
+"""The contract of an object store, tested on a local folder, on S3 servers and on emulators of Google and Azure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from statestore.errors import InvalidInput, Unavailable
-from statestore.objects.base import ObjectMissing, ObjectStore
+from statestore.objects.base import PROBE_KEY, ObjectMissing, ObjectStore
 from tests.support.small_disk import SmallDisk
 
 LARGE = 40 * 1024 * 1024
@@ -43,6 +43,12 @@ def test_a_conditional_put_that_finds_an_equal_body_counts_as_successful(objects
     assert objects.put_if_absent("a", b"id 1")
 
 
+def test_the_check_of_conditional_writes_passes_also_when_run_concurrently(objects: ObjectStore) -> None:
+    with ThreadPoolExecutor(4) as checkers:
+        list(checkers.map(lambda _: objects.require_conditional_writes(), range(4)))
+    assert {o.key for o in objects.list("")} <= {PROBE_KEY}
+
+
 def test_of_many_conditional_puts_one_wins(objects: ObjectStore) -> None:
     with ThreadPoolExecutor(8) as writers:
         for round_ in range(5):
@@ -59,6 +65,7 @@ def test_a_listing_has_keys_in_order_sizes_and_times(objects: ObjectStore) -> No
     assert [("t-1/files/a", 11), ("t-1/files/b", 11)] == [(o.key, o.bytes) for o in found]
     assert 3 == len(list(objects.list("t-1/")))
     assert [] == list(objects.list("t-2/"))
+    assert ["t-1/manifests/0"] == [o.key for o in objects.list("t-1/man")]
     assert all(abs(o.modified_at_s - time.time()) < 60 for o in found)
     head = objects.head("t-1/files/a")
     assert head is not None and (head.key, head.bytes) == ("t-1/files/a", 11)

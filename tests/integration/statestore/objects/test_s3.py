@@ -140,6 +140,7 @@ def _text(value: Any) -> str:
 @pytest.mark.parametrize("lost", ["request", "answer"])
 def test_a_conditional_put_whose_reply_is_lost_is_resolved_by_reading_back(server: RunningServer, lost: str) -> None:
     store = store_of(server, attempts=1)
+    store.require_conditional_writes()
     _lose(store, lost)
     if lost == "answer":
         assert store.put_if_absent("a", b"mine")
