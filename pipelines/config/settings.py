@@ -448,8 +448,8 @@ class Settings(BaseSettings):
     )
     snapshot_url: _StorageUrl = Field(
         "",
-        description="Where snapshots are stored: `s3://bucket/prefix`, `file:///folder` or `off`. Default: "
-        "`<home>/snapshots`.",
+        description="Where snapshots are stored: `s3://bucket/prefix`, a `gs://`, `az://` or `abfss://` URL, "
+        "`file:///folder` or `off`. Default: `<home>/snapshots`.",
     )
     recovery_time_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = Field(
         30.0,
@@ -493,7 +493,8 @@ class Settings(BaseSettings):
     )
     archive_url: _StorageUrl = Field(
         OFF,
-        description="Where source topics are archived as Parquet: `s3://bucket/prefix`, `file:///folder` or `off`.",
+        description="Where source topics are archived as Parquet: `s3://bucket/prefix`, a `gs://`, `az://` or "
+        "`abfss://` URL, `file:///folder` or `off`.",
     )
     archive_file_records: _Positive = Field(
         200_000, description="Maximum number of records in an archive file. A file also ends at 128 MiB of values."
