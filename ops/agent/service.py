@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 import structlog
+from sqlalchemy import event
 from sqlalchemy.exc import SQLAlchemyError
 
 from ops.agent import actions
@@ -30,8 +31,8 @@ from ops.mailbox.tables import END, LAUNCH, LOG, METRICS, Mailbox, RequestRow
 from pipelines.config.settings import Settings
 from pipelines.driver.lease import RENEWAL_SHARE
 from pipelines.host.processes import UNDER_AGENT
-from pipelines.metastore.agents import SILENT_S, AgentRow, find_assignment, record_maintenance, record_memory
-from pipelines.metastore.database import unavailable
+from pipelines.metastore.agents import SILENT_S, AgentRow, assigned_agents, record_maintenance, record_memory
+from pipelines.metastore.database import one_connection, unavailable, with_own_pool
 from pipelines.metastore.registry import Registry
 from pipelines.metrics.endpoint import local_targets, targets_folder
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
@@ -45,6 +46,8 @@ _STOP_S, _LAUNCH_S = 60.0, 900.0
 _REPORT_S = 10.0
 # Far longer than a database call can hang, so that an outage does not fail the liveness check.
 _STUCK_S = 180.0
+# Heartbeats end when the main loop has made no progress for this long, so that other agents can take over.
+_HUNG_S = 15.0
 # Not logged, because `rollforward logs -f` and `top` poll with these.
 _QUIET = (LOG, METRICS)
 
@@ -62,6 +65,8 @@ class Agent:
         self._settings = settings.model_copy(update={"agent": ""})
         self._registry = registry
         self._mailbox = Mailbox(registry.engine, self.name)
+        self._heartbeat_engine = with_own_pool(registry.engine)
+        self._heartbeats = Mailbox(self._heartbeat_engine, self.name)
         self._takeover = Takeover(settings, registry, self.name)
         self._watcher = Watcher(settings, registry, self._request, defers=lambda: not self._takeover.is_connected)
         self._memory = MemoryGuard(settings.home, Limits())
@@ -69,17 +74,20 @@ class Agent:
         self._working: dict[int, threading.Thread] = {}
         self._is_leaving = False
         self._due: dict[Callable[[], None], float] = {}
-        self._looped_at, self._supervised_at = time.monotonic(), -SILENT_S
+        self._progressed_at, self._supervised_at = time.monotonic(), -SILENT_S
+        self._beat_at = -SILENT_S
+        self._loop_thread: int | None = None
+        event.listen(registry.engine, "after_cursor_execute", self._note_answer)
 
     @property
     def is_live(self) -> bool:
         """Whether the agent's main loop is turning, or it is shutting down. It need not reach the database."""
-        return self._is_leaving or time.monotonic() < self._looped_at + _STUCK_S
+        return self._is_leaving or time.monotonic() < self._progressed_at + _STUCK_S
 
     @property
     def is_ready(self) -> bool:
         """Whether the agent has recently written its heartbeat and checked its pipelines, and is not shutting down."""
-        return not self._is_leaving and time.monotonic() < self._supervised_at + SILENT_S
+        return not self._is_leaving and time.monotonic() < min(self._beat_at, self._supervised_at) + SILENT_S
 
     @property
     def maintenance_errors(self) -> dict[str, str]:
@@ -96,33 +104,71 @@ class Agent:
         self._memory.check()
         threading.Thread(target=self._memory.run, args=(stop,), daemon=True, name="memory").start()
         self._maintenance.start(stop)
-        beat_s = min(_HEARTBEAT_S_MAX, self._settings.agent_timeout_s * RENEWAL_SHARE)
-        steps = {self._heartbeat: beat_s, self._watcher.check: 0.0, self._dispatch: 0.0}
-        steps |= {self._report: _REPORT_S, self._forget_moved: _FORGET_S, self._mailbox.remove_old: _TIDY_S}
-        while not stop.is_set():
-            self._looped_at = time.monotonic()
+        ended = threading.Event()
+        with ThreadPoolExecutor(1, "heartbeat") as thread:
+            beating = thread.submit(self._send_heartbeats, ended)
             try:
-                for step, every_s in steps.items():
-                    if time.monotonic() >= self._due.get(step, 0.0):
-                        step()
-                        self._due[step] = time.monotonic() + every_s
-                self._supervised_at = time.monotonic()
-            except SQLAlchemyError as error:
-                cause = unavailable(error).fields["error"]
-                log.warning("cannot supervise pipelines: the database is unavailable", agent=self.name, error=cause)
-                stop.wait(_RETRY_S)
-            stop.wait(POLL_S)
+                while not stop.is_set() and not beating.done():
+                    stop.wait(POLL_S if self._make_pass() else _RETRY_S)
+            finally:
+                ended.set()
+        beating.result()
         self._is_leaving = True
         with suppress(SQLAlchemyError):
             self._beat(stopped=True)
+        self._heartbeat_engine.dispose()
         if stop_drivers:
             self._stop_drivers()
         log.info("agent has stopped", agent=self.name)
 
+    def _make_pass(self) -> bool:
+        """Take the steps of the main loop that are due. Returns False if the database prevents that."""
+        self._loop_thread, self._progressed_at = threading.get_ident(), time.monotonic()
+        if time.monotonic() >= self._beat_at + SILENT_S:
+            # Another process may have taken the name. The next heartbeat tells.
+            return False
+        steps = {self._watcher.check: 0.0, self._dispatch: 0.0}
+        steps |= {self._report: _REPORT_S, self._forget_moved: _FORGET_S, self._mailbox.remove_old: _TIDY_S}
+        try:
+            with one_connection(self._registry.engine):
+                for step, every_s in steps.items():
+                    if time.monotonic() >= self._due.get(step, 0.0):
+                        step()
+                        self._due[step] = time.monotonic() + every_s
+        except SQLAlchemyError as error:
+            self._log_outage(error)
+            return False
+        self._supervised_at = time.monotonic()
+        return True
+
+    def _note_answer(self, *_statement: object) -> None:
+        """Count each of the database's answers to the main loop as progress, to tell a slow pass from a hung one."""
+        if threading.get_ident() == self._loop_thread:
+            self._progressed_at = time.monotonic()
+
+    def _send_heartbeats(self, ended: threading.Event) -> None:
+        """Write heartbeats while the main loop makes progress. Raises `Fenced` if another process has the name."""
+        every_s = min(_HEARTBEAT_S_MAX, self._settings.agent_timeout_s * RENEWAL_SHARE)
+        began = time.monotonic()
+        while not ended.wait(began + every_s - time.monotonic()):
+            began = time.monotonic()
+            if began >= self._progressed_at + _HUNG_S:
+                log.warning("sending no heartbeat, because the main loop hangs", agent=self.name)
+                continue
+            try:
+                if (other := self._beat()) is not None:
+                    raise Fenced("another agent took over this name while this one sent no heartbeat", **_where(other))
+            except SQLAlchemyError as error:
+                self._log_outage(error)
+
+    def _log_outage(self, error: SQLAlchemyError) -> None:
+        cause = unavailable(error).fields["error"]
+        log.warning("cannot supervise pipelines: the database is unavailable", agent=self.name, error=cause)
+
     def _observe_others(self, stop: threading.Event) -> None:
         while not stop.wait(_OBSERVE_S):
             # The main loop logs an unreachable database.
-            with suppress(SQLAlchemyError):
+            with suppress(SQLAlchemyError), one_connection(self._registry.engine):
                 self._takeover.check()
 
     def _stop_drivers(self) -> None:
@@ -152,11 +198,11 @@ class Agent:
 
     def _beat(self, *, stopped: bool = False) -> AgentRow | None:
         """Write the agent's heartbeat. If another process holds its name, return that process's row instead."""
-        return self._mailbox.heartbeat(stopped=stopped, group=self._group, url=self._url)
-
-    def _heartbeat(self) -> None:
-        if (other := self._beat()) is not None:
-            raise Fenced("another agent took over this name while this one sent no heartbeat", **_where(other))
+        began = time.monotonic()
+        other = self._heartbeats.heartbeat(stopped=stopped, group=self._group, url=self._url)
+        if other is None:
+            self._beat_at = began
+        return other
 
     def _report(self) -> None:
         record_memory(self._registry.engine, self.name, self._memory.capacity_bytes, self._memory.sizes)
@@ -172,9 +218,9 @@ class Agent:
 
     def _forget_moved(self) -> None:
         """Remove the metrics targets of pipelines that another agent now has, which would show as down for good."""
-        for name in local_targets(self._settings.home):
-            assigned = find_assignment(self._registry.engine, name)
-            if assigned is not None and assigned.agent != self.name:
+        targets, agents = local_targets(self._settings.home), assigned_agents(self._registry.engine)
+        for name in targets:
+            if agents.get(name, self.name) != self.name:
                 with suppress(OSError):
                     (targets_folder(self._settings.home) / f"{name}.json").unlink()
 
@@ -182,21 +228,23 @@ class Agent:
         # Prune before the query. Otherwise a request answered in between would look open and unassigned, and run again.
         self._working = {number: thread for number, thread in self._working.items() if thread.is_alive()}
         ending: set[str] = set()
-        for request in self._mailbox.open_requests():
+        requests = self._mailbox.open_requests()
+        reconnecting = self._reconnecting() if requests else set()
+        for request in requests:
             if request.action == END:
                 ending.add(request.pipeline)
             if request.id in self._working:
                 continue
             # A launch would adopt a driver that is about to be stopped, and kill one that only seems to hang.
-            if request.action != LAUNCH or not (request.pipeline in ending or self._is_reconnecting(request.pipeline)):
+            if request.action != LAUNCH or request.pipeline not in ending | reconnecting:
                 self._working[request.id] = threading.Thread(target=self._serve, args=(request,), daemon=True)
                 self._working[request.id].start()
 
-    def _is_reconnecting(self, pipeline: str) -> bool:
-        """Whether the pipeline has a live driver whose heartbeat may be stale only because the database was down."""
-        driver = None if self._takeover.is_connected else self._registry.driver(pipeline)
-        is_stale = driver is not None and time.time() - driver.heartbeat_at > control.HEARTBEAT_STALE_S
-        return driver is not None and is_stale and control.is_alive(driver)
+    def _reconnecting(self) -> set[str]:
+        """The pipelines with a live driver whose heartbeat may be stale only because the database was down."""
+        drivers = {} if self._takeover.is_connected else self._registry.drivers()
+        stale_at = time.time() - control.HEARTBEAT_STALE_S
+        return {name for name, driver in drivers.items() if driver.heartbeat_at < stale_at and control.is_alive(driver)}
 
     def _serve(self, request: RequestRow) -> None:
         about = {"request": request.id, "action": request.action, "pipeline": request.pipeline}

@@ -30,10 +30,10 @@ from ops.mailbox.group import assign
 from pipelines.config.settings import Settings
 from pipelines.host.out_of_memory import KernelKills
 from pipelines.host.processes import own_agent
-from pipelines.metastore.agents import find_assignment
+from pipelines.metastore.agents import assigned_agents
 from pipelines.metastore.database import unavailable
 from pipelines.metastore.progress import hang_of
-from pipelines.metastore.registry import DEAD, RUNNING, DriverRow, Registry
+from pipelines.metastore.registry import DEAD, RUNNING, DriverRow, PipelineDefinition, Registry
 from statestore.errors import RollforwardError, text_of
 from statestore.runtime import logs
 from statestore.runtime.clock import Deadline
@@ -49,6 +49,8 @@ _REVIEW_S = 1.0
 # How long a killed driver's other threads may take to exit. Until then its exit status is not available.
 _REAP_S = 0.3
 _LOG_LINES, _LOG_LENGTH_MAX = 20, 16 * 1024
+# Raised for a pipeline that was just dropped, or whose definition is unreadable.
+_UNREADABLE = (RollforwardError, OSError, KeyError, TypeError, ValueError)
 
 
 class Watcher:
@@ -96,6 +98,7 @@ class Watcher:
         since = self._since if now < self._reviewed_at + GRACE_S else {}
         self._since = {}
         counted = Restarts(self._registry.engine).counted()
+        examined = []
         for name, desired in self._registry.desires().items():
             driver = drivers.get(name)
             if driver is not None and desired != RUNNING:
@@ -106,11 +109,9 @@ class Watcher:
                 self._since[name, desired] = since.get((name, desired), now)
             elif name not in counted:
                 continue
-            try:
-                self._supervise(name, now)
-            except (RollforwardError, OSError, KeyError, TypeError, ValueError) as error:
-                # The pipeline was just dropped, or its definition is unreadable. The others must still be supervised.
-                self._log_once("cannot supervise the pipeline", name, text_of(error))
+            examined.append(name)
+        if examined:
+            self._supervise_all(examined, now)
         self._ended = ended
         self._reviewed_at = self._clock()
 
@@ -138,10 +139,25 @@ class Watcher:
                     driver.state = DEAD
             return drivers
 
-    def _supervise(self, name: str, now: float) -> None:
-        row = self._registry.pipeline(name)
-        situation = claims.observe(self._settings, self._registry, {name: row.deployed_at})[name]
-        driver = situation.driver
+    def _supervise_all(self, names: list[str], now: float) -> None:
+        observed = {}
+        # If one pipeline cannot be read, each is read by itself, so that the others are still supervised.
+        with suppress(*_UNREADABLE):
+            observed = self._observe(self._registry.pipelines(names))
+        agents = assigned_agents(self._registry.engine)
+        for name in names:
+            try:
+                row, situation = observed.get(name) or self._observe([self._registry.pipeline(name)])[name]
+                self._supervise(row, situation, agents.get(name), now)
+            except _UNREADABLE as error:
+                self._log_once("cannot supervise the pipeline", name, text_of(error))
+
+    def _observe(self, rows: list[PipelineDefinition]) -> dict[str, tuple[PipelineDefinition, Situation]]:
+        situations = claims.observe(self._settings, self._registry, {row.name: row.deployed_at for row in rows})
+        return {row.name: (row, situations[row.name]) for row in rows}
+
+    def _supervise(self, row: PipelineDefinition, situation: Situation, assigned: str | None, now: float) -> None:
+        name, driver = row.name, situation.driver
         mismatch = name, situation.status.desired
         if situation.in_progress:
             self._since.pop(mismatch, None)
@@ -154,11 +170,11 @@ class Watcher:
             started_at=self._started_at,
         )
         decision = decide(situation, observer)
-        if decision.is_given_up and self._is_mine(situation):
+        if decision.is_given_up and self._is_mine(situation, assigned):
             self._log_once(
                 "no restart attempt is left; see `rollforward runbook GivenUp`", name, situation.status.error
             )
-        if decision.action is Action.WAIT or not self._is_mine(situation):
+        if decision.action is Action.WAIT or not self._is_mine(situation, assigned):
             return
         if is_inherited:
             decision = replace(decision, reason=f"{decision.reason}; {self._name} was restarted")
@@ -183,8 +199,8 @@ class Watcher:
             return False
         return driver.heartbeat_at < self._started_at
 
-    def _is_mine(self, situation: Situation) -> bool:
-        """Whether this watcher is the one to act. A pipeline without an agent gets the least loaded one."""
+    def _is_mine(self, situation: Situation, assigned: str | None) -> bool:
+        """Whether this watcher is the one to act. A pipeline without an `assigned` agent gets the least loaded one."""
         name, driver = situation.status.pipeline, situation.driver
         is_foreign = driver is not None and (driver.agent != self._agent or control.is_elsewhere(driver))
         if situation.status.desired != RUNNING:
@@ -194,8 +210,7 @@ class Watcher:
         if driver is not None and driver.state in control.LIVING and driver.agent not in ("", self._agent):
             # Only a takeover, which respects the driver's lease, declares it dead.
             return False
-        assigned = find_assignment(self._registry.engine, name)
-        return self._agent == (assigned.agent if assigned else assign(self._registry, self._settings.agent, name))
+        return self._agent == (assigned or assign(self._registry, self._settings.agent, name))
 
     def _log_of(self, driver: DriverRow | None) -> str:
         found = None

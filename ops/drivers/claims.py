@@ -25,7 +25,7 @@ from ops.drivers.outages import find_outage
 from ops.drivers.restarts import DAGSTER, Action, RestartRow, Restarts, add_claim
 from ops.drivers.supervision import FENCED, Decision, Observer, Situation, decide
 from ops.mailbox.group import read_group
-from ops.mailbox.tables import END, LAUNCH, Mailbox
+from ops.mailbox.tables import END, LAUNCH, open_requests
 from pipelines.config.settings import Settings
 from pipelines.metastore.agents import AssignmentRow
 from pipelines.metastore.database import writing
@@ -45,10 +45,9 @@ def observe(settings: Settings, registry: Registry, deployed_at: Mapping[str, fl
     history = restarts.recent()
     group = read_group(registry, settings.agent)
     busy = {name: _BUSY[LAUNCH] for name in deployed_at if control.is_launching(settings, name)}
-    for agent in group.members.values():
-        requests = Mailbox(registry.engine, agent.name).open_requests() if agent.is_running else []
-        busy |= {request.pipeline: _BUSY[request.action] for request in requests if request.action in _BUSY}
-    found = {}
+    requests = open_requests(registry.engine, [agent.name for agent in group.members.values() if agent.is_running])
+    busy |= {request.pipeline: _BUSY[request.action] for request in requests if request.action in _BUSY}
+    found, ended = {}, []
     for name, (status, driver) in control.statuses(registry, deployed_at).items():
         claims = history.get((name, deployed_at[name]), [])
         situation = Situation(
@@ -62,9 +61,10 @@ def observe(settings: Settings, registry: Registry, deployed_at: Mapping[str, fl
             is_taken_over=name in group.assignments and group.assignments[name].taken_over,
         )
         if situation.ends_count:
-            restarts.reset(situation.attempts[-1])
+            ended.append(situation.attempts[-1])
             situation = replace(situation, attempts=())
         found[name] = situation
+    restarts.reset(*ended)
     return found
 
 

@@ -10,11 +10,25 @@ from collections import defaultdict
 from collections.abc import Iterable
 from enum import StrEnum
 
-from sqlalchemy import BigInteger, Boolean, Double, Engine, Integer, String, Text, delete, false, func, select, update
+from sqlalchemy import (
+    BigInteger,
+    Boolean,
+    Double,
+    Engine,
+    Integer,
+    String,
+    Text,
+    delete,
+    false,
+    func,
+    or_,
+    select,
+    update,
+)
 from sqlalchemy.orm import Mapped, Session, defer, mapped_column
 from sqlalchemy.sql import Select
 
-from pipelines.metastore.database import Base, execute_alone
+from pipelines.metastore.database import Base, execute_alone, reading
 
 # A driver that has run for this long has recovered, if its queries have made progress.
 STEADY_S = 60.0
@@ -74,7 +88,7 @@ class Restarts:
 
     def end(self, number: int, error: str = "") -> RestartRow | None:
         """Record that the attempt with this id has succeeded, or has failed with `error`. Returns its earlier row."""
-        with Session(self._engine) as session:
+        with reading(self._engine) as session:
             row = session.get(RestartRow, number)
         values = {"ended_at": time.time(), "error": error}
         if error and row is not None and row.action == Action.START:
@@ -95,14 +109,14 @@ class Restarts:
     def counted(self) -> dict[str, RestartRow]:
         """Each pipeline's latest restart attempt that still counts towards the limits."""
         latest = select(func.max(RestartRow.id)).filter_by(counts=True).group_by(RestartRow.pipeline)
-        with Session(self._engine) as session:
+        with reading(self._engine) as session:
             rows = session.scalars(select(RestartRow).where(RestartRow.id.in_(latest)))
             return {row.pipeline: row for row in rows}
 
-    def reset(self, latest: RestartRow) -> None:
-        """Stop counting a pipeline's restart attempts, up to this one, towards the limits."""
-        earlier = update(RestartRow).where(RestartRow.pipeline == latest.pipeline, RestartRow.id <= latest.id)
-        execute_alone(self._engine, earlier.values(counts=False))
+    def reset(self, *latest: RestartRow) -> None:
+        """Stop counting each pipeline's restart attempts, up to the given one, towards the limits."""
+        if earlier := [(RestartRow.pipeline == row.pipeline) & (RestartRow.id <= row.id) for row in latest]:
+            execute_alone(self._engine, update(RestartRow).where(or_(*earlier)).values(counts=False))
 
     def unreported(self) -> dict[tuple[str, float], list[RestartRow]]:
         """The restarts that no Dagster run shows yet, oldest first, by pipeline name and deployment time."""
@@ -110,7 +124,7 @@ class Restarts:
 
     def _by_deployment(self, wanted: Select[RestartRow]) -> dict[tuple[str, float], list[RestartRow]]:
         found = defaultdict(list)
-        with Session(self._engine) as session:
+        with reading(self._engine) as session:
             for row in session.scalars(wanted.order_by(RestartRow.id)):
                 found[row.pipeline, row.deployed_at].append(row)
         return found

@@ -16,7 +16,7 @@ from sqlalchemy import delete, select
 from sqlalchemy.orm import Session
 
 from pipelines.metastore.agents import AgentRow, AssignmentRow, read_agents
-from pipelines.metastore.database import writing
+from pipelines.metastore.database import reading, writing
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from pipelines.metastore.validate import DESIRED
@@ -105,7 +105,7 @@ def read_group(registry: Registry, name: str) -> AgentGroup:
     """Read a group's agents and assignments. An empty name gives an empty group without a query."""
     if not name:
         return AgentGroup(name, {}, {}, frozenset())
-    with Session(registry.engine) as session:
+    with reading(registry.engine) as session:
         return _read(session, name)
 
 

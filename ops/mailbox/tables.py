@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import socket
 import time
+from collections.abc import Sequence
 from functools import cached_property
 from typing import Any
 
@@ -17,7 +18,7 @@ from sqlalchemy.orm import Mapped, Session, mapped_column
 
 from pipelines.host.processes import runs, started_of
 from pipelines.metastore.agents import AgentRow, AssignmentRow, database_time, find_agent, read_agents
-from pipelines.metastore.database import Base, execute_alone, writing
+from pipelines.metastore.database import Base, execute_alone, reading, writing
 
 LAUNCH, END, LOG, METRICS = "launch", "end", "log", "metrics"
 PLAN, VERIFY, SNAPSHOT, DELETE = "plan", "verify", "snapshot", "delete"
@@ -48,6 +49,15 @@ class RequestRow(Base):
     progress: Mapped[list[str]] = mapped_column(JSON, default=list)
     finished_at: Mapped[float | None] = mapped_column(Double, default=None)
     answer: Mapped[dict[str, Any]] = mapped_column(JSON, default=dict)
+
+
+def open_requests(engine: Engine, agents: Sequence[str]) -> list[RequestRow]:
+    """The requests to these agents that have no answer, oldest first."""
+    if not agents:
+        return []
+    wanted = select(RequestRow).where(RequestRow.agent.in_(agents), RequestRow.finished_at.is_(None))
+    with reading(engine) as session:
+        return list(session.scalars(wanted.order_by(RequestRow.id)))
 
 
 class Mailbox:
@@ -106,9 +116,7 @@ class Mailbox:
 
     def open_requests(self) -> list[RequestRow]:
         """The requests without an answer, oldest first."""
-        wanted = select(RequestRow).where(RequestRow.agent == self.agent, RequestRow.finished_at.is_(None))
-        with Session(self._engine) as session:
-            return list(session.scalars(wanted.order_by(RequestRow.id)))
+        return open_requests(self._engine, [self.agent])
 
     def launching(self) -> set[str]:
         """The pipelines whose drivers the agent has been asked to start."""

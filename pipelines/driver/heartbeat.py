@@ -5,9 +5,11 @@ Queries never wait for the registry, so they keep running while it is down.
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -24,6 +26,8 @@ from pipelines.metastore.registry import Registry
 
 log = structlog.get_logger()
 _INTERVAL_S = 2.0
+# A driver that cannot see requests for this long falls silent, and is replaced. No database call waits that long.
+_HUNG_S = 180.0
 # At shutdown, the timeout for pending reports, and again for the final heartbeat.
 _REPORTS_S = 5.0
 
@@ -31,7 +35,7 @@ _REPORTS_S = 5.0
 class Heartbeat:
     """Writes the driver's heartbeat every two seconds.
 
-    `state_and_servers` returns the driver's state and store servers. `on_beat` is called at each heartbeat.
+    `state_and_servers` returns the driver's state and store servers. `on_beat` follows a heartbeat, in another thread.
     `deployed_at` is the pipeline's deployment time in epoch seconds. `troubles` returns what is blocking running
     queries, such as an unavailable sink, most serious first; it is shown as the driver's error. `progress` returns the
     report on the queries.
@@ -71,6 +75,8 @@ class Heartbeat:
         self._lease: Lease | None = None
         self._write_lock = threading.Lock()
         self._now = threading.Event()
+        self._poll_due = threading.Event()
+        self._polling_since = math.inf
         self._ended = threading.Event()
 
     def start(self, *, metrics_port: int | None) -> None:
@@ -79,6 +85,7 @@ class Heartbeat:
         self._begin_row()
         self._log_database_errors(self._poll_requests)
         threading.Thread(target=self._beat, daemon=True, name="heartbeat").start()
+        threading.Thread(target=self._poll, daemon=True, name="heartbeat-poll").start()
 
     def hold_lease(self, settings: Settings, is_unfenced: Callable[[], bool]) -> None:
         """After `start`, keep the lease of a driver that an agent has started. Losing it ends the process.
@@ -130,19 +137,35 @@ class Heartbeat:
             self._ended.set()
             self._log_database_errors(lambda: self._write(state, [], error, is_transient=is_transient))
         self._now.set()
+        self._poll_due.set()
 
     def _beat(self) -> None:
-        while True:
+        while not self._ended.is_set():
             self._now.wait(_INTERVAL_S)
             self._now.clear()
+            if time.monotonic() >= self._polling_since + _HUNG_S:
+                log.warning("sending no heartbeat, because the check for requests hangs", pipeline=self._pipeline)
+            elif not self._ended.is_set():
+                self._attempt(self._write_heartbeat)
+            self._poll_due.set()
+
+    def _poll(self) -> None:
+        """Look for requests after each heartbeat. That takes many round trips, which must not delay the next one."""
+        while self._poll_due.wait():
+            self._poll_due.clear()
             if self._ended.is_set():
                 return
-            for step in (self._write_heartbeat, self._poll_requests, self._on_beat):
-                try:
-                    self._log_database_errors(step)
-                except Exception as error:
-                    # An uncaught exception would end the heartbeats.
-                    log.warning("heartbeat failed", pipeline=self._pipeline, error=str(error)[:300])
+            self._polling_since = time.monotonic()
+            self._attempt(self._poll_requests)
+            self._attempt(self._on_beat)
+            self._polling_since = math.inf
+
+    def _attempt(self, step: Callable[[], None]) -> None:
+        try:
+            self._log_database_errors(step)
+        except Exception as error:
+            # An uncaught exception would end the thread.
+            log.warning("heartbeat failed", pipeline=self._pipeline, error=str(error)[:300])
 
     def _write_heartbeat(self) -> None:
         state, servers = self._state_and_servers()

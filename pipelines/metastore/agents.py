@@ -23,7 +23,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.orm import Mapped, Session, mapped_column
 
-from pipelines.metastore.database import Base, execute_alone, writing
+from pipelines.metastore.database import Base, execute_alone, reading, writing
 
 SILENT_S = 15.0
 _PEAK_KEPT_PERCENT = 97
@@ -100,6 +100,12 @@ def find_assignment(engine: Engine, pipeline: str) -> AssignmentRow | None:
     """The row that says which agent runs the pipeline, or None if it has no agent yet."""
     with Session(engine) as session:
         return session.get(AssignmentRow, pipeline)
+
+
+def assigned_agents(engine: Engine) -> dict[str, str]:
+    """The agent of each pipeline that has one."""
+    with reading(engine) as session:
+        return {row.pipeline: row.agent for row in session.scalars(select(AssignmentRow))}
 
 
 def record_checkpoint(engine: Engine, pipeline: str, query: str, *, is_portable: bool) -> None:

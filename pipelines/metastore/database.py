@@ -11,6 +11,7 @@ deleted file, are discarded, and `prepare` recreates the tables if the database 
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,7 +20,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine, Executable, create_engine, event, inspect, text
 from sqlalchemy.engine import URL, ExceptionContext, make_url
 from sqlalchemy.exc import ArgumentError, DisconnectionError, InvalidRequestError, NoSuchModuleError, SQLAlchemyError
-from sqlalchemy.orm import DeclarativeBase
+from sqlalchemy.orm import DeclarativeBase, Session
 
 from pipelines.config.postgres import DROP_SILENT_CLIENT, PRIMARY_ONLY
 from pipelines.config.urls import ENCODE_HINT, has_login
@@ -61,6 +62,8 @@ _POSTGRES = {
 }
 # The SQLSTATE of a write to a server that is read-only.
 _READ_ONLY = "25006"
+# The connections that `one_connection` holds, by engine and thread.
+_held: dict[tuple[Engine, int], Connection] = {}
 
 
 class Base(DeclarativeBase):
@@ -94,6 +97,11 @@ def engine_for(url: str) -> Engine:
         invalid = InvalidConfig("metastore_url is not a valid database URL", hint=_URL_HINT)
     # Raised outside the handler: the parser's error may quote the password.
     raise invalid
+
+
+def with_own_pool(engine: Engine) -> Engine:
+    """Another engine on the same database, whose user never waits for a connection of the first."""
+    return _engine(engine.url)
 
 
 def _parsed(url: str) -> URL:
@@ -180,17 +188,39 @@ def writing(engine: Engine) -> Iterator[Connection]:
         yield connection
 
 
+@contextmanager
+def one_connection(engine: Engine) -> Iterator[None]:
+    """Make this thread's calls of `reading` and `execute_alone` share a PostgreSQL connection in autocommit mode.
+
+    Each statement then takes one round trip, without a ping, BEGIN or ROLLBACK, and no lock is held between statements.
+    """
+    key = engine, threading.get_ident()
+    if key in _held or engine.dialect.name != "postgresql":
+        yield
+        return
+    with engine.connect() as connection:
+        _held[key] = connection.execution_options(isolation_level="AUTOCOMMIT")
+        try:
+            yield
+        finally:
+            del _held[key]
+
+
+def reading(engine: Engine) -> Session:
+    """A session for reads only. Within `one_connection`, it uses that connection."""
+    return Session(_held.get((engine, threading.get_ident()), engine))
+
+
 def execute_alone(engine: Engine, statement: Executable) -> int:
     """Run one SQL statement as its own transaction, and return the number of rows that it changed.
 
     PostgreSQL commits it without a further round trip, so a client that is then cut off holds no lock.
     """
-    with engine.connect() as connection:
-        if engine.dialect.name == "postgresql":
-            connection.execution_options(isolation_level="AUTOCOMMIT")
-        changed = connection.execute(statement).rowcount
-        connection.commit()
-        return changed
+    with one_connection(engine):
+        if (held := _held.get((engine, threading.get_ident()))) is not None:
+            return held.execute(statement).rowcount
+        with engine.begin() as connection:
+            return connection.execute(statement).rowcount
 
 
 def unavailable(error: SQLAlchemyError) -> Unavailable:

@@ -63,9 +63,11 @@ class Snapshot:
             self.connection.scalar(wanted.where(DefinitionRow.kind == kind, DefinitionRow.name == name)) or 0
         ) / 1000
 
-    def all(self, kind: str) -> dict[str, Any]:
-        """The parsed JSON of every metastore definition of one kind, such as all pipelines, by name."""
+    def all(self, kind: str, among: Sequence[str] | None = None) -> dict[str, Any]:
+        """The parsed JSON of every metastore definition of one kind, or of those `among` these names, by name."""
         wanted = select(DefinitionRow.name, DefinitionRow.body).where(DefinitionRow.kind == kind)
+        if among is not None:
+            wanted = wanted.where(DefinitionRow.name.in_(among))
         return {name: orjson.loads(body) for name, body in self.connection.execute(wanted.order_by(DefinitionRow.name))}
 
     def names(self, kind: str) -> list[str]:

@@ -8,7 +8,7 @@ Kafka, so losing the database loses no record.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -32,7 +32,7 @@ from sqlalchemy import (
 from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
 
 from pipelines.metastore.agents import AssignmentRow
-from pipelines.metastore.database import Base, execute_alone, open_database, writing
+from pipelines.metastore.database import Base, execute_alone, open_database, reading, writing
 from pipelines.metastore.pipeline_body import (
     PipelineBody,
     SourceEntry,
@@ -48,7 +48,6 @@ from pipelines.metastore.validate import (
     RESUMES,
     RUNNING,
     STOPPED,
-    all_bodies,
     find_body,
     unknown_pipeline,
 )
@@ -198,12 +197,12 @@ class Registry:
 
     # Definitions.
 
-    def pipelines(self) -> list[PipelineDefinition]:
-        """All pipelines, sorted by name. Raises if any definition is unreadable."""
-        with self.engine.connect() as connection:
-            snapshot = Snapshot(connection)
+    def pipelines(self, among: Sequence[str] | None = None) -> list[PipelineDefinition]:
+        """All pipelines, or those `among` these names, sorted by name. Raises if any definition is unreadable."""
+        with reading(self.engine) as session:
+            snapshot = Snapshot(session.connection())
             desired = snapshot.all(DESIRED)
-            return [_definition(name, body, desired.get(name)) for name, body in all_bodies(snapshot).items()]
+            return [_definition(name, body, desired.get(name)) for name, body in snapshot.all(PIPELINE, among).items()]
 
     def pipeline_names(self) -> list[str]:
         """The names of all pipelines. Works even if a definition is unreadable."""
@@ -219,15 +218,15 @@ class Registry:
 
     def find(self, name: str) -> PipelineDefinition | None:
         """The pipeline with this name, or None."""
-        with self.engine.connect() as connection:
-            snapshot = Snapshot(connection)
+        with reading(self.engine) as session:
+            snapshot = Snapshot(session.connection())
             body = find_body(snapshot, name)
             return None if body is None else _definition(name, body, snapshot.get(DESIRED, name))
 
     def desires(self) -> dict[str, str]:
         """The desired state of every pipeline, by name."""
-        with self.engine.connect() as connection:
-            snapshot = Snapshot(connection)
+        with reading(self.engine) as session:
+            snapshot = Snapshot(session.connection())
             desired = snapshot.all(DESIRED)
             return {name: desired.get(name, {}).get("state", STOPPED) for name in snapshot.names(PIPELINE)}
 
@@ -235,7 +234,7 @@ class Registry:
 
     def drivers(self) -> dict[str, DriverRow]:
         """The newest driver's row of every pipeline that ever had one."""
-        with self._session() as session:
+        with reading(self.engine) as session:
             return {row.pipeline: row for row in session.scalars(select(DriverRow))}
 
     def driver(self, pipeline: str) -> DriverRow | None:
@@ -413,7 +412,7 @@ class Registry:
         For all, no definition is read, so a dropped pipeline counts until the next of its name finishes a batch.
         """
         newest = select(func.max(BatchRow.id)).group_by(BatchRow.pipeline, BatchRow.query)
-        with self._session() as session:
+        with reading(self.engine) as session:
             if pipeline is None:
                 counted = (BatchRow.pipeline == TotalsRow.pipeline) & (BatchRow.id >= TotalsRow.first_batch_id)
                 newest = newest.join_from(BatchRow, TotalsRow, counted)
@@ -426,7 +425,7 @@ class Registry:
 
         It reads no pipeline definition.
         """
-        with self._session() as session:
+        with reading(self.engine) as session:
             return {row.pipeline: row.records for row in session.scalars(select(TotalsRow))}
 
     def add_recovery(self, pipeline: str, cause: str, plan: dict[str, Any]) -> None:

@@ -14,11 +14,30 @@ class _Forward(socketserver.BaseRequestHandler):
     def handle(self):
         with suppress(OSError), socket.create_connection(("127.0.0.1", self.server.target_port)) as target:
             peers = {self.request: target, target: self.request}
+            last = target
             while True:
                 for source in select.select(list(peers), [], [])[0]:
                     if not (data := source.recv(65_536)):
                         return
+                    self.server.round_trips += source is target and last is not target
+                    last = source
                     peers[source].sendall(data)
+
+
+class Relay(socketserver.ThreadingTCPServer):
+    """Forwards new connections to the PostgreSQL server on `target_port`, and counts the server's answers."""
+
+    daemon_threads = True
+
+    def __init__(self, target_port):
+        super().__init__(("127.0.0.1", 0), _Forward)
+        self.target_port, self.round_trips = target_port, 0
+        self.url = f"postgresql+psycopg2://postgres@127.0.0.1:{self.server_address[1]}/postgres"
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def close(self):
+        self.shutdown()
+        self.server_close()
 
 
 class ReplicatedPostgres:
@@ -27,11 +46,8 @@ class ReplicatedPostgres:
     def __init__(self):
         self.primary, self.standby = Postgres(), Postgres()
         self.standby.follow(self.primary)
-        self._address = socketserver.ThreadingTCPServer(("127.0.0.1", 0), _Forward)
-        self._address.daemon_threads = True
-        self.move_address()
-        threading.Thread(target=self._address.serve_forever, daemon=True).start()
-        self.url = f"postgresql+psycopg2://postgres@127.0.0.1:{self._address.server_address[1]}/postgres"
+        self._address = Relay(self.primary.port)
+        self.url = self._address.url
 
     def promote(self):
         """Promote the standby once it has caught up. The old primary keeps running, and keeps the address."""
@@ -49,7 +65,6 @@ class ReplicatedPostgres:
         self._address.target_port = self.primary.port
 
     def close(self):
-        self._address.shutdown()
-        self._address.server_close()
+        self._address.close()
         self.primary.close()
         self.standby.close()
