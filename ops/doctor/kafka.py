@@ -82,6 +82,9 @@ def _query(settings: Settings, registry: Registry, admin: Admin, deployed: Deplo
         names.dead_letter_topic(deployed.pipeline): _WRITE,
         **({} if stage.stateless else {changelog: _WRITE}),
     }
+    if stage.output.internal:
+        # The topic never expires, so it grows without limit unless the driver may trim it.
+        needs[stage.output.topic] = (*_WRITE, "DELETE")
     found = admin.authorized(list(needs))
     missing = sorted(set(needs) - set(found))
     if missing:
