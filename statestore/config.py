@@ -5,10 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from statestore.errors import InvariantBroken
 from statestore.store import TransactionalMechanism
 
 # librdkafka's consumer needs a group, and looks up its coordinator. Readers never join this one or commit to it.
 READER_GROUP = "rollforward-reader"
+# A stage without a changelog records this prefix and its batches topic's id in place of the changelog's id.
+NO_CHANGELOG = "none:"
 
 
 @dataclass(frozen=True)
@@ -71,6 +74,16 @@ class StoreSpec:
     retention_ms: int | None = None
     mechanisms: tuple[tuple[str, str], ...] = ()
 
+    @property
+    def has_changelog(self) -> bool:
+        """Whether the changelog topic was created. If not, the store stays empty and its changelog offset stays 0."""
+        return not self.changelog_topic_id.startswith(NO_CHANGELOG)
+
+    def require_changelog(self) -> None:
+        """Raise `InvariantBroken` if the store has no changelog. Call it before sending a change of state."""
+        if not self.has_changelog:
+            raise InvariantBroken("a stage that was deployed without a changelog has written state", stage=self.name)
+
 
 @dataclass(frozen=True)
 class UncommittedConfig:
@@ -108,6 +121,12 @@ class TaskSpec:
         return f"{self.query}-{self.number}"
 
     @property
+    def generation_topic(self) -> tuple[str, str]:
+        """The name and recorded id of the topic that identifies the store: the changelog, or else the batches topic."""
+        topic = self.store.changelog_topic if self.store.has_changelog else self.batches_topic
+        return topic, self.store.changelog_topic_id.removeprefix(NO_CHANGELOG)
+
+    @property
     def transactional_id(self) -> str:
         """The task's Kafka transactional id, `<pipeline>-<task id>`."""
         return f"{self.pipeline}-{self.name}"
@@ -140,7 +159,7 @@ class ServerConfig:
 class ObjectsConfig:
     """Where snapshots are stored, and how they are transferred.
 
-    url: `file:///folder` or `s3://bucket/prefix`. Credentials come from boto3's default chain, and are never set here.
+    url: `file:///folder`, `s3://bucket/prefix`, or a `gs`, `az` or `abfss` URL. It never holds credentials.
     endpoint_url: the address of an S3 server other than Amazon's.
     region: if empty, boto3 chooses.
     addressing: `path` (server/bucket), `virtual` (bucket.server) or `auto`.
@@ -263,6 +282,12 @@ class StreamConfig:
     def __post_init__(self) -> None:
         if not self.inputs:
             raise ValueError("inputs must name at least one topic")
+
+    @property
+    def generation_topic(self) -> tuple[str, str]:
+        """The name and recorded id of the topic that identifies the store: the changelog, or else the batches topic."""
+        topic = self.store.changelog_topic if self.store.has_changelog else self.batches_topic
+        return topic, self.store.changelog_topic_id.removeprefix(NO_CHANGELOG)
 
     @property
     def transactional_id(self) -> str:

@@ -112,7 +112,7 @@ def deploy(
         if replace or dry_run:
             changes = sql_file_changes(settings, registry, pipeline, sql)
         if dry_run:
-            deploy_changes.show_dry_run(pipeline, changes, json=json)
+            deploy_changes.show_dry_run(settings, pipeline, changes, json=json)
             return
         before = registry.find(pipeline)
         row, changed = deploy_pipeline(sql, pipeline, settings, registry, backfill=backfill, replaces=replace)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ops.terminal.output import answer, progress, say, table
+from ops.terminal.output import answer, counted, progress, say, table
 
 if TYPE_CHECKING:
     from pipelines.config.settings import Settings
@@ -28,7 +28,8 @@ KeepUndelivered = Annotated[
 DryRun = Annotated[
     bool,
     typer.Option(
-        "--dry-run", help="Show where each query would run and what --replace would do to it, and change nothing."
+        "--dry-run",
+        help="Show where each query would run, what --replace would do to it, and the new topics. Change nothing.",
     ),
 ]
 
@@ -46,17 +47,33 @@ def show_changes(changes: Sequence[QueryChange]) -> None:
             say(f"{each.query}: {note}.")
 
 
-def show_dry_run(pipeline: str, changes: Sequence[QueryChange], *, json: bool, **fields: object) -> None:
-    """Print how a redeploy would change each query. Then raise `InvalidInput` if the redeploy would be rejected.
+def show_dry_run(
+    settings: Settings, pipeline: str, changes: Sequence[QueryChange], *, json: bool, **fields: object
+) -> None:
+    """Print a deploy's changes to queries, and its new topics. Then raise `InvalidInput` if a change is incompatible.
 
     `fields` are added to the JSON.
     """
     from pipelines.metastore.replacement import require_compatible
+    from pipelines.metastore.topic_preview import topics_to_create
+    from statestore.errors import RollforwardError
 
+    topics, problem = None, None
+    try:
+        topics = topics_to_create(pipeline, changes, settings)
+    except RollforwardError as error:
+        # A dry run also serves to check code whose source topics do not exist yet.
+        problem = str(error)
     if json:
+        fields |= {"new_topics": topics, "new_topics_error": problem}
         answer({"pipeline": pipeline, "dry_run": True, "changes": [each.to_json() for each in changes], **fields})
     else:
         show_changes(changes)
+        if topics:
+            table(("new topic", "partitions"), [(name, str(count)) for name, count in topics.items()])
+            say(f"Would create {counted(len(topics), 'topic')} with {counted(sum(topics.values()), 'partition')}.")
+        else:
+            say(f"Cannot list the new topics: {problem}" if problem else "Would create no topics.")
         say("Nothing was changed.")
     require_compatible(pipeline, changes)
 

@@ -19,6 +19,7 @@ from pipelines.scripts.deployment.notices import merged, starts
 from statestore.runtime.logs import only_warnings
 
 if TYPE_CHECKING:
+    from pipelines.config.settings import Settings
     from pipelines.metastore.schedules import BackfillSchedule
     from pipelines.plan.backfills import BackfillPlan
     from pipelines.plan.replacement import QueryChange
@@ -145,7 +146,7 @@ def deploy(
     settings, pipeline = settings_of_here(), request.pipeline
     with registry_of(settings) as registry:
         if dry_run:
-            _show_dry_run(pipeline, *dry_run_script(request, settings, registry), json=json)
+            _show_dry_run(settings, pipeline, *dry_run_script(request, settings, registry), json=json)
             return
         before = registry.find(pipeline)
         with only_warnings():
@@ -224,7 +225,9 @@ def _show_queries(queries: Sequence[QueryRecord], plans: Mapping[str, BackfillPl
     table(list(shown), zip(*shown.values(), strict=True))
 
 
-def _show_dry_run(pipeline: str, found: Inspection, changes: list[QueryChange], *, json: bool) -> None:
+def _show_dry_run(
+    settings: Settings, pipeline: str, found: Inspection, changes: list[QueryChange], *, json: bool
+) -> None:
     queries = [{"query": query.pop("name"), **query} for query in found.script.to_json()["queries"]]
     queries = [{**query, "steps": found.evaluation.get(query["query"])} for query in queries]
     queries = [{**query, "export": _export_json(found.export_obstacles.get(query["query"]))} for query in queries]
@@ -235,7 +238,7 @@ def _show_dry_run(pipeline: str, found: Inspection, changes: list[QueryChange], 
             say(describe(query, steps, export_obstacle=found.export_obstacles.get(query.name)) + "\n")
         for notice in notices:
             say(f"Notice: {notice}.")
-    deploy_changes.show_dry_run(pipeline, changes, json=json, queries=queries, warnings=notices)
+    deploy_changes.show_dry_run(settings, pipeline, changes, json=json, queries=queries, warnings=notices)
 
 
 def _export_json(obstacle: str | None) -> dict[str, object] | None:

@@ -168,6 +168,8 @@ def _store(pipeline: Deployed, result: Result, store: Store) -> dg.AssetSpec:
     stage = store.name if store.name in result.stage_tasks else result.name
     generation = pipeline.generations.get(store.name, 0)
     changelog = names.changelog_topic(pipeline.name, store.name, generation)
+    has_changelog = store.name not in pipeline.without_changelog
+    origin = f"a snapshot and the changelog topic {markdown.text(changelog)}" if has_changelog else "the batches topic"
     has_state = store.columns or store.holds_state
     what = f"State store of {name}." if has_state else f"Task positions of {name}, which keeps no other state."
     return dg.AssetSpec(
@@ -175,15 +177,14 @@ def _store(pipeline: Deployed, result: Result, store: Store) -> dg.AssetSpec:
         deps=[keys.tables[result.name]],
         description=(
             f"{what}\n\nEach task keeps its part in RocksDB on local disk. A part that is lost or out of date is restored "
-            f"from a snapshot and the changelog topic {markdown.text(changelog)}. The Events tab lists "
-            "recoveries."
+            f"from {origin}. The Events tab lists recoveries."
         ),
         group_name=pipeline.name,
         kinds={"rocksdb"},
         code_version=result.version,
         metadata={
             "store": store.name,
-            "changelog topic": changelog,
+            "changelog topic": changelog if has_changelog else "none",
             "batches topic": names.batches_topic(pipeline.name, store.name, generation),
             "tasks": result.stage_tasks[stage],
             **({"dagster/column_schema": table_schema(store.columns)} if store.columns else {}),

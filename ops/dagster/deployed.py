@@ -16,7 +16,7 @@ from ops.dagster.sql_outline import sql_outline
 from ops.rescaling.pending import PendingChange, pending_change
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh
-from pipelines.metastore.pipeline_body import generation_of
+from pipelines.metastore.pipeline_body import generation_of, has_changelog
 from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
 from pipelines.plan import Query
 from pipelines.plan.backfills import BackfillPlan, backfill_plans
@@ -45,6 +45,7 @@ class Deployed:
     revision: int = 1
     generations: Mapping[str, int] = field(default_factory=dict)
     pending: PendingChange | None = None
+    without_changelog: frozenset[str] = frozenset()
 
     @cached_property
     def outline(self) -> Outline:
@@ -156,6 +157,9 @@ def deployed(row: PipelineDefinition) -> Deployed:
         revision=row.revision,
         generations={stage.name: generation_of(each) for stage, each in zip(stages, row.queries, strict=True)},
         pending=pending_change(row),
+        without_changelog=frozenset(
+            stage.name for stage, each in zip(stages, row.queries, strict=True) if not has_changelog(each)
+        ),
         start_schedule=row.start_schedule,
         script=None if row.script is None else Script.from_json(row.script),
     )

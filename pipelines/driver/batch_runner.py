@@ -152,7 +152,8 @@ class BatchRunner:
 
     def refresh_size_limits(self, admin: Admin) -> None:
         """Read again from Kafka the largest record size that the changelog topic and the output topic accept."""
-        self.states = ResultLimit.of(self._deployed.changelog_topic, admin, admin.config)
+        if self._deployed.has_changelog:
+            self.states = ResultLimit.of(self._deployed.changelog_topic, admin, admin.config)
         if self._stage.output.topic:
             self.results = ResultLimit.of(self._stage.output.topic, admin, admin.config)
 

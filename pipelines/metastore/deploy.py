@@ -15,7 +15,7 @@ import structlog
 from pipelines.config import names
 from pipelines.config.settings import Settings
 from pipelines.formats.registry import register_result_schemas, result_key_codec, result_value_codec
-from pipelines.metastore.pipeline_body import StageEntry, StateTopicIds, generation_of
+from pipelines.metastore.pipeline_body import StageEntry, StateTopicIds, generation_of, has_changelog
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan import Query, Source
 from pipelines.plan.conventions import Conventions
@@ -23,9 +23,9 @@ from pipelines.plan.sink import sink_plan
 from pipelines.plan.sql_plan import result_query, single_query
 from pipelines.plan.stage import SCRIPT, Stage, StageOutput, stage_from_json, stage_of
 from pipelines.sources.resolve import MAX_BYTES, record_size, resolved_stage, result_settings
-from statestore.config import StoreSpec, TaskSpec
+from statestore.config import NO_CHANGELOG, StoreSpec, TaskSpec
 from statestore.errors import InvalidConfig, InvalidInput, Unrecoverable
-from statestore.kafka.admin import Admin, is_same_id
+from statestore.kafka.admin import Admin, Topic, is_same_id
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import BatchesLog, slot_of_label, split_slot
 from statestore.log.changelog_topic import EVENT_TIMES, compacted
@@ -99,8 +99,13 @@ class DeployedStage:
         return names.batches_topic(self.pipeline, self.stage.name, self.generation)
 
     @property
+    def has_changelog(self) -> bool:
+        """Whether a changelog was created for the stage."""
+        return not self.changelog_topic_id.startswith(NO_CHANGELOG)
+
+    @property
     def changelog_topic(self) -> str:
-        """The changelog topic that all of the stage's stores share."""
+        """The changelog topic that all of the stage's stores share. It exists only with `has_changelog`."""
         return names.changelog_topic(self.pipeline, self.stage.name, self.generation)
 
     def task_specs(self, states: Path) -> list[TaskSpec]:
@@ -173,12 +178,12 @@ class KafkaResources:
 
     replaces_queries = False
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, admin: Admin | None = None) -> None:
         self.default_tasks = settings.tasks
         self._settings = settings
         self._config = settings.kafka_config()
         self._replication = settings.replication_factor
-        self._admin = Admin(self._config)
+        self._admin = admin or Admin(self._config)
 
     def require_sources(self, topics: list[str]) -> None:
         """Raise `InvalidConfig` unless the source topics exist."""
@@ -261,10 +266,11 @@ class KafkaResources:
         wanted = {
             dead_letters: (1, {**DEAD_LETTER_SETTINGS, **size}),
             **self._output_topic(pipeline, stage, size),
-            changelog: (stage.tasks, {**CHANGELOG_SETTINGS, **state_size}),
             # One partition per task, and one for the driver.
             batches: (stage.tasks + 1, BATCHES_SETTINGS),
         }
+        if not stage.stateless:
+            wanted[changelog] = (stage.tasks, {**CHANGELOG_SETTINGS, **state_size})
         if result is not None and result.output_replicas is not None:
             output = {stage.output.topic: wanted[stage.output.topic]}
             self._admin.create_all(output, replication=result.output_replicas)
@@ -272,11 +278,7 @@ class KafkaResources:
         if size and int(self._admin.configs(dead_letters)[MAX_BYTES]) < int(size[MAX_BYTES]):
             # Another query of the pipeline, with smaller records, created the topic.
             self._admin.configure(dead_letters, size)
-        entry: StageEntry = {
-            "plan": stage.text,
-            "batches_topic_id": made[batches].topic_id,
-            "changelog_topic_id": made[changelog].topic_id,
-        }
+        entry: StageEntry = {"plan": stage.text, **_ids_of(made[batches], made.get(changelog))}
         if stage.output.internal:
             entry["internal_topic_id"] = made[stage.output.topic].topic_id
         return entry
@@ -288,10 +290,12 @@ class KafkaResources:
         # A statement that failed before its commit may have created them, for another number of tasks.
         self._require_unused([changelog, batches], pipeline)
         self.remove({name: topic.topic_id for name, topic in self._admin.describe([changelog, batches]).items()}, [])
-        size = record_size([names.changelog_topic(pipeline, stage.name, generation_of(old))], self._admin)
-        wanted = {changelog: (stage.tasks, CHANGELOG_SETTINGS | size), batches: (stage.tasks + 1, BATCHES_SETTINGS)}
+        wanted = {batches: (stage.tasks + 1, BATCHES_SETTINGS)}
+        if has_changelog(old):
+            size = record_size([names.changelog_topic(pipeline, stage.name, generation_of(old))], self._admin)
+            wanted[changelog] = (stage.tasks, CHANGELOG_SETTINGS | size)
         made = self._admin.create_all(wanted, replication=self._replication)
-        return {"batches_topic_id": made[batches].topic_id, "changelog_topic_id": made[changelog].topic_id}
+        return _ids_of(made[batches], made.get(changelog))
 
     def _output_topic(self, pipeline: str, stage: Stage, size: dict[str, str]) -> dict[str, tuple[int, dict[str, str]]]:
         """The partitions and settings of the stage's output topic, if it is to be created."""
@@ -333,6 +337,11 @@ class KafkaResources:
                 raise _leftover_state_error(topic.name, pipeline)
 
 
+def _ids_of(batches: Topic, changelog: Topic | None) -> StateTopicIds:
+    changelog_id = NO_CHANGELOG + batches.topic_id if changelog is None else changelog.topic_id
+    return {"batches_topic_id": batches.topic_id, "changelog_topic_id": changelog_id}
+
+
 def output_settings(output: StageOutput) -> dict[str, str]:
     """The Kafka topic configuration with which a deploy creates a stage's result topic, if it is missing."""
     return {**EVENT_TIMES, **({"cleanup.policy": "compact"} if output.compacted else {})}
@@ -365,10 +374,9 @@ def _require_compacted(admin: Admin, topic: str) -> None:
 
 def require_unchanged(deployed: DeployedStage, admin: Admin) -> None:
     """Reject a batches topic, changelog or internal topic that is missing or was recreated since the deploy."""
-    expected = {
-        deployed.batches_topic: deployed.batches_topic_id,
-        deployed.changelog_topic: deployed.changelog_topic_id,
-    }
+    expected = {deployed.batches_topic: deployed.batches_topic_id}
+    if deployed.has_changelog:
+        expected[deployed.changelog_topic] = deployed.changelog_topic_id
     if deployed.internal_topic_id:
         expected[deployed.stage.output.topic] = deployed.internal_topic_id
     found = admin.describe(list(expected))

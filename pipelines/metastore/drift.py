@@ -191,9 +191,10 @@ class _DriftChecker:
 
     def _query(self, pipeline: str, query: DeployedStage) -> Iterator[Finding]:
         stage = query.stage
-        yield from self._state(
-            pipeline, query.changelog_topic, query.changelog_topic_id, stage.tasks, CHANGELOG_SETTINGS
-        )
+        if query.has_changelog:
+            yield from self._state(
+                pipeline, query.changelog_topic, query.changelog_topic_id, stage.tasks, CHANGELOG_SETTINGS
+            )
         yield from self._state(pipeline, query.batches_topic, query.batches_topic_id, stage.tasks + 1, BATCHES_SETTINGS)
         yield from self._output(pipeline, query)
         yield from self._group(pipeline, query)

@@ -10,10 +10,11 @@ from typing import Any, NotRequired, TypedDict
 
 from pipelines.config import names
 from pipelines.plan.stage import Stage, stage_from_json
+from statestore.config import NO_CHANGELOG
 
 
 class StateTopicIds(TypedDict):
-    """The ids of the topics that hold one generation of a stage's state."""
+    """The ids of the topics that hold one generation of a stage's state. See also `NO_CHANGELOG`."""
 
     batches_topic_id: str
     changelog_topic_id: str
@@ -121,10 +122,15 @@ def stages_of(entries: Iterable[StageEntry]) -> list[Stage]:
     return [stage_from_json(entry["plan"]) for entry in entries]
 
 
+def has_changelog(entry: StateTopicIds) -> bool:
+    """Whether a changelog was created for the stage. Earlier releases gave one to stages without state too."""
+    return not entry.get("changelog_topic_id", "").startswith(NO_CHANGELOG)
+
+
 def state_topics(pipeline: str, entry: StageEntry) -> dict[str, str]:
-    """The names and ids of a stage's batches topic and changelog."""
+    """The names and ids of a stage's batches topic and, if it has one, its changelog."""
     stage = stage_from_json(entry["plan"]).name
-    return {
-        names.batches_topic(pipeline, stage, generation_of(entry)): entry["batches_topic_id"],
-        names.changelog_topic(pipeline, stage, generation_of(entry)): entry["changelog_topic_id"],
-    }
+    topics = {names.batches_topic(pipeline, stage, generation_of(entry)): entry["batches_topic_id"]}
+    if has_changelog(entry):
+        topics[names.changelog_topic(pipeline, stage, generation_of(entry))] = entry["changelog_topic_id"]
+    return topics

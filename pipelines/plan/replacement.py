@@ -123,6 +123,9 @@ def _change(name: str, old: Sequence[Stage] | None, new: Sequence[Stage]) -> Que
     different = [part for pair in zip(old, stages, strict=True) for part in _differences(*pair)]
     if different := list(dict.fromkeys([*different, *(part for each in migrations for part in each.changed)])):
         return QueryChange(name, INCOMPATIBLE, tuple(new), f"changed: {', '.join(different)}")
+    if [stage.stateless for stage in old] != [stage.stateless for stage in new]:
+        # A stage without state has no changelog.
+        return QueryChange(name, INCOMPATIBLE, tuple(new), f"changed: {_OPERATORS}")
     is_same = [stage.fingerprint for stage in stages] == [stage.fingerprint for stage in old]
     migrated = tuple(store for each in migrations for store in each.stores)
     notes = tuple(note for each in migrations for note in each.notes)

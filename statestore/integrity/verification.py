@@ -206,6 +206,8 @@ def _replay(
 
     Returns the sampled keys that also have records at or after that offset.
     """
+    if not spec.store.has_changelog:
+        return set()
     topic, changed, placement = spec.store.changelog_topic, set[bytes](), Placement(spec.store)
     first, end = reader.begin_and_end(topic, spec.number)
     for chunk in reader.read(topic, spec.number, start=first, end=end):

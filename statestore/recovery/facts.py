@@ -13,10 +13,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from statestore.config import KafkaConfig, ObjectsConfig, TaskSpec
+from statestore.config import NO_CHANGELOG, KafkaConfig, ObjectsConfig, TaskSpec
 from statestore.errors import FormatUnsupported, RollforwardError, TaskCorrupted, Unrecoverable
 from statestore.kafka.admin import NO_TOPIC_ID, Admin
 from statestore.kafka.reader import Reader
+from statestore.kafka.topic_settings import FOREVER_MS
 from statestore.local.checkpoint import Checkpoint
 from statestore.local.directories import corruption_marker, staging_folder
 from statestore.log.batch_log import BatchesLog, CommitRecord, LoggedCommit
@@ -152,21 +153,25 @@ def collect_facts(
     `position` was read. `commits_reader` replaces `reader` for the batches topic. Raises `Unrecoverable` if the
     changelog topic is missing.
     """
-    topic = spec.store.changelog_topic
-    topics = admin.describe([topic, spec.batches_topic])
+    topic, recorded_id = spec.generation_topic
+    topics = admin.describe(sorted({topic, spec.batches_topic}))
     if topic not in topics:
-        raise Unrecoverable("changelog topic is missing", task=spec.name, topic=topic)
-    first, end = reader.begin_and_end(topic, spec.number)
-    delete_retention_ms = int(admin.configs(topic).get("delete.retention.ms", "86400000"))
+        kind = "changelog" if spec.store.has_changelog else "batches"
+        raise Unrecoverable(f"{kind} topic is missing", task=spec.name, topic=topic)
+    first, end, delete_retention_ms = 0, 0, FOREVER_MS
+    if spec.store.has_changelog:
+        first, end = reader.begin_and_end(topic, spec.number)
+        delete_retention_ms = int(admin.configs(topic).get("delete.retention.ms", "86400000"))
     batches = topics.get(spec.batches_topic)
     new = staging_folder(spec.folder)
     # A query that was deployed before the cluster had topic ids keeps using commit records and snapshots without them.
-    has_ids = spec.store.changelog_topic_id != NO_TOPIC_ID
+    has_ids = recorded_id != NO_TOPIC_ID
+    topic_id = topics[topic].topic_id if has_ids else NO_TOPIC_ID
     return RecoveryFacts(
         checkpoint,
         problem,
         position,
-        topics[topic].topic_id if has_ids else NO_TOPIC_ID,
+        topic_id if spec.store.has_changelog else NO_CHANGELOG + topic_id,
         first,
         end,
         delete_retention_ms,
@@ -198,7 +203,7 @@ def with_finished_batch(
     """
     facts = replace(facts, done=done)
     # Without transactions, a crash can leave changelog records that have no commit record yet.
-    if not transactions or not facts.may_lack_commit_records:
+    if not transactions or not facts.may_lack_commit_records or not spec.store.has_changelog:
         return facts
     return replace(facts, record_after_commit=_first_record_after_commit(facts, spec, reader))
 

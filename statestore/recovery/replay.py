@@ -64,6 +64,8 @@ def stored_entries(chunk: list[Record]) -> Changes:
 
 def require_no_records(spec: TaskSpec, reader: Reader, first: int) -> None:
     """For a task without a commit record: raise `Unrecoverable` if its changelog has committed records anyway."""
+    if not spec.store.has_changelog:
+        return
     chunks: Iterator[list[Record]] = reader.read(spec.store.changelog_topic, spec.number, start=first)
     if next(chunks, None):
         raise Unrecoverable(

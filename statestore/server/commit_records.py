@@ -53,6 +53,7 @@ class RecordSender:
         topic, partition = self._spec.store.changelog_topic, self._spec.number
         last: pa.RecordBatch | None = None
         for rows in self._with_backpressure(staged.changelog()):
+            self._spec.store.require_changelog()
             if last is not None:
                 self._producer.produce_many(topic, last, partition=partition, skip=timestamped.SIZE)
             self._producer.produce_many(topic, rows.slice(0, len(rows) - 1), partition=partition, skip=timestamped.SIZE)

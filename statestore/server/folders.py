@@ -111,14 +111,16 @@ def require_dropped(spec: TaskSpec, config: ServerConfig) -> None:
     """Raise `InvalidInput` unless the task's directory is under this server's root and its changelog was deleted."""
     if config.states is None or spec.folder.resolve().parent.parent != config.states.resolve():
         raise InvalidInput("the folder is not one of this store server's", task=spec.name, pipeline=spec.pipeline)
-    if Admin(config.kafka).describe([spec.store.changelog_topic]):
+    topic, _ = spec.generation_topic
+    if Admin(config.kafka).describe([topic]):
         raise InvalidInput("the task's changelog still exists, so its store is kept", task=spec.name)
 
 
 def require_current(spec: TaskSpec, kafka: KafkaConfig) -> None:
     """Raise `InvalidInput` unless the task's changelog exists. An outdated spec would make the newer stores look old."""
-    found = Admin(kafka).describe([spec.store.changelog_topic]).get(spec.store.changelog_topic)
-    if found is None or not is_same_id(spec.store.changelog_topic_id, found.topic_id):
+    topic, recorded_id = spec.generation_topic
+    found = Admin(kafka).describe([topic]).get(topic)
+    if found is None or not is_same_id(recorded_id, found.topic_id):
         raise InvalidInput("the stage's changelog no longer exists, so its stores are kept", task=spec.name)
 
 

@@ -299,6 +299,7 @@ class Rewrite:
 
         digest = ChecksumIterator(as_sent(version))
         for key, value in differences(self.entries(spec.number), digest):
+            store.require_changelog()
             state = None if value is None else value[timestamped.SIZE :]
             timestamp_ms = now_ms() if value is None else _TIME.unpack_from(value)[0]
             self._producer.produce(

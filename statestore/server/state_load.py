@@ -80,6 +80,7 @@ class StateLoad:
             return
         if keys.null_count or values.null_count:
             raise InvariantBroken("an entry to be loaded has no key or no value", task=self._specs[task].name)
+        self._specs[task].store.require_changelog()
         records = _records(keys, values)
         topic = self._specs[task].store.changelog_topic
         last = len(records) - 1

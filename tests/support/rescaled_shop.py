@@ -138,7 +138,8 @@ class Shop:
         stages = deployed_stages(row)
         assert ({each.stage.tasks for each in stages}, row.next_queries, row.desired) == ({tasks}, (), "running")
         topics = [name for name in self.admin.topics() if name.startswith(f"{self.name}-")]
-        kept = {name for each in stages for name in (each.batches_topic, each.changelog_topic)}
+        kept = {each.batches_topic for each in stages}
+        kept |= {each.changelog_topic for each in stages if not each.stage.stateless}
         assert {name for name in topics if name.endswith(("-batches", "-changelog"))} == kept
         folders = {path for path in self.settings.states.glob(f"{self.name}/*/*") if path.is_dir()}
         assert folders == {spec.folder for each in stages for spec in each.task_specs(self.settings.states)}

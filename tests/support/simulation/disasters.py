@@ -34,6 +34,9 @@ class Disaster:
         self._history, self._random = history, SCHEDULER.random
 
     def strike(self, kind):
+        needs_state = kind in ("changelog start", "changelog end", "commit records")
+        if needs_state and not self._history.ledger.chain[0].deployed.has_changelog:
+            kind = "stores"
         self._history.faults.count("Kafka restored from a backup" if kind == "backup" else f"lost {kind}")
         self.has_struck = True
         getattr(self, f"_{kind.replace(' ', '_')}")()

@@ -65,10 +65,12 @@ def test_a_variable_that_only_env_named_is_kept(monkeypatch, tmp_path):
     assert inspector._variables(collect(script, (), [])) == {"PGPASSWORD": "saved"}
 
 
-def test_a_dry_run_lists_every_query_with_its_steps(capsys):
+def test_a_dry_run_lists_every_query_with_its_steps(capsys, tmp_path):
     script = Script("job.py", "code", queries=(replace(KNOWN, name="copy", engine=ROLLFORWARD), KNOWN))
-    _show_dry_run("p", Inspection(script, (), b"", {}, (), {"copy": "all in Arrow"}), [], json=False)
+    _show_dry_run(
+        Settings(home=tmp_path), "p", Inspection(script, (), b"", {}, (), {"copy": "all in Arrow"}), [], json=False
+    )
     copy, out, end = capsys.readouterr().out.split("\n\n")
     assert copy.startswith("Query copy") and copy.endswith("all in Arrow")
     assert out.startswith("Query out") and KNOWN.reason in out and out.endswith("all in Spark")
-    assert end == "Nothing was changed.\n"
+    assert end == "Would create no topics.\nNothing was changed.\n"
