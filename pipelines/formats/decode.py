@@ -110,7 +110,8 @@ def _refuse(records: Records, refused: Reasons) -> tuple[pa.Array, pa.Array | No
     """
     if not refused:
         return records.values, None, None
-    reasons = pa.array([refused.get((records.partition, at)) for at in records.offsets.to_pylist()], pa.string())
+    positions = zip(partitions(records).to_pylist(), records.offsets.to_pylist(), strict=True)
+    reasons = pa.array(map(refused.get, positions), pa.string())
     kept = reasons.is_null()
     return _only(records.values, kept), kept, reasons
 

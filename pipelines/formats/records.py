@@ -5,14 +5,18 @@ A column is built on first use, because most queries never read the key, and off
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Protocol
 
+import numpy as np
 import pyarrow as pa
 
 from statestore.columnar.columns import Headers
 from statestore.columnar.headers import from_pairs
+
+_SMALL_RECORDS, _SMALL_BYTES = 500, 128 * 1024
+_JOINED_BLOCKS = 128
 
 
 class Records(Protocol):
@@ -81,9 +85,47 @@ class GivenRecords:
         return from_pairs(self.record_headers) if self.record_headers and any(self.record_headers) else None
 
 
+@dataclass(frozen=True)
+class JoinedRecords(GivenRecords):
+    """Small blocks of any partitions, one after another. `partition` is -1, and `numbers` has each record's."""
+
+    numbers: pa.Int32Array = field(kw_only=True)
+
+
 def partitions(records: Records) -> pa.Int32Array:
-    """A column that repeats the partition number for each record."""
+    """Each record's partition."""
+    if isinstance(records, JoinedRecords):
+        return records.numbers
     return pa.repeat(pa.scalar(records.partition, pa.int32()), len(records))
+
+
+def join_small(blocks: Iterable[Records]) -> Iterator[Records]:
+    """Join consecutive small blocks, because every step has a cost per block. The caller must use `partitions`."""
+    held: list[Records] = []
+    for block in blocks:
+        is_small = len(block) <= _SMALL_RECORDS and block.values.total_values_length <= _SMALL_BYTES
+        if held and (not is_small or len(held) == _JOINED_BLOCKS):
+            yield _joined(held)
+            held = []
+        if is_small:
+            held.append(block)
+        else:
+            yield block
+    if held:
+        yield _joined(held)
+
+
+def _joined(blocks: list[Records]) -> Records:
+    if len(blocks) == 1:
+        return blocks[0]
+    columns = zip(*((each.keys, each.values, each.offsets, each.times) for each in blocks), strict=True)
+    record_keys, values, positions, times = map(pa.concat_arrays, columns)
+    headers = [pairs for each in blocks for pairs in each.record_headers or [()] * len(each)]
+    appended = None
+    if any(each.is_append_time for each in blocks):
+        appended = pa.concat_arrays([each.is_append_time or pa.repeat(False, len(each)) for each in blocks])
+    numbers = np.repeat(np.array([each.partition for each in blocks], np.int32), list(map(len, blocks)))
+    return JoinedRecords(-1, record_keys, values, positions, times, headers, appended, numbers=pa.array(numbers))
 
 
 def keys(records: Records) -> pa.BinaryArray:

@@ -16,6 +16,7 @@ from pipelines.formats.records import Records
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.aggregate.groups import flags
 from pipelines.operators.aggregate.keying import TOO_FAR_AHEAD
+from pipelines.operators.aggregate.order import partition_runs
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.columns import ERROR, ROW, SOURCE_PARTITION
 from pipelines.operators.flow.rows import META, ORDER_TIME, SERIAL, assembled, columns_of, with_meta
@@ -47,7 +48,7 @@ class FlowSource:
         order_times: dict[int, int] = {}
         for rows in (each for each in self.rows.decode(blocks, reading) if len(each)):
             count = len(rows)
-            partition = rows[SOURCE_PARTITION][0].as_py()
+            partitions = rows[SOURCE_PARTITION].to_numpy()
             errors = rows[ERROR]
             if self.max_future_ms is not None:
                 ahead = pc.greater(rows[ROWTIME], reading.time.processing_ms + self.max_future_ms)
@@ -57,10 +58,12 @@ class FlowSource:
             # A tombstone has no timestamp column.
             is_timed = good | (deleted & (self.rows.source.timestamp is None))
             times = np.where(is_timed, rows[ROWTIME].fill_null(-1).to_numpy(), -1)
-            order_time = np.maximum(np.maximum.accumulate(times), order_times.get(partition, -1))
-            order_times[partition] = int(order_time[-1])
+            order_time = np.empty_like(times)
+            for partition, run in partition_runs(partitions):
+                order_time[run] = np.maximum(np.maximum.accumulate(times[run]), order_times.get(partition, -1))
+                order_times[partition] = int(order_time[run][-1])
             columns = columns_of(rows) | {ERROR: errors, ORDER_TIME: order_time, SERIAL: np.zeros(count, np.int64)}
-            columns[SOURCE_PARTITION] = np.full(count, slot_of(self.number, partition))
+            columns[SOURCE_PARTITION] = partitions + slot_of(self.number, 0)
             kept = good | deleted | self.reports
             if self.identity:
                 parts = [rows[name] for name in self.identity]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -15,7 +14,7 @@ from pipelines.formats.arrow_types import arrow_type
 from pipelines.formats.decode import POSITION_COLUMNS, bounds_of, decoder
 from pipelines.formats.encode import KeyEncoder, key_encoder
 from pipelines.formats.headers import header_column
-from pipelines.formats.records import Records
+from pipelines.formats.records import Records, join_small, partitions
 from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators import headers
 from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, HEADERS, KEY, OFFSET, ROW, SOURCE_PARTITION
@@ -105,11 +104,11 @@ class SourceRows:
             used=self.used | self.checked | set(self.copies.values()),
         )
         schema = self.schema
-        for records in blocks:
+        for records in join_small(blocks):
             for rows in decode([records]):
                 count = len(rows)
                 added = {name: rows[of] for name, of in self.copies.items()}
-                added[SOURCE_PARTITION] = pa.array(np.full(count, records.partition, np.int32))
+                added[SOURCE_PARTITION] = partitions(records)
                 added |= {OFFSET: records.offsets, DEAD: self._letters(rows)}
                 added |= {c.name: header_column(c, records) for c in self.source.headers if c.name in self.used}
                 if self.row_keys:

@@ -1,6 +1,6 @@
 """The step of an aggregation before the shuffle: it gives rows their key, task and order, and may combine them.
 
-It yields batches of one source partition each, of one of these kinds:
+It yields batches of one of these kinds:
 
     records    key, task, time, order, source position, key columns, and each aggregate's value
     combined   the same with partial states in place of values, for rows of one key that fall into the same windows
@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import pairwise
 
 import numpy as np
 import pyarrow as pa
@@ -24,7 +23,7 @@ from pipelines.formats.value_decoder import NULL_VALUE
 from pipelines.operators.aggregate.aggregation import Aggregation
 from pipelines.operators.aggregate.base import RECORD_ERRORS, GroupedRows
 from pipelines.operators.aggregate.groups import Groups, Ints, flags
-from pipelines.operators.aggregate.order import ORDER, PartitionTime, sequence_of
+from pipelines.operators.aggregate.order import ORDER, PartitionTime, partition_runs, sequence_of
 from pipelines.operators.aggregate.retractions import netted
 from pipelines.operators.base import BatchTime, NeedsFallback
 from pipelines.operators.columns import DEAD, DEAD_TASK, ERROR, KEY, OFFSET, ROW, SOURCE_PARTITION, TASK, TIME
@@ -86,14 +85,19 @@ class Keying:
     nets: bool = False
     by_row: bool = False
 
+    @property
+    def _needs_order(self) -> bool:
+        """Whether the result can depend on the order of the records, which is found for each partition."""
+        return self.merging is None or self.query.window is not None or self.merging.types != self.aggregation.types
+
     def __call__(self, batches: Iterable[pa.RecordBatch], time: BatchTime) -> Iterator[pa.RecordBatch]:
         reader = _Reader()
-        for partition, rows in _chunks(batches):
+        for partition, rows in _chunks(batches, by_partition=self._needs_order):
             keys = self.stored_keys(rows)
             reasons = self._reasons(rows, keys, time)
             good = reasons.is_null()
             if good.false_count:
-                yield self._bad_rows(partition, rows, reasons)
+                yield self._bad_rows(rows, reasons)
             if self.query.changelog:
                 good = pc.and_(good, rows[ROW].is_valid())
             if good.false_count:
@@ -121,9 +125,9 @@ class Keying:
             reasons = pc.coalesce(reasons, pc.if_else(ahead, TOO_FAR_AHEAD, None))
         return reasons
 
-    def _bad_rows(self, partition: int, rows: pa.RecordBatch, reasons: pa.StringArray) -> pa.RecordBatch:
+    def _bad_rows(self, rows: pa.RecordBatch, reasons: pa.StringArray) -> pa.RecordBatch:
         columns = {name: rows[name] for name in (SOURCE_PARTITION, OFFSET, DEAD)}
-        owners = rows[DEAD_TASK].fill_null(partition % self.query.tasks)
+        owners = pc.coalesce(rows[DEAD_TASK], pa.array(rows[SOURCE_PARTITION].to_numpy() % self.query.tasks))
         return pa.record_batch({TASK: owners, ERROR: reasons, **columns}).filter(reasons.is_valid())
 
     def _order(self, rows: pa.RecordBatch, owners: np.ndarray, partition: int, reader: _Reader) -> Ints:
@@ -208,18 +212,17 @@ class Keying:
         return pa.record_batch({**columns, TIME: times, **{state_column(n): each for n, each in enumerate(flat)}})
 
 
-def _chunks(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.RecordBatch]]:
-    """Regroup record batches, in order, into large chunks of one source partition each. Yields (partition, chunk)."""
+def _chunks(batches: Iterable[pa.RecordBatch], *, by_partition: bool) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """Regroup record batches, in order, into large chunks. Yields (source partition, chunk), or -1 for any partitions."""
     held: list[pa.RecordBatch] = []
     current = count = size = 0
-    for batch in batches:
-        partitions = batch[SOURCE_PARTITION].to_numpy()
-        cuts = [0, *(np.flatnonzero(partitions[1:] != partitions[:-1]) + 1).tolist(), len(batch)] if len(batch) else []
-        for start, end in pairwise(cuts):
-            if held and (partitions[start] != current or count >= _CHUNK_ROWS or size >= _CHUNK_BYTES):
+    for batch in filter(len, batches):
+        runs = partition_runs(batch[SOURCE_PARTITION].to_numpy()) if by_partition else [(-1, slice(None))]
+        for partition, run in runs:
+            if held and (partition != current or count >= _CHUNK_ROWS or size >= _CHUNK_BYTES):
                 yield current, pa.concat_batches(held)
                 held, count, size = [], 0, 0
-            held.append(batch[start:end])
-            current, count, size = int(partitions[start]), count + end - start, size + held[-1].nbytes
+            held.append(batch[run])
+            current, count, size = partition, count + len(held[-1]), size + held[-1].nbytes
     if held:
         yield current, pa.concat_batches(held)

@@ -7,6 +7,7 @@ row's own partition. It is also the stream time at that row, unless the committe
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 
 import numpy as np
 import pyarrow as pa
@@ -40,23 +41,27 @@ class PartitionTime:
         return order
 
 
+def partition_runs(partitions: np.ndarray) -> list[tuple[int, slice]]:
+    """Each run of consecutive rows from one source partition, after that partition."""
+    cuts = [0, *(np.flatnonzero(partitions[1:] != partitions[:-1]) + 1).tolist(), len(partitions)]
+    return [(int(partitions[start]), slice(start, end)) for start, end in pairwise(cuts) if start < end]
+
+
 def sequence_of(order: Ints, partition: int, offsets: Ints) -> tuple[Ints, Ints]:
     """Return two integer arrays that sort rows into record order: by stream time, then by partition and offset."""
     return order, offsets + (partition << _OFFSET_BITS)
 
 
 def in_record_order(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
-    """Merge a task's batches into one, sorted by stream time, partition and offset.
-
-    Each input batch has rows of one partition, and a partition's batches are in order.
-    """
+    """Merge a task's batches into one, sorted by stream time, partition and offset."""
     rows = pa.concat_batches(
         sorted(batches, key=lambda each: (each[SOURCE_PARTITION][0].as_py(), each[OFFSET][0].as_py()))
     )
     order = rows[ORDER].to_numpy()
     partitions, offsets = rows[SOURCE_PARTITION].to_numpy(), rows[OFFSET].to_numpy()
-    if ((offsets[1:] < offsets[:-1]) & (partitions[1:] == partitions[:-1])).any():
-        # Another query's results were sorted by time (`sources/time_order.py`).
+    steps = np.diff(partitions)
+    if (steps < 0).any() or ((offsets[1:] < offsets[:-1]) & (steps == 0)).any():
+        # The routing has joined several partitions, or another query's results were sorted by time (`sources/time_order.py`).
         return rows.take(np.lexsort((offsets, partitions, order)))
     # The stable sort merges the partitions' sorted runs.
     return rows.take(np.argsort(order, kind="stable")) if (order[1:] < order[:-1]).any() else rows

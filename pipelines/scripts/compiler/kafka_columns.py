@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.engine.program import ReadContext
-from pipelines.formats.records import Records, partitions
+from pipelines.formats.records import Records, join_small, partitions
 from pipelines.operators import columns as hidden
 from pipelines.operators.base import BatchTime
 from statestore.columnar.headers import HEADERS
@@ -57,7 +57,7 @@ class SourceColumns:
     schema: pa.Schema
 
     def __call__(self, blocks: Iterable[Records], reading: ReadContext) -> Iterator[pa.RecordBatch]:
-        for records in blocks:
+        for records in join_small(blocks):
             values = records.values
             reading.count(len(records), 0, len(values) - values.null_count, values.total_values_length)
             columns = (_SOURCE[name](records, reading.topic) for name in self.names)

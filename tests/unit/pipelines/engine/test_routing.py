@@ -7,8 +7,11 @@ import pyarrow as pa
 import pytest
 
 from pipelines.engine import routing
-from pipelines.operators.columns import KEY, TASK
+from pipelines.formats import records
+from pipelines.operators.aggregate.order import ORDER, in_record_order
+from pipelines.operators.columns import KEY, OFFSET, SOURCE_PARTITION, TASK
 from statestore.columnar.murmur3 import tasks_of
+from tests.support.flows import FlowRun, message
 
 
 def keyed(count):
@@ -39,3 +42,37 @@ def test_blocks_are_concatenated_only_for_many_tasks_and_up_to_a_size(monkeypatc
     assert (6, 1) == (pieces(4), pieces(64))
     monkeypatch.setattr(routing, "_BLOCK_BYTES", 2 * blocks[0].nbytes)
     assert 3 == pieces(64)
+
+
+def test_records_of_one_time_are_ordered_by_partition_and_offset_after_the_routing():
+    def block(partition, *offsets):
+        same = {TASK: 0, ORDER: 5, SOURCE_PARTITION: partition}
+        return pa.RecordBatch.from_pylist([{**same, OFFSET: offset} for offset in offsets])
+
+    blocks = [block(3, 0), block(0, *range(1_000)), block(0, 1_000)]
+    rows = in_record_order([rows for _, rows in routing.by_key(blocks, 1)])
+    assert rows[OFFSET].to_pylist() == [*range(1_001), 0]
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "TABLE t AS SELECT k, COUNT(*) n, SUM(v) s FROM s GROUP BY k",
+        "TABLE t AS SELECT k, LATEST_BY_OFFSET(v) l, COLLECT_LIST(v) c FROM s GROUP BY k",
+        "TABLE t AS SELECT k, COUNT(*) n FROM s WINDOW TUMBLING (SIZE 1 SECOND, GRACE PERIOD 0 SECONDS) GROUP BY k",
+        "TABLE t AS SELECT k, COUNT(*) n FROM s WINDOW SESSION (1 SECOND, GRACE PERIOD 0 SECONDS) GROUP BY k",
+        "STREAM t AS SELECT k, v, ROWPARTITION p, ROWOFFSET o FROM s",
+    ],
+)
+def test_joining_the_small_blocks_of_many_partitions_changes_no_result(query, monkeypatch):
+    def outcome(small_records):
+        monkeypatch.setattr(records, "_SMALL_RECORDS", small_records)
+        run = FlowRun(f"CREATE {query};")
+        return run.run(sent), sorted(map(str, run.letters)), run.times, run.entries
+
+    draw = random.Random(3)
+    values = [draw.choice([number] * 9 + ["bad"]) for number in range(150)]
+    sent = [message("s", draw.choice("abcdefg"), draw.randrange(1, 9_000), draw.randrange(30), v=v) for v in values]
+    apart = outcome(0)
+    assert apart[0] and len(apart[1]) >= values.count("bad")
+    assert apart == outcome(5) == outcome(500)
