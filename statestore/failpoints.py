@@ -49,6 +49,8 @@ DRIVER_POINTS = (
 RENEW_POINTS = ("renew.before-init", "renew.after-init")
 # Reached only in a transaction of the driver that also has a summary of the batch log.
 SUMMARY_POINTS = ("driver.summary-sent",)
+# Reached only when the consumer group's offsets are committed apart from a batch.
+GROUP_POINTS = ("driver.offsets-sent",)
 # Reached only by a query with several stages.
 CHAIN_POINTS = ("chain.between-stages", "chain.planned", "chain.trimmed")
 # Before each batch of a trigger but its first is planned.
@@ -265,6 +267,7 @@ ALL_POINTS = (
     *DRIVER_POINTS,
     *RENEW_POINTS,
     *SUMMARY_POINTS,
+    *GROUP_POINTS,
     *CHAIN_POINTS,
     *TRIGGER_POINTS,
     *START_POINTS,

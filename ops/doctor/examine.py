@@ -15,6 +15,7 @@ from ops.observability.verdict import Health, Verdict, verdicts
 from pipelines.config.home import in_home
 from pipelines.config.settings import Settings
 from pipelines.host.library_versions import HINT, conflicts
+from pipelines.metastore.progress import Trouble
 from pipelines.metastore.registry import Registry
 
 
@@ -48,5 +49,8 @@ def _pipeline(registry: Registry, verdict: Verdict) -> Finding:
     status = control.status(registry, name)
     if status.needs_recovery:
         return error(f"pipeline {name}", status.needs_recovery, "wait for the restart that is in progress")
+    if status.alive and status.trouble == Trouble.UNTRIMMED:
+        text, _, hint = status.error.partition("; hint: ")
+        return warning(f"pipeline {name}", text, hint)
     where = f", under {status.where}" if status.alive and status.where else ""
     return ok(f"pipeline {name}", f"{status.state}, desired {status.desired}{where}")

@@ -260,7 +260,7 @@ class Settings(BaseSettings):
     batch_interval_s: _Wait | None = Field(
         None,
         description="Minimum time between the starts of two batches of a query that has caught up. Default: 0.1, or 0.5 "
-        "for a query that writes to an external sink or has a script's watermark.",
+        "for a query that writes to an external sink or has a script's watermark. It grows to 0.75 if many partitions have input.",
     )
     cpu_budget_cores: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None = Field(
         None,

@@ -8,6 +8,7 @@ Some of these transactions also write a `Summary`, so that the tail of the parti
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -38,11 +39,16 @@ from statestore.log.batch_log import (
     encode_fields,
     encode_start_summary,
 )
+from statestore.runtime.clock import Deadline
 from statestore.server.fencing import require_newest, require_newest_nonblocking
 
 log = structlog.get_logger()
 # The distance between summaries. The rest of the tail is room for aborted transactions and for the next start.
 SUMMARY_OFFSETS = TAIL_OFFSETS // 2
+# The consumer group's offsets cost two round trips, and a record for each partition. So they are sent once a second, or
+# for many partitions less often, down to the interval of a consumer's automatic commits.
+_OFFSETS_S, _OFFSETS_MAX_S = 1.0, 5.0
+_OFFSETS_PER_S = 20
 
 
 class BatchLogWriter:
@@ -70,7 +76,8 @@ class BatchLogWriter:
         self._topic = deployed.batches_topic
         self._group = names.group(deployed.pipeline, self._stage.name)
         self._driver_id = names.driver_id(deployed.pipeline, self._stage.name)
-        self._kafka = kafka
+        # A plan lists every source partition, which zstd packs into half of what LZ4 needs.
+        self._kafka = replace(kafka, client={"compression.codec": "zstd", **kafka.client})
         self._attempts = attempts
         self._make_producer = make_producer
         self._clock = clock
@@ -83,6 +90,10 @@ class BatchLogWriter:
         self._summary: Summary | None = None
         # The `until` of the newest summary in the log, and the offset of this driver's newest committed record.
         self._summarized_until = self._last_offset = 0
+        # The source offsets of the latest finished batch, unless the consumer group is known to have them.
+        self._unsent: dict[tuple[str, int], int] = {}
+        self._offsets_sent_at = -math.inf
+        self._idle = Deadline(_OFFSETS_S)
         self._producer: TransactionalProducer | None = None
         self._log = log.bind(pipeline=deployed.pipeline, query=self._stage.name)
 
@@ -109,6 +120,9 @@ class BatchLogWriter:
                 hint="start the pipeline again once the rescale or the import has ended",
             )
         self._require_copied(found)
+        if found.planned is not None and found.planned.batch == found.done:
+            self._unsent = _group_offsets(found.planned)
+        self._idle.restart()
         return found
 
     def _start(self) -> int:
@@ -117,6 +131,8 @@ class BatchLogWriter:
         Until that record is written, an older driver whose producer is fenced sees no successor and initializes the
         transactional id again. So a failed commit is retried, unless another driver has begun to start meanwhile.
         """
+        # Created first, so that it connects during the reads.
+        self._producer = self._make_producer(self._kafka, self._driver_id)
         lowest = self._reader.next_epoch()
         # This read may be long, so it comes before the fencing. It must not wait for a killed driver's transaction.
         summary = self._stable_reader.summary()
@@ -125,7 +141,6 @@ class BatchLogWriter:
         attempt = 0
         while True:
             attempt += 1
-            self._producer = self._make_producer(self._kafka, self._driver_id)
             try:
                 self._producer.init()
                 self._producer.begin()
@@ -140,6 +155,7 @@ class BatchLogWriter:
                     raise
                 self._log.warning("could not commit the driver's start record", attempt=attempt, error=str(error))
                 self._producer.close()
+                self._producer = self._make_producer(self._kafka, self._driver_id)
 
     def _has_rival(self, lowest: int, own: list[int]) -> bool:
         """Whether the newest start record is another driver's, at the offset `lowest` or later."""
@@ -182,17 +198,34 @@ class BatchLogWriter:
         reach("driver.planned")
 
     def finish(self, planned: Planned, done: Done) -> None:
-        """Commit the batch's "done" record and the consumer group's source offsets in one transaction."""
-        # A topic may be several inputs. The group shows the one that is furthest behind.
-        offsets = {(r.topic, r.partition): r.end for r in sorted(planned.ranges, key=lambda r: -r.end)}
+        """Commit the batch's "done" record. If the consumer group's offsets are due, they are in the same transaction."""
+        self._unsent = _group_offsets(planned)
+        interval_s = min(max(_OFFSETS_S, len(self._unsent) / _OFFSETS_PER_S), _OFFSETS_MAX_S)
+        is_due = time.monotonic() >= self._offsets_sent_at + interval_s
 
         def finish(producer: TransactionalProducer) -> None:
             self._put(DONE, encode(done))
-            producer.send_offsets(self._group, offsets)
+            if is_due:
+                producer.send_offsets(self._group, self._unsent)
             reach("driver.before-done-commit")
 
         self._in_transaction(finish)
+        self._idle.restart()
+        if is_due:
+            self._unsent, self._offsets_sent_at = {}, time.monotonic()
         reach("driver.done")
+
+    def flush_offsets(self, *, at_once: bool = False) -> None:
+        """Between batches, commit the group's offsets if they are behind: `at_once`, or after a second without a batch."""
+        if not self._unsent or not (at_once or self._idle.has_passed):
+            return
+
+        def send(producer: TransactionalProducer) -> None:
+            producer.send_offsets(self._group, self._unsent)
+            reach("driver.offsets-sent")
+
+        self._in_transaction(send)
+        self._unsent, self._offsets_sent_at = {}, time.monotonic()
 
     def require_newest(self) -> None:
         """Raise `Fenced` if a newer driver has started."""
@@ -241,6 +274,9 @@ class BatchLogWriter:
         work(producer)
         producer.flush()
         producer.commit()
+        if not self._offsets:
+            self._summary = summary
+            return
         self._last_offset = self._offsets[-1]
         if due is not None:
             self._summarized_until = due.until
@@ -255,3 +291,8 @@ class BatchLogWriter:
         """Close the Kafka producer that writes to the batches topic."""
         if self._producer is not None:
             self._producer.close()
+
+
+def _group_offsets(planned: Planned) -> dict[tuple[str, int], int]:
+    """The batch's end offsets. A topic may be several inputs, of which the group shows the one that is furthest behind."""
+    return {(r.topic, r.partition): r.end for r in sorted(planned.ranges, key=lambda r: -r.end)}

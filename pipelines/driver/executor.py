@@ -64,7 +64,7 @@ class BatchExecutor:
                     except (Replanned, PySparkException, Py4JJavaError, Unavailable) as error:
                         attempt = self.failures.next_attempt(driver, attempt, error)
                         discarded_s = time.monotonic() - started
-                # 6 Finish: write "done", with the source offsets of the consumer group.
+                # 6 Finish: write "done".
                 task_metrics = driver.finish(attempt.job)
         letters = staged.letters(is_retry=attempt.is_retry or attempt.planned.restarts > 0)
         return StageRun(attempt.planned, staged, task_metrics, letters, commit_s, discarded_s + isolating_s)

@@ -26,7 +26,7 @@ from pipelines.driver.versions import resuming_version
 from pipelines.engine.job import StagedBatch
 from pipelines.operators.base import PENDING
 from pipelines.sources.batch_sizer import batch_limits
-from statestore.errors import InvariantBroken, Unavailable
+from statestore.errors import Fault, InvariantBroken, Unavailable, fault_of
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import PARTIAL, Planned, Range, Recompute, count_offsets
@@ -41,7 +41,9 @@ class Lockstep:
         self._executor = executor
         self._admin = admin
         self._cores = 0
-        self._trimmed: dict[tuple[str, int], int] = {}
+        self._trimmed: dict[str, dict[int, int]] = {}
+        # Why Kafka has refused the latest trim, by internal topic.
+        self.untrimmed: dict[str, str] = {}
         self._triggers = TriggerPlanner(stages) if self._first.stage.has_triggers else None
 
     @property
@@ -231,14 +233,26 @@ class Lockstep:
         for driver in self.stages[1:]:
             if driver.newest is None or driver.batch != driver.done.batch:
                 continue
+            topic, ends = driver.stage.inputs[0].topic, {r.partition: r.end for r in driver.newest.ranges if r.end}
+            if ends == self._trimmed.get(topic, {}):
+                continue
             try:
-                for r in driver.newest.ranges:
-                    if r.end > self._trimmed.get((r.topic, r.partition), 0):
-                        self._admin.trim(r.topic, r.partition, before=r.end)
-                        self._trimmed[r.topic, r.partition] = r.end
-                        reach("chain.trimmed")
+                self._admin.trim_all(topic, ends)
             except Unavailable as error:
                 driver.log.warning("could not trim the internal topic; will retry", error=str(error))
+                if fault_of(error) in (None, Fault.AUTHORIZATION):
+                    self.untrimmed[topic] = _trim_refusal(topic, error)
+            else:
+                self._trimmed[topic] = ends
+                self.untrimmed.pop(topic, None)
+                reach("chain.trimmed")
+
+
+def _trim_refusal(topic: str, error: Unavailable) -> str:
+    cause, hint = "rejects DeleteRecords", "ask the cluster's administrator to allow that request"
+    if fault_of(error) is Fault.AUTHORIZATION:
+        cause, hint = "denies DeleteRecords", "grant Delete on the topic, as `rollforward acls` prints"
+    return f"internal topic {topic} keeps growing, because Kafka {cause} ({error.fields.get('error')}); hint: {hint}"
 
 
 def _correction_plan(driver: StageDriver, recompute: Recompute, version: Version) -> Planned:

@@ -9,6 +9,8 @@ from collections.abc import Callable
 _INTERVAL_S = 0.1
 _SLOW_INTERVAL_S = 0.5
 _IDLE_POLL_S = 0.5
+# A batch's plan and commit records grow with the partitions, so a query that reads many of them waits longer.
+_PER_PARTITION_S, _WIDE_INTERVAL_S = 0.01, 0.75
 # The pause between polls is this fraction of the time since the last batch, so it is longest after ten seconds.
 _BACK_OFF = 0.05
 
@@ -28,6 +30,7 @@ class Pacing:
     ) -> None:
         self.interval_s = configured_s or (_SLOW_INTERVAL_S if is_slow else _INTERVAL_S)
         self.idle_poll_s = configured_s or _IDLE_POLL_S
+        self._is_configured = bool(configured_s)
         self._clock = clock
         self._ran_at = clock()
 
@@ -35,7 +38,12 @@ class Pacing:
         """Note that the query has had work, so that it polls at the batch interval again."""
         self._ran_at = self._clock()
 
+    def after_batch_s(self, partitions: int) -> float:
+        """The time from the start of a batch, which had records of so many partitions, to the next poll."""
+        wide_s = 0.0 if self._is_configured else min(partitions * _PER_PARTITION_S, _WIDE_INTERVAL_S)
+        return max(self.interval_s, wide_s)
+
     @property
     def poll_s(self) -> float:
-        """The time from the start of a batch, or of a poll that found nothing, to the next poll."""
+        """The time from the start of a poll that found nothing to the next."""
         return min(max(self.interval_s, _BACK_OFF * (self._clock() - self._ran_at)), self.idle_poll_s)

@@ -108,6 +108,7 @@ class PipelineDriver:
         self._application = Application(settings, identity, self._is_current)
         self._settings = self._application.settings
         self._registry = registry
+        self._admin = Admin(self._settings.kafka_config())
         self._until_end = until_end
         self._state = "starting"
         self._stop = threading.Event()
@@ -221,11 +222,10 @@ class PipelineDriver:
     def _prepare(self) -> None:
         self._servers.launch(expects_tasks=bool(self._row.queries))
         warm_up_in_background("JIT compilation", jit_warmup.ready)
-        admin = Admin(self._settings.kafka_config())
-        admin.check()
+        self._admin.check()
         # Check this before fencing an earlier driver.
         for deployed in deployed_stages(self._row):
-            require_unchanged(deployed, admin)
+            require_unchanged(deployed, self._admin)
         self._servers.sweep()
         remove_left(self._work.parent, f"{self.name}-")
         self._watchdog.start()
@@ -236,6 +236,7 @@ class PipelineDriver:
         settings = self._settings
         chains = deployed_chains(self._row)
         self._prepare()
+        warm_up_in_background("store servers", self._servers.start_early)
         services = Services(
             settings,
             self._servers,
@@ -243,6 +244,7 @@ class PipelineDriver:
             self._traces,
             is_first_revision=self._row.revision == 1,
             budget=self._budget,
+            admin=self._admin,
         )
         layers = self._layers = GroupCoordinator(
             self._row, settings, self._registry, until_end=self._until_end, budget=self._budget
@@ -570,10 +572,12 @@ class PipelineDriver:
         throttled = ", ".join(driver.name for driver in list(self._drivers) if driver.throttled_s)
         throttling = throttled and str(kafka_error(Fault.THROTTLING, f"a quota delays the commits of {throttled}"))
         splits = [driver.split_warning.text for driver in list(self._drivers)]
+        untrimmed = [text for driver in list(self._drivers) for text in list(driver.lockstep.untrimmed.values())]
         texts = {
             Trouble.RETRYING: [self._application.trouble, *failures, *sinks],
             Trouble.THROTTLED: [throttling],
             Trouble.WAITING: upstreams,
+            Trouble.UNTRIMMED: untrimmed,
             Trouble.SPLIT: splits,
         }
         return [(kind, text) for kind in Trouble for text in texts[kind] if text]

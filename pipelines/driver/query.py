@@ -46,9 +46,9 @@ from pipelines.engine.sink_runner import SinkRunner
 from pipelines.host.activity import working_for
 from pipelines.metastore.deploy import DeployedStage, require_unchanged
 from pipelines.plan.stage import SCRIPT
-from statestore.errors import Unavailable, text_of
+from statestore.errors import Fenced, Unavailable, text_of
 from statestore.failpoints import reach
-from statestore.kafka.admin import Admin
+from statestore.kafka.producer import ProducerFatal
 from statestore.log.batch_log import slot_label
 from statestore.runtime.clock import now_ms
 
@@ -134,7 +134,7 @@ class QueryDriver:
         self.name = first.stage.query
         self._settings = services.settings
         self._on_done = on_done
-        self._admin = Admin(self._settings.kafka_config())
+        self._admin = first.admin
         self.lockstep = Lockstep(self.stages, executor, self._admin)
         is_slow = any(isinstance(each, SinkRunner) or each.clock.has_watermarks for each in runners)
         self._pacing = Pacing(self._settings.batch_interval_s, is_slow=is_slow)
@@ -278,7 +278,7 @@ class QueryDriver:
             ends = self._stable_ends()
             begins = False
             self._report(self.lockstep.run_next(ends, due_ms=now_ms(), prefetch=True, unlimited=True), started)
-        self.lockstep.trim()
+        self._wind_up()
 
     def _follow(self, goal: dict[int, int] | None, *, triggered: bool = True) -> None:
         stage = self._first.stage
@@ -301,7 +301,15 @@ class QueryDriver:
                 self._step_at = None
                 self._await_next_batch(loop, due_ms, started)
         if not self._aborted.is_set():
-            self.lockstep.trim()
+            self._wind_up()
+
+    def _wind_up(self) -> None:
+        try:
+            for driver in self.stages:
+                driver.batch_log.flush_offsets(at_once=True)
+        except (Fenced, ProducerFatal, Unavailable) as error:
+            self._log.warning("could not commit the consumer group's offsets; the next driver will", error=str(error))
+        self.lockstep.trim()
 
     def _between_batches(self, loop: _Loop) -> float:
         """Do the upkeep and the step of a backfill that are due. Returns the time from which the next batch counts."""
@@ -332,6 +340,8 @@ class QueryDriver:
         runs = self._run_metered(loop, limit, due_ms) if fires or self.is_in_trigger else []
         self._report(runs, started)
         loop.has_run = bool(runs)
+        for driver in () if runs else self.stages:
+            driver.batch_log.flush_offsets()
         if fires:
             loop.schedule.fired(time.monotonic() - fired_at, ran=loop.has_run)
         if fires and not runs:
@@ -385,7 +395,9 @@ class QueryDriver:
         if schedule.wait_s and (ran or schedule.interval_s >= pacing.poll_s):
             self.stopping.wait(min(schedule.wait_s, pacing.idle_poll_s))
         elif not behind and not (ran and schedule.interval_s):
-            self.stopping.wait(max(0.0, started + pacing.poll_s - time.monotonic()))
+            ranges = self.last_runs[0].planned.ranges if ran else ()
+            pause_s = pacing.after_batch_s(sum(r.offsets > 0 for r in ranges)) if ran else pacing.poll_s
+            self.stopping.wait(max(0.0, started + pause_s - time.monotonic()))
 
     def _announce(self, ends: dict[int, int], due_ms: int) -> None:
         has_input = self._first.offset_tracker.left(ends) > 0

@@ -14,6 +14,7 @@ from pipelines.metrics.traces import NO_TRACES, Traces
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.stage import Stage
 from pipelines.spark.session import SparkStart
+from statestore.kafka.admin import Admin
 
 
 @dataclass(frozen=True)
@@ -22,7 +23,7 @@ class Services:
 
     `is_first_revision` is true if the pipeline's code has never been replaced. `source_settings` reach the source
     topics if those are in another cluster, as in a comparison with Spark. Without `budget`, no query pauses for other
-    pipelines.
+    pipelines. All stages share the connections of `admin`, if there is one.
     """
 
     settings: Settings
@@ -33,6 +34,7 @@ class Services:
     is_first_revision: bool = False
     source_settings: Settings | None = None
     budget: CpuBudget | None = None
+    admin: Admin | None = None
 
     def input_settings(self, stage: Stage) -> Settings:
         """The settings with which the stage reads its input."""

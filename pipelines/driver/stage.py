@@ -30,6 +30,7 @@ from pipelines.sources.offset_tracker import OffsetTracker
 from pipelines.sources.replays import ReplayReader
 from pipelines.sources.time_alignment import TimeCut
 from statestore.kafka.admin import Admin
+from statestore.kafka.reader import Reader
 from statestore.log.batch_log import Done, Planned, QueryBuild, Range, Recompute, TaskPoint
 from statestore.runtime.clock import now_ms
 
@@ -95,10 +96,11 @@ class StageDriver:
         self.services = services
         self._settings = services.settings
         kafka = self._settings.kafka_config()
-        self.admin = Admin(kafka)
-        self.batch_log = BatchLogWriter(deployed, kafka, attempts=self._settings.batch_attempts)
+        self.admin = Admin(kafka, services.admin)
+        self._reader = Reader(kafka, self.admin)
+        self.batch_log = BatchLogWriter(deployed, kafka, attempts=self._settings.batch_attempts, reader=self._reader)
         self.version = Version(self.batch_log.hash, runner)
-        self.sources = StageSources(self.stage, services.input_settings(self.stage))
+        self.sources = StageSources(self.stage, services.input_settings(self.stage), self.admin)
         defers_results = isinstance(runner, ProgramRunner) and runner.program.defers_results
         self.sizer = batch_sizer_of(self.stage, self._settings, defers_results=defers_results)
         is_join = len(self.stage.inputs) > 1
@@ -146,7 +148,8 @@ class StageDriver:
         """Take ownership of the stage by fencing earlier drivers, and assign its tasks to the store servers."""
         self.sources.refresh_metadata()
         self.batch_runner.refresh_size_limits(self.admin)
-        past = self.batch_log.own()
+        with self._reader.reusing_consumers():
+            past = self.batch_log.own()
         epoch = self.batch_log.epoch
         self.log = self.log.bind(epoch=epoch)
         self.done = past.finished

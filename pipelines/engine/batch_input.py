@@ -19,7 +19,7 @@ from pipelines.formats.records import GivenRecords, Records
 from pipelines.operators.base import RECORDS, BatchTime, Report
 from pipelines.operators.columns import HEADERS
 from pipelines.operators.event_time import TIME_STATISTICS
-from pipelines.sources.parts import Part, SourcePart
+from pipelines.sources.parts import Part, SourcePart, records_of
 from statestore.log.batch_log import PoisonRecord
 
 # An internal topic's records are concatenated up to this size, because each call of a segment has a fixed cost.
@@ -130,7 +130,7 @@ class BranchReader:
         if not parts:
             return
         refused = {(r.partition, r.offset): r.reason for r in batch.refused if r.input == number}
-        blocks: Iterator[Records] = chain.from_iterable(part.records() for part in parts)
+        blocks = records_of(parts)
         count = partial(_reported, count, batch.time, number) if number in self.counted else uncounted
         if refused and not self.branch.handles_poison_records:
             blocks = without_records(blocks, set(refused), count)

@@ -6,6 +6,7 @@ The driver uses this for small batches, and so do tests.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -21,6 +22,7 @@ from pipelines.formats.decode import Count
 from pipelines.operators.base import BatchTime
 from pipelines.operators.failed_rows import FailedRows
 from pipelines.operators.service_watch import watch_jobs
+from pipelines.sources.parts import preloaded
 from statestore.errors import InvariantBroken, Unavailable
 
 if TYPE_CHECKING:
@@ -79,9 +81,10 @@ class LocalExecutor:
         Raises `NeedsSpark` if the rows to hold have more than `max_bytes`.
         """
         routed: list[TaskRows] = [[] for _ in range(self._tasks)]
+        loaded = replace(batch, parts=preloaded(batch.parts))
         held = 0
         for number in range(len(self._readers)):
-            for task, rows in self._routed(number, batch, count):
+            for task, rows in self._routed(number, loaded, count):
                 if max_bytes is not None and (held := held + rows.nbytes) > max_bytes:
                     raise NeedsSpark(f"the batch's rows exceed the in-driver limit of {max_bytes} bytes")
                 routed[task].append((number, rows))

@@ -35,7 +35,7 @@ class CommandLog:
         self._service = service
         self._replication = replication
         self.admin = Admin(self.config)
-        self._reader = Reader(self.config)
+        self._reader = Reader(self.config, self.admin)
 
     def topic(self) -> Topic | None:
         """The topic's current metadata, or None if it does not exist."""

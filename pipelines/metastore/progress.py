@@ -23,6 +23,7 @@ class Trouble(StrEnum):
     RETRYING = "retrying"
     THROTTLED = "throttled"
     WAITING = "waiting"
+    UNTRIMMED = "untrimmed"
     SPLIT = "split"
 
 

@@ -98,6 +98,7 @@ class ScriptDriver(PipelineDriver):
             self._secrets.masked,
             is_first_revision=pipeline.revision == 1,
             budget=self._budget,
+            admin=self._admin,
         )
         self._launcher = Launcher(
             *(pipeline, self._script, registry, services, self._queries, self._secrets, self._drivers, self._done),

@@ -17,6 +17,7 @@ from pipelines.sources.time_order import SortedPart, TimeOrder
 from pipelines.sources.timestamp_search import Timed, TimesAhead
 from pipelines.sources.tombstones import TombstoneCheck
 from pipelines.sources.topic import SourceTopic
+from statestore.kafka.admin import Admin
 from statestore.kafka.offsets import OffsetsGone
 from statestore.log.batch_log import Planned, Range, slot_of, split_slot
 from statestore.runtime.clock import now_ms
@@ -31,13 +32,21 @@ class StageSources:
     Its methods apply those of `SourceTopic` to every input. `starts` are the offsets at which the stage first reads.
     """
 
-    def __init__(self, stage: Stage, settings: Settings) -> None:
+    def __init__(self, stage: Stage, settings: Settings, admin: Admin | None = None) -> None:
         kafka = settings.kafka_config()
+        if admin is None or admin.config != kafka:
+            admin = Admin(kafka)
         # Internal topics are not archived.
         archive = None if stage.upstream else settings.archive_config()
         self.topics = [
             SourceTopic(
-                each.topic, kafka, accept_loss=settings.accept_loss, archive=archive, number=n, headers=each.headers
+                each.topic,
+                kafka,
+                accept_loss=settings.accept_loss,
+                archive=archive,
+                number=n,
+                headers=each.headers,
+                admin=admin,
             )
             for n, each in enumerate(stage.inputs)
         ]

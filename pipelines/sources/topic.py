@@ -57,12 +57,13 @@ class SourceTopic:
         archive: ObjectsConfig | None = None,
         number: int = 0,
         headers: bool = False,
+        admin: Admin | None = None,
     ) -> None:
         self.name, self.prefers_archive = name, False
         self._number = number
         self._headers = headers
         self._kafka = kafka
-        self._admin = Admin(kafka)
+        self._admin = admin or Admin(kafka)
         self._accept_loss = accept_loss
         self._archive = archive
         self._topic: Topic | None = None

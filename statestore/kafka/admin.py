@@ -14,8 +14,9 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from statestore.errors import InvalidConfig, InvalidInput, RollforwardError
 from statestore.kafka import topic_settings
 from statestore.kafka.connection import AdminRequester, attempt_timeout_s, request_with_retries, unavailable
-from statestore.kafka.faults import REJECTED
-from statestore.kafka.offsets import list_offsets, require_leaders
+from statestore.kafka.faults import REJECTED, UNSUPPORTED
+from statestore.kafka.leaders import require_leaders
+from statestore.kafka.offsets import list_offsets
 from statestore.runtime.clock import Deadline
 
 log = structlog.get_logger()
@@ -216,7 +217,7 @@ class Admin(AdminRequester):
         return refused
 
     def _failure(self, request: str, error: ck.KafkaError, topic: str) -> RollforwardError:
-        if error.code() not in REJECTED - {ck.KafkaError.UNSUPPORTED_VERSION}:
+        if error.code() not in REJECTED - UNSUPPORTED:
             return unavailable(request, error, self._config, topic=topic)
         hint = "check the cluster's limits on topic settings and partitions; fewer tasks need fewer partitions"
         return InvalidConfig("kafka rejected a request", request=request, topic=topic, error=error.str(), hint=hint)
@@ -280,12 +281,16 @@ class Admin(AdminRequester):
 
     def trim(self, topic: str, partition: int, *, before: int) -> None:
         """Delete the partition's records before this offset."""
-        where = ck.TopicPartition(topic, partition, before)
+        self.trim_all(topic, {partition: before})
+
+    def trim_all(self, topic: str, before: Mapping[int, int]) -> None:
+        """Delete each partition's records before its offset, with one request to each broker."""
+        places = [ck.TopicPartition(topic, partition, offset) for partition, offset in before.items()]
 
         def question() -> None:
-            require_leaders(self._admin, self._config, [where])
-            futures = self._admin.delete_records([where], request_timeout=attempt_timeout_s(self._config))
-            futures[where].result()
+            require_leaders(self._admin, self._config, places)
+            for future in self._admin.delete_records(places, request_timeout=attempt_timeout_s(self._config)).values():
+                future.result()
 
         request_with_retries(self._admin, self._config, "delete_records", question, topic=topic)
 

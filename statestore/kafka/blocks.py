@@ -8,16 +8,18 @@ way.
 - If the log ends before the range does, that is an error: a partial read would pass for a complete one.
 - If the log starts after the next offset to read, the records were deleted, and that is an error too.
 
-Consumers are pooled, so a batch opens no connection. An idle consumer has no assignment and fetches nothing. After any
-error the consumer is closed. A read that stalls continues with a consumer for a slow broker (`congestion.py`).
+`read_all` first fetches short ranges of several partitions together. Whatever that leaves, for any reason, is read as above.
+
+Consumers are pooled (`consumers.py`), so a batch opens no connection. After any error the consumer is closed.
+A read that stalls continues with a consumer for a slow broker (`congestion.py`).
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
@@ -27,9 +29,8 @@ import pyarrow.compute as pc
 
 from statestore.columnar.columns import Headers
 from statestore.columnar.headers import HEADERS, to_pairs
-from statestore.config import READER_GROUP, KafkaConfig
+from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken, Unavailable
-from statestore.kafka.congestion import CONGESTED_BYTES, Congestion, congested_timeout_ms
 from statestore.kafka.connection import (
     DAMAGED,
     DEFINITE,
@@ -38,11 +39,11 @@ from statestore.kafka.connection import (
     attempt_timeout_s,
     corrupt_batch_error,
     read_timeout,
-    reader_settings,
     unavailable,
 )
+from statestore.kafka.consumers import ConsumerPool, Fetching
 from statestore.kafka.librdkafka import Consumer, Event, Records
-from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone
+from statestore.kafka.offsets import LogBounds, OffsetsGone
 from statestore.layouts.timestamped import header_time
 from statestore.runtime.clock import Deadline
 
@@ -51,9 +52,13 @@ BLOCK_RECORDS = 10_000
 _BLOCK_BYTES = 16 * 1024 * 1024
 # Short, because the client waits this long for a full block even if the range's last offsets hold no records.
 _WAIT_S = 0.01
-# This process's idle consumers, by configuration.
-_idle: dict[str, list[Consumer]] = {}
-_congestion: dict[str, Congestion] = {}
+# A range is short up to this size in memory. Until a topic has been read, its records count as `_RECORD_BYTES`.
+SHORT_BYTES = 4 * 1024 * 1024
+_RECORD_BYTES = 200
+# The size of the short ranges that are fetched together. At twice that, the estimate was wrong and the rest has to wait.
+_TOGETHER_BYTES = 24 * 1024 * 1024
+# After this silence they are read one by one, which finds the cause.
+_TOGETHER_STALL_S = 3.0
 
 
 @dataclass(frozen=True)
@@ -133,8 +138,12 @@ class BlockReader:
 
     def __init__(self, config: KafkaConfig) -> None:
         self._config = config
-        self._key = json.dumps(asdict(config), sort_keys=True)
-        self._congestion = _congestion.setdefault(self._key, Congestion())
+        self._pool = ConsumerPool.of(config)
+        self._congestion = self._pool.congestion
+
+    def expected_bytes(self, topic: str, offsets: int) -> float:
+        """Estimate the size in memory of so many of the topic's offsets, from those that were read last."""
+        return offsets * self._pool.record_bytes.get(topic, _RECORD_BYTES)
 
     def read(self, topic: str, partition: int, *, start: int, end: int, headers: bool = False) -> Iterator[Block]:
         """Yield blocks of the committed records from offset `start` to `end` (exclusive). `headers` adds their headers.
@@ -143,6 +152,64 @@ class BlockReader:
         nothing within the request timeout.
         """
         return self._read(_Range(self._config, topic, partition, start, end), self._pooled, headers)
+
+    def read_all(self, topic: str, ranges: Sequence[tuple[int, int, int]], *, headers: bool = False) -> Iterator[Block]:
+        """Yield what `read` would for each (partition, start, end) in turn, with fewer round trips."""
+        waiting = deque(_Range(self._config, topic, *each) for each in ranges)
+        while waiting:
+            group = self._next_group(waiting)
+            short = {each.partition: each for each in group if not each.has_ended and self._is_short(each)}
+            is_worthwhile = len(short) > 1 and not self._congestion.is_congested
+            fetched = self._together(topic, short, headers) if is_worthwhile else {}
+            for wanted in group:
+                yield from _blocks_of(fetched.pop(wanted.partition, ()))
+                yield from self._read(wanted, self._pooled, headers)
+
+    def _is_short(self, wanted: _Range) -> bool:
+        return self.expected_bytes(wanted.topic, wanted.left) <= SHORT_BYTES
+
+    def _next_group(self, waiting: deque[_Range]) -> list[_Range]:
+        """Take the first ranges, until a partition repeats or the short ones fill `_TOGETHER_BYTES`."""
+        group: dict[int, _Range] = {}
+        size = 0.0
+        while waiting and waiting[0].partition not in group and size < _TOGETHER_BYTES:
+            each = waiting.popleft()
+            group[each.partition] = each
+            size += self.expected_bytes(each.topic, each.left) if self._is_short(each) else 0
+        return list(group.values())
+
+    def _together(self, topic: str, wanted: Mapping[int, _Range], headers: bool) -> dict[int, list[Records]]:
+        """Advance the ranges with shared fetches, and return the records that they have passed, by partition."""
+        fetched: dict[int, list[Records]] = {partition: [] for partition in wanted}
+        unfinished = dict(wanted)
+        consumer = self._pool.take(Fetching.ON_DEMAND, headers=headers)
+        with ExitStack() as on_error:
+            on_error.callback(consumer.close)
+            consumer.assign_all(topic, {each.partition: each.next for each in wanted.values()})
+            deadline = Deadline(min(_TOGETHER_STALL_S, self._config.request_timeout_s / 2))
+            size = count = 0
+            while unfinished and size < 2 * _TOGETHER_BYTES:
+                if deadline.has_passed:
+                    return fetched
+                limit = min(BLOCK_RECORDS, sum(each.left for each in unfinished.values()))
+                for found in consumer.consume(limit, _WAIT_S):
+                    span = wanted.get(found.partition)
+                    if span is None or (isinstance(found, Event) and found.code != PARTITION_END):
+                        return fetched
+                    if not span.has_ended and (records := span.take(found)) is not None:
+                        fetched[span.partition].append(records)
+                        size, count = size + records.bytes, count + len(records)
+                        self._pool.record_bytes[topic] = size / count
+                        deadline.restart()
+                ended = [partition for partition, each in unfinished.items() if each.has_ended]
+                for partition in ended:
+                    del unfinished[partition]
+                if ended and unfinished:
+                    # Their backlog would fill the next fetches.
+                    consumer.unassign_some(topic, ended)
+            self._pool.put_back(Fetching.ON_DEMAND, consumer)
+            on_error.pop_all()
+        return fetched
 
     def read_once(self, topic: str, partition: int, *, start: int, end: int, headers: bool = False) -> Iterator[Block]:
         """Yield blocks of the committed records of a long offset range, using a dedicated consumer with larger fetches.
@@ -159,8 +226,7 @@ class BlockReader:
             yield from self._congested(wanted, headers)
 
     def _congested(self, wanted: _Range, headers: bool) -> Iterator[Block]:
-        fetching = {"fetch.message.max.bytes": CONGESTED_BYTES, "socket.timeout.ms": congested_timeout_ms(self._config)}
-        with closing(self._consumer(fetching, headers=headers)) as consumer:
+        with closing(self._pool.congested(headers=headers)) as consumer:
             yield from wanted.blocks(consumer, self._config.request_timeout_s)
         if not wanted.has_ended:
             raise read_timeout("read of a range", self._config, **wanted.where())
@@ -168,43 +234,37 @@ class BlockReader:
             self._congestion.note_wait(is_long=True)
 
     def _pooled(self, wanted: _Range, headers: bool) -> Iterator[Block]:
-        pool = _idle.setdefault(self._key, [])
-        try:
-            consumer = pool.pop()
-        except IndexError:
-            # Records prefetched past the range's end are parsed and then discarded. So the fetch size, in compressed
-            # bytes, and the queue are only as large as needed to keep the reader busy.
-            consumer = self._consumer({"queued.min.messages": 30_000, "fetch.message.max.bytes": 512 * 1024})
-        consumer.headers = headers
+        kind = Fetching.ON_DEMAND if self._is_short(wanted) else Fetching.AHEAD
+        consumer = self._pool.take(kind, headers=headers)
         with ExitStack() as on_error:
             on_error.callback(consumer.close)
-            yield from wanted.blocks(consumer, self._config.request_timeout_s / 2)
+            for block in wanted.blocks(consumer, self._config.request_timeout_s / 2):
+                self._pool.record_bytes[wanted.topic] = sum(run.bytes for run in block.runs) / len(block)
+                if wanted.has_ended:
+                    # Or it would go on fetching while the caller works on the last block.
+                    consumer.unassign()
+                yield block
             if wanted.has_ended:
-                consumer.unassign()
+                self._pool.put_back(kind, consumer)
                 on_error.pop_all()
-                pool.append(consumer)
 
     def _dedicated(self, wanted: _Range, headers: bool) -> Iterator[Block]:
-        with closing(self._consumer({"fetch.message.max.bytes": 4 * 1024 * 1024}, headers=headers)) as consumer:
+        with closing(self._pool.dedicated(headers=headers)) as consumer:
             yield from wanted.blocks(consumer, self._config.request_timeout_s / 2)
 
-    def _consumer(self, fetching: Mapping[str, object], *, headers: bool = False) -> Consumer:
-        settings = {
-            "group.id": READER_GROUP,
-            "enable.auto.commit": False,
-            "enable.auto.offset.store": False,
-            "enable.partition.eof": True,
-            "isolation.level": "read_committed",
-            "auto.offset.reset": "error",
-            "allow.auto.create.topics": False,
-            "queued.max.messages.kbytes": 32 * 1024,
-            "fetch.wait.max.ms": END_WAIT_MS,
-            # By default the client pauses for a second when its queue is full, and the reader would empty it sooner.
-            "fetch.queue.backoff.ms": 5,
-            "reconnect.backoff.max.ms": 1_000,
-            **fetching,
-        }
-        return Consumer({**reader_settings(self._config), **settings}, headers=headers)
+
+def _blocks_of(runs: Iterable[Records]) -> Iterator[Block]:
+    """Join consecutive records of one partition into blocks of the usual limits."""
+    held: list[Records] = []
+    count = size = 0
+    for run in runs:
+        if held and (count + len(run) > BLOCK_RECORDS or size >= _BLOCK_BYTES):
+            yield Block(held)
+            held, count, size = [], 0, 0
+        held.append(run)
+        count, size = count + len(run), size + run.bytes
+    if held:
+        yield Block(held)
 
 
 class _Range:
@@ -212,10 +272,15 @@ class _Range:
 
     def __init__(self, config: KafkaConfig, topic: str, partition: int, start: int, end: int) -> None:
         self._config = config
-        self._topic, self._partition = topic, partition
-        self._next, self._end = start, end
+        self.topic, self.partition = topic, partition
+        self.next, self._end = start, end
         self.has_ended = start >= end
         self.longest_wait_s = 0.0
+
+    @property
+    def left(self) -> int:
+        """The number of offsets that are still to be read."""
+        return max(0, self._end - self.next)
 
     def blocks(self, consumer: Consumer, stall_s: float) -> Iterator[Block]:
         """Yield the blocks that are left, until the range has ended or nothing has arrived for `stall_s`."""
@@ -225,7 +290,7 @@ class _Range:
         held: list[Records] = []
         count = size = 0
         while not self.has_ended:
-            before = self._next
+            before = self.next
             self.longest_wait_s = max(self.longest_wait_s, stall_s - deadline.left_s)
             for records in self._consumed(min(BLOCK_RECORDS - count, self._end - before)):
                 held.append(records)
@@ -236,7 +301,7 @@ class _Range:
                 held = []
                 count = size = 0
                 deadline.restart()
-            elif self._next > before:
+            elif self.next > before:
                 deadline.restart()
             elif deadline.has_passed:
                 break
@@ -244,7 +309,7 @@ class _Range:
             yield Block(held)
 
     def _assign(self) -> None:
-        self._consumer.assign(self._topic, self._partition, self._next)
+        self._consumer.assign(self.topic, self.partition, self.next)
 
     def _consumed(self, limit: int) -> Iterator[Records]:
         """Poll the consumer once, and yield the records that lie within the offset range being read.
@@ -254,14 +319,17 @@ class _Range:
         for found in self._consumer.consume(limit, _WAIT_S):
             if self.has_ended:
                 return
-            if isinstance(found, Event):
-                self._handle_event(found)
-                continue
-            self._require_expected(found, int(found.offsets[0]))
-            self._advance(int(found.offsets[-1]) + 1)
-            records = found.until(self._end)
-            if len(records):
+            if (records := self.take(found)) is not None:
                 yield records
+
+    def take(self, found: Records | Event) -> Records | None:
+        """Advance past what the consumer has returned. Returns those of its records that are in the range, if any."""
+        if isinstance(found, Event):
+            self._handle_event(found)
+            return None
+        self._require_expected(found, int(found.offsets[0]))
+        self._advance(int(found.offsets[-1]) + 1)
+        return found.until(self._end) or None
 
     def _require_expected(self, found: Records | Event, offset: int) -> None:
         """Check that the client has discarded what it prefetched for the previous range.
@@ -269,16 +337,16 @@ class _Range:
         A stale message would otherwise advance the position, and the skipped records would look like a gap in the log.
         """
         where = (found.topic, found.partition)
-        if where != (self._topic, self._partition) or offset < self._next:
+        if where != (self.topic, self.partition) or offset < self.next:
             raise InvariantBroken(
                 "the kafka client returned a record outside the requested range",
                 **self.where(),
-                wanted=self._next,
+                wanted=self.next,
                 found=f"{where[0]}-{where[1]}@{offset}",
             )
 
     def _advance(self, to: int) -> None:
-        self._next = to
+        self.next = to
         self.has_ended = to >= self._end
 
     def _handle_event(self, event: Event) -> None:
@@ -294,17 +362,17 @@ class _Range:
             self._assign()
         elif event.code in DAMAGED:
             if event.offset < self._end:
-                raise corrupt_batch_error(event.text, self._topic, self._partition, event.offset)
+                raise corrupt_batch_error(event.text, self.topic, self.partition, event.offset)
             self.has_ended = True
         elif event.code in DEFINITE:
             raise unavailable("read of a range", ck.KafkaError(event.code, event.text), self._config, **self.where())
 
     def _require_in_log(self) -> None:
         """Raise unless the Kafka partition still holds all offsets that are left to read."""
-        first, last = LogBounds(self._config).begin_and_end(self._topic, self._partition)
-        if self._next < first:
+        first, last = LogBounds(self._config).begin_and_end(self.topic, self.partition)
+        if self.next < first:
             raise OffsetsGone(
-                "the requested records were deleted from the topic", **self.where(), wanted=self._next, first=first
+                "the requested records were deleted from the topic", **self.where(), wanted=self.next, first=first
             )
         if last < self._end:
             raise Unavailable(
@@ -316,4 +384,4 @@ class _Range:
             )
 
     def where(self) -> dict[str, Any]:
-        return {"topic": self._topic, "partition": self._partition}
+        return {"topic": self.topic, "partition": self.partition}

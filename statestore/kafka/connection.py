@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache, cached_property
 from typing import Any, TypeVar
@@ -25,6 +26,7 @@ Client = TypeVar("Client")
 # three seconds (offsets) or half a second (transaction coordinator). A second request waits for the lasting connection.
 _CONNECT_REQUESTS = 2
 _CONNECT_S = 2.0
+_TIMED_REQUESTS = 4
 # Clients that reject a certificate keep reconnecting, and their handshakes make the broker slow to answer.
 _TLS_CONNECT_S = 10.0
 # By cluster and user: a topic that the user may describe.
@@ -87,6 +89,12 @@ def client_settings(config: KafkaConfig, **settings: object) -> dict[str, Any]:
 def reader_settings(config: KafkaConfig) -> dict[str, Any]:
     """The librdkafka settings of a consumer that reads records. They turn on CRC checks, which Java has by default."""
     return {**client_settings(config), "check.crcs": True, "socket.timeout.ms": _FETCH_ATTEMPT_MS, **config.client}
+
+
+def unless_given(config: KafkaConfig, defaults: Mapping[str, object]) -> dict[str, object]:
+    """Those of a consumer's `defaults` that the user has not set. The size of a partition's fetch has two names."""
+    given = {name.replace("max.partition.fetch", "fetch.message.max") for name in config.client}
+    return {name: value for name, value in defaults.items() if name not in given}
 
 
 def attempt_timeout_s(config: KafkaConfig) -> float:
@@ -269,3 +277,13 @@ class AdminRequester:
     def connect(self) -> None:
         """Connect the Kafka admin client ahead of its first request. If no broker answers, that request reports it."""
         _ = self._admin
+
+    def round_trip_s(self) -> float | None:
+        """The shortest time of a few small requests; None if a broker does not answer."""
+        admin, times = self._admin, []
+        for _ in range(_TIMED_REQUESTS):
+            started = time.monotonic()
+            if not _reaches_broker(admin):
+                return None
+            times.append(time.monotonic() - started)
+        return min(times)

@@ -20,13 +20,14 @@ REFUSED = {
     _E._SSL: Fault.TLS,
     _E.THROTTLING_QUOTA_EXCEEDED: Fault.THROTTLING,
 }
+UNSUPPORTED = {_E.UNSUPPORTED_VERSION, _E._UNSUPPORTED_FEATURE}
 # A broker that returns one of these is reachable, and waiting does not help. Managed services answer INVALID_REQUEST
 # when a quota is used up.
 REJECTED = {
     _E.POLICY_VIOLATION,
     _E.INVALID_REQUEST,
     _E.INVALID_CONFIG,
-    _E.UNSUPPORTED_VERSION,
+    *UNSUPPORTED,
     _E.TOPIC_DELETION_DISABLED,
 }
 MISSING = {_E.UNKNOWN_TOPIC_OR_PART, _E._UNKNOWN_TOPIC, _E._UNKNOWN_PARTITION}

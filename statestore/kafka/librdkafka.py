@@ -11,7 +11,7 @@ binding has loaded, and the compiled loops in `messages.py` copy the data:
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -63,6 +63,7 @@ _partitions_set_offset = _function(
 )
 _partitions_destroy = _function(_SHORT, "topic_partition_list_destroy", None, _POINTER)
 _assign = _function(_LIBRARY, "assign", ctypes.c_int, _POINTER, _POINTER)
+_incremental_unassign = _function(_LIBRARY, "incremental_unassign", _POINTER, _POINTER, _POINTER)
 _consume_batch = _function(_LIBRARY, "consume_batch_queue", ctypes.c_ssize_t, _POINTER, ctypes.c_int, _POINTER, _SIZE)
 _topic_new = _function(_SHORT, "topic_new", _POINTER, _POINTER, _TEXT, _POINTER)
 _topic_destroy = _function(_SHORT, "topic_destroy", None, _POINTER)
@@ -147,7 +148,7 @@ class Records:
 
 
 class Consumer:
-    """A librdkafka consumer that reads one partition at a time and commits no offsets. Not thread-safe.
+    """A librdkafka consumer that reads assigned partitions and commits no offsets. Not thread-safe.
 
     Record headers are read only while `headers` is set.
     """
@@ -165,9 +166,14 @@ class Consumer:
 
     def assign(self, topic: str, partition: int, offset: int) -> None:
         """Start reading this partition at `offset`, and discard anything that was prefetched."""
-        partitions = _partitions_new(1)
-        _partitions_add(partitions, topic.encode(), partition)
-        _partitions_set_offset(partitions, topic.encode(), partition, offset)
+        self.assign_all(topic, {partition: offset})
+
+    def assign_all(self, topic: str, offsets: Mapping[int, int]) -> None:
+        """`assign` for several partitions, which then share their fetches."""
+        partitions = _partitions_new(len(offsets))
+        for partition, offset in offsets.items():
+            _partitions_add(partitions, topic.encode(), partition)
+            _partitions_set_offset(partitions, topic.encode(), partition, offset)
         error = _assign(self._handle, partitions)
         _partitions_destroy(partitions)
         if error:
@@ -178,6 +184,17 @@ class Consumer:
     def unassign(self) -> None:
         """Remove the consumer's partition assignment, so that it stops fetching."""
         _assign(self._handle, None)
+
+    def unassign_some(self, topic: str, numbers: Sequence[int]) -> None:
+        """Stop fetching these assigned partitions, and go on with the others."""
+        partitions = _partitions_new(len(numbers))
+        for partition in numbers:
+            _partitions_add(partitions, topic.encode(), partition)
+        error = _incremental_unassign(self._handle, partitions)
+        _partitions_destroy(partitions)
+        if error:
+            _error_destroy(error)
+            raise InvariantBroken("the kafka client could not release a partition", topic=topic)
 
     def consume(self, limit: int, timeout_s: float) -> list[Records | Event]:
         """Wait until `limit` records and events have arrived or the timeout expires, and return them in order."""

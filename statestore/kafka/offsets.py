@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
 
@@ -12,6 +12,7 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 from statestore.config import KafkaConfig
 from statestore.errors import RollforwardError
 from statestore.kafka.connection import AdminRequester, attempt_timeout_s, request_with_retries
+from statestore.kafka.leaders import forget_leaders, send_to_leaders
 
 # The readers' `fetch.wait.max.ms`. If a log ends with a transaction marker, a reader sees the end only when a fetch
 # returns empty, so this delay is added to the read.
@@ -65,42 +66,24 @@ def list_all_offsets(
     """Run several Kafka ListOffsets requests concurrently. One request can ask for only one offset per partition."""
     isolation = ck.IsolationLevel.READ_COMMITTED if committed else ck.IsolationLevel.READ_UNCOMMITTED
 
-    def question() -> list[dict[tuple[str, int], int]]:
-        require_leaders(admin, config, {where for each in wanted for where in each})
-        asked = [
+    def send() -> list[dict[ck.TopicPartition, Future[Any]]]:
+        return [
             admin.list_offsets(dict(each), isolation_level=isolation, request_timeout=attempt_timeout_s(config))
             for each in wanted
         ]
-        return [
-            {(where.topic, where.partition): _valid_offset(_offset(future), none) for where, future in futures.items()}
-            for futures in asked
-        ]
+
+    def question() -> list[dict[tuple[str, int], int]]:
+        try:
+            asked = send_to_leaders(admin, config, [where for each in wanted for where in each], send)
+            return [
+                {(at.topic, at.partition): _valid_offset(_offset(future), none) for at, future in futures.items()}
+                for futures in asked
+            ]
+        except ck.KafkaException:
+            forget_leaders(admin)
+            raise
 
     return request_with_retries(admin, config, "list_offsets", question)
-
-
-def require_leaders(admin: AdminClient, config: KafkaConfig, partitions: Iterable[ck.TopicPartition]) -> None:
-    """Make sure that the client has cached a leader for each partition. Raises a `KafkaException` if one has none.
-
-    This avoids a crash in librdkafka 2.16 (`query_leaders_async` in rdkafka_partition.c). Without a cached leader it
-    looks one up in two threads, and either may free the request while the other still writes to it. That causes a
-    segmentation fault about once in tens of thousands of offset requests. A metadata response is cached before it is
-    returned.
-    """
-    numbers: dict[str, list[int]] = {}
-    for where in partitions:
-        numbers.setdefault(where.topic, []).append(where.partition)
-    for topic, asked in numbers.items():
-        found = admin.list_topics(topic, timeout=attempt_timeout_s(config)).topics[topic]
-        if found.error is not None and found.error.code() != ck.KafkaError.UNKNOWN_TOPIC_OR_PART:
-            raise ck.KafkaException(found.error)
-        for number in asked:
-            if number not in found.partitions:
-                # This broker may not have heard of a new partition yet.
-                text = f"{topic}-{number} does not exist"
-                raise ck.KafkaException(ck.KafkaError(ck.KafkaError._UNKNOWN_PARTITION, text, retriable=True))
-            if found.partitions[number].leader < 0:
-                raise ck.KafkaException(ck.KafkaError(ck.KafkaError._NOENT, f"no broker leads {topic}-{number}"))
 
 
 def _offset(future: Future[Any]) -> int:

@@ -31,6 +31,7 @@ from statestore.kafka.connection import (
     read_timeout,
     reader_settings,
     unavailable,
+    unless_given,
 )
 from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone, list_offsets
 from statestore.runtime.clock import Deadline
@@ -131,7 +132,7 @@ class Reader(LogBounds):
 
     @contextmanager
     def reusing_consumers(self) -> Iterator[None]:
-        """Reuse consumers between reads inside this block. A new consumer has to open three connections."""
+        """Reuse consumers inside this block, also for readers that share with this one. A new one opens three connections."""
         with self._pool_lock:
             self._pool_users += 1
         try:
@@ -177,9 +178,8 @@ class Reader(LogBounds):
                 "isolation.level": isolation,
                 "auto.offset.reset": "error",
                 "allow.auto.create.topics": False,
-                "queued.max.messages.kbytes": 64 * 1024,
                 "fetch.wait.max.ms": END_WAIT_MS,
-                "fetch.message.max.bytes": self._fetch_bytes,
+                **unless_given(self._config, {"fetch.message.max.bytes": self._fetch_bytes}),
             },
         )
 
@@ -350,7 +350,9 @@ class Reader(LogBounds):
         spans = {partition: span for partition, span in spans.items() if span.next < span.stop}
         if not spans:
             return
-        with self._consumer(isolation) as consumer:
+        shared = self._share_with
+        lender = shared if isinstance(shared, Reader) and shared._pool_users and not self._pool_users else self
+        with lender._consumer(isolation) as consumer:
             _assign(consumer, topic, spans)
             alone = len(spans) == 1
             deadline = Deadline(self._config.request_timeout_s)

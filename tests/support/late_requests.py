@@ -61,7 +61,11 @@ class LateRequests:
         with suppress(OSError):
             while True:
                 client, _ = self._listener.accept()
-                broker, apis = socket.create_connection(self._broker), dict[bytes, int]()
+                try:
+                    broker, apis = socket.create_connection(self._broker), dict[bytes, int]()
+                except ConnectionError:
+                    close_all(client)
+                    continue
                 self._connections += [client, broker]
                 for connection in (client, broker):
                     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -157,4 +157,4 @@ def settings_for(home: Path, bootstrap: str, **overrides: object) -> Settings:
     home.mkdir(parents=True, exist_ok=True)
     # One broker serves many tests, and a service has one command log.
     overrides.setdefault("service", f"t{uuid.uuid4().hex}")
-    return Settings(home=home, bootstrap_servers=bootstrap, metastore_url="", **overrides)  # type: ignore[arg-type]
+    return Settings(home=home, bootstrap_servers=bootstrap, **{"metastore_url": "", **overrides})  # type: ignore[arg-type]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from itertools import chain
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -17,7 +16,7 @@ from pipelines.operators.canonical import encode_keys
 from pipelines.operators.table_keys import key_numbers, newest_of_each
 from pipelines.plan.names import ROWTIME
 from pipelines.plan.sink import SinkColumn, SinkPlan
-from pipelines.sources.parts import SourcePart
+from pipelines.sources.parts import SourcePart, records_of
 
 _DAY_MS = 86_400_000
 # The years 1 to 9999, which all three kinds of sink and their readers support.
@@ -39,7 +38,7 @@ def read_changes(
     """
     decode = decoder(replace(as_result(plan.source), places=True), (), count)
     ordered = sorted(parts, key=lambda each: each.partition)
-    batches = list(decode(chain.from_iterable(each.part.records() for each in ordered)))
+    batches = list(decode(records_of(each.part for each in ordered)))
     if not batches:
         return None, []
     decoded = pa.Table.from_batches(batches)

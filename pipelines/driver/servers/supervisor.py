@@ -163,6 +163,12 @@ class StoreServers:
             self._local.release_idle()
         self._pool.launch()
 
+    def start_early(self) -> None:
+        """Start the local servers, so that they connect to Kafka while the driver takes ownership."""
+        with self._lock:
+            if not self._closing and not any(self._local.servers):
+                self._local.refresh()
+
     def sweep(self) -> None:
         """Remove sockets that killed drivers of this pipeline have left behind."""
         self._local.sweep()

@@ -52,6 +52,7 @@ def page(instance, key=overview.KEY):
         ("retrying", RETRYING, "Failing", "Query q is retrying: user code failed: KeyError: `a` (job.py:7) because="),
         ("retrying", "a trigger was split", "Failing", "A trigger was split"),
         ("waiting", "any words", "Waiting for input", "Any words"),
+        ("untrimmed", "any words", "Running, cannot trim a topic", "Any words"),
         ("split", "any words", "Running, with split triggers", "Any words"),
         ("throttled", "any words", "Running, throttled", "Any words"),
         (None, "any words", "Failing", "Any words"),

@@ -253,3 +253,27 @@ def test_a_script_causes_no_denial_on_either_engine(site, broker_folder, monkeyp
     [status] = site.cli("status")["pipelines"]
     assert (200, 2) == (status["records"], len({query["engine"] for query in status["queries"]}))
     assert [] == site.errors() == denials(broker_folder, site.name)
+
+
+@pytest.mark.full
+def test_a_denied_trim_shows_in_status_and_doctor_until_it_is_granted(site):
+    sql = """
+    CREATE TABLE bids (id STRING PRIMARY KEY, price BIGINT) WITH (kafka_topic='{topic}', value_format='json');
+    CREATE TABLE prices AS SELECT price, COUNT(*) AS n FROM bids GROUP BY price;
+    """
+    site.settings = site.settings.model_copy(update={"tasks": 2})
+    site.deploy(text=sql)
+    delete = site.access("topic", f"{site.name}-", "Delete")
+    revoke(site.admin, delete, site.name)
+    admin = KafkaConfig(site.settings.bootstrap_servers, ADMIN)
+    with closing(TransactionalProducer(admin, "", transactions=False)) as producer:
+        producer.produce(site.name, key=b"a", value=b'{"price": 1}')
+        producer.flush()
+    with site.agent():
+        site.cli("start", site.name)
+        verdict = site.await_verdict("the warning", lambda now: now.headline == "Running, cannot trim a topic")
+        assert verdict.health == "warning" and "Kafka denies DeleteRecords" in verdict.cause
+        for command in ("status", "doctor"):
+            assert "Kafka denies DeleteRecords" in str(site.cli(command))
+        grant(site.admin, [delete], site.name)
+        site.await_verdict("health", lambda now: now.health == "ok")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from types import SimpleNamespace
 from typing import Any
 
 import confluent_kafka as ck
@@ -10,6 +11,7 @@ import pytest
 
 from statestore.config import KafkaConfig
 from statestore.errors import Unavailable
+from statestore.kafka import leaders
 from statestore.kafka.admin import Admin
 from statestore.kafka.groups import GroupOffsets
 from statestore.kafka.offsets import OffsetsGone
@@ -237,3 +239,13 @@ def test_messages_of_a_finished_partition_do_not_end_another_partition(
     newest = Reader(config).newest(unique, [0, 1])
     assert {0: 1, 1: 1} == {partition: found[b"k"].offset for partition, found in newest.items()}
     assert not said
+
+
+def test_the_offset_of_a_deposed_leader_does_not_hide_a_loss(config, topic):
+    reader = Reader(config)
+    _, end = reader.begin_and_end(topic, 0)
+    deposed = SimpleNamespace(exception=lambda: None, result=lambda: SimpleNamespace(offset=end + 5))
+    reader._admin = AlteredClient(reader._admin, "list_offsets", lambda futures: dict.fromkeys(futures, deposed))
+    leaders._cached[reader._admin] = {topic: leaders._Cached({0: 99}, time.monotonic())}
+    with pytest.raises(Unavailable, match="lost committed records"):
+        reader.require_not_truncated({(topic, 0): end + 5})

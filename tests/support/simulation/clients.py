@@ -7,6 +7,7 @@ import zlib
 from bisect import bisect_left
 from collections import defaultdict
 from functools import partial
+from itertools import groupby
 from types import SimpleNamespace
 
 import confluent_kafka as ck
@@ -14,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 from confluent_kafka import KafkaError, KafkaException
 
-from statestore.kafka import blocks, connection, librdkafka
+from statestore.kafka import connection, consumers, librdkafka
 from tests.support.simulation.cluster import Cluster, Partition, Rejected
 
 LOST_REQUEST, LOST_REPLY, LATE, REJECTED = "lost request", "lost reply", "late request", "rejected records"
@@ -258,6 +259,11 @@ class Consumer:
 
     close = unassign
 
+    def unassign_some(self, topic, numbers):
+        for number in numbers:
+            del self._next[topic, number]
+        self._fetched = [each for each in self._fetched if each.partition() not in numbers]
+
     def position(self, places):
         return [ck.TopicPartition(p.topic, p.partition, self._next[p.topic, p.partition]) for p in places]
 
@@ -301,13 +307,19 @@ class ColumnConsumer:
     def __init__(self, network, settings, headers=False):
         self._consumer = Consumer(network, settings)
         self.unassign = self.close = self._consumer.unassign
+        self.unassign_some = self._consumer.unassign_some
 
     def assign(self, topic, partition, offset):
-        self._place = topic, partition
-        self._consumer.assign([ck.TopicPartition(topic, partition, offset)])
+        self.assign_all(topic, {partition: offset})
+
+    def assign_all(self, topic, offsets):
+        self._consumer.assign([ck.TopicPartition(topic, *each) for each in offsets.items()])
 
     def consume(self, limit, timeout_s):
-        messages = self._consumer.consume(limit, timeout_s)
+        runs = groupby(self._consumer.consume(limit, timeout_s), lambda each: (each.topic(), each.partition()))
+        return [found for place, messages in runs for found in self._columns(place, list(messages))]
+
+    def _columns(self, place, messages):
         entries = [each.entry for each in messages if each.code is None]
         columns = (
             pa.array([each.key for each in entries], pa.binary()),
@@ -315,8 +327,8 @@ class ColumnConsumer:
             np.array([each.offset for each in entries], np.int64),
             np.array([each.time_ms for each in entries], np.int64),
         )
-        events = [librdkafka.Event(each.code, "", *self._place, each.offset()) for each in messages if each.code]
-        return [librdkafka.Records(*self._place, *columns), *events] if entries else events
+        events = [librdkafka.Event(each.code, "", *place, each.offset()) for each in messages if each.code]
+        return [librdkafka.Records(*place, *columns), *events] if entries else events
 
 
 class _Answer:
@@ -358,15 +370,19 @@ class AdminClient:
         topic = self._cluster.topics.get(name)
         if topic is None:
             return _error(KafkaError.UNKNOWN_TOPIC_OR_PART)
-        leaders = dict.fromkeys(range(len(topic.partitions)), SimpleNamespace(leader=1))
-        return SimpleNamespace(topic_id=topic.topic_id, partitions=leaders, error=None)
+        partitions = [SimpleNamespace(id=n, leader=SimpleNamespace(id=1)) for n in range(len(topic.partitions))]
+        return SimpleNamespace(topic_id=topic.topic_id, partitions=partitions)
+
+    def _listed(self, name):
+        numbers = range(len(self._cluster.topics[name].partitions))
+        return SimpleNamespace(partitions=dict.fromkeys(numbers, SimpleNamespace(leader=1)), error=None)
 
     def list_topics(self, topic=None, timeout=None):
         if topic is not None and topic not in self._cluster.topics:
             missing = SimpleNamespace(partitions={}, error=KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
             return SimpleNamespace(topics={topic: missing})
         names = [name for name in self._cluster.topics if topic in (None, name)]
-        return SimpleNamespace(topics={name: self._topic(name) for name in names})
+        return SimpleNamespace(topics={name: self._listed(name) for name in names})
 
     def describe_cluster(self, **_):
         return SimpleNamespace(exception=lambda: None)
@@ -431,9 +447,8 @@ def connect(network, replace=setattr):
     replace(ck, "Producer", partial(Producer, network))
     replace(ck, "Consumer", partial(Consumer, network))
     replace(connection, "AdminClient", partial(AdminClient, network))
-    replace(blocks, "Consumer", partial(ColumnConsumer, network))
+    replace(consumers, "Consumer", partial(ColumnConsumer, network))
     replace(connection, "diagnose", lambda _: None)
-    replace(blocks, "_idle", {})
-    replace(blocks, "_congestion", {})
+    replace(consumers, "_pools", {})
     # Nothing is queued through the C API, so every record takes the binding's `produce`.
     replace(librdkafka, "queue", lambda *_, **__: 0)

@@ -105,6 +105,11 @@ class Ledger:
         topics = {topic for topic, _ in transaction.records}
         log = next((log for topic, log in self._by_topic.items() if topic in topics), None)
         if log is None:
+            groups = {group for group, *_ in transaction.offsets}
+            for each in self.logs:
+                if names.group(each.deployed.pipeline, each.deployed.stage.name) in groups:
+                    self._require_group_offsets(each, transaction)
+                    require_equal(each.done["batch"], each.planned["batch"], "the batch of the group's offsets")
             in_use = {
                 name for each in self.logs for name in (each.deployed.changelog_topic, each.deployed.stage.output.topic)
             }
@@ -159,7 +164,8 @@ class Ledger:
         last, log.done = log.done, done
         self.batches_done += done["batch"] > last["batch"]
         require_equal(done["batch"], log.planned["batch"], "the finished batch")
-        self._require_group_offsets(log, transaction)
+        if transaction.offsets:
+            self._require_group_offsets(log, transaction)
         if done["batch"] > last["batch"] and log is self.chain[0]:
             self._results.on_read(log.planned)
         if done["batch"] > last["batch"] and log is self.chain[-1]:

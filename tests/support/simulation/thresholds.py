@@ -22,6 +22,8 @@ def _slow_replay(_folder):
 # Each has the product's value in a third of the histories, and else one of these.
 _LIMITS = {
     (blocks, "BLOCK_RECORDS"): [3, 20],
+    (blocks, "SHORT_BYTES"): [1, 200],
+    (blocks, "_TOGETHER_BYTES"): [100],
     (reader, "TAIL_OFFSETS"): [4, 16],
     (batch_log, "SUMMARY_OFFSETS"): [1, 8],
     (reader, "_REPLAY_CHUNK"): [3, 20],

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import time
 from collections.abc import Generator, Iterator
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 import confluent_kafka as ck
 import pyarrow as pa
@@ -15,9 +14,9 @@ import pytest
 
 from statestore.config import KafkaConfig
 from statestore.errors import Unavailable
-from statestore.kafka import blocks
 from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import BlockReader
+from statestore.kafka.consumers import ConsumerPool, Fetching
 from statestore.kafka.librdkafka import Consumer
 from statestore.kafka.offsets import OffsetsGone
 from statestore.kafka.producer import TransactionalProducer
@@ -62,7 +61,7 @@ def numbered(count: int, start: int = 0) -> list[tuple[int, bytes]]:
 
 def kept(config: KafkaConfig) -> list[Consumer]:
     """The pooled idle consumers. There is at most one, since these tests read one range at a time."""
-    return list(blocks._idle.get(json.dumps(asdict(config), sort_keys=True), []))
+    return list(ConsumerPool.of(config).idle[Fetching.ON_DEMAND])
 
 
 def test_a_range_may_end_in_or_consist_of_markers_and_aborted_records(config: KafkaConfig, topic: str) -> None:

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pyarrow as pa
 import pytest
 
+from pipelines.config import names
 from pipelines.driver.query import QueryDriver, take_over
 from pipelines.engine.clock import Clock
 from pipelines.engine.job import StagedBatch
@@ -16,8 +17,12 @@ from pipelines.operators.base import PENDING
 from pipelines.plan.stage import StageInput, StageOutput
 from pipelines.spark.session import SparkStart
 from statestore.errors import Unrecoverable
+from statestore.failpoints import arm
+from statestore.kafka.admin import Admin
+from statestore.kafka.groups import GroupOffsets
 from statestore.log.batch_log import Recompute
-from tests.support.chains import ChainWorld, two_stages
+from tests.support.chains import ChainWorld, Killed, two_stages
+from tests.support.mock_kafka import MockKafka
 from tests.support.programs import RESULTS, WORDS, word_count, word_stage
 from tests.support.waiting import await_
 
@@ -193,3 +198,48 @@ def test_a_poison_record_of_one_input_spares_the_same_offset_of_the_other(world,
     assert ["a=1"] == world.results()
     (letter,) = world.records(f"{world.name}-dead-letters")
     assert (b"bad", world.sources[1].encode()) == (letter.value, dict(letter.headers)["source-topic"])
+
+
+def test_the_group_gets_its_offsets_at_the_end_when_idle_and_after_a_kill(world, monkeypatch):
+    def committed():
+        group = GroupOffsets(world.kafka, names.group(world.name, "q_1"))
+        return group.committed([(world.sources[0], 0)], stable=False).get((world.sources[0], 0), (0,))[0]
+
+    def two_batches():
+        chain = world.launch()
+        for _ in range(2):
+            world.send("a")
+            assert chain.await_available(60)
+        return chain
+
+    monkeypatch.setattr("pipelines.driver.batch_log._OFFSETS_S", 600)
+    monkeypatch.setattr("pipelines.driver.batch_log._OFFSETS_MAX_S", 600)
+    world.deploy(two_stages(world.name, world.sources, world.output))
+    chain = two_batches()
+    assert committed() == 1
+    chain.stop()
+    assert chain.join(60)
+    await_("the offsets at a stop", lambda: committed() == 2)
+
+    chain = two_batches()
+    arm(world.points, "driver.offsets-sent")
+    chain.stop()
+    assert chain.join(60) and isinstance(chain.error, Killed) and committed() == 3
+    monkeypatch.setattr("pipelines.driver.batch_log._OFFSETS_S", 0.1)
+    world.launch()
+    await_("the offsets of an idle successor", lambda: committed() == 4)
+    assert world.results() == ["a=1", "a=2", "a=3", "a=4"]
+
+
+def test_a_cluster_without_delete_records_is_named_until_a_trim_succeeds(world, monkeypatch):
+    lacking = MockKafka()
+    world.deploy(two_stages(world.name, world.sources, world.output))
+    world.send("a b")
+    trim = Admin(lacking.config).trim_all
+    with monkeypatch.context() as patched:
+        patched.setattr(Admin, "trim_all", lambda *_: trim("t", {0: 0}))
+        lockstep = world.run().lockstep
+    (text,) = lockstep.untrimmed.values()
+    assert "Kafka rejects DeleteRecords" in text and "support" in text, text
+    lockstep.trim()
+    assert not lockstep.untrimmed

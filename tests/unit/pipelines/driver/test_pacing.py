@@ -28,6 +28,12 @@ def test_an_idle_query_polls_less_often_until_it_has_a_batch(idle_s, poll_s):
     assert polls_after(idle_s) == pytest.approx((poll_s, 0.1))
 
 
+@pytest.mark.parametrize(("partitions", "interval_s"), [(0, 0.1), (10, 0.1), (30, 0.3), (75, 0.75), (400, 0.75)])
+def test_input_in_many_partitions_lengthens_only_the_default_interval(partitions, interval_s):
+    assert Pacing(None).after_batch_s(partitions) == pytest.approx(interval_s)
+    assert Pacing(0.02).after_batch_s(partitions) == 0.02
+
+
 @pytest.mark.parametrize("idle_s", [0, 3600])
 def test_a_sink_has_a_longer_default_and_the_setting_overrides_both(idle_s):
     assert polls_after(idle_s, is_slow=True) == (0.5, 0.5)
@@ -43,6 +49,7 @@ def test_the_pause_after_a_batch_follows_the_backlog_and_the_trigger(monkeypatch
     waits, schedule = [], TriggerSchedule(trigger_s, aligned=True, clock=lambda: 0.0)
     schedule.fired(0, ran=True)
     chain = SimpleNamespace(_pacing=Pacing(None, clock=lambda: 0.0), stopping=SimpleNamespace(wait=waits.append))
+    chain.last_runs = [SimpleNamespace(planned=SimpleNamespace(ranges=()))]
     QueryDriver._pause(chain, 0.0, schedule, ran=True, behind=behind)
     assert sum(waits) == pytest.approx(expected_s)
 

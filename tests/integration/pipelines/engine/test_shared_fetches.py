@@ -1,0 +1,127 @@
+"""Ranges that are fetched together give the same records and errors as one by one, with fewer requests."""
+
+import random
+from collections import Counter
+from contextlib import ExitStack, closing
+from types import SimpleNamespace
+
+import pytest
+
+from pipelines.driver.query import QueryDriver, take_over
+from pipelines.metastore.deploy import deployed_stages
+from pipelines.metastore.embedded import deploy
+from pipelines.metastore.registry import Registry
+from statestore.config import KafkaConfig
+from statestore.errors import Unavailable
+from statestore.kafka import blocks, consumers
+from statestore.kafka.admin import Admin
+from statestore.kafka.blocks import BlockReader
+from statestore.kafka.connection import AdminRequester
+from statestore.kafka.offsets import OffsetsGone
+from statestore.kafka.producer import TransactionalProducer
+from tests.support.chains import services_of
+from tests.support.feed import SQL
+from tests.support.late_requests import END_TXN, PRODUCE
+from tests.support.relay import Relay
+
+FETCH, LIST_OFFSETS = 1, 2
+
+
+def fill(config, topic, partitions, *transactions):
+    """Each transaction has this many records for every partition. A negative one is aborted."""
+    Admin(config).create(topic, partitions=partitions, settings={})
+    with closing(TransactionalProducer(config, topic)) as producer:
+        producer.init()
+        for count in transactions:
+            producer.begin()
+            for number in range(abs(count) * partitions):
+                producer.produce(topic, key=None, value=b"%d" % number, partition=number % partitions)
+            producer.flush()
+            producer.commit() if count > 0 else producer.abort()
+
+
+def listed(found):
+    return [
+        (each.partition, *pair)
+        for each in found
+        for pair in zip(each.offsets.to_pylist(), each.values.to_pylist(), strict=True)
+    ]
+
+
+@pytest.mark.parametrize("bytes_max", [1_000, blocks._TOGETHER_BYTES])
+def test_any_ranges_give_their_committed_records_in_order(kafka, unique, monkeypatch, bytes_max):
+    monkeypatch.setattr(blocks, "_TOGETHER_BYTES", bytes_max)
+    config, chance = KafkaConfig(kafka), random.Random(5)
+    fill(config, unique, 5, 3, -4, 2, 12_000, -1, 1)
+    reader = BlockReader(config)
+    whole = [listed(reader.read(unique, partition, start=0, end=12_016)) for partition in range(5)]
+    bounds = [*range(14), 2_000, 2_001, *range(12_010, 12_017)]
+    for _ in range(12):
+        ranges = [(chance.randrange(5), *sorted(chance.choices(bounds, k=2))) for _ in range(8)]
+        expected = [each for partition, start, end in ranges for each in whole[partition] if start <= each[1] < end]
+        assert listed(reader.read_all(unique, ranges)) == expected
+
+
+def test_deleted_and_missing_offsets_are_errors(kafka, unique):
+    config = KafkaConfig(kafka)
+    fill(config, unique, 3, 5, 1)
+    Admin(config).trim(unique, 1, before=2)
+    with pytest.raises(OffsetsGone):
+        list(BlockReader(config).read_all(unique, [(0, 0, 5), (1, 0, 5)]))
+    with pytest.raises(Unavailable, match="ends before"):
+        list(BlockReader(config).read_all(unique, [(0, 0, 5), (2, 0, 50)]))
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "client", "kibibytes"),
+    [
+        (0.0001, {}, 512),
+        (0.021, {}, 2560),
+        (1, {}, 8192),
+        (None, {}, 512),
+        (1, {"max.partition.fetch.bytes": "9"}, None),
+    ],
+)
+def test_fetch_sizes_follow_the_link_unless_the_user_sets_them(monkeypatch, round_trip_s, client, kibibytes):
+    monkeypatch.setattr(AdminRequester, "round_trip_s", lambda _: round_trip_s)
+    monkeypatch.setattr(consumers, "Consumer", lambda settings, **_: SimpleNamespace(settings=settings))
+    found = (
+        consumers.ConsumerPool(KafkaConfig("unused:1", client)).take(consumers.Fetching.AHEAD, headers=False).settings
+    )
+    assert found.get("fetch.message.max.bytes") == (kibibytes and 1024 * kibibytes)
+    assert client.items() <= found.items()
+
+
+@pytest.mark.parametrize("partitions", [4, 400])
+def test_the_requests_of_a_batch_do_not_grow_with_the_partitions(settings, kafka, unique, partitions):
+    direct = KafkaConfig(kafka)
+    Admin(direct).create(unique, partitions=partitions, settings={})
+    with ExitStack() as ends:
+        ends.callback(Admin(direct).delete, [unique])
+        producer = ends.enter_context(closing(TransactionalProducer(direct, "", transactions=False)))
+        relay = ends.enter_context(closing(Relay(kafka, round_trip_s=0)))
+        remote = settings.model_copy(update={"bootstrap_servers": relay.address})
+        registry = ends.enter_context(closing(Registry(remote.metastore)))
+        deploy(SQL.format(topic=unique), unique, remote, registry)
+        services = services_of(remote, unique)
+        ends.callback(services.servers.close)
+        (deployed,) = deployed_stages(registry.pipeline(unique))
+        query = ends.enter_context(closing(QueryDriver([(deployed, None)], services)))
+        take_over([query])
+        (stage,) = query.stages
+        stage.track_partitions()
+        # The first batch also connects.
+        for relay.round_trip_s in (0, 0.1):
+            for number in range(400):
+                value = b'{"auction": %d, "price": 1}' % number
+                producer.produce(unique, key=None, value=value, partition=number % partitions)
+            producer.flush()
+            relay.requests.clear()
+            (run,) = query.lockstep.run_next(stage.sources.stable_ends(), due_ms=0, prefetch=False)
+            assert run.staged.records == 400
+        counts = Counter(each.api for each in relay.requests)
+    # Each of four tasks checks for a loss, and writes its changelog, four result partitions and its commit record.
+    assert (counts[LIST_OFFSETS], counts[END_TXN]) == (1 + 4, 2 + 4)
+    # A busy client may send a partition's records in two requests.
+    assert 2 + 4 * 6 <= counts[PRODUCE] <= 2 + 4 * 11
+    assert 1 <= counts[FETCH] <= 4
