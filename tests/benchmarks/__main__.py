@@ -5,6 +5,7 @@
     make bench BENCH='--workload script-window --system rollforward-script --run-seconds 20 --docs /tmp/trial'
     make bench BENCH='--workload tumbling --system rollforward --set tasks=8'
     make bench BENCH='--workload latency restart'
+    make bench BENCH_PARTITIONS=96 BENCH='--workload latency --round-trip-ms 20'
     make bench BENCH='--workload soak --minutes 60'
     make bench BENCH='--tables'                                    tables and charts again from the saved results
 
@@ -26,10 +27,12 @@ from pathlib import Path
 from infra.jars import read_lock
 from pipelines.config.settings import Settings
 from tests.benchmarks import document, report, throughput
-from tests.benchmarks.rounds import Figures, interleaved, open_broker, tell
+from tests.benchmarks.remote import at_a_distance
+from tests.benchmarks.rounds import Figures, interleaved, open_broker, run_name, tell
 from tests.benchmarks.scenarios import SCENARIOS, Options
 from tests.benchmarks.systems import SYSTEMS, Broker, NotPossible
 from tests.benchmarks.systems.rollforward import Rollforward
+from tests.benchmarks.topics import NARROW, PARTITIONS
 from tests.benchmarks.workloads import ALL, GROUPS, SCRIPTS
 
 
@@ -50,6 +53,7 @@ def parser() -> argparse.ArgumentParser:
         metavar="NAME=VALUE",
         help="Rollforward settings to change; the results are saved beside those with default settings",
     )
+    parser.add_argument("--round-trip-ms", type=int, default=0, help="to Kafka, the database and S3; default: loopback")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument(
         "--resume", action="store_true", help="keep the saved rounds, and run only those that are missing"
@@ -87,12 +91,13 @@ def main(arguments: list[str] | None = None) -> None:
     """Measure, save the results after each run, and write the tables. Exits with an error if a run failed."""
     options = parser().parse_args(arguments)
     typed = shlex.join(sys.argv[1:] if arguments is None else arguments)
+    make = "make bench" if PARTITIONS == NARROW else f"make bench BENCH_PARTITIONS={PARTITIONS}"
     failed: list[str] = []
     try:
         if not options.tables:
             with open_broker(options.data) as (broker, folder):
                 broker = replace(broker, changed=dict(options.set), logs=options.logs)
-                failed = measure(options, broker, folder, f"make bench BENCH='{typed}'" if typed else "make bench")
+                failed = measure(options, broker, folder, f"{make} BENCH='{typed}'" if typed else make)
     finally:
         print(document.update(options.docs))
     if failed:
@@ -110,13 +115,17 @@ def measure(options: argparse.Namespace, broker: Broker, folder: Path, command: 
     failed, ended = [], set()
     for number, name, system in interleaved(systems, options.rounds):
         versions = {system: SYSTEMS[system].version(), **shared_versions()}
-        results = report.Results(report.results_file(options.docs), name, label(system, broker), command, versions)
+        saved_as = report.with_link(name, PARTITIONS, options.round_trip_ms)
+        results = report.Results(report.results_file(options.docs), saved_as, label(system, broker), command, versions)
         if (name, system) in ended or (options.resume and results.rounds() > number):
             continue
         if number == 0:
             results.clear()
         try:
-            figures, units = run_one(name, system, broker, folder, options)
+            with at_a_distance(
+                broker, SYSTEMS[system], folder / run_name(name, "servers"), options.round_trip_ms
+            ) as seen:
+                figures, units = run_one(name, system, seen, folder, options)
         except Exception as error:
             ended.add((name, system))
             reason = str(error).splitlines()[0] if str(error) else type(error).__name__

@@ -25,6 +25,7 @@ Numbers = npt.NDArray[np.int64]
 Ends = Sequence[int]
 # Part of every topic's name. Raise it when the generated records change, so that a kept broker gets the new ones.
 GENERATION = 1
+CYCLE = 1_000_000 // PARTITIONS * PARTITIONS
 
 
 @dataclass(frozen=True)
@@ -41,7 +42,7 @@ class Source:
 
     def load(self, bootstrap: str, records: int, tell: Callable[[str], None]) -> str:
         """Return the name of the topic with so many records, after filling it unless the broker has it."""
-        topic = f"source-{self.name}-{records}-v{GENERATION}"
+        topic = f"source-{self.name}-{records}-p{PARTITIONS}-v{GENERATION}"
         if topics.end_offsets(bootstrap, topic) != records:
             tell(f"filling {topic}")
             topics.delete_all_of(bootstrap, topic)
@@ -67,7 +68,7 @@ def generated(name: str, size: int, records_of: Callable[[Numbers], pa.RecordBat
 def dealt(drawn: pd.DataFrame, keys: pa.Array, length: int) -> pd.DataFrame:
     """Choose `length` of the drawn rows so that row n has a key that Java's partitioner sends to row n's partition."""
     owners = partitions_of(keys, PARTITIONS)
-    shares = [np.flatnonzero(owners == partition)[: length // PARTITIONS] for partition in range(PARTITIONS)]
+    shares = [np.resize(np.flatnonzero(owners == partition), length // PARTITIONS) for partition in range(PARTITIONS)]
     return drawn.take(np.stack(shares, axis=1).ravel()).reset_index(drop=True)
 
 

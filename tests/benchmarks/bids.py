@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from statestore.columnar.columns import RECORDS
-from tests.benchmarks.backlogs import Ends, Numbers, Source, dealt, generated, is_read, rows_reached, times_read
+from tests.benchmarks.backlogs import CYCLE, Ends, Numbers, Source, dealt, generated, is_read, rows_reached, times_read
 from tests.benchmarks.models import Rows, Stream
 from tests.benchmarks.topics import CHUNK, produce
 
@@ -36,7 +36,7 @@ class Draw:
     prices: int = 10_000
     key: tuple[str, ...] = ("auction",)
     step_ms: int = 1
-    cycle: int = 1_000_000
+    cycle: int = CYCLE
 
     def source(self, name: str, size: int) -> Source:
         """The topic of these bids."""

@@ -17,6 +17,13 @@ END = "<!-- end of results -->"
 COMPARED = {"records_per_s": "ratio", "whole_run_records_per_s": "with start-up", "memory_mb": "memory ratio"}
 # The scenarios that share a table, with a column for each size and system.
 LARGE_STATE = ("large-state-tenth", "large-state")
+# The metrics in the table of a wide and remote Kafka.
+REMOTE = {
+    "p50_ms": "median (ms)",
+    "p99_ms": "99th percentile (ms)",
+    "records_per_s": "steady records/s",
+    "driver_first_s": "kill to first result (s)",
+}
 # The metrics in the table of all runs.
 DETAILS = {
     "first_minute_records": "records in the first 60 s",
@@ -65,6 +72,7 @@ def update(docs: Path) -> str:
         *comparison_section(rows, "The same script on Spark and here", SCRIPTS, SPARK, "Spark"),
         *comparison_section(rows, "SQL beside Kafka Streams", WORKLOADS, STREAMS, "Kafka Streams"),
         *(f"![{title}](images/{file})" for title, file in images),
+        *remote_section(rows),
         *large_state_section(rows),
         *scenario_sections(rows),
         *failures(rows),
@@ -96,6 +104,21 @@ def comparison_section(
             lines.append([workload.what, *rates, *cells, shown(value_of(rows, name, pair[0], "memory_mb"))])
     heads = ["steady records/s", "Rollforward", peer, *COMPARED.values(), "Rollforward's peak (MiB)"]
     return [f"## {title}", table(heads, lines)] if lines else []
+
+
+def remote_section(rows: Sequence[Row]) -> list[str]:
+    """One table of the runs with many partitions or through the relay. Empty if there are none."""
+    lines = []
+    for name in sorted({row["workload"] for row in rows if ", " in row["workload"]}):
+        for metric, what in REMOTE.items():
+            values = {
+                system.removesuffix("-transactional"): value_of(rows, name, system, metric)
+                for system in systems(rows, name)
+            }
+            if any(values.values()):
+                lines.append([f"{name}: {what}", *(shown(values.get(system)) for system in (*STREAMS, *SPARK))])
+    heads = ["", "Rollforward, SQL", "Kafka Streams", "Rollforward, script", "Spark"]
+    return ["## A wide and remote Kafka", table(heads, lines)] if lines else []
 
 
 def large_state_section(rows: Sequence[Row]) -> list[str]:

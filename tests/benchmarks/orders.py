@@ -17,11 +17,10 @@ import pyarrow.compute as pc
 
 from statestore.columnar.columns import RECORDS
 from tests.benchmarks import documents
-from tests.benchmarks.backlogs import Numbers, dealt, generated
+from tests.benchmarks.backlogs import CYCLE, Numbers, dealt, generated
 from tests.benchmarks.bids import FIRST_MS
 from tests.benchmarks.topics import PARTITIONS
 
-CYCLE = 1_000_000
 CUSTOMERS = 10_000
 # Ids count from here, so that all have nine digits.
 FIRST_ID = 100_000_000
@@ -48,7 +47,7 @@ def cycle() -> pd.DataFrame:
     drawn = pd.DataFrame({name: random.integers(0, most, CYCLE * 5 // 4) for name, most in bounds.items()})
     orders = dealt(drawn, text(drawn["customer"]).cast(pa.binary()), CYCLE)
     rows = np.arange(CYCLE)
-    back = PARTITIONS * random.integers(1, 1_000, CYCLE) * (random.random(CYCLE) < 0.025)
+    back = PARTITIONS * random.integers(1, 4_000 // PARTITIONS, CYCLE) * (random.random(CYCLE) < 0.025)
     back[back > rows % _BLOCK] = 0
     back[back[rows - back] > 0] = 0
     return orders.take(rows - back).reset_index(drop=True).assign(back=back, is_cut=random.random(CYCLE) < 0.01)

@@ -33,10 +33,10 @@ from aiokafka.record.util import calc_crc32c
 
 from statestore.columnar.murmur2 import partitions_of
 from tests.benchmarks import bids
-from tests.benchmarks.topics import PARTITIONS
+from tests.benchmarks.topics import NARROW, PARTITIONS
 
 Auctions = npt.NDArray[np.int64]
-# Each partition gets one batch per tick. At low rates the tick is stretched to hold at least one record.
+# Four partitions in turn get one batch per tick. At low rates the tick is stretched to hold at least one record.
 TICK_S = 0.01
 # The number of records to pre-encode, and the minimum and maximum number of batches per partition.
 MADE = 800_000
@@ -80,7 +80,7 @@ class Batch:
 
 @dataclass(frozen=True)
 class Supply:
-    """Batches of `size` records for each partition; one of each goes out every `period_s`."""
+    """Batches of `size` records for each partition; four go out every `period_s`."""
 
     batches: list[list[Batch]]
     size: int
@@ -89,7 +89,7 @@ class Supply:
     @classmethod
     def of(cls, rate: float, keys: int) -> Supply:
         """A supply for a total of `rate` records per second."""
-        size = max(1, round(rate * TICK_S / PARTITIONS))
+        size = max(1, round(rate * TICK_S / NARROW))
         least, most = MADE_BATCHES
         count = min(max(MADE // (PARTITIONS * size), least), most)
         # Draw a fifth more than needed, since partitions do not get equal shares.
@@ -101,11 +101,12 @@ class Supply:
             _batches(drawn[mine], records.filter(pa.array(mine)), size, count)
             for mine in (owners == partition for partition in range(PARTITIONS))
         ]
-        return cls(batches, size, PARTITIONS * size / rate)
+        return cls(batches, size, NARROW * size / rate)
 
-    def turn(self, number: int) -> list[Batch]:
-        """One batch for each partition."""
-        return [each[number % len(each)] for each in self.batches]
+    def turn(self, number: int) -> dict[int, Batch]:
+        """One batch for each of the next four partitions."""
+        places = (divmod(at, PARTITIONS) for at in range(number * NARROW, (number + 1) * NARROW))
+        return {partition: self.batches[partition][lap % len(self.batches[partition])] for lap, partition in places}
 
 
 def _batches(auctions: Auctions, records: pa.RecordBatch, size: int, most: int) -> list[Batch]:
@@ -143,8 +144,8 @@ async def run(bootstrap: str, topic: str, supply: Supply, *, seconds: float) -> 
             if stopped.is_set():
                 break
             batches, due_ms = supply.turn(turn), int(due * 1000)
-            sent += [(batch.auctions, due_ms) for batch in batches]
-            records = [(partition, batch.at(due_ms)) for partition, batch in enumerate(batches)]
+            sent += [(batch.auctions, due_ms) for batch in batches.values()]
+            records = [(partition, batch.at(due_ms)) for partition, batch in batches.items()]
             request = ProduceRequest(transactional_id=None, required_acks=-1, timeout=60_000, topics=[(topic, records)])
             flying.add(task := sending.create_task(_send(client, leader.nodeId, request)))
             task.add_done_callback(flying.discard)

@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tests.benchmarks.topics import NARROW
+
 OURS, OUR_SCRIPT = "rollforward", "rollforward-script"
 Row = dict[str, Any]
 DOCS = Path("docs/reference")
@@ -27,6 +29,13 @@ _RESULTS = Path("tests/benchmarks/results")
 def results_file(docs: Path, name: str = "benchmarks.json") -> Path:
     """The saved results behind the page in `docs`. A trial keeps them in its own folder."""
     return (_RESULTS if docs == DOCS else docs) / name
+
+
+def with_link(workload: str, partitions: int, round_trip_ms: int) -> str:
+    """The name under which a workload's results are saved. It tells if Kafka was wide or remote."""
+    if partitions == NARROW and not round_trip_ms:
+        return workload
+    return f"{workload}, {partitions} partitions, {round_trip_ms} ms"
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
@@ -14,21 +15,23 @@ from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
 from statestore.kafka.librdkafka import queue_yielding_rejected
 
-PARTITIONS = 4
+# The partitions of a result topic, and of a source. The generated records depend on the second.
+NARROW = 4
+PARTITIONS = int(os.environ.get("BENCH_PARTITIONS", NARROW))
 QUEUED_MAX = 500_000
 # The number of records generated at a time.
 CHUNK = 100_000
 
 
-def create(bootstrap: str, *names: str) -> None:
+def create(bootstrap: str, *names: str, partitions: int = PARTITIONS) -> None:
     """Topics that keep records of any age; returns when the broker leads all their partitions."""
     admin = AdminClient({"bootstrap.servers": bootstrap})
-    new = [NewTopic(name, PARTITIONS, 1, config={"retention.ms": "-1"}) for name in names]
+    new = [NewTopic(name, partitions, 1, config={"retention.ms": "-1"}) for name in names]
     for future in admin.create_topics(new).values():
         future.result()
     asking = Admin(KafkaConfig(bootstrap))
     for name in names:
-        asking.ends(name, partitions=PARTITIONS)
+        asking.ends(name, partitions=partitions)
 
 
 def delete_all_of(bootstrap: str, part: str) -> None:

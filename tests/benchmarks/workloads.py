@@ -13,7 +13,7 @@ import pipelines
 from ops.demo import expected as demo_expected
 from ops.demo import flights as demo_flights
 from tests.benchmarks import bids, order_results, orders
-from tests.benchmarks.backlogs import Ends, Source
+from tests.benchmarks.backlogs import CYCLE, Ends, Source
 from tests.benchmarks.bids import Draw
 from tests.benchmarks.enriched_results import EnrichedTotals
 from tests.benchmarks.models import Expected
@@ -76,8 +76,8 @@ FLIGHTS_MAX = 5_100_000
 BIDS = {
     "bids-10000": (Draw(auctions=10_000), 100_000_000),
     "bids-100000": (Draw(auctions=100_000), 72_000_000),
-    "bids-500000": (Draw(auctions=500_000, cycle=4_000_000), 32_000_000),
-    "bids-by-pair": (Draw(auctions=500, bidders=1_000, key=("auction", "bidder"), cycle=4_000_000), 24_000_000),
+    "bids-500000": (Draw(auctions=500_000, cycle=4 * CYCLE), 32_000_000),
+    "bids-by-pair": (Draw(auctions=500, bidders=1_000, key=("auction", "bidder"), cycle=4 * CYCLE), 24_000_000),
     "bids-by-bidder": (Draw(auctions=1_000, key=("bidder",)), 8_000_000),
     "bids-by-day": (Draw(auctions=10_000, prices=2_000_000, key=("auction", "day"), step_ms=36), 24_000_000),
 }

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from tests.benchmarks.remote import with_s3
 from tests.benchmarks.scenarios import idle, large_state, latency, light, nothing, restart, soak
 from tests.benchmarks.scenarios.base import Options, Scenario
 
@@ -20,7 +21,7 @@ def _large_state(name: str, keys: Callable[[Options], int]) -> Scenario:
         keys=keys,
         workload=large_state.WORKLOAD,
         fill=large_state.fill,
-        servers=large_state.with_s3,
+        servers=with_s3,
     )
 
 

@@ -6,13 +6,11 @@ waiting for a snapshot. Each gap lasts until the results of all markers are visi
 
 from __future__ import annotations
 
-import json
 import signal
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -25,11 +23,10 @@ from tests.benchmarks.progress import watch
 from tests.benchmarks.rounds import Figures, tell
 from tests.benchmarks.scenarios.base import TOTALS, await_, await_committed, require_newest
 from tests.benchmarks.scenarios.restart import MARKS, Kills
-from tests.benchmarks.systems import Broker, System
+from tests.benchmarks.systems import System
 from tests.benchmarks.systems.rollforward import Rollforward
 from tests.benchmarks.throughput import RUN_TIMEOUT_S, PeakMemory
 from tests.benchmarks.workloads import SCRIPT_FOLDER
-from tests.release.production.servers import Minio
 from tests.support.present import present
 from tests.support.server_pool import Pool
 
@@ -45,8 +42,6 @@ UNITS = {
     "estimated_restore_s": "s",
     "lost_host_s": "s",
 }
-_BUCKET = "benchmark"
-_POLICY = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3:::*"}]}
 
 
 def backlog(keys: int) -> Numbers:
@@ -58,20 +53,6 @@ def fill(bootstrap: str, topic: str, keys: int) -> None:
     """Produce the backlog."""
     numbers = backlog(keys)
     generated(topic, len(numbers), lambda rows: documents.records(numbers[rows])).fill(bootstrap, topic, len(numbers))
-
-
-@contextmanager
-def with_s3(broker: Broker, folder: Path) -> Iterator[Broker]:
-    """Run MinIO, and have Rollforward keep its snapshots there."""
-    server, key, secret = Minio(folder), "benchmark", "benchmarks-password"
-    try:
-        server.add_user(key, secret, _BUCKET, json.dumps(_POLICY))
-        credentials = folder / "credentials"
-        credentials.write_text(f"[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n")
-        s3 = {"s3_endpoint_url": server.url, "s3_credentials_file": str(credentials), "s3_region": "us-east-1"}
-        yield replace(broker, changed={"snapshot_url": f"s3://{_BUCKET}/snapshots", **s3, **broker.changed})
-    finally:
-        server.stop()
 
 
 def measure(system: System, keys: int) -> Figures:

@@ -17,9 +17,10 @@ import pandas as pd
 
 from tests.benchmarks.cpu import CpuMeter
 from tests.benchmarks.paced import Paced
-from tests.benchmarks.rounds import Figures
+from tests.benchmarks.rounds import Figures, tell
 from tests.benchmarks.scenarios.base import Options, Tail, await_committed, require_totals
 from tests.benchmarks.systems import System
+from tests.support.present import present
 
 KEYS = 10_000
 RATE = 200
@@ -41,6 +42,7 @@ def measure(system: System, options: Options) -> Figures:
     metered: list[tuple[CpuMeter, float]] = []
     after_warm_up = Timer(options.seconds / 3, lambda: metered.append((system.cpu_meter(), time.monotonic())))
     after_warm_up.start()
+    logged = _bookkeeping_bytes(system)
     try:
         seen = _results(system, tail, paced, known)
         ((meter, began),) = metered
@@ -50,6 +52,8 @@ def measure(system: System, options: Options) -> Figures:
         after_warm_up.cancel()
         paced.kill()
         tail.close()
+    per_day = (_bookkeeping_bytes(system) - logged) / options.seconds * 86_400
+    tell(f"{system.name}: batch log, offsets and transaction state grow by {per_day / 2**30:.2f} GiB a day")
     await_committed(system, KEYS + len(sent))
     require_totals(system, KEYS, sent)
     measured = latencies_ms(sent, seen, known)[len(sent) // 3 :]
@@ -61,6 +65,12 @@ def measure(system: System, options: Options) -> Figures:
         "rate_per_s": len(sent) / options.seconds,
         "cpu_percent_of_a_core": 100 * cores,
     }
+
+
+def _bookkeeping_bytes(system: System) -> int:
+    data = present(system.broker.stack).broker.home / "data"
+    topics = (f"{system.run}*-batches", "__consumer_offsets", "__transaction_state")
+    return sum(file.stat().st_size for topic in topics for file in data.glob(f"{topic}-*/*.log"))
 
 
 def _results(system: System, tail: Tail, paced: Paced, known: Counts) -> pd.DataFrame:

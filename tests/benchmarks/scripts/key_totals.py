@@ -23,6 +23,7 @@ bids = (
     .option("kafka.bootstrap.servers", bootstrap)
     .option("kafka.max.poll.records", 20_000)
     .option("kafka.max.partition.fetch.bytes", 4 * 1024 * 1024)
+    .option("kafka.fetch.max.wait.ms", 10)
     .option("subscribe", source)
     .option("startingOffsets", "earliest")
     .option("maxOffsetsPerTrigger", 1_000_000)

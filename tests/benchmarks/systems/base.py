@@ -35,7 +35,8 @@ class Broker:
 
     `interval_s` is the commit interval of Kafka Streams, Quix and Flink. `changed` has the Rollforward settings that
     differ from their defaults. `logs` is a folder that gets a copy of each run's log. `spark_conf` has further
-    properties of stock Spark. `stack` runs the broker, if the benchmark started it.
+    properties of stock Spark. `stack` runs the broker, if the benchmark started it. `relay` is the address of a
+    proxy that the systems use in place of the broker's.
     """
 
     found: Settings
@@ -45,16 +46,22 @@ class Broker:
     logs: Path | None = None
     spark_conf: Mapping[str, str] = field(default_factory=dict)
     stack: Stack | None = None
+    relay: str = ""
 
     @property
     def bootstrap(self) -> str:
         """Its address."""
         return self.found.bootstrap_servers
 
+    @property
+    def address(self) -> str:
+        """The address at which the systems reach it."""
+        return self.relay or self.bootstrap
+
     def settings(self, run: str, folder: Path) -> Settings:
         """Rollforward's settings for one run."""
         java = {"java_home": self.found.java_home, "class_archive": self.found.class_archive}
-        return settings_for(folder, self.bootstrap, service=run, **java, **self.changed)
+        return settings_for(folder, self.address, service=run, **java, **self.changed)
 
 
 class NotPossible(Exception):
@@ -249,7 +256,7 @@ class System(Run, ABC):
 
     def create_outputs(self) -> None:
         """The topics of its results, for systems that expect them."""
-        topics.create(self.broker.bootstrap, *self.output_topics().values())
+        topics.create(self.broker.bootstrap, *self.output_topics().values(), partitions=topics.NARROW)
 
     @property
     def interval_ms(self) -> int:

@@ -28,7 +28,7 @@ class KafkaStreams(System):
         self.create_outputs()
 
     def start(self) -> None:
-        arguments = [self.workload.peer, self.broker.bootstrap, self.run, self.topic, str(self.folder / "state")]
+        arguments = [self.workload.peer, self.broker.address, self.run, self.topic, str(self.folder / "state")]
         self.spawn([*self._command, *arguments], {"TRANSACTIONAL_STORES": str(self.transactional_stores).lower()})
 
     def inner_topics(self) -> list[str]:

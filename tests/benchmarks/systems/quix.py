@@ -37,7 +37,7 @@ class QuixStreams(System):
         self.create_outputs()
 
     def start(self) -> None:
-        arguments = [self.workload.peer, self.broker.bootstrap, self.run, self.topic, str(self.folder / "state")]
+        arguments = [self.workload.peer, self.broker.address, self.run, self.topic, str(self.folder / "state")]
         self.spawn([str(self._python), str(FOLDER / "quix_app.py"), *arguments])
 
     def inner_topics(self) -> list[str]:

@@ -91,10 +91,11 @@ class Rollforward(System):
         return np.frombuffer(plain.buffers()[1], ">i8", len(plain), 8 * plain.offset).astype(np.int64)
 
     def stop_and_age(self) -> None:
-        """Stop the driver, and make the pipeline a year old."""
+        """Stop the driver, and make the pipeline a year old. That would take too long through a relay."""
         pipeline = self.pipeline
         pipeline.stop(600)
-        make_old(present(self.broker.stack), pipeline.settings, pipeline.registry, self.run)
+        if not self.broker.relay:
+            make_old(present(self.broker.stack), pipeline.settings, pipeline.registry, self.run)
 
     def start_supervised(self) -> None:
         """Start the driver, and the local stack's watcher, which then is the root process."""

@@ -12,6 +12,7 @@ from pipelines.engine.clock import is_unfinished
 from pipelines.metastore.deploy import DeployedStage, deployed_stages, source_positions
 from pipelines.metastore.registry import BatchRow, Registry
 from pipelines.scripts.deployment.definition import Request
+from statestore.config import KafkaConfig
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import BatchesLog
 from tests.benchmarks.backlogs import Ends, Numbers
@@ -78,5 +79,5 @@ class RollforwardScript(ScriptSystem, Rollforward):
 
     @cached_property
     def _logs(self) -> list[BatchesLog]:
-        reader = Reader(self.pipeline.settings.kafka_config())
+        reader = Reader(KafkaConfig(self.broker.bootstrap))
         return [BatchesLog(reader, each.batches_topic, tasks=each.stage.tasks) for each in self._stages]

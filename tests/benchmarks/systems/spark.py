@@ -63,7 +63,7 @@ class ScriptSystem(System):
         else:
             self.create_outputs()
             (target,) = self.output_topics().values()
-        arguments = [self.broker.bootstrap, *self.sources, target, str(self.folder / "checkpoint")]
+        arguments = [self.broker.address, *self.sources, target, str(self.folder / "checkpoint")]
         return self.workload.script, arguments, needed
 
     def output_topics(self) -> dict[str, str]:
@@ -110,9 +110,11 @@ class Spark(ScriptSystem):
     def start(self) -> None:
         (temporary := self.local_state).mkdir(exist_ok=True)
         options = [
-            *("--master", "local[2]", "--driver-memory", HEAP),
+            # Each partition is a task, which waits for its own fetches.
+            *("--master", "local[8]" if self.broker.relay else "local[2]", "--driver-memory", HEAP),
             *("--driver-class-path", os.pathsep.join(map(str, self._jars))),
             *("--driver-java-options", f"-Djava.io.tmpdir={temporary}"),
+            *("--conf", f"spark.kafka.consumer.cache.capacity={max(64, 2 * PARTITIONS)}"),
             *("--conf", "spark.ui.enabled=false", "--conf", "spark.log.level=ERROR"),
             *(word for name, value in self.broker.spark_conf.items() for word in ("--conf", f"{name}={value}")),
         ]

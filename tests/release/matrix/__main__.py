@@ -26,6 +26,7 @@ def main() -> int:
     parser.add_argument(
         "--small", action="store_true", help="use the default batch settings, not Spark for every batch"
     )
+    parser.add_argument("--round-trip-ms", type=int, default=0, help="to Kafka; default: loopback")
     instead = parser.add_mutually_exclusive_group()
     instead.add_argument("--script", action="store_true", help="run the PySpark job in place of the SQL pipeline")
     instead.add_argument("--joins", action="store_true", help="run SQL joins, sessions and ranking in its place")
@@ -48,7 +49,9 @@ def main() -> int:
     home = Path(tempfile.mkdtemp(prefix="crash-matrix-"))
     outcomes: list[Outcome] = []
     try:
-        with closing(kind(home, arguments.seed, small=arguments.small)) as bench:
+        with closing(
+            kind(home, arguments.seed, small=arguments.small, round_trip_s=arguments.round_trip_ms / 1000)
+        ) as bench:
             deadline = time.monotonic() + arguments.minutes * 60
             for number, name in enumerate(chosen):
                 outcomes += run(bench, [name], arguments.seed + number, logs=logs)

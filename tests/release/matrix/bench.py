@@ -35,6 +35,7 @@ from tests.release.matrix.auditor import Auditor
 from tests.release.matrix.workload import SQL, Workload
 from tests.support.network import Network, ProxiedBroker
 from tests.support.own_broker import quick_compiler
+from tests.support.relay import PlainRelay
 from tests.support.small_disk import SmallDisk
 from tests.support.waiting import TooLate
 
@@ -51,15 +52,18 @@ class Bench:
 
     With `small`, the batch settings are the defaults, so the driver computes small batches itself. Otherwise Spark
     computes all of them, one in `batch_interval_s`.
-    `spark_start` is at-once so that there is a JVM to kill, unless no fault needs one.
+    `spark_start` is at-once so that there is a JVM to kill, unless no fault needs one. `round_trip_s` delays Kafka.
     """
 
     queries: tuple[str, ...] = ("hot", "uniq", "cheap", "balances")
     more_settings: Mapping[str, Any] = {}
     batch_interval_s = 0.3
 
-    def __init__(self, home: Path, seed: int, *, small: bool = False, spark_start: str = AT_ONCE) -> None:
+    def __init__(
+        self, home: Path, seed: int, *, small: bool = False, spark_start: str = AT_ONCE, round_trip_s: float = 0
+    ) -> None:
         self.home = home
+        self._round_trip_s = round_trip_s
         with ExitStack() as ends:
             self._start(ends, seed, small=small, spark_start=spark_start)
             # If startup fails, the parts already started are stopped in reverse order.
@@ -81,6 +85,10 @@ class Bench:
         ends.callback(self.stack.down, wipe=True)
         ends.enter_context(quick_compiler())
         self.stack.up(components=["kafka"])
+        if self._round_trip_s:
+            relay = PlainRelay(f"{ports.HOST}:{proxied}", round_trip_s=self._round_trip_s)
+            ends.callback(relay.close)
+            proxied = int(relay.address.rpartition(":")[2])
         self.network = Network(proxy=proxy, proxied=proxied)
         ends.callback(self.network.close)
         batches: dict[str, Any] = {} if small else {"small_batch_records": 0, "batch_interval_s": self.batch_interval_s}
