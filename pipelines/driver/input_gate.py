@@ -45,12 +45,14 @@ class InputGate:
 
     def __init__(self, group: Sequence[QueryNode], graph: QueryGraph, settings: Settings, *, until_end: bool) -> None:
         inputs = [(node, each) for node in group for each in node.first.inputs]
-        self.sources = StageSources(replace(group[0].first, inputs=tuple(each for _, each in inputs)), settings)
+        self._admin = Admin(settings.kafka_config())
+        self.sources = StageSources(
+            replace(group[0].first, inputs=tuple(each for _, each in inputs)), settings, self._admin
+        )
         self.wait = UpstreamWait(settings.kafka_config())
         self._group = group
         self._until_end = until_end
         self._limit = settings.max_records_per_batch
-        self._admin = Admin(settings.kafka_config())
         self._topics = [each.topic for _, each in inputs]
         # The numbers of the inputs that a member writes.
         self.internal = frozenset(n for n, topic in enumerate(self._topics) if topic in {q.output for q in group})
@@ -180,12 +182,8 @@ class InputGate:
             time_ms = cuts.clean_after(time_ms)
             if _count(at, derived) <= self._limit:
                 found |= cuts.cut(time_ms)
-        for slot in set(slots) - set(derived):
-            # One slot at a time: each answer must be exact for as many offsets as a cut may take.
-            max_offsets = self._limit if derived else 2 * size
-            first = self.sources.first_record_at(time_ms, {slot: at[slot]}, max_offsets, ends)[slot]
-            found[slot] = min(max(first, at[slot]), ends[slot])
-        return found
+        starts = {slot: at[slot] for slot in slots if slot not in derived}
+        return found | self.sources.ends_at(time_ms, starts, self._limit if derived else 2 * size, ends)
 
     def sized(self, at: Offsets, ends: Offsets, size: int) -> dict[int, int]:
         """Lower the end offsets to one common event time, so that about `size` offsets are read next.

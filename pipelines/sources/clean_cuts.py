@@ -50,7 +50,7 @@ class CleanCuts:
 
     def newest(self) -> int:
         """The largest event time among the records read ahead and the last unread ones of ordered partitions, or -1."""
-        tails = (self._sources.newest_time(slot, self._ends[slot], since=self._at[slot]) for slot in self._ordered)
+        tails = self._sources.newest_times({slot: self._ends[slot] for slot in self._ordered}, self._at).values()
         return max([self._newest, *tails])
 
     def clean_before(self, time_ms: int) -> int:

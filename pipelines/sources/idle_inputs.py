@@ -85,13 +85,12 @@ class LaggingPartitions:
         if not unread or not watched or len(ends) < 2 or self._is_far_from_closing(watched, unread, ends):
             return None
         is_first_look = not self._seen
-        for slot in {*watched, *unread}:
-            self._observe(slot, ends[slot])
+        self._observe({slot: ends[slot] for slot in (*watched, *unread)})
         if empty := [self._seen[slot] for slot in watched if self._seen[slot].time_ms < 0]:
             # A partition without records may yet begin where the others did.
-            firsts = [self._sources.oldest_time(slot, ends[slot]) for slot in watched]
+            oldest_ms = self._sources.oldest_time({slot: ends[slot] for slot in watched})
             for seen in empty:
-                seen.time_ms = min((each for each in firsts if each >= 0), default=-1)
+                seen.time_ms = oldest_ms
         if is_first_look:
             self._recall_idle(watched, at, ends)
         newest_ms = max(self._seen[slot].time_ms for slot in unread)
@@ -114,19 +113,20 @@ class LaggingPartitions:
             return False
         return self._sources.are_before(min(map(self._closes_at, watched)), {slot: ends[slot] for slot in unread})
 
-    def _observe(self, slot: int, end: int) -> None:
-        seen = self._seen.setdefault(slot, _Partition(-1, -1))
-        if seen.end != end:
-            seen.end, time_ms = end, self._sources.newest_time(slot, end)
+    def _observe(self, ends: Mapping[int, int]) -> None:
+        changed = {slot: end for slot, end in ends.items() if slot not in self._seen or self._seen[slot].end != end}
+        for slot, time_ms in self._sources.newest_times(changed).items():
+            seen = self._seen.setdefault(slot, _Partition(-1, -1))
+            seen.end = ends[slot]
             if time_ms not in (-1, seen.time_ms):
-                self._seen[slot] = _Partition(end, time_ms)
+                self._seen[slot] = _Partition(ends[slot], time_ms)
 
     def _recall_idle(self, watched: list[int], at: Mapping[int, int], ends: Mapping[int, int]) -> None:
         """After a restart, mark as idle each fully read partition whose window an earlier run has already closed.
 
         It was idle then, so it is not waited for again.
         """
-        reached_ms = max(self._sources.newest_time(slot, at[slot]) for slot in watched)
+        reached_ms = max(self._sources.newest_times({slot: at[slot] for slot in watched}).values())
         for slot in watched:
             seen = self._seen[slot]
             seen.is_idle = at[slot] >= ends[slot] and seen.time_ms >= 0 and self._closes_at(slot) <= reached_ms
@@ -179,14 +179,13 @@ class IdleInputs:
         for number in {split_slot(slot)[0] for slot in ends}:
             mine, seen = of_input(ends, number), self._seen.get(number)
             if seen is None or seen.ends != mine:
-                newest = max(self._sources.newest_time(slot_of(number, p), end) for p, end in mine.items())
+                newest = max(self._sources.newest_times({slot_of(number, p): end for p, end in mine.items()}).values())
                 self._seen[number] = _Input(mine, now, max(newest, -1 if seen is None else seen.time_ms))
         active = {number: seen.time_ms for number, seen in self._seen.items() if now - seen.since < self._limit_s}
         held = dict(ends)
-        for slot, end in ends.items():
-            others = [time_ms for number, time_ms in active.items() if number != split_slot(slot)[0]]
-            if others and end > at.get(slot, end):
-                # One slot at a time: each answer must be exact for `max_offsets` offsets of its own.
-                found = self._sources.first_record_at(min(others) + 1, {slot: at[slot]}, max_offsets, {slot: end})[slot]
-                held[slot] = min(max(found, at[slot]), end)
+        unread = [slot for slot, end in ends.items() if end > at.get(slot, end)]
+        for number in {split_slot(slot)[0] for slot in unread}:
+            if others := [time_ms for other, time_ms in active.items() if other != number]:
+                starts = {slot: at[slot] for slot in unread if split_slot(slot)[0] == number}
+                held |= self._sources.ends_at(min(others) + 1, starts, max_offsets, ends)
         return held

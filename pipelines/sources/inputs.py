@@ -12,7 +12,7 @@ from pipelines.plan.editions import read_by
 from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage
 from pipelines.sources.column_timestamps import ColumnTimes
-from pipelines.sources.parts import Part, SourcePart
+from pipelines.sources.parts import Part, SourcePart, records_of
 from pipelines.sources.time_order import SortedPart, TimeOrder
 from pipelines.sources.timestamp_search import Timed, TimesAhead
 from pipelines.sources.tombstones import TombstoneCheck
@@ -125,6 +125,16 @@ class StageSources:
                 found |= {slot_of(number, partition): offset for partition, offset in again.items()}
         return {slot: found[slot] for slot in starts}
 
+    def ends_at(
+        self, time_ms: int, starts: Mapping[int, int], max_offsets: int, ends: Mapping[int, int]
+    ) -> dict[int, int]:
+        """`first_record_at`, within `starts` and `ends`. Each answer is exact for `max_offsets` offsets of its own."""
+        is_short = sum(ends[slot] - start for slot, start in starts.items()) <= max_offsets
+        found: dict[int, int] = {}
+        for some in [starts] if is_short else [{slot: start} for slot, start in starts.items()]:
+            found |= self.first_record_at(time_ms, some, max_offsets, ends)
+        return {slot: min(max(found[slot], start), ends[slot]) for slot, start in starts.items()}
+
     def are_before(self, time_ms: int, ends: Mapping[int, int]) -> bool:
         """Whether the brokers confirm that all records up to `ends` are before this time.
 
@@ -146,25 +156,33 @@ class StageSources:
         number, partition = split_slot(slot)
         return self._ahead[number].between(partition, start, end)
 
-    def newest_time(self, slot: int, end: int, *, since: int = 0) -> int:
-        """The largest event time among a partition's last records before `end`; -1 if there is none."""
-        return max(self._sample(slot, max(since, end - _SAMPLE), end), default=-1)
+    def newest_times(self, ends: Mapping[int, int], since: Mapping[int, int] | None = None) -> dict[int, int]:
+        """The largest event time among each partition's last records before its end; -1 if there is none."""
+        starts = {slot: max((since or {}).get(slot, 0), end - _SAMPLE) for slot, end in ends.items()}
+        return {slot: max(times, default=-1) for slot, times in self._samples(starts, ends).items()}
 
-    def oldest_time(self, slot: int, end: int) -> int:
-        """The smallest event time among a partition's first records before `end`; -1 if there is none."""
-        number, partition = split_slot(slot)
-        start = self.topics[number].begins()[partition]
-        return min(self._sample(slot, start, min(end, start + _SAMPLE)), default=-1)
+    def oldest_time(self, ends: Mapping[int, int]) -> int:
+        """The smallest event time among the partitions' first records before their ends; -1 if there is none."""
+        begins = self.begins()
+        samples = self._samples(begins, {slot: min(end, begins[slot] + _SAMPLE) for slot, end in ends.items()})
+        return min((at for times in samples.values() for at in times if at >= 0), default=-1)
 
-    def _sample(self, slot: int, start: int, end: int) -> list[int]:
-        number, partition = split_slot(slot)
+    def _samples(self, starts: Mapping[int, int], ends: Mapping[int, int]) -> dict[int, list[int]]:
+        """The event times in these offset ranges, which share their fetches. Deleted records are left out."""
+        found: dict[int, list[int]] = {slot: [] for slot in ends}
+        ranges = tuple(self.range(slot, starts[slot], end) for slot, end in ends.items() if starts[slot] < end)
         try:
-            return [int(at) for _, times in self._ahead[number].read(partition, start, end) for at in times]
+            for topic, mine in self._by_topic(ranges):
+                ahead = self._ahead[number := mine[0].input]
+                for block in records_of(topic.parts(mine)):
+                    times = ahead.timed(block)[1] if isinstance(ahead, ColumnTimes) else block.times
+                    found[slot_of(number, block.partition)] += times.tolist()
         except OffsetsGone:
-            begin = self.topics[number].begins()[partition]
-            if begin <= start:
+            begins = self.begins()
+            if all(begins[r.slot] <= r.start for r in ranges):
                 raise
-            return self._sample(slot, begin, end) if begin < end else []
+            return self._samples({slot: max(starts[slot], begins[slot]) for slot in ends}, ends)
+        return found
 
     def label(self, slot: int) -> str:
         """The topic and partition, for messages."""

@@ -11,6 +11,8 @@ from pipelines.driver.query import QueryDriver, take_over
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import deploy
 from pipelines.metastore.registry import Registry
+from pipelines.plan.stage import stage_of
+from pipelines.sources.inputs import StageSources
 from statestore.config import KafkaConfig
 from statestore.errors import Unavailable
 from statestore.kafka import blocks, consumers
@@ -23,6 +25,7 @@ from tests.support.chains import services_of
 from tests.support.feed import SQL
 from tests.support.late_requests import END_TXN, PRODUCE
 from tests.support.relay import Relay
+from tests.support.sql_run import query_of
 
 FETCH, LIST_OFFSETS = 1, 2
 
@@ -125,3 +128,22 @@ def test_the_requests_of_a_batch_do_not_grow_with_the_partitions(settings, kafka
     # A busy client may send a partition's records in two requests.
     assert 2 + 4 * 6 <= counts[PRODUCE] <= 2 + 4 * 11
     assert 1 <= counts[FETCH] <= 4
+
+
+def test_the_newest_event_times_of_many_partitions_share_their_fetches(settings, kafka, unique):
+    direct = KafkaConfig(kafka)
+    Admin(direct).create(unique, partitions=30, settings={})
+    with closing(TransactionalProducer(direct, "", transactions=False)) as producer:
+        for number in range(60):
+            producer.produce(unique, key=None, value=b'{"t": %d}' % number, partition=number % 30)
+        producer.flush()
+    Admin(direct).trim(unique, 0, before=2)
+    source = f"CREATE STREAM s (t BIGINT) WITH (kafka_topic='{unique}', value_format='json', timestamp='t');"
+    stage = stage_of(query_of(f"{source} CREATE STREAM o AS SELECT t FROM s;"))
+    with closing(Relay(kafka, round_trip_s=0.05)) as relay:
+        sources = StageSources(stage, settings.model_copy(update={"bootstrap_servers": relay.address}))
+        sources.refresh_metadata()
+        ends = sources.stable_ends()
+        assert sources.newest_times(ends) == {0: -1} | {partition: 30 + partition for partition in range(1, 30)}
+        assert sum(each.api == FETCH for each in relay.requests) < 15
+        assert sources.oldest_time(ends) == 1
