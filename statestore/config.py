@@ -284,12 +284,6 @@ class StreamConfig:
             raise ValueError("inputs must name at least one topic")
 
     @property
-    def generation_topic(self) -> tuple[str, str]:
-        """The name and recorded id of the topic that identifies the store: the changelog, or else the batches topic."""
-        topic = self.store.changelog_topic if self.store.has_changelog else self.batches_topic
-        return topic, self.store.changelog_topic_id.removeprefix(NO_CHANGELOG)
-
-    @property
     def transactional_id(self) -> str:
         """The task's Kafka transactional id, `<application>-<partition>`."""
         return f"{self.application}-{self.partition}"
