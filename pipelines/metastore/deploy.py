@@ -278,7 +278,12 @@ class KafkaResources:
         if size and int(self._admin.configs(dead_letters)[MAX_BYTES]) < int(size[MAX_BYTES]):
             # Another query of the pipeline, with smaller records, created the topic.
             self._admin.configure(dead_letters, size)
-        entry: StageEntry = {"plan": stage.text, **_ids_of(made[batches], made.get(changelog))}
+        ids = _ids_of(made[batches], made.get(changelog))
+        entry: StageEntry = {
+            "plan": stage.text,
+            "batches_topic_id": ids["batches_topic_id"],
+            "changelog_topic_id": ids["changelog_topic_id"],
+        }
         if stage.output.internal:
             entry["internal_topic_id"] = made[stage.output.topic].topic_id
         return entry
