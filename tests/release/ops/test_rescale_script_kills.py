@@ -11,7 +11,7 @@ from tests.integration.upgrade import test_upgrade_61e590fc as upgrade
 from tests.release.ops.test_rescale_61e590fc import database, kafka, schemas, world
 from tests.support.databases import POSTGRES_DRIVER
 from tests.support.upgrade.installation import HERE
-from tests.support.upgrade.shop import SCRIPT_PIPELINE, WAVES
+from tests.support.upgrade.shop import SCRIPT_PIPELINE, STOPS, WAVES
 
 __all__ = ["database", "kafka", "schemas", "world"]
 pytestmark = pytest.mark.timeout(1800)
@@ -21,8 +21,10 @@ def test_every_result_equals_the_model(world, database, points):
     tree, waves = world.working_tree, iter(WAVES)
 
     def run_wave():
-        world.produce(next(waves))
-        assert 0 == upgrade.continued(world, SCRIPT_PIPELINE)["dead_letters"]
+        world.produce(wave := next(waves))
+        # Each query reads the orders, and keeps the late ones as dead letters.
+        late = len(STOPS[SCRIPT_PIPELINE]) * sum(record.late for record in wave)
+        assert late == upgrade.continued(world, SCRIPT_PIPELINE)["dead_letters"]
         tree.cli("stop", SCRIPT_PIPELINE, "--json")
 
     def rescale(tasks, *kills):
