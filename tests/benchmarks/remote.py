@@ -52,6 +52,7 @@ def at_a_distance(broker: Broker, kind: type[System], folder: Path, round_trip_m
         if round_trip_ms and issubclass(kind, Rollforward):
             broker = servers.enter_context(with_s3(broker, folder))
             database = servers.enter_context(closing(Postgres()))
-            urls = {"s3_endpoint_url": broker.changed["s3_endpoint_url"], "metastore_url": database.url}
+            url = database.url.replace("postgresql:", "postgresql+psycopg2:")
+            urls = {"s3_endpoint_url": broker.changed["s3_endpoint_url"], "metastore_url": url}
             broker = replace(broker, changed={**broker.changed, **{name: relayed(url) for name, url in urls.items()}})
         yield broker
