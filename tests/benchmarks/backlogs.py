@@ -1,12 +1,13 @@
 """The input topics of the throughput workloads, which all runs of an invocation share.
 
 Row n of a generated topic is in partition n modulo `PARTITIONS`, so a run's offsets tell which rows it has read. The
-random fields repeat after a cycle of a million rows or more, while ids and times keep growing. That makes it cheap
+random fields repeat after a cycle of about a million rows or more, while ids and times keep growing. That makes it cheap
 both to produce a hundred million rows and to compute their expected results.
 """
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -25,7 +26,9 @@ Numbers = npt.NDArray[np.int64]
 Ends = Sequence[int]
 # Part of every topic's name. Raise it when the generated records change, so that a kept broker gets the new ones.
 GENERATION = 1
-CYCLE = 1_000_000 // PARTITIONS * PARTITIONS
+# A cycle has whole blocks of rows, and as many rows in each partition.
+BLOCK = 10_000
+CYCLE = 1_000_000 - 1_000_000 % math.lcm(BLOCK, PARTITIONS)
 
 
 @dataclass(frozen=True)

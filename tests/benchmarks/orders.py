@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 
 from statestore.columnar.columns import RECORDS
 from tests.benchmarks import documents
-from tests.benchmarks.backlogs import CYCLE, Numbers, dealt, generated
+from tests.benchmarks.backlogs import BLOCK, CYCLE, Numbers, dealt, generated
 from tests.benchmarks.bids import FIRST_MS
 from tests.benchmarks.topics import PARTITIONS
 
@@ -29,8 +29,6 @@ METHODS = ("express", "standard_post", "pickup_point")
 TAGS = ("[]", '["gift"]', '["sale","new"]', '["sale","bulk","eco"]')
 NOTES = (',"note":"ring \\"twice\\"\\nthen wait"', ',"note":"caf\\u00e9 next door"', ',"note":null', *[""] * 7)
 PROVIDERS = ("card", "invoice", "wallet")
-# A repeated order is in the same block of rows as its first delivery. No block spans two ten-minute windows.
-_BLOCK = 10_000
 _CUT_BYTES = 90
 
 
@@ -48,7 +46,8 @@ def cycle() -> pd.DataFrame:
     orders = dealt(drawn, text(drawn["customer"]).cast(pa.binary()), CYCLE)
     rows = np.arange(CYCLE)
     back = PARTITIONS * random.integers(1, 4_000 // PARTITIONS, CYCLE) * (random.random(CYCLE) < 0.025)
-    back[back > rows % _BLOCK] = 0
+    # A repeated order is in the same block of rows as its first delivery. No block spans two ten-minute windows.
+    back[back > rows % BLOCK] = 0
     back[back[rows - back] > 0] = 0
     return orders.take(rows - back).reset_index(drop=True).assign(back=back, is_cut=random.random(CYCLE) < 0.01)
 
