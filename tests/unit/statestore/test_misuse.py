@@ -85,7 +85,7 @@ CLIENTS = {
     "producer": lambda config: TransactionalProducer(config, "id"),
     "group": lambda config: GroupOffsets(config, "group").committed([("topic", 0)]),
     "reader": lambda config: Reader(config)._new_consumer("read_committed"),
-    "block reader": lambda config: BlockReader(config)._consumer({}),
+    "block reader": lambda config: next(BlockReader(config).read("t", 0, start=0, end=1)),
 }
 
 
