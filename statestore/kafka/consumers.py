@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict
 from enum import Enum, auto
 
@@ -51,12 +52,11 @@ class ConsumerPool:
 
     def take(self, kind: Fetching, *, headers: bool) -> Consumer:
         """An idle or new consumer. The caller must close it or put it back."""
-        try:
+        with suppress(IndexError):
             consumer = self.idle[kind].pop()
-        except IndexError:
-            consumer = self._new(self._ahead() if kind is Fetching.AHEAD else self._on_demand())
-        consumer.headers = headers
-        return consumer
+            consumer.headers = headers
+            return consumer
+        return self._new(self._ahead() if kind is Fetching.AHEAD else self._on_demand(), headers=headers)
 
     def put_back(self, kind: Fetching, consumer: Consumer) -> None:
         consumer.unassign()
