@@ -60,7 +60,7 @@ def numbered(count: int, start: int = 0) -> list[tuple[int, bytes]]:
 
 
 def kept(config: KafkaConfig) -> list[Consumer]:
-    """The pooled idle consumers. There is at most one, since these tests read one range at a time."""
+    """The idle consumers for short ranges. There is at most one, since these tests read one range at a time."""
     return list(ConsumerPool.of(config).idle[Fetching.ON_DEMAND])
 
 
@@ -83,6 +83,7 @@ def test_random_ranges_read_with_one_consumer_are_exact(config: KafkaConfig, top
             send(config, topic, 10_000, partition=partition)
     first, end = read(config, topic, 0, 30_003), 30_003
     assert [pair for part in range(3) for pair in numbered(10_000, start=part * 10_001)] == first
+    assert first[:1] == read(config, topic, 0, 1)
     [before] = kept(config)
     seed = int.from_bytes(os.urandom(4))
     chance = random.Random(seed)
