@@ -76,7 +76,7 @@ class BatchLogWriter:
         self._topic = deployed.batches_topic
         self._group = names.group(deployed.pipeline, self._stage.name)
         self._driver_id = names.driver_id(deployed.pipeline, self._stage.name)
-        # A plan lists every source partition, which zstd packs into half of what LZ4 needs.
+        # A plan lists every source partition, so it gets the stronger codec.
         self._kafka = replace(kafka, client={"compression.codec": "zstd", **kafka.client})
         self._attempts = attempts
         self._make_producer = make_producer
