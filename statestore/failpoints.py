@@ -172,6 +172,10 @@ UNDELIVERED_POINTS = ("undelivered.built", "undelivered.rolled-back")
 REPLACE_POINTS = ("replace.stored", "replace.stopped")
 # In the order of an agent's request to start a driver. Every launch reaches the second.
 AGENT_POINTS = ("agent.taken", "launch.spawned", "agent.performed")
+# In a new driver process, before it has a row in the registry.
+LAUNCH_POINTS = ("launch.begun",)
+# In the order of a fork: the first in the fork server, the others in the new process.
+FORK_POINTS = ("fork.requested", "fork.adopted", "fork.set-up")
 # Around the transaction that takes a pipeline from a lost agent, and before a failed driver's successor is launched.
 TAKEOVER_POINTS = ("takeover.decided", "takeover.moved", "restart.recorded")
 # In the order of a task's planned move within a pool of store servers. The last is in the old server, the others in the driver.
@@ -287,6 +291,8 @@ ALL_POINTS = (
     *UNDELIVERED_POINTS,
     *EARLIER_VERSION_POINTS,
     *AGENT_POINTS,
+    *LAUNCH_POINTS,
+    *FORK_POINTS,
     *TAKEOVER_POINTS,
     *MOVE_POINTS,
     *FOLLOW_POINTS,

@@ -6,7 +6,9 @@ which may belong to a healthy pipeline. A pipeline cannot get a cgroup of its ow
 
 from __future__ import annotations
 
+import re
 import threading
+import time
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,6 +24,8 @@ from statestore.runtime.limits import Limits
 
 log = structlog.get_logger()
 _POLL_S, _MEASURE_S = 0.1, 5.0
+# The kernel visits every page for a measurement, so many pipelines are measured less often.
+_MEASURE_CORES = 0.02
 # The reserve holds the kernel's own memory, and what a pipeline allocates between two polls.
 _RESERVE_SHARE, _RESERVE_BYTES_MAX = 0.1, 512 << 20
 # Growth counts from the last time that this many reserves were free.
@@ -69,8 +73,9 @@ class MemoryGuard:
         is_urgent = is_full and not self._is_filled_by_others
         if not (is_urgent or self._measurement.has_passed):
             return
+        began = time.thread_time()
         usages = _measure(self._home)
-        self._measurement = Deadline(_MEASURE_S)
+        self._measurement = Deadline(max(_MEASURE_S, (time.thread_time() - began) / _MEASURE_CORES))
         total = sum(usage.size_bytes for usage in usages)
         self.sizes = {usage.pipeline: usage.size_bytes for usage in usages}
         self.capacity_bytes = total + memory.free_bytes - reserve
@@ -88,6 +93,18 @@ class MemoryGuard:
         log.error("killed a pipeline that is out of memory", pipeline=usage.pipeline, cause=detail)
 
 
+def _allocated_bytes(pid: int) -> int:
+    """A process's anonymous memory. Pages that forked processes share are divided among them."""
+    with suppress(OSError):
+        if found := re.search(r"Pss_Anon: +(\d+) kB", Path(f"/proc/{pid}/smaps_rollup").read_text()):
+            return int(found[1]) * 1024
+    # Older kernels lack that field.
+    with suppress(psutil.Error):
+        memory = psutil.Process(pid).memory_info()
+        return int(memory.rss - memory.shared)
+    return 0
+
+
 def _measure(home: Path) -> list[_Usage]:
     """The memory of each driver and its descendants, without mapped files."""
     # One pass for all drivers: `Process.children` would read every process of the machine for each.
@@ -97,10 +114,6 @@ def _measure(home: Path) -> list[_Usage]:
             children[psutil.Process(pid).ppid()].append(pid)
 
     def size_of(pid: int) -> int:
-        size = sum(map(size_of, children.pop(pid, [])))
-        with suppress(psutil.Error):
-            memory = psutil.Process(pid).memory_info()
-            size += memory.rss - memory.shared
-        return size
+        return _allocated_bytes(pid) + sum(map(size_of, children.pop(pid, [])))
 
     return [_Usage(name, driver.pid, size_of(driver.pid)) for name, driver in detached_drivers(home)]

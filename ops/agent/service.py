@@ -24,6 +24,7 @@ from ops.agent.memory import MemoryGuard
 from ops.agent.takeover import Takeover
 from ops.agent.watcher import END_S, POLL_S, Watcher
 from ops.drivers import control
+from ops.drivers.driver_forks import forking_drivers
 from ops.drivers.driver_processes import detached_drivers, end_process
 from ops.drivers.restarts import Action
 from ops.drivers.supervision import Situation
@@ -105,15 +106,15 @@ class Agent:
         threading.Thread(target=self._memory.run, args=(stop,), daemon=True, name="memory").start()
         self._maintenance.start(stop)
         ended = threading.Event()
-        with ThreadPoolExecutor(1, "heartbeat") as thread:
+        with forking_drivers(self._settings.home), ThreadPoolExecutor(1, "heartbeat") as thread:
             beating = thread.submit(self._send_heartbeats, ended)
             try:
                 while not stop.is_set() and not beating.done():
                     stop.wait(POLL_S if self._make_pass() else _RETRY_S)
             finally:
                 ended.set()
+                self._is_leaving = True
         beating.result()
-        self._is_leaving = True
         with suppress(SQLAlchemyError):
             self._beat(stopped=True)
         self._heartbeat_engine.dispose()

@@ -12,7 +12,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from dataclasses import replace
 
 import psutil
@@ -21,6 +21,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from infra.stack import Stack
 from ops.drivers import claims, control, driver_logs
+from ops.drivers.driver_forks import forking_drivers
 from ops.drivers.driver_processes import kill_all, leftover_servers, reap
 from ops.drivers.memory_kills import memory_cause
 from ops.drivers.restarts import Action, Restarts
@@ -278,7 +279,8 @@ def main() -> None:
     """Run the local stack's watcher until the process is terminated."""
     logs.json_to_stderr()
     settings = settings_now()
-    with closing(Registry(settings.metastore)) as registry:
+    forks = nullcontext() if settings.agent else forking_drivers(settings.home)
+    with forks, closing(Registry(settings.metastore)) as registry:
         watch(settings, registry, threading.Event())
 
 

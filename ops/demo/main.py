@@ -250,5 +250,5 @@ def _summarize(printer: StepPrinter, count: int, peaks: dict[str, Memory], probl
         say(
             f"Peak memory of {pipeline}: {peak.without_workers / _GIB:.2f} GiB (JVM {peak.jvm / _GIB:.2f}, "
             f"driver {peak.driver / _GIB:.2f}, store servers {peak.servers / _GIB:.2f}), "
-            f"and {peak.workers / _GIB:.2f} GiB in Spark's Python workers and the spare server"
+            f"and {peak.workers / _GIB:.2f} GiB in Spark's Python workers and the fork server"
         )

@@ -7,19 +7,16 @@ With the `agent` setting, these functions delegate to the pipeline's agent, whic
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 from pathlib import Path
 
-from infra.process import MARK
 from ops.drivers import driver_logs
+from ops.drivers.driver_forks import start_driver
 from ops.drivers.driver_logs import driver_log
 from ops.drivers.driver_processes import (
-    DRIVER_MODULE,
     AdoptedProcess,
     await_gone,
     detached_drivers,
@@ -55,6 +52,7 @@ from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, 
 from pipelines.scripts.deployment.spark_change import require_continuable
 from statestore.errors import InvalidConfig, Unavailable
 from statestore.failpoints import reach
+from statestore.forking.process import Child
 from statestore.runtime.clock import Deadline
 
 __all__ = [
@@ -161,7 +159,7 @@ def launch(
         orphan = _orphan(settings, registry, name)
         running = _running(registry, name, on_progress)
         earlier = registry.driver(name)
-        process: subprocess.Popen[bytes] | AdoptedProcess
+        process: Child | AdoptedProcess
         if running is not None:
             process, earlier = running, None
         elif orphan is not None and orphan.poll() is None:
@@ -172,24 +170,14 @@ def launch(
         return _await_running(settings, registry, name, process, earlier, timeout_s, on_progress)
 
 
-def _spawn(settings: Settings, registry: Registry, name: str, on_progress: Progress) -> subprocess.Popen[bytes]:
+def _spawn(settings: Settings, registry: Registry, name: str, on_progress: Progress) -> Child:
     on_progress("driver", "looking for Java")
     row = registry.pipeline(name)
     # The driver checks this too, but its error would be only in its log.
     require_continuable(row)
     environment = driver_environment(with_jars(with_spark(settings, on_progress), row, on_progress))
-    # Remove the stack's marker, so that stopping Dagster's processes does not kill a driver that Dagster started.
-    environment.pop(MARK, None)
     in_home(settings.home, driver_logs.FOLDER)
-    with driver_log(settings, name).open("ab") as output:
-        return subprocess.Popen(
-            [sys.executable, "-m", DRIVER_MODULE, name, *(["--script"] if row.script else [])],
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            env=environment,
-            start_new_session=True,
-        )
+    return start_driver(name, environment, driver_log(settings, name), is_script=bool(row.script))
 
 
 def _orphan(settings: Settings, registry: Registry, name: str) -> AdoptedProcess | None:
@@ -244,7 +232,7 @@ def _await_running(
     settings: Settings,
     registry: Registry,
     name: str,
-    process: subprocess.Popen[bytes] | AdoptedProcess,
+    process: Child | AdoptedProcess,
     earlier: DriverRow | None,
     timeout_s: float,
     on_progress: Progress,

@@ -151,4 +151,9 @@ def driver_environment(settings: Settings) -> dict[str, str]:
         for name, value in fields.items()
         if value is not None
     }
-    return child_environment(**spelled, PYTHONUNBUFFERED="1", PYSPARK_PYTHON=sys.executable)
+    return interpreter_environment(**spelled)
+
+
+def interpreter_environment(**added: str) -> dict[str, str]:
+    """A driver process's environment apart from its settings, with the given variables added."""
+    return child_environment(**added, PYTHONUNBUFFERED="1", PYSPARK_PYTHON=sys.executable)

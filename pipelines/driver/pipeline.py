@@ -370,8 +370,6 @@ class PipelineDriver:
                 self._spark_is_up(session)
             if self._state != "running":
                 self._check_startup()
-            else:
-                self._servers.keep_spare(is_wanted=self._wants_spare)
             # Check the threads before the errors: a failing thread sets its error before it exits.
             following = [driver.following for driver in self._drivers]
             failed = self._error()
@@ -387,11 +385,6 @@ class PipelineDriver:
                 while self._last:
                     self._last.pop().resume_and_start(until_end=True)
         return False
-
-    @property
-    def _wants_spare(self) -> bool:
-        """Whether to hold a spare store server. Light pipelines that share a machine do without, to save memory."""
-        return self._spark.is_asked or self._budget is None or not self._budget.is_shared
 
     def _poll_s(self) -> float:
         if self._state != "running":

@@ -257,7 +257,6 @@ class ScriptDriver(PipelineDriver):
 
     def _update_state(self) -> None:
         if self._state == "running":
-            self._servers.keep_spare()
             return
         started = self._queries.all().keys()
         is_complete = {query.name for query in self._script.queries} <= started or self._host.is_waiting(_QUIET_S)

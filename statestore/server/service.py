@@ -24,7 +24,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from importlib import import_module
@@ -48,10 +48,12 @@ from statestore.config import (
     UncommittedConfig,
 )
 from statestore.errors import EXIT_FENCED, Fenced, InvalidConfig, InvalidInput, RollforwardError, Unavailable
+from statestore.forking.server import FORK_FLAG, serve_forks
 from statestore.kafka import messages
 from statestore.kafka.reader import Reader
 from statestore.runtime import allocator, logs
 from statestore.runtime.clock import Deadline
+from statestore.runtime.imports import permanent_imports
 from statestore.runtime.no_pandas import keep_pandas_out
 from statestore.runtime.open_files import raise_open_files_limit
 from statestore.server import folders, key_filter, protocol, transport
@@ -477,10 +479,9 @@ def _run_for(seconds: float, work: Callable[[], object]) -> None:
     thread.join(seconds)
 
 
-def main() -> None:
-    """Run a server for a driver. The modules named in argv are imported before the configuration is read from stdin."""
-    logs.json_to_stderr()
-    for module in sys.argv[1:]:
+def preload(modules: Sequence[str]) -> None:
+    """Import the modules, and load the server's JIT-compiled code."""
+    for module in modules:
         import_module(module)
     messages.ready()
     column_hashes.ready()
@@ -488,6 +489,18 @@ def main() -> None:
     search.ready()
     radix.ready()
     key_filter.ready()
+
+
+def main() -> None:
+    """Run a server for a driver, or with `FORK_FLAG` a fork server of such servers.
+
+    The modules named in argv are imported before the configuration is read from stdin.
+    """
+    logs.json_to_stderr()
+    with permanent_imports():
+        preload([word for word in sys.argv[1:] if word != FORK_FLAG])
+    if FORK_FLAG in sys.argv:
+        serve_forks()
     line = sys.stdin.buffer.readline()
     # No line means that the parent has exited or does not need this server.
     if line:

@@ -69,7 +69,7 @@ class Run:
         return self.registry.newest_batches(self.name)[0]
 
     def _processes(self) -> dict[str, list[psutil.Process]]:
-        """Without the spare store server."""
+        """Without the store servers' fork server."""
         row = self.registry.driver(self.name)
         assert row is not None
         return {"driver": [psutil.Process(self.pid)], "servers": [psutil.Process(each["pid"]) for each in row.servers]}

@@ -77,7 +77,7 @@ class Watched:
         found = []
         for one in psutil.process_iter(["cmdline"]):
             words = one.info["cmdline"] or []
-            if words[-2:] == ["pipelines.driver_process", self.name] and one.status() != psutil.STATUS_ZOMBIE:
+            if words[2:4] == ["pipelines.driver_process", self.name] and one.status() != psutil.STATUS_ZOMBIE:
                 found.append(one.pid)
         return found
 

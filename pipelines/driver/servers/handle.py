@@ -17,6 +17,7 @@ import structlog
 from pipelines.spark.background import run_in_background
 from statestore.config import TaskSpec
 from statestore.errors import Fenced, RollforwardError, Unavailable
+from statestore.forking.process import Child
 from statestore.server.client import StoreClient
 
 log = structlog.get_logger()
@@ -48,7 +49,7 @@ class LocalServer:
     name: str
     address: str
     client: StoreClient
-    process: subprocess.Popen[bytes]
+    process: Child
 
     @property
     def pid(self) -> int | None:

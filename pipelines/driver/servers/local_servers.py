@@ -1,7 +1,7 @@
 """The store servers that a driver starts on its own machine.
 
 A server reads its configuration from standard input and exits when that closes, so it never outlives the driver, even
-one that was killed. A dead server is replaced by a pre-started process. An unresponsive one is killed, which fails all
+one that was killed. A dead server is replaced by a new fork. An unresponsive one is killed, which fails all
 pending calls to it, and is then replaced too.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import subprocess
 import time
 from dataclasses import asdict
 from functools import partial
@@ -20,10 +19,11 @@ import structlog
 
 from pipelines.config import names
 from pipelines.driver.servers.handle import LocalServer, in_parallel
-from pipelines.driver.servers.warm_pool import WarmPool
+from pipelines.driver.servers.server_forks import fork_server, start_server
 from pipelines.host.processes import disk_bytes, runs, waits_for_disk
 from statestore.config import RocksConfig
 from statestore.errors import EXIT_FENCED, Fenced, Unavailable
+from statestore.forking.process import Child
 from statestore.runtime.clock import Deadline
 from statestore.server import protocol
 from statestore.server.client import StoreClient, require_answer
@@ -36,7 +36,7 @@ _MIN_CLOSE_S = 0.1
 class LocalServers:
     """`count` server processes. `servers` has their handles, and None for one that is not started.
 
-    `config` holds the JSON fields of their `ServerConfig`. The caller serializes `refresh`, `keep_spare` and `close`.
+    `config` holds the JSON fields of their `ServerConfig`. The caller serializes `refresh` and `close`.
     """
 
     def __init__(
@@ -57,19 +57,16 @@ class LocalServers:
         self._answer_timeout_s = answer_timeout_s
         self._prefix = names.socket_prefix(states, pipeline)
         self._numbers = itertools.count()
-        self._warm_pool = WarmPool(log_file, modules)
+        self._forks = fork_server(log_file, modules)
 
     def launch(self) -> None:
-        """Pre-start the processes, so that their imports are done when tasks are opened."""
-        self._warm_pool.keep(len(self.servers))
-
-    def keep_spare(self) -> None:
-        """Keep one pre-started process ready to replace a dead server."""
-        self._warm_pool.keep(1)
+        """Start the fork server, so that its imports are done when tasks are opened."""
+        if self.servers:
+            self._forks.start()
 
     def release_idle(self) -> None:
-        """End the pre-started processes. A server that is needed later starts then."""
-        self._warm_pool.close()
+        """End the fork server. It starts again if a server is needed later."""
+        self._forks.stop()
 
     def has_dead(self) -> bool:
         """Whether a server has exited and is not replaced yet."""
@@ -95,10 +92,10 @@ class LocalServers:
         socket = names.socket_folder() / f"{self._prefix}-{os.getpid()}-{number}.sock"
         socket.unlink(missing_ok=True)
         config = protocol.dumps(name=name, address=str(socket), rocks=asdict(RocksConfig()), **self._config)
-        process = self._warm_pool.take(config)
+        process = start_server(self._forks, config, self._log_file)
         return LocalServer(name, str(socket), self._connect(process, socket), process)
 
-    def _connect(self, process: subprocess.Popen[bytes], socket: Path) -> StoreClient:
+    def _connect(self, process: Child, socket: Path) -> StoreClient:
         deadline = Deadline(_START_S)
         while not deadline.has_passed:
             if process.poll() is not None:
@@ -148,7 +145,7 @@ class LocalServers:
             server.disconnect()
         for server in living:
             server.await_end(max(_MIN_CLOSE_S, deadline.left_s))
-        self._warm_pool.close()
+        self._forks.close()
 
     def sweep(self) -> None:
         """Remove sockets that killed drivers of this pipeline have left behind."""

@@ -10,7 +10,6 @@ A request about a stage goes once to each server that has some of its tasks, to 
 from __future__ import annotations
 
 import itertools
-import math
 import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -30,8 +29,8 @@ from pipelines.driver.servers.local_servers import LocalServers
 from pipelines.driver.servers.pool import ServerPool
 from pipelines.driver.servers.rebalancer import Rebalancer
 from pipelines.driver.servers.recovery_reports import RecoveryReports
+from pipelines.driver.servers.server_forks import servers_log
 from pipelines.driver.servers.standbys import Standbys
-from pipelines.driver.servers.warm_pool import servers_log
 from pipelines.spark.background import run_in_background, warm_up_in_background
 from statestore.config import KafkaConfig, SnapshotConfig, TaskSpec, UncommittedConfig
 from statestore.errors import EXIT_FENCED, Fault, Fenced, RollforwardError, Unavailable
@@ -46,8 +45,6 @@ _CLOSE_S = 10.0
 _MIN_CLOSE_S = 0.1
 # At shutdown, how long to wait for a thread that is opening tasks.
 _LOCK_TIMEOUT_S = 1.0
-# The spare process is started this long after tasks were opened, so that it does not compete with the first batches.
-_SPARE_S = 5.0
 
 
 @dataclass(frozen=True)
@@ -123,7 +120,6 @@ class StoreServers:
         )
         # The number of the local server of each task, by name.
         self._local_numbers: dict[str, int] = {}
-        self._spare_from = math.inf
         self._replacing: Future[None] | None = None
         self._closing = False
         self._lock = RLock()
@@ -156,7 +152,7 @@ class StoreServers:
     # Keeping tasks open.
 
     def launch(self, *, expects_tasks: bool = True) -> None:
-        """Pre-start the local server processes, or start pinging the pool, so that opening tasks need not wait."""
+        """Start the local servers' fork server, or start pinging the pool, so that opening tasks need not wait."""
         if expects_tasks:
             self._local.launch()
         else:
@@ -237,7 +233,6 @@ class StoreServers:
         for error in [future.exception() for future in opening]:
             if error is not None:
                 raise error
-        self._spare_from = time.monotonic() + _SPARE_S
 
     def _place(self) -> None:
         """Choose a server of the pool for every task that has none, or whose server is lost."""
@@ -317,23 +312,6 @@ class StoreServers:
         """
         tasks = self._assignments.all()
         return self._local.has_dead() or any(task.opened_on is not None and not self._is_open(task) for task in tasks)
-
-    def keep_spare(self, *, is_wanted: bool = True) -> None:
-        """Keep one pre-started process ready to replace a dead server, once tasks have been open for a while.
-
-        If it is not wanted, end it instead.
-        """
-        is_time = not self._pool.addresses and time.monotonic() > self._spare_from
-        # A thread that holds the lock is opening tasks, and will postpone the spare.
-        if is_time and self._lock.acquire(blocking=False):
-            try:
-                if is_wanted:
-                    self._local.keep_spare()
-                else:
-                    self._local.release_idle()
-                self._spare_from = time.monotonic() + _SPARE_S
-            finally:
-                self._lock.release()
 
     # The requests of a batch.
 

@@ -10,7 +10,7 @@ from tests.benchmarks.scenarios.base import Options, await_committed
 from tests.benchmarks.systems import System
 
 KEYS = 10_000
-# Excludes startup: by then JIT compilers have settled and our spare store server has been launched.
+# Excludes startup: by then JIT compilers have settled.
 SETTLE_S = 45.0
 UNITS = {"cpu_percent_of_a_core": "%", "records_written": "records"}
 

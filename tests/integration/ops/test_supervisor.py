@@ -19,14 +19,17 @@ from ops.drivers.outages import find_outage
 from ops.drivers.restarts import RestartRow
 from ops.drivers.supervision import RUNS_MAX, Observer, decide
 from pipelines.config.settings import Settings
+from pipelines.host.processes import runs
 from pipelines.metastore.embedded import deploy, set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 from statestore.failpoints import arm
 from tests.support.agent import AgentWorld
 from tests.support.command_log.fixtures import database, postgres, url
 from tests.support.feed import SQL, Feed, create_topic, differences
+from tests.support.forks import fork_server_of, is_forked
 from tests.support.guarded_broker import ADMIN, guarded_broker
 from tests.support.metastore import LocalLog
+from tests.support.pipeline import members
 from tests.support.small_disk import SmallDisk
 
 __all__ = ["database", "postgres", "url"]
@@ -102,6 +105,39 @@ def test_a_restarted_agent_starts_what_should_run_and_records_why(agent):
     assert f"driver {first} has stopped but should be running; agent main was restarted" == stopped
     assert killed.startswith(f"driver {second} ") and killed.endswith("died; agent main was restarted")
     assert agent.is_exact()
+
+
+@pytest.mark.full
+def test_results_are_exact_when_forked_processes_and_their_fork_servers_are_killed(agent):
+    def kill(pid):
+        agent.hurry()
+        agent.feed.send(100)
+        os.kill(pid, signal.SIGKILL)
+        agent.await_("its end", lambda: not runs(pid))
+        return agent.processes_input()
+
+    def servers():
+        return [server["pid"] for server in agent.registry.driver(agent.pipeline).servers]
+
+    agent.start("--stop-drivers")
+    first = agent.processes_input()
+    preloaded = fork_server_of(agent.process.pid)
+    assert (1, []) == (preloaded.num_threads(), preloaded.net_connections())
+    assert "ROLLFORWARD_METASTORE_URL" not in preloaded.environ()
+    second = kill(first)
+    assert all(map(is_forked, [*servers(), second, fork_server_of(second).pid]))
+    assert second == kill(servers()[0])
+    assert second == kill(fork_server_of(second).pid)
+    assert second == kill(preloaded.pid)
+    third = kill(second)
+    assert is_forked(third)
+    assert [True, True] == ["killed by SIGKILL" in restart.cause for restart in agent.restarts()]
+    assert agent.is_exact()
+
+    preloaded = fork_server_of(agent.process.pid)
+    agent.process.terminate()
+    assert (0, False) == (agent.process.wait(120), preloaded.is_running())
+    agent.await_("the end of all processes", lambda: not any(map(members, (first, second, third))))
 
 
 @pytest.mark.full

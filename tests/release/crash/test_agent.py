@@ -76,9 +76,6 @@ def test_a_killed_agent_loses_no_request_and_starts_no_second_driver(make_world,
             for following in (*points[1:], None):
                 assert -signal.SIGKILL == world.process.wait(240)
                 seen.update(world.drivers())
-                if following == "agent.performed" and work is control.start:
-                    # The next agent must find the driver before the driver has written its row.
-                    os.kill(*seen, signal.SIGSTOP)
                 if following:
                     arm(world.points, following)
                 world.start()
@@ -90,6 +87,8 @@ def test_a_killed_agent_loses_no_request_and_starts_no_second_driver(make_world,
 
     seen, on_agent = set(), world.settings.model_copy(update={"home": world.home})
     world.start()
+    # The next agent must find the driver before the driver has written its row.
+    arm(world.points, "launch.begun", with_signal="SIGSTOP")
     pid = killed_at(AGENT_POINTS, control.start)
     assert {pid} == seen and [pid] == world.drivers()
     process(world, feed)

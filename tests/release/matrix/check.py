@@ -156,7 +156,7 @@ def leftovers(pipeline: str, settings: Settings, registry: Registry, former: set
         with suppress(psutil.NoSuchProcess, ProcessLookupError):
             if os.getsid(process.pid) != driver.pid and process.status() != psutil.STATUS_ZOMBIE:
                 problems.append(f"orphan: {process.pid} {process.cmdline()}")
-    # A surviving driver may have replaced its children. The one extra server is the spare.
+    # A surviving driver may have replaced its children. The one extra server is their fork server.
     own = members(driver.pid)
     for what, most in (("statestore.server", len(driver.servers) + 1), ("java", 1)):
         found = [each for each in own if what in each.split(" ", 2)[1] or f"-m {what}" in each]

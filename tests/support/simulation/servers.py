@@ -61,7 +61,7 @@ def connect(sockets: Path):
     """Connect the processes that are started from now on. Their socket files go into the directory `sockets`."""
     listening = {}
 
-    def start(line):
+    def start(_forks, line, _log_file):
         config, driver = service.config_from_fields(protocol.loads(line)), SCHEDULER.process.program
         SCHEDULER.require_alive()
         Path(config.address).touch()
@@ -71,7 +71,7 @@ def connect(sockets: Path):
             time.sleep(0.01)
         return server
 
-    local_servers.WarmPool = lambda *_: SimpleNamespace(take=start, close=lambda: None)
+    local_servers.start_server = start
     local_servers.os = SimpleNamespace(getpid=lambda: len(SCHEDULER.processes))
     local_servers.names.socket_folder = lambda: sockets
     service.os = SimpleNamespace(getpid=lambda: 0, _exit=lambda code: SCHEDULER.process.kill(code))

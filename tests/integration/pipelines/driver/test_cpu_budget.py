@@ -11,7 +11,6 @@ from dataclasses import replace
 from itertools import count, pairwise
 
 import confluent_kafka as ck
-import psutil
 import pytest
 
 from pipelines.driver.cpu_budget import PAUSE_MAX_S, CpuBudget
@@ -92,7 +91,6 @@ def test_two_pipelines_divide_the_budget_and_one_alone_does_not(settings, kafka,
         for pipeline in (first, second):
             assert "" == pipeline.registry.driver(pipeline.name).error
         assert [[], []] == [first.jvms(), second.jvms()]
-        await_("no spare", lambda: len(psutil.Process(first.process.pid).children()) == 1, 60)
 
         second.kill_driver()
         first.await_quick_batches()

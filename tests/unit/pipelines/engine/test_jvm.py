@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -98,8 +99,11 @@ def test_a_driver_killed_while_its_jvm_starts_leaves_nothing_in_tmpdir(tmp_path:
 def test_a_driver_returns_freed_memory_to_the_os_as_store_servers_do(monkeypatch: pytest.MonkeyPatch) -> None:
     giving: list[None] = []
     monkeypatch.setattr(allocator, "trim_periodically", lambda: giving.append(None))
-    with pytest.raises(InvalidInput):
-        driver.run("../p", until_end=True)
+    monkeypatch.setattr(driver, "launch_early", Mock())
+    monkeypatch.setattr(driver.jvm, "launch", Mock(side_effect=InvalidInput("no JVM")))
+    monkeypatch.setenv("ROLLFORWARD_SMALL_BATCH_RECORDS", "0")
+    with pytest.raises(InvalidInput, match="no JVM"):
+        driver.run("p", until_end=True)
     assert [None] == giving
 
 
