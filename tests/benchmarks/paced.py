@@ -1,6 +1,6 @@
 """A process that produces bids at a fixed rate, each timestamped with the time at which it was due.
 
-    python -m tests.benchmarks.paced BOOTSTRAP TOPIC RATE SECONDS KEYS FILE
+    python -m tests.benchmarks.paced BOOTSTRAP TOPIC RATE SECONDS KEYS FILE TICK_S
 
 The topic must exist. All prices are 1, all `dateTime` values are equal, and auctions are drawn uniformly from KEYS.
 SIGTERM stops it early. FILE (numpy) gets a row (auction, time in ms) per record, in sending order within each key, and
@@ -87,9 +87,9 @@ class Supply:
     period_s: float
 
     @classmethod
-    def of(cls, rate: float, keys: int) -> Supply:
+    def of(cls, rate: float, keys: int, tick_s: float = TICK_S) -> Supply:
         """A supply for a total of `rate` records per second."""
-        size = max(1, round(rate * TICK_S / NARROW))
+        size = max(1, round(rate * tick_s / NARROW))
         least, most = MADE_BATCHES
         count = min(max(MADE // (PARTITIONS * size), least), most)
         # Draw a fifth more than needed, since partitions do not get equal shares.
@@ -117,8 +117,8 @@ def _batches(auctions: Auctions, records: pa.RecordBatch, size: int, most: int) 
 
 def main() -> None:
     """Produce until the time is over, then write the file."""
-    bootstrap, topic, rate, seconds, keys, file = sys.argv[1:]
-    supply = Supply.of(float(rate), int(keys))
+    bootstrap, topic, rate, seconds, keys, file, tick_s = sys.argv[1:]
+    supply = Supply.of(float(rate), int(keys), float(tick_s))
     auctions, times = asyncio.run(run(bootstrap, topic, supply, seconds=float(seconds)))
     np.save(file, np.stack([auctions, times], axis=1))
 
@@ -166,9 +166,11 @@ async def _send(client: AIOKafkaClient, node: int, request: ProduceRequest) -> N
 class Paced:
     """Runs the producer process, and reads what it sent after it has exited."""
 
-    def __init__(self, bootstrap: str, topic: str, *, rate: float, seconds: float, keys: int, file: Path) -> None:
+    def __init__(
+        self, bootstrap: str, topic: str, *, rate: float, seconds: float, keys: int, file: Path, tick_s: float = TICK_S
+    ) -> None:
         self._file = file
-        arguments = [bootstrap, topic, str(rate), str(seconds), str(keys), str(file)]
+        arguments = [bootstrap, topic, str(rate), str(seconds), str(keys), str(file), str(tick_s)]
         self._process = subprocess.Popen(
             [sys.executable, "-m", "tests.benchmarks.paced", *arguments], stdin=subprocess.DEVNULL
         )

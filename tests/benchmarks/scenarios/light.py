@@ -21,9 +21,11 @@ import pandas as pd
 from ops.drivers import control
 from ops.machine.environment import driver_environment
 from ops.mailbox import client
+from pipelines.host.cpu_time import idle_seconds
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import deploy, set_desired_state
 from pipelines.metastore.registry import RUNNING
+from statestore.runtime.clock import Deadline
 from tests.benchmarks import cpu
 from tests.benchmarks.models import WrongResult
 from tests.benchmarks.paced import Paced
@@ -37,6 +39,10 @@ from tests.support.present import present
 UNITS = {"pipelines": "count", "cpu_cores": "cores", "pss_mb": "MiB", "p50_ms": "ms", "p99_ms": "ms"}
 _AGENT = "light"
 _STARTS_AT_ONCE = 4
+# A broker serves a connection's requests one by one. A busy one cannot serve fifty a second, and the input would fall behind.
+_TICK_S = 0.1
+# Input that is still not sent this long after its time is cut off.
+_INPUT_LATE_S = 30.0
 
 
 def measure(system: System, options: Options) -> Figures:
@@ -51,25 +57,32 @@ def measure(system: System, options: Options) -> Figures:
     with closing(_Results(bootstrap, system.run, outputs_of)) as results:
         results.await_total(system, KEYS)
         rate, file = options.rate or RATE, system.folder / "sent.npy"
-        paced = Paced(bootstrap, system.topic, rate=rate, seconds=options.seconds, keys=KEYS, file=file)
+        paced = Paced(bootstrap, system.topic, rate=rate, seconds=options.seconds, keys=KEYS, file=file, tick_s=_TICK_S)
+        input_ends = Deadline(options.seconds + _INPUT_LATE_S)
         try:
             results.read_for(options.seconds / 3)
-            meter, began = system.cpu_meter(), time.monotonic()
-            while paced.running:
+            meter, began, idle_s = system.cpu_meter(), time.monotonic(), idle_seconds()
+            while paced.running and not input_ends.has_passed:
                 results.read_for(0.2)
             cores = {kind: seconds / (time.monotonic() - began) for kind, seconds in meter.by_kind().items()}
+            idle_cores = (idle_seconds() - idle_s) / (time.monotonic() - began)
             sent = paced.sent()
+            tell(
+                f"{system.name}: sent {len(sent)} of {rate * options.seconds} records; {idle_cores:.2f} cores were idle"
+            )
         finally:
             paced.kill()
         results.await_total(system, KEYS + len(sent))
     memory = cpu.allocated_bytes(system.pid, field="Pss")
     tell(f"{system.name}: {len(memory)} processes; cores by kind: {cores}")
-    if drivers != {name: row.pid for name, row in registry.drivers().items()}:
-        raise RuntimeError(f"a driver was restarted during the run\n{system.tail()}")
     results.require_counts(1 + np.bincount(sent["auction"], minlength=KEYS))
     known = np.ones(KEYS, np.int64)
     measured = [latencies_ms(sent, results.seen(topic), known)[len(sent) // 3 :] for topic in outputs_of]
     p50, p99 = np.percentile(np.concatenate(measured), [50, 99])
+    medians = np.median(measured, axis=1)
+    tell(f"{system.name}: median {p50:.0f} ms; by pipeline from {medians.min():.0f} to {medians.max():.0f} ms")
+    if drivers != {name: row.pid for name, row in registry.drivers().items()}:
+        raise RuntimeError(f"a driver was restarted during the run\n{system.tail()}")
     return {
         "pipelines": len(names),
         "cpu_cores": sum(cores.values()),
@@ -91,10 +104,12 @@ def _start(system: Rollforward, count: int) -> list[str]:
     with ThreadPoolExecutor(_STARTS_AT_ONCE) as threads:
         starts = []
         for number, name in enumerate(names):
-            turns.acquire()
             if number:
                 # The names of streams and tables are unique in an installation.
                 deploy(re.sub(r"\b(bids|totals)\b", rf"\1_{number}", sql), name, settings, registry)
+            turns.acquire()
+            tell(f"{system.name}: starting pipeline {number + 1} of {count}")
+            if number:
                 set_desired_state(name, RUNNING, settings, registry)
             starts.append(threads.submit(control.launch, settings, registry, name))
             starts[-1].add_done_callback(lambda _: turns.release())
@@ -108,7 +123,8 @@ class _Results:
 
     def __init__(self, bootstrap: str, run: str, names: list[str]) -> None:
         config = {"group.id": f"{run}-tail", "enable.auto.commit": False, "isolation.level": "read_committed"}
-        self._consumer = ck.Consumer({"bootstrap.servers": bootstrap, "fetch.wait.max.ms": 50, **config})
+        # A fetch returns as soon as it has a record. Empty fetches of this many partitions would only load the broker.
+        self._consumer = ck.Consumer({"bootstrap.servers": bootstrap, "fetch.wait.max.ms": 500, **config})
         found = self._consumer.list_topics(timeout=20).topics
         self._consumer.assign(
             [
@@ -138,11 +154,13 @@ class _Results:
                 self._seen[topic].append((auction, count, now_ms))
 
     def await_total(self, system: System, records: int) -> None:
-        """Read until the results of every pipeline count this many records."""
-        deadline = time.monotonic() + LATE_S
+        """Read until the results of every pipeline count this many records. Each one that does restarts the timeout."""
+        deadline, unfinished = Deadline(LATE_S), len(self._counts)
         while late := [name for name, counts in self._counts.items() if counts.sum() < records]:
             system.require_alive()
-            if time.monotonic() > deadline:
+            if len(late) < unfinished:
+                deadline, unfinished = Deadline(LATE_S), len(late)
+            if deadline.has_passed:
                 raise TimeoutError(f"results are still missing after {LATE_S} s in {', '.join(late)}")
             self.read_for(0.2)
 
