@@ -41,12 +41,13 @@ class CpuClaims:
     def others(self) -> list[float]:
         """The cores that each other running pipeline uses. Deletes expired claims."""
         found = []
-        for file in self._file.parent.iterdir():
+        # Every driver reads every file, so this avoids the cost of `Path` and of buffered reads.
+        for entry in list(os.scandir(self._file.parent)):
             # The file may be gone by now, or not written yet.
-            with suppress(OSError, ValueError):
+            with suppress(OSError, ValueError), open(entry, "rb", buffering=0) as file:
                 # A time in the future means that the clock was set back. A live driver writes its file again.
-                if abs(time.time() - file.stat().st_mtime) > EXPIRY_S:
-                    file.unlink()
-                elif file != self._file and 0 <= (cores := float(file.read_bytes())) < math.inf:
+                if abs(time.time() - entry.stat().st_mtime) > EXPIRY_S:
+                    os.unlink(entry)
+                elif entry.name != self._file.name and 0 <= (cores := float(file.read())) < math.inf:
                     found.append(cores)
         return found

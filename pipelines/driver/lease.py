@@ -106,8 +106,12 @@ class Lease:
         self._ended.set()
 
     @property
+    def _left_s(self) -> float:
+        return max(self._in_database, self._in_kafka) + self._timeout_s * _LEASE_SHARE - time.monotonic()
+
+    @property
     def _is_valid(self) -> bool:
-        return time.monotonic() < max(self._in_database, self._in_kafka) + self._timeout_s * _LEASE_SHARE
+        return self._left_s > 0
 
     def _renew_in_database(self) -> None:
         while not self._ended.is_set():
@@ -138,7 +142,8 @@ class Lease:
                 self._in_kafka = began
 
     def _enforce(self) -> None:
-        while not self._ended.wait(_CHECK_S):
+        # Renewals only move the expiry later, so there is nothing to check before it.
+        while not self._ended.wait(max(self._left_s, _CHECK_S)):
             if not self._is_valid and self._is_unfenced():
                 why = "neither the database nor Kafka renewed the lease; exiting, because another driver may start"
                 self._exit(EXIT_EXPIRED, why)

@@ -6,7 +6,6 @@ collected is missing or stale, which the timestamp of the last collection shows.
 
 from __future__ import annotations
 
-import os
 import shutil
 import threading
 import time
@@ -22,6 +21,7 @@ from pipelines.config.settings import Settings
 from pipelines.driver.batch_reports import BatchDone
 from pipelines.driver.query import QueryDriver
 from pipelines.driver.servers.supervisor import StoreServers
+from pipelines.host.processes import ProcessTree
 from pipelines.metastore.progress import Condition, QueryProgress, judge
 from pipelines.metrics import catalogue as names
 from pipelines.metrics.catalogue import METRICS, Metric
@@ -64,6 +64,7 @@ class DriverMetrics:
         self._totals: dict[tuple[Metric, tuple[str, ...]], float] = {}
         self._losses: defaultdict[str, SnapshotLoss] = defaultdict(SnapshotLoss)
         self._spark_lags: dict[str, Mapping[str, int]] = {}
+        self._processes = ProcessTree()
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._gather_loop, daemon=True, name="metrics")
         self._endpoint = Endpoint(name, settings, self.registry) if settings.metrics else None
@@ -149,7 +150,7 @@ class DriverMetrics:
             if not is_stalled:
                 # This keeps a copy of an earlier release's alert rules from restarting a healthy query.
                 self._set(names.COMMIT_PROGRESS, time.time(), facts.query)
-        self._set(names.DRIVER_MEMORY, _memory())
+        self._set(names.DRIVER_MEMORY, _memory(self._processes))
         self._states_folder.mkdir(parents=True, exist_ok=True)
         disk = shutil.disk_usage(self._states_folder)
         self._set(names.DISK_FREE, disk.free)
@@ -272,10 +273,9 @@ def _of_task(name: str) -> tuple[str, ...]:
     return name.rpartition("-")[0], name
 
 
-def _memory() -> int:
+def _memory(processes: ProcessTree) -> int:
     total = 0
-    own = psutil.Process(os.getpid())
-    for process in [own, *own.children(recursive=True)]:
+    for process in processes.members():
         try:
             total += process.memory_info().rss
         except psutil.NoSuchProcess:

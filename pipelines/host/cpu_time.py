@@ -1,14 +1,17 @@
-"""The CPU time of this process and its descendants."""
+"""The CPU time of this process and its descendants, and the machine's idle time."""
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 
+from pipelines.host.processes import ProcessTree
 from statestore.runtime.clock import Deadline
 
-# Finding the descendants reads the status of every process of the machine.
+# Finding the descendants lists every process of the machine.
 _SEARCH_S = 10.0
 
 
@@ -24,6 +27,15 @@ def cpu_seconds() -> float:
     return total
 
 
+def idle_seconds() -> float:
+    """The total time for which the cores that this process may use have been idle, or have waited for a disk."""
+    lines = (line.split() for line in Path("/proc/stat").read_text().splitlines() if line.startswith("cpu"))
+    ticks = {words[0]: int(words[4]) + int(words[5]) for words in lines}
+    own = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+    # Some containers list only their own cores, numbered from 0.
+    return (sum(ticks[name] for name in own) if own <= ticks.keys() else ticks["cpu"]) / os.sysconf("SC_CLK_TCK")
+
+
 class CpuTime:
     """Counts the CPU seconds of a driver, its own store servers, its JVM and Spark's workers. Not thread-safe.
 
@@ -34,13 +46,13 @@ class CpuTime:
         self._seconds = 0.0
         self._readings: dict[psutil.Process, float | None] = {}
         self._search = Deadline(0)
+        self._tree = ProcessTree()
 
     def seconds(self) -> float:
         """A total that never falls. A process counts from the call that finds it, until the last one before its exit."""
         if self._search.has_passed:
             self._search = Deadline(_SEARCH_S)
-            own = psutil.Process()
-            self._readings = {each: self._readings.get(each) for each in (own, *own.children(recursive=True))}
+            self._readings = {each: self._readings.get(each) for each in self._tree.members()}
         for process, before in self._readings.items():
             with suppress(psutil.Error):
                 times = process.cpu_times()

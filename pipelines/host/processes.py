@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import shutil
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 import psutil
@@ -33,12 +34,51 @@ def runs(pid: int, started: float | None = None) -> bool:
     With `started`, a value from `started_of`, a later process that reuses the pid does not count. Earlier releases
     stored Unix times instead, which are also accepted.
     """
+    if started is not None and started >= _BOOT and (boot := _boot()):
+        return _runs_since(pid, started - boot * _BOOT)
     try:
         process = psutil.Process(pid)
         same = started is None or abs(_started(process, since_epoch=started < _BOOT) - started) <= _SAME_S
         return same and bool(process.status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
         return False
+
+
+def _runs_since(pid: int, since_boot_s: float) -> bool:
+    """Reads one file where psutil reads several. A watcher asks this about every driver, five times a second."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
+            fields = file.read().rpartition(b")")[2].split()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    state, start_ticks = fields[0], int(fields[19])
+    return state != b"Z" and abs(start_ticks / os.sysconf("SC_CLK_TCK") - since_boot_s) <= _SAME_S
+
+
+class ProcessTree:
+    """Finds this process and its descendants repeatedly. Not thread-safe.
+
+    `Process.children` reads the status of every process of the machine each time. This skips those that it has already
+    found outside the tree. A reused pid has another inode in /proc, so it is read again.
+    """
+
+    def __init__(self) -> None:
+        self._outside: set[tuple[int, int]] = set()
+
+    def members(self) -> list[psutil.Process]:
+        listed = {(int(entry.name), entry.inode()) for entry in os.scandir("/proc") if entry.name.isdecimal()}
+        children: dict[int, list[psutil.Process]] = {}
+        for pid, _ in listed - self._outside:
+            with suppress(psutil.Error):
+                process = psutil.Process(pid)
+                children.setdefault(process.ppid(), []).append(process)
+        found, pending = {}, [psutil.Process()]
+        while pending:
+            process = pending.pop()
+            found[process.pid] = process
+            pending += children.pop(process.pid, [])
+        self._outside = {(pid, inode) for pid, inode in listed if pid not in found}
+        return list(found.values())
 
 
 def disk_bytes(pid: int) -> int:
@@ -74,9 +114,14 @@ def _started(process: psutil.Process, *, since_epoch: bool) -> float:
 def _boot() -> int:
     """The boot id as a number from 1 to 65,536. It is 0 on systems without one, where start times do not shift."""
     try:
-        return 1 + int(_BOOT_ID.read_text()[:4], 16)
+        return 1 + int(_read_once(_BOOT_ID)[:4], 16)
     except (OSError, ValueError):
         return 0
+
+
+@cache
+def _read_once(file: Path) -> str:
+    return file.read_text()
 
 
 def remove_left(parent: Path, prefix: str = "") -> None:

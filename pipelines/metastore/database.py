@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -211,16 +211,16 @@ def reading(engine: Engine) -> Session:
     return Session(_held.get((engine, threading.get_ident()), engine))
 
 
-def execute_alone(engine: Engine, statement: Executable) -> int:
+def execute_alone(engine: Engine, statement: Executable, parameters: Mapping[str, Any] | None = None) -> int:
     """Run one SQL statement as its own transaction, and return the number of rows that it changed.
 
     PostgreSQL commits it without a further round trip, so a client that is then cut off holds no lock.
     """
     with one_connection(engine):
         if (held := _held.get((engine, threading.get_ident()))) is not None:
-            return held.execute(statement).rowcount
+            return held.execute(statement, parameters).rowcount
         with engine.begin() as connection:
-            return connection.execute(statement).rowcount
+            return connection.execute(statement, parameters).rowcount
 
 
 def unavailable(error: SQLAlchemyError) -> Unavailable:

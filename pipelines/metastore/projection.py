@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 import orjson
-from sqlalchemy import Connection, Engine, delete, insert, select, update
+from sqlalchemy import Connection, Engine, bindparam, delete, insert, select, update
 
 from pipelines.metastore.command import VERSION, Head
 from pipelines.metastore.database import writing
@@ -39,6 +39,12 @@ class Position:
     version: int = VERSION
 
 
+# Built once: every driver polls with it, and building a statement costs more than running it.
+_BODY = select(DefinitionRow.body).where(
+    DefinitionRow.kind == bindparam("kind"), DefinitionRow.name == bindparam("name")
+)
+
+
 class Snapshot:
     """A view of the current definitions that queries the database on each call."""
 
@@ -47,8 +53,7 @@ class Snapshot:
 
     def get(self, kind: str, name: str) -> Any:
         """The parsed JSON of the metastore definition with this kind (such as pipeline) and name; None if missing."""
-        wanted = select(DefinitionRow.body).where(DefinitionRow.kind == kind, DefinitionRow.name == name)
-        body = self.connection.scalar(wanted)
+        body = self.connection.scalar(_BODY, {"kind": kind, "name": name})
         return None if body is None else orjson.loads(body)
 
     def has(self, kind: str, name: str) -> bool:

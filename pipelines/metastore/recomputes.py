@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import time
 import uuid
+from functools import lru_cache
 from typing import Any
 
 from sqlalchemy import (
@@ -21,6 +22,7 @@ from sqlalchemy import (
     Boolean,
     ColumnElement,
     Engine,
+    Executable,
     Float,
     String,
     Text,
@@ -157,7 +159,7 @@ class Recomputes:
     def waiting(self, pipeline: str) -> frozenset[str]:
         """The pipeline's queries that have an open backfill request."""
         with self._begin() as session:
-            return frozenset(session.scalars(select(RecomputeRow.query).where(*_open(pipeline)).distinct()))
+            return frozenset(session.connection().scalars(_waiting_queries(pipeline)))
 
     def take(self, row: RecomputeRow) -> bool:
         """Mark the backfill request as running, and count the attempt. Returns False if it was withdrawn meanwhile."""
@@ -248,6 +250,12 @@ def _is_obsolete() -> ColumnElement[bool]:
 def _unfinished(pipeline: str, query: str) -> tuple[ColumnElement[bool], ...]:
     has_failed = (RecomputeRow.state == FAILED) & RecomputeRow.batch.is_not(None)
     return RecomputeRow.pipeline == pipeline, RecomputeRow.query == query, has_failed
+
+
+@lru_cache
+def _waiting_queries(pipeline: str) -> Executable:
+    """Cached, because a driver runs it after every heartbeat."""
+    return select(RecomputeRow.query).where(*_open(pipeline)).distinct()
 
 
 def _open(pipeline: str) -> tuple[ColumnElement[bool], ...]:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 from sqlalchemy import (
@@ -23,6 +24,8 @@ from sqlalchemy import (
     Integer,
     String,
     Text,
+    Update,
+    bindparam,
     delete,
     false,
     func,
@@ -310,7 +313,7 @@ class Registry:
     def renew_lease(self, pipeline: str, *, pid: int, process_started: float, host: str) -> bool:
         """Count a sign of life in the driver's row. Returns False if it was declared dead, or has a successor."""
         process = {"pid": pid, "process_started": process_started, "host": host}
-        if self._update_driver({"renewals": DriverRow.renewals + 1}, pipeline=pipeline, **process):
+        if execute_alone(self.engine, _lease_renewal(pipeline=pipeline, **process)):
             return True
         # After the loss of the database the row is missing, until the heartbeat creates it again.
         row = self.driver(pipeline)
@@ -331,8 +334,7 @@ class Registry:
 
         It uses a single SQL statement, because a read before the write could fail on SQLite's lock.
         """
-        living = update(DriverRow).filter_by(**where).where(DriverRow.state != DEAD)
-        return bool(execute_alone(self.engine, living.values(values)))
+        return bool(execute_alone(self.engine, _driver_update(**where), values))
 
     # Batches and recoveries.
 
@@ -472,11 +474,37 @@ def _batches_of(session: Session, pipeline: str) -> ColumnElement[bool]:
     return false() if totals is None else (BatchRow.pipeline == pipeline) & (BatchRow.id >= totals.first_batch_id)
 
 
+# Drivers repeat the following statements all the time, and building one costs more than running it.
+_ADD_RECORDS = (
+    update(TotalsRow)
+    .where(TotalsRow.pipeline == bindparam("name"), TotalsRow.deployed_at == bindparam("deployment"))
+    .values(records=TotalsRow.records + bindparam("added"))
+)
+_FIRST_BATCH = select(TotalsRow.first_batch_id).where(TotalsRow.pipeline == bindparam("name")).scalar_subquery()
+_LATE_TOTAL = (
+    select(BatchRow.late_total)
+    .where(BatchRow.pipeline == bindparam("name"), BatchRow.query == bindparam("query"))
+    .where(BatchRow.id.between(_FIRST_BATCH, bindparam("last_id")))
+    .order_by(BatchRow.id.desc())
+    .limit(1)
+)
+
+
+@lru_cache
+def _driver_update(**where: object) -> Update:
+    return update(DriverRow).filter_by(**where).where(DriverRow.state != DEAD)
+
+
+@lru_cache
+def _lease_renewal(**where: object) -> Update:
+    return _driver_update(**where).values(renewals=DriverRow.renewals + 1)
+
+
 def _add_to_totals(session: Session, row: BatchRow, deployed_at: float | None) -> None:
     if deployed_at is None:
         deployed_at = _deployed_at(session, row.pipeline) or 0.0
-    mine = update(TotalsRow).where(TotalsRow.pipeline == row.pipeline, TotalsRow.deployed_at == deployed_at)
-    if session.connection().execute(mine.values(records=TotalsRow.records + row.records)).rowcount:
+    parameters = {"name": row.pipeline, "deployment": deployed_at, "added": row.records}
+    if session.connection().execute(_ADD_RECORDS, parameters).rowcount:
         return
     # The driver of a dropped pipeline may report its last batch after the name was deployed again.
     if _deployed_at(session, row.pipeline) in (None, deployed_at):
@@ -487,9 +515,7 @@ def _add_to_totals(session: Session, row: BatchRow, deployed_at: float | None) -
 
 def _late_before(session: Session, row: BatchRow) -> int:
     """The late records of the query's batches before this one, since the deploy."""
-    first = select(TotalsRow.first_batch_id).where(TotalsRow.pipeline == row.pipeline).scalar_subquery()
-    mine = (BatchRow.pipeline == row.pipeline, BatchRow.query == row.query, BatchRow.id.between(first, row.id - 1))
-    return session.scalar(select(BatchRow.late_total).where(*mine).order_by(BatchRow.id.desc()).limit(1)) or 0
+    return session.scalar(_LATE_TOTAL, {"name": row.pipeline, "query": row.query, "last_id": row.id - 1}) or 0
 
 
 def _start_time(now: float, deployed_at: float) -> float:

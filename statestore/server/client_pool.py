@@ -9,16 +9,19 @@ from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 
 from statestore.server.client import StoreClient
+from statestore.server.transport import is_remote
 
 # A connection that has been idle for longer may have been dropped by a firewall, and a call on it would hang.
 _IDLE_S = 5.0
+# That cannot happen to a Unix socket, which is kept for queries whose batches are far apart.
+_LOCAL_IDLE_S = 45.0
 
 
 class _Idle(NamedTuple):
     address: str
     pipeline: str
     client: StoreClient
-    since: float
+    until: float
 
 
 class ClientPool:
@@ -35,15 +38,16 @@ class ClientPool:
 
         After an exception, that client and all idle ones of the same server are closed.
         """
-        self._close(lambda idle: idle.since < self._clock() - _IDLE_S)
+        self._close(lambda idle: idle.until < self._clock())
         client = self._take(address, pipeline) or StoreClient(address, pipeline=pipeline)
         with ExitStack() as on_error:
             on_error.callback(self._close, lambda idle: idle.address == address)
             on_error.callback(client.close)
             yield client
             on_error.pop_all()
+        idle_s = _IDLE_S if is_remote(address) else _LOCAL_IDLE_S
         with self._lock:
-            self._idle.append(_Idle(address, pipeline, client, self._clock()))
+            self._idle.append(_Idle(address, pipeline, client, self._clock() + idle_s))
 
     def _take(self, address: str, pipeline: str) -> StoreClient | None:
         with self._lock:

@@ -43,7 +43,9 @@ def test_a_client_that_was_idle_for_long_is_replaced(address):
     now = [0.0]
     pool = ClientPool(lambda: now[0])
     first = borrowed(pool, address)
-    now[0] = 60
+    now[0] = 30
+    assert borrowed(pool, address) is first
+    now[0] = 90
     assert borrowed(pool, address) is not first
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -61,3 +62,23 @@ def test_without_a_boot_id_the_wall_clock_start_time_is_used(
     monkeypatch.setattr(processes, "_BOOT_ID", tmp_path / "none")
     assert psutil.Process(child).create_time() == started_of(child)
     assert runs(child, started_of(child))
+
+
+def test_the_process_tree_follows_descendants_that_come_and_go() -> None:
+    tree = processes.ProcessTree()
+    assert psutil.Process().parent() not in tree.members()
+    command = ["/bin/sh", "-c", "sh -c 'echo $$; read line'; true"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shell:
+        assert shell.stdout is not None
+        new = {psutil.Process(shell.pid), psutil.Process(int(shell.stdout.readline()))}
+        for _ in range(2):
+            assert {psutil.Process(), *new} <= set(tree.members())
+    assert new.isdisjoint(tree.members())
+
+
+def test_a_process_that_has_exited_does_not_run_whether_or_not_it_is_reaped() -> None:
+    with subprocess.Popen(["/bin/true"]) as process:
+        started = started_of(process.pid)
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        assert not runs(process.pid, started)
+    assert not runs(process.pid, started)
