@@ -43,13 +43,21 @@ class InputGate:
     `group` lists writers before their readers. With `until_end`, only the records that exist at first are released.
     """
 
-    def __init__(self, group: Sequence[QueryNode], graph: QueryGraph, settings: Settings, *, until_end: bool) -> None:
+    def __init__(
+        self,
+        group: Sequence[QueryNode],
+        graph: QueryGraph,
+        settings: Settings,
+        *,
+        until_end: bool,
+        admin: Admin | None = None,
+    ) -> None:
         inputs = [(node, each) for node in group for each in node.first.inputs]
-        self._admin = Admin(settings.kafka_config())
+        self._admin = Admin(settings.kafka_config(), admin)
         self.sources = StageSources(
             replace(group[0].first, inputs=tuple(each for _, each in inputs)), settings, self._admin
         )
-        self.wait = UpstreamWait(settings.kafka_config())
+        self.wait = UpstreamWait(settings.kafka_config(), self._admin)
         self._group = group
         self._until_end = until_end
         self._limit = settings.max_records_per_batch

@@ -58,10 +58,13 @@ class GroupCoordinator:
         *,
         until_end: bool,
         budget: CpuBudget | None = None,
+        admin: Admin | None = None,
     ) -> None:
         self._name = pipeline.name
         self._settings = settings
         self._registry = registry
+        self._budget = budget
+        self._admin = Admin(settings.kafka_config(), admin)
         self._own = query_nodes(pipeline)
         self._others: dict[str, _OtherPipeline] = {}
         self._position: Position | None = None
@@ -74,7 +77,9 @@ class GroupCoordinator:
             upstream = {each for node in group for each in self._graph.upstream(node)}
             is_timed = any(node.first.aligns_time for node in group) and (bool(upstream) or not until_end)
             if is_timed or not upstream.isdisjoint(self._own):
-                self._rounds.append(Rounds(group, lambda: self._graph, settings, until_end=until_end, budget=budget))
+                self._rounds.append(
+                    Rounds(group, lambda: self._graph, settings, until_end=until_end, budget=budget, admin=self._admin)
+                )
         self._looked_up = {node.name for node in self._graph.looked_up(self._name)}
         self._warn_of_lookups()
         self._warn_of_delays()
@@ -148,13 +153,12 @@ class GroupCoordinator:
         The join needs the table's row as of each stream record's time, which compaction could remove.
         """
         tables = {topic for node in self._own for topic in node.lookups() if self._graph.writers(topic)}
-        admin = Admin(self._settings.kafka_config())
         for topic in sorted(tables | {node.output for node in self._own if node.name in self._looked_up}):
             try:
-                configs = admin.configs(topic)
+                configs = self._admin.configs(topic)
                 is_kept = int(configs.get("min.compaction.lag.ms", 0)) >= _VERSIONS_KEPT_MS
                 if "compact" in configs.get("cleanup.policy", "") and not is_kept:
-                    admin.configure(topic, _KEEP_VERSIONS)
+                    self._admin.configure(topic, _KEEP_VERSIONS)
             except RollforwardError as error:
                 log.warning(
                     "cannot delay compaction of a joined table; stream rows can miss their match",
@@ -165,7 +169,7 @@ class GroupCoordinator:
     def _keep_tombstones(self) -> None:
         for topic in sorted({topic for node in self._own for topic in node.tables if self._graph.writers(topic)}):
             try:
-                keep_tombstones(Admin(self._settings.kafka_config()), topic)
+                keep_tombstones(self._admin, topic)
             except RollforwardError as error:
                 log.warning("cannot raise the tombstone retention of a table", topic=topic, error=text_of(error))
 
@@ -182,7 +186,8 @@ class GroupCoordinator:
     def _may_be_pausing(self, rounds: Rounds, blocker: Blocker) -> bool:
         """Whether the wait is no longer than the pauses that a CPU budget can impose on running upstream queries."""
         upstream = {each for node in rounds.group for each in self._graph.upstream(node)}.difference(rounds.group)
-        is_short = time.monotonic() - blocker.since < _REPORTED_AFTER_S + PAUSE_MAX_S * len(upstream)
+        pause_s = PAUSE_MAX_S if self._budget is None else self._budget.pause_max_s
+        is_short = time.monotonic() - blocker.since < _REPORTED_AFTER_S + pause_s * len(upstream)
         return is_short and not blocker.error and self._state(blocker.query) == _RUNNING
 
     def require_progress(self) -> None:

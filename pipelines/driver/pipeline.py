@@ -28,8 +28,7 @@ from pipelines.backfill.requests import BackfillRequests
 from pipelines.config import names
 from pipelines.config.settings import AT_ONCE, Settings
 from pipelines.driver.batch_reports import BatchDone, MergedReports, batch_writer, report_window_s
-from pipelines.driver.cpu_budget import CpuBudget, budget_cores
-from pipelines.driver.cpu_claims import CpuClaims
+from pipelines.driver.cpu_budget import CpuBudget
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.driver.layers import GroupCoordinator
 from pipelines.driver.metrics import DriverMetrics
@@ -141,8 +140,7 @@ class PipelineDriver:
         self._work = names.spark_folder(settings.home, pipeline.name)
         self._servers = StoreServers.of(pipeline.name, settings, on_lost=self._cancel_jobs_at, on_opened=self._opened)
         self._watchdog = Watchdog(self._servers, answer_timeout_s=settings.answer_timeout_s)
-        cores = 0.0 if until_end else budget_cores(settings)
-        self._budget = CpuBudget(cores, CpuClaims(settings.home, self.name)) if cores else None
+        self._budget = None if until_end else CpuBudget.of(settings, self.name)
         self._traces = traces_of(settings, self.name)
         probe = DriverProbe(self._servers, self._drivers, settings.home.absolute() / "logs" / f"{self.name}-stacks.txt")
         self._progress: ProgressMonitor = ProgressMonitor(
@@ -247,7 +245,7 @@ class PipelineDriver:
             admin=self._admin,
         )
         layers = self._layers = GroupCoordinator(
-            self._row, settings, self._registry, until_end=self._until_end, budget=self._budget
+            self._row, settings, self._registry, until_end=self._until_end, budget=self._budget, admin=self._admin
         )
         for name, stages in chains.items():
             is_waiting = partial(self._heartbeat.is_requested, name)

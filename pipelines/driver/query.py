@@ -380,9 +380,9 @@ class QueryDriver:
         has_paused = member is not None and member.pause(self._first, is_due=self.lockstep.is_due(due_ms))
         if has_paused or self.is_in_trigger:
             return
-        if loop.pause_s:
+        if loop.pause_s and loop.budget is not None:
             # The sources are polled meanwhile, because a backlog ends the pause.
-            self.stopping.wait(min(loop.pause_s, self._pacing.idle_poll_s))
+            self.stopping.wait(min(loop.pause_s, loop.budget.poll_s))
         else:
             self._pause(started, loop.schedule, ran=loop.has_run, behind=loop.is_behind)
 

@@ -23,6 +23,7 @@ from pipelines.driver.pacing import Pacing
 from pipelines.driver.query_graph import QueryGraph, QueryNode
 from pipelines.driver.stage import StageDriver
 from pipelines.sources.time_order import TimeOrder
+from statestore.kafka.admin import Admin
 from statestore.log.batch_log import slot_of, split_slot
 
 # The first pause while brokers write the markers of an upstream's commit. It doubles up to the poll interval.
@@ -69,6 +70,7 @@ class Rounds:
         *,
         until_end: bool,
         budget: CpuBudget | None = None,
+        admin: Admin | None = None,
     ) -> None:
         self.group = group
         self.settings = settings
@@ -76,7 +78,7 @@ class Rounds:
         self.pacing = Pacing(settings.batch_interval_s)
         self._budget = budget
         self._current_graph = graph
-        self.gate = InputGate(group, graph(), settings, until_end=until_end)
+        self.gate = InputGate(group, graph(), settings, until_end=until_end, admin=admin)
         self.members = [GroupMember(self, node, sum(len(q.inputs) for q in group[:n])) for n, node in enumerate(group)]
         self._lock = threading.Lock()
         # The shares of the members that have not finished the current round.
@@ -134,7 +136,7 @@ class Rounds:
             waiting=sum(member.waiting for member in self.members),
             batch_limit=self._size(),
         )
-        self.next_at = time.monotonic() + min(pause_s, self.pacing.idle_poll_s)
+        self.next_at = time.monotonic() + min(pause_s, self._budget.poll_s)
         return pause_s > 0
 
     def _plan(self) -> None:

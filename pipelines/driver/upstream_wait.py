@@ -43,9 +43,9 @@ class UpstreamWait:
     `blocker` is None unless the last check found a query behind.
     """
 
-    def __init__(self, kafka: KafkaConfig) -> None:
+    def __init__(self, kafka: KafkaConfig, admin: Admin | None = None) -> None:
         self.blocker: Blocker | None = None
-        self._admin = Admin(kafka)
+        self._admin = Admin(kafka, admin)
         self._tails: dict[QueryNode, list[BatchesLog]] = {}
         self._left: dict[QueryNode, _Goal | None] = {}
         self._written: set[str] = set()

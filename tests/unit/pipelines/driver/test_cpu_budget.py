@@ -8,6 +8,7 @@ import time
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import psutil
 import pytest
 from structlog.testing import capture_logs
 
@@ -16,7 +17,7 @@ from pipelines.driver.cpu_budget import BACKLOG_OFFSETS, PAUSE_MAX_S, CpuBudget,
 from pipelines.driver.cpu_claims import EXPIRY_S, RENEWAL_S, CpuClaims
 from pipelines.driver.layers import GroupCoordinator
 from pipelines.driver.upstream_wait import Blocker
-from pipelines.host.cpu_time import CpuTime
+from pipelines.host.cpu_time import CpuTime, idle_seconds
 from tests.support.waiting import await_
 
 
@@ -79,7 +80,26 @@ def test_a_pause_is_the_batchs_cpu_time_divided_by_the_share(one_of_ten):
     assert 0 == one_of_ten.pause_s()
 
 
-def test_a_pause_is_bounded_and_leaves_no_debt(one_of_ten):
+@pytest.mark.parametrize(("busy", "expected_s"), [(2, 5), (12, 12), (50, 30)])
+def test_the_longest_pause_grows_with_the_number_of_busy_pipelines(tmp_path, busy, expected_s):
+    for number in range(1, 60):
+        CpuClaims(tmp_path, f"other{number}").renew(1 if number < busy else 0)
+    pipeline = Pipeline(tmp_path)
+    pipeline.run(60)
+    pipeline.run(60)
+    assert (expected_s, expected_s / 10) == (pipeline.pause_s(), pipeline.budget.poll_s)
+
+
+def test_the_idle_time_is_that_of_the_cores_that_the_process_may_use(monkeypatch):
+    def of_first_core():
+        times = psutil.cpu_times(percpu=True)[0]
+        return times.idle + times.iowait
+
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0})
+    assert of_first_core() - 0.1 <= idle_seconds() <= of_first_core() + 0.1
+
+
+def test_a_single_costly_batch_causes_a_short_pause_and_leaves_no_debt(one_of_ten):
     one_of_ten.run(60)
     assert PAUSE_MAX_S == one_of_ten.pause_s()
     one_of_ten.time.now = PAUSE_MAX_S
@@ -195,14 +215,15 @@ def test_the_cpu_time_includes_children_and_does_not_fall_when_they_exit():
 
 
 @pytest.mark.parametrize(
-    ("state", "waited_s", "is_reported"), [("running", 6, False), ("running", 11, True), ("stopped", 6, True)]
+    ("state", "waited_s", "is_reported"), [("running", 11, False), ("running", 16, True), ("stopped", 6, True)]
 )
-def test_a_wait_for_an_upstream_pipeline_that_may_be_pausing_is_not_reported(state, waited_s, is_reported):
+def test_a_wait_for_an_upstream_pipeline_that_may_be_pausing_is_not_reported(one_of_ten, state, waited_s, is_reported):
     reader, upstream = Mock(), Mock()
     reader.name = "reader"
     gate = Mock(**{"wait.blocker": Blocker(upstream, time.monotonic() - waited_s), "lagging.stalled_by": ""})
     registry = Mock(**{"driver.return_value": SimpleNamespace(state=state, heartbeat_at=time.time())})
     coordinator = object.__new__(GroupCoordinator)
     coordinator._registry, coordinator._graph = registry, Mock(**{"upstream.return_value": [upstream]})
+    coordinator._budget = one_of_ten.budget
     coordinator._rounds = [SimpleNamespace(group=[reader], gate=gate)]
     assert is_reported == bool(coordinator.trouble())
