@@ -150,11 +150,6 @@ class CpuBudget:
         return cls(cores, CpuClaims(settings.home, pipeline), idle_s=idle_s) if cores else None
 
     @property
-    def is_shared(self) -> bool:
-        """Whether another pipeline runs on this machine, even an idle one."""
-        return bool(self._others)
-
-    @property
     def pause_max_s(self) -> float:
         """The longest pause, for the number of pipelines that are busy now."""
         busy = 1 + sum(map(bool, self._others))

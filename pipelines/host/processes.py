@@ -58,12 +58,13 @@ def _runs_since(pid: int, since_boot_s: float) -> bool:
 class ProcessTree:
     """Finds this process and its descendants repeatedly. Not thread-safe.
 
-    `Process.children` reads the status of every process of the machine each time. This skips those that it has already
+    `Process.children` reads the status of every process of the machine each time. This skips those that it has twice
     found outside the tree. A reused pid has another inode in /proc, so it is read again.
     """
 
     def __init__(self) -> None:
         self._outside: set[tuple[int, int]] = set()
+        self._missed: set[tuple[int, int]] = set()
 
     def members(self) -> list[psutil.Process]:
         listed = {(int(entry.name), entry.inode()) for entry in os.scandir("/proc") if entry.name.isdecimal()}
@@ -77,7 +78,9 @@ class ProcessTree:
             process = pending.pop()
             found[process.pid] = process
             pending += children.pop(process.pid, [])
-        self._outside = {(pid, inode) for pid, inode in listed if pid not in found}
+        # One search can miss a descendant whose parent exits just then, and which this process adopts.
+        missed = {(pid, inode) for pid, inode in listed if pid not in found}
+        self._outside, self._missed = missed & self._missed, missed
         return list(found.values())
 
 

@@ -69,7 +69,7 @@ def test_busy_pipelines_get_equal_shares_of_what_the_others_leave(others, expect
 def test_a_pipeline_alone_never_pauses(tmp_path):
     pipeline = Pipeline(tmp_path)
     pipeline.run(30)
-    assert (0, False) == (pipeline.pause_s(), pipeline.budget.is_shared)
+    assert 0 == pipeline.pause_s()
 
 
 def test_a_pause_is_the_batchs_cpu_time_divided_by_the_share(one_of_ten):
@@ -181,7 +181,7 @@ def test_a_pipeline_claims_from_its_start_to_its_stop(tmp_path):
     other, budget = CpuClaims(tmp_path, "other"), CpuBudget(1.0, CpuClaims(tmp_path, "p"))
     other.renew(0)
     budget.start()
-    await_("both to see each other", lambda: budget.is_shared and other.others() == [0], 30)
+    await_("the claim", lambda: other.others() == [0], 30)
     budget.close()
     await_("the end of the claim", lambda: other.others() == [], EXPIRY_S / 2)
 
