@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import io
 import os
 from collections.abc import Sequence
 from contextlib import suppress
@@ -18,6 +19,7 @@ from botocore.exceptions import BotoCoreError
 from statestore.config import ObjectsConfig
 
 _PROFILE = "default"
+_READ_BYTES = 512 * 1024
 _CHECKSUM_OPTIONS = ("request_checksum_calculation", "response_checksum_validation")
 
 
@@ -29,12 +31,15 @@ def new_client(config: ObjectsConfig, keys: Sequence[str | None] = ()) -> Any:
     """
     # Many other servers reject the CRC32 checksums that boto3 adds by default. The AWS_ variables still decide if set.
     checksums = [name for name in _CHECKSUM_OPTIONS if config.endpoint_url and f"AWS_{name.upper()}" not in os.environ]
+    # Without those, boto3 would sign each body's SHA-256, which both sides then compute. The server needs the MD5 anyway,
+    # for the ETag, and a signed Content-MD5 header protects the body too.
+    signing = {"payload_signing_enabled": False} if "request_checksum_calculation" in checksums else {}
     client = boto3.Session(*keys, botocore_session=_session(config.credentials_file)).client(
         "s3",
         endpoint_url=config.endpoint_url or None,
         region_name=config.region or None,
         config=Config(
-            s3={"addressing_style": config.addressing},
+            s3={"addressing_style": config.addressing, **signing},
             retries={"mode": "standard", "total_max_attempts": config.attempts},
             connect_timeout=config.timeout_s,
             read_timeout=config.timeout_s,
@@ -44,15 +49,25 @@ def new_client(config: ObjectsConfig, keys: Sequence[str | None] = ()) -> Any:
         ),
     )
     if config.endpoint_url:
+        # Older servers require it here.
         client.meta.events.register("before-sign.s3.DeleteObjects", _add_content_md5)
+    if signing:
+        client.meta.events.register("before-sign.s3.PutObject", _add_content_md5)
+        client.meta.events.register("before-sign.s3.UploadPart", _add_content_md5)
     return client
 
 
 def _add_content_md5(request: Any, **_: Any) -> None:
-    """Add the Content-MD5 header to a request. Older S3 servers require it for a multi-object deletion."""
-    if "Content-MD5" not in request.headers:
-        digest = hashlib.md5(request.body, usedforsecurity=False).digest()
-        request.headers["Content-MD5"] = base64.b64encode(digest).decode()
+    """Add the Content-MD5 header to a request whose body is bytes or a seekable file."""
+    if "Content-MD5" in request.headers:
+        return
+    body = request.body if hasattr(request.body, "read") else io.BytesIO(request.body or b"")
+    start = body.tell()
+    md5 = hashlib.md5(usedforsecurity=False)
+    while piece := body.read(_READ_BYTES):
+        md5.update(piece)
+    body.seek(start)
+    request.headers["Content-MD5"] = base64.b64encode(md5.digest()).decode()
 
 
 def _session(credentials_file: str) -> botocore.session.Session:

@@ -85,6 +85,17 @@ def test_puts_and_deletions_suit_a_server_without_crc_checksums(server, store, t
     assert [path for method, path, _ in server.seen if method == "DELETE"] == deletions
 
 
+@pytest.mark.parametrize("size", [0, 1, 600_000])
+def test_an_upload_is_protected_by_a_signed_md5_alone(server, store, tmp_path, size):
+    (tmp_path / "file").write_bytes(bytes(size))
+    store.put("a", bytes(size))
+    store.upload(tmp_path / "file", "c")
+    md5 = base64.b64encode(hashlib.md5(bytes(size)).digest()).decode()
+    sent = [headers for *_, headers in server.seen]
+    assert [(md5, "UNSIGNED-PAYLOAD")] * 2 == [(each["Content-MD5"], each["X-Amz-Content-SHA256"]) for each in sent]
+    assert all("content-md5" in each["Authorization"] for each in sent)
+
+
 def test_a_truncated_body_is_requested_again(server, store):
     server.cuts = 2
     assert store.get("a") == b"body"
