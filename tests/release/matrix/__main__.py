@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 
 from tests.release.matrix.bench import Bench, JoinsBench, ScriptBench
-from tests.release.matrix.faults import CHAINS_ONLY, FAULTS, SQL_ONLY
+from tests.release.matrix.faults import CHAINS_ONLY, FAULTS, NEED_A_JVM, SQL_ONLY
 from tests.release.matrix.run import Outcome, report, run
 from tests.support.seeds import chosen_seed
 
@@ -43,15 +43,16 @@ def main() -> int:
     choose = random.Random(arguments.seed)
     if not arguments.only:
         choose.shuffle(chosen)
+    options = {"small": arguments.small, "round_trip_s": arguments.round_trip_ms / 1000}
+    if arguments.small and NEED_A_JVM.isdisjoint(chosen):
+        options["spark_start"] = "when-needed"
     # Clean up all processes when the run is terminated.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     logs = arguments.report.with_suffix(".logs")
     home = Path(tempfile.mkdtemp(prefix="crash-matrix-"))
     outcomes: list[Outcome] = []
     try:
-        with closing(
-            kind(home, arguments.seed, small=arguments.small, round_trip_s=arguments.round_trip_ms / 1000)
-        ) as bench:
+        with closing(kind(home, arguments.seed, **options)) as bench:
             deadline = time.monotonic() + arguments.minutes * 60
             for number, name in enumerate(chosen):
                 outcomes += run(bench, [name], arguments.seed + number, logs=logs)

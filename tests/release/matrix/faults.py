@@ -37,6 +37,10 @@ FAULTS: dict[str, Fault] = {}
 ZOMBIE_S = TRANSACTION_S + 4.0
 # Recovery strategies that need no local state.
 FROM_NOTHING = {"full replay", "snapshot"}
+NEED_A_JVM = {
+    *("kill-jvm", "stop-jvm", "zombie-jvm", "kill-worker", "stop-worker", "zombie-worker"),
+    *("retried-attempts", "duplicated-attempts", "other-cores", "delete-spark-folder", "delete-both"),
+}
 
 
 def fault(function: Fault) -> Fault:
