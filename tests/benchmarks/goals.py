@@ -10,6 +10,7 @@ from tests.benchmarks.report import OUR_SCRIPT, OURS, Row, ratio_of, rounds_of, 
 from tests.benchmarks.workloads import ALL, BUILT_IN_SCRIPTS, GROUPS
 
 SPARK, STREAMS = (OUR_SCRIPT, "spark"), (OURS, "kafka-streams")
+_SPARK_S3 = (OUR_SCRIPT, "spark-s3")
 _TRANSACTIONAL = (OURS, "kafka-streams-transactional")
 Measure = Callable[[Sequence[Row], str], float | None]
 
@@ -101,8 +102,9 @@ GOALS = (
     ahead("parsing to `foreachBatch`: steady rate ÷ Spark's", ("script-foreach-batch",), SPARK, _STEADY, 2),
     ahead("batches left to Spark: steady rate ÷ Spark's, lowest", GROUPS["left-to-spark"], SPARK, _STEADY, 1),
     ahead("deduplication to Parquet: steady rate ÷ Spark's", ("script-deduplicate",), SPARK, _STEADY, 3),
-    ahead("large state: new keys a second ÷ Spark's", ("large-state",), SPARK, "new_keys_per_s", 2.5),
-    ahead("large state: updates a second ÷ Spark's", ("large-state",), SPARK, "updates_per_s", 2.5),
+    ahead("large state: new keys a second ÷ Spark's", ("large-state",), _SPARK_S3, "new_keys_per_s", 1.1),
+    ahead("large state: updates a second ÷ Spark's", ("large-state",), _SPARK_S3, "updates_per_s", 1.4),
+    ahead("deduplication of random ids: steady rate ÷ Spark's", ("script-deduplicate-random",), SPARK, _STEADY, 1.4),
     below("large state: gap after a lost host (s)", ("large-state",), (OUR_SCRIPT,), "lost_host_s", 15),
     ahead("static join and `stddev`: steady rate ÷ Spark's", ("script-enrich",), SPARK, _STEADY, 3.5),
     ahead("`transformWithState`: steady rate ÷ Spark's", ("script-processor",), SPARK, _STEADY, 8),
@@ -125,13 +127,13 @@ GOALS = (
     below("script: median latency ÷ Spark's", _LATENCY, SPARK, "p50_ms", 1),
     below("SQL: CPU at 200 records/s (% of one core)", _LATENCY, (OURS,), "cpu_percent_of_a_core", 20),
     below("thirty light pipelines: CPU (cores)", _LIGHT, (OURS,), "cpu_cores", 1.5, _THIRTY),
-    below("thirty light pipelines: memory (MiB)", _LIGHT, (OURS,), "pss_mb", 8_192, _THIRTY),
+    below("thirty light pipelines: memory (MiB)", _LIGHT, (OURS,), "pss_mb", 6_144, _THIRTY),
     below("thirty light pipelines: median latency (ms)", _LIGHT, (OURS,), "p50_ms", 3_000, _THIRTY),
     below("CPU when idle (% of one core)", ("idle",), (OURS,), "cpu_percent_of_a_core", 2),
     below("records written when idle", ("idle",), (OURS,), "records_written", 0),
     below("SQL: driver kill to first result (s)", _RESTART, (OURS,), "driver_first_s", 5, _LARGE),
     below("SQL: driver kill to first result ÷ Kafka Streams'", _RESTART, _TRANSACTIONAL, "driver_first_s", 1, _LARGE),
-    below("script: gap after a kill ÷ Spark's", ("large-state",), SPARK, "kill_s", 1, _LARGE),
+    below("script: gap after a kill ÷ Spark's", ("large-state",), _SPARK_S3, "kill_s", 1, _LARGE),
     below("state recovery in a driver restart (s)", _RESTART, (OURS,), "driver_recovery_s", 1, _LARGE),
     below("store server kill to first result (s)", _RESTART, (OURS,), "server_first_s", 2, _LARGE),
 )

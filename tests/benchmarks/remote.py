@@ -13,6 +13,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from tests.benchmarks.systems import Broker, System
+from tests.benchmarks.systems.base import Bucket
 from tests.benchmarks.systems.rollforward import Rollforward
 from tests.release.production.servers import Minio
 from tests.support.databases import Postgres
@@ -31,7 +32,8 @@ def with_s3(broker: Broker, folder: Path) -> Iterator[Broker]:
         credentials = folder / "credentials"
         credentials.write_text(f"[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n")
         s3 = {"s3_endpoint_url": server.url, "s3_credentials_file": str(credentials), "s3_region": "us-east-1"}
-        yield replace(broker, changed={"snapshot_url": f"s3://{_BUCKET}/snapshots", **s3, **broker.changed})
+        changed = {"snapshot_url": f"s3://{_BUCKET}/snapshots", **s3, **broker.changed}
+        yield replace(broker, changed=changed, bucket=Bucket(_BUCKET, server.url, key, secret, server.pid))
     finally:
         server.stop()
 

@@ -8,8 +8,11 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
+from infra.broker import JVM_OPTIONS
 from infra.stack import Stack
 from ops.machine.environment import cache_folder, with_spark
 from ops.machine.warm_up import warm_up
@@ -19,6 +22,8 @@ from tests.benchmarks.systems import Broker
 
 Figures = dict[str, float]
 _RUN_PREFIX = "benchrun_"
+# The local stack's smaller sizes save memory, but make the cleaner rewrite a large changelog far more often.
+_KAFKAS_DEFAULTS = {"log.segment.bytes": str(1 << 30), "log.cleaner.dedupe.buffer.size": str(128 << 20)}
 
 
 def interleaved(systems: Mapping[str, Sequence[str]], rounds: int) -> Iterator[tuple[int, str, str]]:
@@ -50,6 +55,8 @@ def open_broker(data: Path | None, bootstrap: str | None = None) -> Iterator[tup
         if not bootstrap:
             stack = Stack(data.resolve() if data else folder / "stack")
             cleanup.callback(stack.down, wipe=data is None)
+            stack.broker = replace(stack.broker, settings=_KAFKAS_DEFAULTS)
+            cleanup.enter_context(patch("infra.broker.JVM_OPTIONS", (*JVM_OPTIONS, "-Xmx1g")))
             bootstrap = stack.up(components=["kafka"]).bootstrap_servers or ""
             # A killed invocation leaves the topics of its last run.
             topics.delete_all_of(bootstrap, _RUN_PREFIX)

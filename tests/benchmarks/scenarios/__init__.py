@@ -15,7 +15,7 @@ def _large_state(name: str, keys: Callable[[Options], int]) -> Scenario:
     return Scenario(
         name,
         "a count and 128 random characters for each random key",
-        _SCRIPTS,
+        ("rollforward-script", "spark-s3"),
         large_state.UNITS,
         lambda system, options: large_state.measure(system, keys(options)),
         keys=keys,

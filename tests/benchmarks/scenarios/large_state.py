@@ -19,6 +19,7 @@ from ops.drivers.driver_status import status
 from ops.drivers.recovery_status import recovery_json
 from tests.benchmarks import documents
 from tests.benchmarks.backlogs import Numbers, generated
+from tests.benchmarks.cpu import CpuMeter
 from tests.benchmarks.progress import watch
 from tests.benchmarks.rounds import Figures, tell
 from tests.benchmarks.scenarios.base import TOTALS, await_, await_committed, require_newest
@@ -35,6 +36,10 @@ UNITS = {
     "state_keys": "keys",
     "new_keys_per_s": "records/s",
     "updates_per_s": "records/s",
+    "own_cpu_us": "µs",
+    "store_cpu_us": "µs",
+    "broker_cpu_us": "µs",
+    "s3_cpu_us": "µs",
     "memory_mb": "MiB",
     "kill_s": "s",
     "lost_disk_s": "s",
@@ -60,12 +65,21 @@ def measure(system: System, keys: int) -> Figures:
     sent = backlog(keys)
     system.start()
     memory = PeakMemory(system)
+    meters = {
+        "own_cpu_us": system.cpu_meter(),
+        "broker_cpu_us": CpuMeter(present(present(system.broker.stack).status().component("kafka").pid)),
+        "s3_cpu_us": CpuMeter(present(system.broker.bucket).pid),
+    }
     figures = {
         "state_keys": float(keys),
         "new_keys_per_s": _rate(system, memory, until=keys),
         "updates_per_s": _rate(system, memory, until=len(sent)),
         "memory_mb": memory.most / 2**20,
     }
+    cpu_s = {name: meter.seconds() for name, meter in meters.items()}
+    if isinstance(system, Rollforward):
+        cpu_s["store_cpu_us"] = meters["own_cpu_us"].by_kind()["servers"]
+    figures |= {name: seconds / len(sent) * 1e6 for name, seconds in cpu_s.items()}
     tell(f"{system.name}: {figures}")
     with closing(Kills(system, keys, records_of=documents.records, number_of=documents.number_of)) as kills:
         figures |= _lose_disk(system, kills)

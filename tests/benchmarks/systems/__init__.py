@@ -6,6 +6,7 @@ from tests.benchmarks.systems.quix import QuixStreams
 from tests.benchmarks.systems.rollforward import Rollforward, RollforwardHalfCpu
 from tests.benchmarks.systems.script import RollforwardScript
 from tests.benchmarks.systems.spark import Spark
+from tests.benchmarks.systems.spark_s3 import SparkOnS3
 
 SYSTEMS: dict[str, type[System]] = {
     system.name: system
@@ -17,6 +18,7 @@ SYSTEMS: dict[str, type[System]] = {
         QuixStreams,
         RollforwardScript,
         Spark,
+        SparkOnS3,
     )
 }
 

@@ -30,13 +30,24 @@ from tests.support.transactions import await_ended
 
 
 @dataclass(frozen=True)
+class Bucket:
+    """A bucket, with the address and the process of its S3 server."""
+
+    name: str
+    url: str
+    key: str
+    secret: str
+    pid: int
+
+
+@dataclass(frozen=True)
 class Broker:
     """What all runs share: the broker, Java (`found`) and the benchmark's settings.
 
     `interval_s` is the commit interval of Kafka Streams, Quix and Flink. `changed` has the Rollforward settings that
     differ from their defaults. `logs` is a folder that gets a copy of each run's log. `spark_conf` has further
     properties of stock Spark. `stack` runs the broker, if the benchmark started it. `relay` is the address of a
-    proxy that the systems use in place of the broker's.
+    proxy that the systems use in place of the broker's. `bucket` is for snapshots and Spark's checkpoint.
     """
 
     found: Settings
@@ -47,6 +58,7 @@ class Broker:
     spark_conf: Mapping[str, str] = field(default_factory=dict)
     stack: Stack | None = None
     relay: str = ""
+    bucket: Bucket | None = None
 
     @property
     def bootstrap(self) -> str:

@@ -34,13 +34,16 @@ class ScriptSystem(System):
         commits = (self.folder / "checkpoint" / "commits").glob("[0-9]*")
         return [int(path.name) for path in commits if path.name.isdigit()]
 
+    def _offsets_file(self, batch: int) -> str:
+        return (self.folder / "checkpoint" / "offsets" / str(batch)).read_text()
+
     def offsets(self) -> dict[str, Ends]:
         """The end offsets of the newest completed trigger, by source topic. Empty before the first."""
-        checkpoint, done = self.folder / "checkpoint", self._committed_batches()
+        done = self._committed_batches()
         if not done:
             return {}
         # The version and the batch's metadata precede one line for each source.
-        sources = (checkpoint / "offsets" / str(max(done))).read_text().splitlines()[2:]
+        sources = self._offsets_file(max(done)).splitlines()[2:]
         return {
             topic: [ends[str(partition)] for partition in range(PARTITIONS)]
             for line in sources
@@ -107,6 +110,10 @@ class Spark(ScriptSystem):
         self._command = [sys.executable, str(script), *arguments]
         self._jars = [*jars.resolve("connector", find_java(self.broker.cache), cache=self.broker.cache), *needed]
 
+    def conf(self) -> dict[str, str]:
+        """Further properties."""
+        return dict(self.broker.spark_conf)
+
     def start(self) -> None:
         (temporary := self.local_state).mkdir(exist_ok=True)
         options = [
@@ -116,7 +123,7 @@ class Spark(ScriptSystem):
             *("--driver-java-options", f"-Djava.io.tmpdir={temporary}"),
             *("--conf", f"spark.kafka.consumer.cache.capacity={max(64, 2 * PARTITIONS)}"),
             *("--conf", "spark.ui.enabled=false", "--conf", "spark.log.level=ERROR"),
-            *(word for name, value in self.broker.spark_conf.items() for word in ("--conf", f"{name}={value}")),
+            *(word for name, value in self.conf().items() for word in ("--conf", f"{name}={value}")),
         ]
         environment = {
             "PYSPARK_SUBMIT_ARGS": shlex.join([*options, "pyspark-shell"]),

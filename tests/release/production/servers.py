@@ -119,6 +119,10 @@ class Minio:
         self._process = subprocess.Popen(command, env=self._environment)
         await_("MinIO", lambda: answers(f"{self.url}/minio/health/cluster"))
 
+    @property
+    def pid(self):
+        return self._process.pid
+
     def stop(self):
         self._process.kill()
         self._process.wait()
