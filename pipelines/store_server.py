@@ -13,7 +13,7 @@ from pathlib import Path
 
 from pipelines.config.settings import load_settings
 from pipelines.config.urls import with_brackets
-from statestore.config import RocksConfig, ServerConfig
+from statestore.config import ServerConfig
 from statestore.errors import RollforwardError
 from statestore.runtime import logs
 from statestore.server.service import serve
@@ -42,7 +42,7 @@ def main() -> None:
             arguments.listen,
             arguments.listen,
             settings.kafka_config(),
-            RocksConfig(),
+            settings.rocks_config(),
             transactions=settings.transactions,
             snapshots=settings.snapshot_config(),
             states=arguments.states.absolute(),

@@ -45,6 +45,7 @@ class RocksConfig:
         2 GiB.
     partitioned_indexes: write files whose indexes and filters are read through the block cache. Lookups are slower, but
         memory no longer grows by a few bytes per key.
+    file_cache_bytes: the disk space for entries that the entry cache has evicted. 0 disables that.
     """
 
     write_buffer_bytes: int = 32 * 1024 * 1024
@@ -52,6 +53,7 @@ class RocksConfig:
     log_bytes_max: int = 12 * 1024 * 1024
     entry_cache_bytes: int = 32 * 1024 * 1024
     partitioned_indexes: bool = False
+    file_cache_bytes: int = 0
 
     def __post_init__(self) -> None:
         if not 0 <= self.entry_cache_bytes < 1 << 31:

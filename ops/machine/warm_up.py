@@ -44,7 +44,7 @@ def warm_up(settings: Settings) -> None:
     from pipelines.engine import jit_warmup
     from statestore.checksums import column_hashes
     from statestore.columnar import radix, search
-    from statestore.server import key_filter
+    from statestore.server import file_cache, key_filter
 
     if settings.java_home is None:
         settings = settings.model_copy(update={"java_home": find_java(default_cache()).home})
@@ -55,6 +55,7 @@ def warm_up(settings: Settings) -> None:
         search.ready()
         radix.ready()
         key_filter.ready()
+        file_cache.ready()
         if lacks_archive(settings):
             make_archive(settings, archive)
 

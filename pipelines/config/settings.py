@@ -18,7 +18,7 @@ from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSett
 
 from pipelines.config import urls
 from pipelines.config.settings_file import CONFIG_VARIABLE, FILE, explain, read_config
-from statestore.config import KafkaConfig, ObjectsConfig, SnapshotConfig, UncommittedConfig
+from statestore.config import KafkaConfig, ObjectsConfig, RocksConfig, SnapshotConfig, UncommittedConfig
 from statestore.errors import InvalidConfig
 
 __all__ = ["AT_ONCE", "FILE", "OFF", "AlertRoute", "Settings", "load_settings"]
@@ -249,6 +249,10 @@ class Settings(BaseSettings):
         None,
         description="Memory budget of a store server for the caches and buffers of all its tasks. Default: 2 GiB for "
         "a server of the pool, and none for a driver's own.",
+    )
+    store_cache_disk_bytes: Annotated[int, Field(ge=0, le=_INT_MAX)] = Field(
+        1024**3,
+        description="Disk space for each task's file cache, which speeds up reads of a large state. 0 is off.",
     )
     tasks: Annotated[int, Field(ge=1, le=TASKS_MAX)] = Field(
         4,
@@ -609,6 +613,10 @@ class Settings(BaseSettings):
             parallel=self.snapshot_parallel,
             bandwidth_bytes_per_s=self.snapshot_bandwidth_bytes_per_s,
         )
+
+    def rocks_config(self) -> RocksConfig:
+        """The RocksDB and cache settings of a store server's tasks."""
+        return RocksConfig(file_cache_bytes=self.store_cache_disk_bytes)
 
     def uncommitted_config(self) -> UncommittedConfig:
         """The settings for buffering a task's uncommitted state writes: in memory or on disk, and the memory limit."""

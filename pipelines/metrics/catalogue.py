@@ -113,7 +113,7 @@ STORE_KEYS = _gauge("store_keys", "RocksDB's estimate of the number of keys in t
 STORE_BYTES = _gauge("store_bytes", "Size of the task's store on disk and in memtables.", "query", "task")
 STORE_MEMORY = _gauge(
     "store_memory_bytes",
-    "Memory of the task's store, by part: RocksDB's memtables, block_cache and table_readers, and entry_cache.",
+    "Memory of the task's store, by part: RocksDB's memtables, block_cache and table_readers; entry_cache and file_cache_index.",
     "query",
     "task",
     "part",

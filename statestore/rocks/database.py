@@ -33,7 +33,7 @@ from statestore.config import RocksConfig
 from statestore.errors import InvalidStateStore, RollforwardError, TaskCorrupted, Unavailable
 from statestore.failpoints import reach
 from statestore.iterator import Flat
-from statestore.rocks import files
+from statestore.rocks import files, level0
 from statestore.rocks.cursor import Cursor
 from statestore.rocks.errors import ChangedWhileOpening, LockHeld, translated
 from statestore.rocks.info_log import trim_info_log
@@ -71,6 +71,7 @@ class Database(Backend):
         self.folder = folder
         self._config = config
         self._cache = rd.Cache(config.block_cache_bytes)
+        self._level0_files = level0.files_at_open(config, folder)
         self._write_lock = RLock()
         # Keeps drop and close from running during `flush_concurrently`. Taken after the write lock.
         self._flush_lock = Lock()
@@ -180,7 +181,7 @@ class Database(Backend):
             self._db.put(_SPACES, listed, self._sync_options if sync else self._write_options)
 
     def _options(self) -> rd.Options:
-        return rocks_options(self._config, self._cache)
+        return rocks_options(self._config, self._cache, self._level0_files)
 
     @property
     def persistent(self) -> bool:
@@ -382,6 +383,19 @@ class Database(Backend):
     def resize_cache(self, bytes_max: int) -> None:
         """Change the size of the block cache, and evict what no longer fits."""
         self._cache.set_capacity(bytes_max)
+
+    def compact_at(self, level0_files: int) -> None:
+        """Change the number of level 0 files at which a column family is compacted."""
+        if level0_files == self._level0_files:
+            return
+        options = dict(zip(level0.TRIGGER_OPTIONS, map(str, level0.triggers(level0_files)), strict=True))
+        with self._write_lock:
+            try:
+                for family in self._families.values():
+                    family.set_options(options)
+            except Exception as error:
+                raise translated(error, self.folder) from error
+            self._level0_files = level0_files
 
     def has(self, space: str) -> bool:
         """Whether the column family exists."""

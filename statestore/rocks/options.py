@@ -5,9 +5,10 @@ from __future__ import annotations
 import rocksdict as rd
 
 from statestore.config import RocksConfig
+from statestore.rocks import level0
 
 
-def rocks_options(config: RocksConfig, cache: rd.Cache) -> rd.Options:
+def rocks_options(config: RocksConfig, cache: rd.Cache, level0_files: int = level0.FILES) -> rd.Options:
     """The options for every database and column family."""
     options = rd.Options(raw_mode=True)
     options.create_if_missing(True)
@@ -19,8 +20,10 @@ def rocks_options(config: RocksConfig, cache: rd.Cache) -> rd.Options:
     options.set_wal_recovery_mode(rd.DBRecoveryMode.point_in_time())
     options.set_paranoid_checks(True)
     options.set_max_total_wal_size(config.log_bytes_max)
-    # The small WAL limit makes level 0 files small. Compacting more of them at once reduces write amplification.
-    options.set_level_zero_file_num_compaction_trigger(8)
+    compact, slow_down, stop = level0.triggers(level0_files)
+    options.set_level_zero_file_num_compaction_trigger(compact)
+    options.set_level_zero_slowdown_writes_trigger(slow_down)
+    options.set_level_zero_stop_writes_trigger(stop)
     # Flush all column families together, so that their files are consistent even without a WAL.
     options.set_atomic_flush(True)
     # Keep the MANIFEST small, because every open reads all of it, and every snapshot stores it.

@@ -31,13 +31,15 @@ _Words = npt.NDArray[np.uint64]
 _Bytes = npt.NDArray[np.uint8]
 _Sizes = npt.NDArray[np.int64]
 # The size limit without a memory budget.
-_BYTES_MAX = 32 * 1024 * 1024
+_BYTES_MAX = 128 * 1024 * 1024
 # A build begins after this many reads that the filter might have spared.
 ABSENT_MIN = 50_000
 # Each such read lets the build scan this many bytes, which takes about as long as the read did.
 _SCANNED_PER_READ = 1024
 _PIECE_BYTES = 1024 * 1024
 _WORDS_MIN = 1 << 18
+# The least size once a store has outgrown its entry cache. It puts off the next build until 16 million keys.
+_GROWN_WORDS_MIN = 1 << 21
 _WORD_BYTES = 8
 # With this many keys and groups per 64-bit word, about one absent key in thirty passes the filter.
 _ENTRIES_PER_WORD = 8
@@ -61,6 +63,7 @@ class KeyFilter:
         self._absent = 0
         # Corrects a store's estimate of its keys, after a build has found too many.
         self._keys_min = 0
+        self._words_min = _WORDS_MIN
         self._bytes_max = _BYTES_MAX
 
     @property
@@ -77,6 +80,13 @@ class KeyFilter:
         self._bytes_max = bytes_max
         if self.bytes > bytes_max:
             self._words = None
+
+    def expect_growth(self) -> None:
+        """Have a small filter built again at a larger size, while a scan of the store is still short."""
+        if self._words_min < _GROWN_WORDS_MIN:
+            self._words_min = _GROWN_WORDS_MIN
+            if 2 * self.bytes <= min(self._bytes_max, _GROWN_WORDS_MIN * _WORD_BYTES):
+                self._words = None
 
     def build(self, open_cursor: Callable[[], Cursor], keys: int) -> None:
         """Begin or continue the build, if that pays, for a store of about this many keys and no uncommitted writes."""
@@ -100,7 +110,7 @@ class KeyFilter:
 
     def _begin(self, keys: int) -> None:
         allowed = 1 << (self._bytes_max // _WORD_BYTES).bit_length() >> 1
-        words = min(max(_WORDS_MIN, 1 << keys.bit_length()), allowed)
+        words = min(max(self._words_min, 1 << keys.bit_length()), allowed)
         if keys < words * _KEYS_PER_WORD:
             self._next_key = b""
             self._room = words * _ENTRIES_PER_WORD

@@ -1,8 +1,9 @@
 """Divides a store server's memory budget among its tasks.
 
-Each open task gets an equal share, whichever pipeline it belongs to. A share has eight equal parts: staged rows,
-uncommitted writes, hashes of read entries, the producer's queue, the block cache, the entry cache, the key filter and
-the memtables. The caches and the filter grow with the store up to their parts. The others never exceed their settings.
+Each open task gets an equal share, whichever pipeline it belongs to. A share has nine equal parts: staged rows,
+uncommitted writes, hashes of read entries, the producer's queue, the block cache, the entry cache, the file cache's
+index, the key filter and the memtables. The block cache, the entry cache and the filter grow with the store up to their
+parts. The others never exceed their settings.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from dataclasses import replace
 
 from statestore.config import RocksConfig, UncommittedConfig
 
-_PARTS = 8
+_PARTS = 9
 # A task cannot work with less, so a budget that is too small for its tasks is exceeded.
 _PART_BYTES_MIN = 64 * 1024
 # A database keeps the memtable size that it was opened with, even if its share grows later.

@@ -5,21 +5,22 @@ merge-joins the requested keys with each run, newest first, and reads the misses
 
 A RocksDB lookup takes a few hundred nanoseconds per level, with random memory access. Here a sorted batch takes a few
 tens of nanoseconds per key. Runs hold tombstones too, so a deleted key is also a hit. When the cache is full, the
-oldest run is evicted.
+oldest run is evicted to the file cache, which is asked before the store.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from statestore.columnar.search import ascending, find, gathered, merged
+from statestore.server.file_cache import FileCache, Read
 
-Read = Callable[[pa.BinaryArray], pa.BinaryArray]
 # A run is merged with the next older one unless that is this many times larger. So an entry is copied only a few times,
 # not in every batch.
 _MERGE_SIZE_RATIO = 4
@@ -45,7 +46,8 @@ class _Run:
 class EntryCache:
     """Caches at most `bytes_max` of entries, and needs up to twice that during a merge. Not thread-safe."""
 
-    def __init__(self, bytes_max: int) -> None:
+    def __init__(self, bytes_max: int, files: FileCache) -> None:
+        self._files = files
         self._bytes_max = bytes_max
         # The newest first.
         self._runs: list[_Run] = []
@@ -56,15 +58,19 @@ class EntryCache:
         return sum(run.bytes for run in self._runs)
 
     def clear(self) -> None:
+        """Forget all entries, also those in the file cache."""
         self._runs = []
+        self._files.clear()
 
     def put(self, pieces: Sequence[tuple[pa.BinaryArray, pa.BinaryArray]]) -> None:
         """Cache the entries that were just committed. Keys must be distinct, and a null value is a delete.
 
-        If the entries exceed the cache's size, the whole cache is cleared instead.
+        If the entries exceed the cache's size, they and all cached ones go to the file cache.
         """
         if sum(keys.nbytes + values.nbytes for keys, values in pieces) > self._bytes_max:
-            self.clear()
+            self._evict(0)
+            for keys, values in pieces:
+                self._files.put(keys, values)
         elif pieces:
             self._put(*map(pa.concat_arrays, zip(*pieces, strict=True)))
 
@@ -81,17 +87,18 @@ class EntryCache:
             # Copy the arrays: they may be slices that keep a worker's whole message in memory.
             newest = newest.over(_Run(keys.slice(0, 0), values.slice(0, 0)))
         self._runs.insert(0, newest)
-        self._evict()
+        self._evict(self._bytes_max)
 
     def resize(self, bytes_max: int) -> None:
         """Change the cache's size, and evict what no longer fits."""
         self._bytes_max = bytes_max
-        self._evict()
+        self._evict(self._bytes_max)
 
-    def _evict(self) -> None:
+    def _evict(self, bytes_max: int) -> None:
         # Evict the oldest run first. Otherwise its outdated values would become visible again.
-        while self.bytes > self._bytes_max:
-            self._runs.pop()
+        while self.bytes > bytes_max:
+            oldest = self._runs.pop()
+            self._files.put(oldest.keys, oldest.values)
 
     def _should_merge(self, newest: _Run, older: _Run) -> bool:
         """Whether to merge two sorted runs of the cache: their sizes must be similar, and the result may take half of
@@ -102,6 +109,7 @@ class EntryCache:
 
     def states(self, keys: pa.BinaryArray, read: Read) -> pa.BinaryArray:
         """The values of the keys, null for a missing key. Cache misses are fetched with `read`, and are not cached."""
+        read = partial(self._files.states, read=read)
         pieces = []
         wanted = np.ones(len(keys), np.bool_)
         for run in self._runs:

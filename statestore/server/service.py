@@ -56,7 +56,7 @@ from statestore.runtime.clock import Deadline
 from statestore.runtime.imports import permanent_imports
 from statestore.runtime.no_pandas import keep_pandas_out
 from statestore.runtime.open_files import raise_open_files_limit
-from statestore.server import folders, key_filter, protocol, transport
+from statestore.server import file_cache, folders, key_filter, protocol, transport
 from statestore.server.estimates import OPEN_S, RecoveryEstimates
 from statestore.server.health import serve_health
 from statestore.server.hosted import HostedTasks
@@ -102,8 +102,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         # The number of requests so far, by action or stream type. Concurrent ones may be miscounted.
         self._requests = Counter[str]()
         self._closed = threading.Event()
-        if config.states is not None or config.memory_bytes is not None:
-            threading.Thread(target=self._keep_up, name="upkeep", daemon=True).start()
+        threading.Thread(target=self._keep_up, name="upkeep", daemon=True).start()
         threading.Thread(target=self._connect, name="connect", daemon=True).start()
         self._estimates = RecoveryEstimates(config.kafka, config.snapshots, config.core_share)
         self._snapshotter: Snapshotter | None = None
@@ -123,6 +122,8 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 if self._config.states is not None:
                     self._tasks.close_abandoned(_ABANDONED_DRAINED_S if self._is_drained else _ABANDONED_S)
                 self._tasks.share_memory()
+                for task in self._tasks.all():
+                    task.free_disk()
             except Exception as error:
                 # An uncaught exception would end the thread.
                 log.warning("upkeep of the tasks failed", error=str(error))
@@ -488,6 +489,7 @@ def preload(modules: Sequence[str]) -> None:
     murmur3.ready()
     search.ready()
     radix.ready()
+    file_cache.ready()
     key_filter.ready()
 
 

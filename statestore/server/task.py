@@ -253,7 +253,7 @@ class Task:
         """The open transaction of the task's stores. Raises `Unavailable` unless running."""
         return self._running.transaction
 
-    # Memory.
+    # Memory and disk.
 
     def limit_memory(self, part_bytes: int) -> None:
         """Limit each of the task's caches and buffers to this size. Never waits: a busy task does it at its next batch."""
@@ -271,6 +271,15 @@ class Task:
             if self._store is not None:
                 self._store.limit_memory(self._rocks, self._uncommitted, part)
             self._part = part
+
+    def free_disk(self) -> None:
+        """Shrink the store's file cache if the disk is filling up. Never waits: a busy task is left for the next call."""
+        store = self._store
+        if store is not None and store.uses_file_cache and self._lock.acquire(blocking=False):
+            try:
+                store.free_disk()
+            finally:
+                self._lock.release()
 
     # Reading and staging.
 

@@ -24,8 +24,10 @@ from statestore.errors import RollforwardError, TaskCorrupted
 from statestore.failpoints import reach
 from statestore.local.checkpoint import Checkpoint, TaskDatabase
 from statestore.local.placement import Placement, TransactionView
+from statestore.rocks import level0
 from statestore.server import memory
 from statestore.server.attempts import StagedAttempt
+from statestore.server.file_cache import FileCache
 from statestore.server.key_filter import KeyFilter
 from statestore.server.mechanisms import Mechanisms
 from statestore.server.read_cache import EntryCache
@@ -43,6 +45,8 @@ EXPIRED_PER_BATCH = 100_000
 COUNTED_KEYS_MAX = 100_000
 # Arrow's binary columns hold less than 2 GiB.
 _PIECE_BYTES_MAX = 1 << 30
+# Expiry scans a range or two at a time, while a join scans one for each key.
+_FEW_RANGES = 16
 
 
 @dataclass
@@ -94,8 +98,10 @@ class TaskStore:
         # Stream time by batch, for the stored version and the one being applied. The dict is replaced, never mutated.
         self._stream_times = {_batch_of(database.checkpoint()): stream_time_ms}
         self._hashes = CommittedHashes(uncommitted.bytes_max)
-        self._cache = EntryCache(rocks.entry_cache_bytes)
+        self._files = FileCache(database.folder, rocks.file_cache_bytes if rocks.entry_cache_bytes else 0)
+        self._cache = EntryCache(rocks.entry_cache_bytes, self._files)
         self._filter = KeyFilter()
+        self._is_read_by_key = not self._placement.windowed
         self._apply_s = 0.0
         self.gaps = EmptyRanges()
         self._keys = self._count_keys(spec) if with_digest else None
@@ -121,7 +127,8 @@ class TaskStore:
         return count
 
     def close(self) -> None:
-        """Drop the uncommitted writes. The database stays open."""
+        """Drop the uncommitted writes and the caches. The database stays open."""
+        self._cache.clear()
         self.transaction.close()
 
     def limit_memory(self, rocks: RocksConfig, uncommitted: UncommittedConfig, part_bytes: int) -> None:
@@ -132,6 +139,7 @@ class TaskStore:
         self._hashes = CommittedHashes(uncommitted.bytes_max)
         self._rocks = rocks
         self._filter.limit(part_bytes)
+        self._files.limit_index(part_bytes)
         self._resize_caches()
         if self._has_excess_memtables():
             Thread(target=self._flush, name="flush", daemon=True).start()
@@ -177,6 +185,7 @@ class TaskStore:
         """A scan of the version that is committed now, without expired segments. It can be read without the lock."""
         database = self._database.database
         spaces = self._placement.spaces(database.spaces())
+        self._is_read_by_key &= len(ranges) <= _FEW_RANGES
         expired = self._placement.expired(spaces, self._stream_times[max(self._stream_times)])
         wanted = self._filter.may_have(*(column.combine_chunks().cast(pa.binary()) for column in ranges.columns))
         cursors = {space: database.cursor(space) for space in spaces if space not in expired}
@@ -222,6 +231,7 @@ class TaskStore:
             self.transaction.rollback()
             undo.callback(self.transaction.rollback)
             self._build_filter()
+            self._tune_compaction()
             if self._placement.windowed:
                 # A window that has expired by the end of the batch is not written at all.
                 staged.keep(partial(self._placement.live, stream_time_ms=stream_time_ms))
@@ -243,7 +253,17 @@ class TaskStore:
     def _build_filter(self) -> None:
         """Build the filter of absent keys if that pays. There must be no uncommitted writes, which it would miss."""
         if self._keys is not None and not self._placement.windowed:
+            if self.uses_file_cache:
+                self._filter.expect_growth()
             self._filter.build(partial(self._database.database.cursor, self._spec.store.name), self._keys)
+
+    def _tune_compaction(self) -> None:
+        database = self._database.database
+        if not self._is_read_by_key:
+            # These reads bypass the caches, and cost more with each file.
+            database.compact_at(level0.FILES)
+        elif self.uses_file_cache:
+            database.compact_at(level0.files_for(self._rocks, self._stored_bytes([self._spec.store.name])))
 
     def _write_piece(
         self, keys: pa.BinaryArray, states: pa.BinaryArray, written: PendingWrites, *, is_first: bool
@@ -335,14 +355,24 @@ class TaskStore:
             # The write-ahead log has the batch. If the cause lasts, the next write fails too.
             log.warning("could not flush the store", folder=str(self._database.folder), error=str(error))
 
+    @property
+    def uses_file_cache(self) -> bool:
+        """Whether the store has outgrown its entry cache. It can be read without the task's lock."""
+        return self._files.index_bytes > 0
+
+    def free_disk(self) -> None:
+        """Shrink the file cache if the disk is filling up."""
+        self._files.free_disk()
+
     def metrics(self) -> dict[str, object]:
         """The store's size: `keys`, `bytes` and `memory`. `apply_s` and `stall_s` are totals since it was opened."""
         database = self._database.database
         spaces = self._placement.spaces(database.spaces())
+        caches = {"entry_cache": self._cache.bytes + self._filter.bytes, "file_cache_index": self._files.index_bytes}
         return {
             "keys": sum(map(database.estimate, spaces)) if self._keys is None else self._keys,
             "bytes": self._stored_bytes(spaces),
-            "memory": database.memory() | {"entry_cache": self._cache.bytes + self._filter.bytes},
+            "memory": database.memory() | caches,
             "apply_s": self._apply_s,
             "stall_s": database.stall_s(),
         }

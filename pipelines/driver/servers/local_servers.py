@@ -10,7 +10,6 @@ from __future__ import annotations
 import itertools
 import os
 import time
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +20,6 @@ from pipelines.config import names
 from pipelines.driver.servers.handle import LocalServer, in_parallel
 from pipelines.driver.servers.server_forks import fork_server, start_server
 from pipelines.host.processes import disk_bytes, runs, waits_for_disk
-from statestore.config import RocksConfig
 from statestore.errors import EXIT_FENCED, Fenced, Unavailable
 from statestore.forking.process import Child
 from statestore.runtime.clock import Deadline
@@ -91,7 +89,7 @@ class LocalServers:
         name = f"{self._pipeline}-{os.getpid()}-{number}"
         socket = names.socket_folder() / f"{self._prefix}-{os.getpid()}-{number}.sock"
         socket.unlink(missing_ok=True)
-        config = protocol.dumps(name=name, address=str(socket), rocks=asdict(RocksConfig()), **self._config)
+        config = protocol.dumps(name=name, address=str(socket), **self._config)
         process = start_server(self._forks, config, self._log_file)
         return LocalServer(name, str(socket), self._connect(process, socket), process)
 

@@ -32,7 +32,7 @@ from pipelines.driver.servers.recovery_reports import RecoveryReports
 from pipelines.driver.servers.server_forks import servers_log
 from pipelines.driver.servers.standbys import Standbys
 from pipelines.spark.background import run_in_background, warm_up_in_background
-from statestore.config import KafkaConfig, SnapshotConfig, TaskSpec, UncommittedConfig
+from statestore.config import KafkaConfig, RocksConfig, SnapshotConfig, TaskSpec, UncommittedConfig
 from statestore.errors import EXIT_FENCED, Fault, Fenced, RollforwardError, Unavailable
 from statestore.objects.open import modules_of
 from statestore.recovery.rates import core_share_of
@@ -73,6 +73,7 @@ class StoreServers:
         answer_timeout_s: float = 20.0,
         addresses: tuple[str, ...] = (),
         uncommitted: UncommittedConfig | None = None,
+        rocks: RocksConfig | None = None,
         memory_bytes: int | None = None,
         silent_s: float = 5.0,
         rejoin_s: float = 30.0,
@@ -90,6 +91,7 @@ class StoreServers:
         config = {
             "kafka": asdict(kafka),
             "uncommitted": asdict(uncommitted or UncommittedConfig()),
+            "rocks": asdict(rocks or RocksConfig()),
             "transactions": transactions,
             "snapshots": None if snapshots is None else asdict(snapshots),
             "memory_bytes": memory_bytes,
@@ -136,6 +138,7 @@ class StoreServers:
             log_file=servers_log(settings, pipeline),
             snapshots=settings.snapshot_config(),
             uncommitted=settings.uncommitted_config(),
+            rocks=settings.rocks_config(),
             answer_timeout_s=settings.answer_timeout_s,
             addresses=tuple(settings.store_server_addresses),
             memory_bytes=settings.store_server_memory_bytes,

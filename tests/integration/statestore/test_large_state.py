@@ -11,8 +11,9 @@ from statestore.config import RocksConfig, StoreSpec, TaskSpec, UncommittedConfi
 from statestore.layouts.named import prefix_end, store_prefix
 from statestore.local.checkpoint import ChangelogPosition, TaskDatabase
 from statestore.log.batch_log import CommitRecord
+from statestore.rocks import level0
 from statestore.rocks.cursor import Cursor
-from statestore.server import key_filter, memory
+from statestore.server import file_cache, key_filter, memory
 from statestore.server.attempts import StagedAttempt
 from statestore.server.task_store import TaskStore
 from tests.support.seeds import chosen_seed
@@ -64,6 +65,7 @@ class Owner(ExitStack):
 def owner(tmp_path, monkeypatch):
     monkeypatch.setattr(key_filter, "ABSENT_MIN", 10)
     monkeypatch.setattr(key_filter, "_WORDS_MIN", 1)
+    monkeypatch.setattr(file_cache, "_DISK_RESERVE_SHARE", 0)
     with Owner(tmp_path) as owner:
         yield owner
 
@@ -143,7 +145,7 @@ def test_the_filter_is_built_although_the_keys_were_underestimated(owner):
 
 def test_caches_grow_with_the_store_and_memory_stays_within_the_budget_at_ten_times_the_keys(owner):
     part = memory.part_bytes(2 << 20, 1)
-    small = RocksConfig(block_cache_bytes=part // 4, entry_cache_bytes=part // 4)
+    small = RocksConfig(block_cache_bytes=part // 4, entry_cache_bytes=part // 4, file_cache_bytes=1 << 30)
     rocks, _ = memory.limited(small, UncommittedConfig(), part)
     owner.open(rocks=rocks)
     owner.store.limit_memory(rocks, UncommittedConfig(), part)
@@ -158,7 +160,39 @@ def test_caches_grow_with_the_store_and_memory_stays_within_the_budget_at_ten_ti
     for parts in used:
         assert part / 2 < parts["block_cache"] < 1.1 * part
         assert part / 2 < parts["entry_cache"] <= 2 * part
+        assert part / 2 < parts["file_cache_index"] <= part
         assert parts["table_readers"] < part / 2
+
+
+def test_a_store_beyond_its_entry_cache_reads_from_files_and_gets_a_large_filter(owner, monkeypatch):
+    owner.open(rocks=RocksConfig(entry_cache_bytes=10_000, file_cache_bytes=1 << 30))
+    keys = [b"%d" % number for number in range(2_000)]
+    for start in range(0, len(keys), 100):
+        owner.commit({key: key * 5 for key in keys[start : start + 100]})
+    monkeypatch.setattr(owner.database, "get_many", lambda *_: pytest.fail("RocksDB was read"))
+    assert [key * 5 for key in keys] == owner.read(keys)
+    assert 16 << 20 == owner.store._filter.bytes
+    owner.close()
+    assert 0 == owner.store._files.disk_bytes
+
+
+def test_a_large_store_compacts_later_also_after_a_restart_unless_it_serves_a_join(owner, monkeypatch):
+    monkeypatch.setattr(level0, "_LARGE_STORE_BYTES", 1_000)
+    rocks = RocksConfig(entry_cache_bytes=1, file_cache_bytes=1 << 30)
+    owner.open(rocks=rocks)
+
+    def level0_files():
+        return sum(file["level"] == 0 and file["start_key"] == b"a" for file in owner.database._db.live_files())
+
+    for batch in range(15):
+        owner.commit({b"a": b"%d" % batch, b"z": b"v"})
+        owner.database.flush()
+        if batch == 9:
+            owner.open(rocks=rocks)
+    assert 15 == level0_files()
+    owner.scan([(b"a", b"b")] * 100)
+    owner.commit({b"a": b"v"})
+    await_("the compaction", lambda: level0_files() == 0, 20)
 
 
 def test_caches_grow_before_the_first_flush(owner, monkeypatch):

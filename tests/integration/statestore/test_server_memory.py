@@ -5,7 +5,9 @@ import random
 import pyarrow as pa
 
 from statestore.config import RocksConfig, ServerConfig
+from statestore.server import file_cache
 from statestore.server.hosted import HostedTasks
+from statestore.server.service import StoreServer
 from statestore.server.staging import EMIT_NOTHING, SCHEMA
 from tests.support.task import TaskWorld
 from tests.support.waiting import await_
@@ -56,3 +58,24 @@ def test_a_task_shrinks_while_another_pipelines_task_is_open(new_world, kafka, t
     assert not write(task, 3, KEYS[:300])
     task.close()
     other.close()
+
+
+def test_an_idle_task_gives_up_its_file_cache_when_the_disk_fills(new_world, tmp_path, monkeypatch):
+    monkeypatch.setattr(file_cache, "_DISK_RESERVE_SHARE", 0)
+    server = StoreServer(
+        ServerConfig(
+            "s", str(tmp_path / "s"), new_world.kafka, RocksConfig(entry_cache_bytes=1, file_cache_bytes=BUDGET)
+        )
+    )
+    try:
+        server._tasks.open(new_world.spec, new_world.start_driver())
+        (task,) = server._tasks.all()
+        write(task, 0, KEYS)
+        files, values = task._store._files, task.read(KEYS)[0]
+        assert files.disk_bytes > 1_500_000
+        monkeypatch.setattr(file_cache, "_DISK_RESERVE_SHARE", 1)
+        await_("the cache to give way", lambda: files.disk_bytes == 0, 20)
+        assert values == task.read(KEYS)[0]
+    finally:
+        server.close_tasks()
+        server.shutdown()

@@ -25,7 +25,7 @@ THREE = KEYS[2]
 @pytest.fixture(params=[0, 4_000, ROCKS.entry_cache_bytes], ids=["no-cache", "small-cache", "cache"])
 def sized(request: pytest.FixtureRequest, kafka: str, unique: str, tmp_path: Path) -> Iterator[TaskWorld]:
     """A running task whose cache has room for no entries, some or all."""
-    rocks = replace(ROCKS, entry_cache_bytes=request.param)
+    rocks = replace(ROCKS, entry_cache_bytes=request.param, file_cache_bytes=1 << 20)
     world = TaskWorld(kafka, unique, tmp_path / "state", None, rocks=rocks)
     world.open()
     yield world

@@ -77,8 +77,8 @@ def install():
         if SCHEDULER.process.code is None:
             remove(*arguments, **options)
 
-    def rocks_options(config, cache):
-        options = options_of(config, cache)
+    def rocks_options(*arguments):
+        options = options_of(*arguments)
         # Compactions run in real threads, and would change the number of a snapshot's files.
         options.set_disable_auto_compactions(True)
         # Starting threads and allocating files would take most of the time of an open.

@@ -15,7 +15,7 @@ LIMIT_S = 60
 # replays and clones, and those that need a JVM.
 SCOPE = {
     # Commit.
-    "statestore/server/task.py": "limit_memory _apply_memory_limit entry entries commit_load metrics _status",
+    "statestore/server/task.py": "limit_memory _apply_memory_limit free_disk entry entries commit_load metrics _status",
     "statestore/server/commit_records.py": "",
     "pipelines/driver/executor.py": "",
     "pipelines/driver/stage.py": "cold_start_limit traced",

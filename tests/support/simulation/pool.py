@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from functools import partialmethod
 from unittest.mock import patch
 
-from pipelines.driver.servers import local_servers, rebalancer, standbys
+from pipelines.driver.servers import rebalancer, standbys
 from statestore.config import ServerConfig
 from statestore.failpoints import FOLLOW_POINTS, MOVE_POINTS, PROMOTE_POINTS
 from statestore.local.directories import OWNER
@@ -42,7 +42,7 @@ class Host:
 
     def _serve(self, settings):
         options = {"snapshots": settings.snapshot_config(), "uncommitted": settings.uncommitted_config()}
-        rocks = local_servers.RocksConfig()
+        rocks = settings.rocks_config()
         self.service = service.StoreServer(
             ServerConfig(self.address, self.address, settings.kafka_config(), rocks, states=settings.states, **options)
         )

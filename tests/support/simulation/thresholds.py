@@ -4,13 +4,14 @@ from functools import cache, partial
 
 from ops.drivers import driver_status, supervision
 from pipelines.admin import generation, rescale
+from pipelines.config import settings as settings_module
 from pipelines.config.settings import Settings
 from pipelines.driver import batch_log, query, shrink_batch
-from pipelines.driver.servers import local_servers
 from statestore.config import RocksConfig
 from statestore.kafka import blocks, reader
 from statestore.recovery import executor, facts, full_replay, planner, rates
-from statestore.server import commit_records, commit_time, key_filter, snapshotter, state_load, task_store
+from statestore.rocks import level0
+from statestore.server import commit_records, commit_time, file_cache, key_filter, snapshotter, state_load, task_store
 from statestore.snapshots import collect
 from statestore.transactions import auto
 
@@ -33,10 +34,17 @@ _LIMITS = {
     (executor, "LOAD_TAIL_MIN"): [1, 20],
     (task_store, "EXPIRED_PER_BATCH"): [1],
     (key_filter, "ABSENT_MIN"): [2, 100],
+    (key_filter, "_GROWN_WORDS_MIN"): [1],
+    (file_cache, "INDEX_BYTES_MAX"): [64, 256],
+    (file_cache, "_POSITION_MAX"): [2_000],
+    (level0, "_LARGE_STORE_BYTES"): [0],
+    (file_cache, "_FILES"): [1, 2],
     (snapshotter, "_RETRY_DELAY_S"): [1],
-    (local_servers, "RocksConfig"): [
+    (settings_module, "RocksConfig"): [
         partial(RocksConfig, write_buffer_bytes=200),
         partial(RocksConfig, entry_cache_bytes=0),
+        partial(RocksConfig, entry_cache_bytes=1),
+        partial(RocksConfig, entry_cache_bytes=300),
     ],
     (commit_records, "_SAFE_RECORD_BYTES"): [1],
     (auto, "_CHUNK"): [2],
@@ -49,6 +57,8 @@ _LIMITS = {
 _PRODUCT = {place: getattr(*place) for place in _LIMITS}
 # These are always scaled to the size and length of a history.
 _SCALED = {
+    # A history must not depend on how full the real disk is.
+    (file_cache, "_DISK_RESERVE_SHARE"): [0, 0, 0, 1],
     (commit_time, "_RECORDS_PER_S"): [4, 10, 100, 100],
     (shrink_batch, "_STATES_THAT_FIT"): [2],
     (shrink_batch, "_SHRINK_FACTOR"): [2, 3],
@@ -65,6 +75,7 @@ _SETTINGS = {
     "batch_attempts": [2, 5, 5],
     "poisoned_records_max": [1, 100],
     "uncommitted_bytes_max": [400, 2**27, 2**27, 2**27],
+    "store_cache_disk_bytes": [600, 2**30],
     "snapshot_interval_s": [0.5, 2, 3600],
     "snapshot_on_stop": [False, True],
     "snapshot_keep": [1, 2],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
@@ -11,10 +12,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from statestore.columnar.search import ascending, find
+from statestore.server.file_cache import FileCache
 from statestore.server.read_cache import EntryCache
 
 KEYS = st.binary(max_size=3)
 BATCHES = st.lists(st.dictionaries(KEYS, st.none() | st.binary(max_size=40), max_size=30), max_size=12)
+
+
+def in_memory(bytes_max):
+    return EntryCache(bytes_max, FileCache(Path(), 0))
 
 
 def column(items: Sequence[bytes | None]) -> pa.BinaryArray:
@@ -27,7 +33,7 @@ def column(items: Sequence[bytes | None]) -> pa.BinaryArray:
 def test_cached_reads_equal_the_store(
     batches: list[dict[bytes, bytes | None]], asked: list[bytes], bytes_max: int
 ) -> None:
-    cache, store = EntryCache(bytes_max), {b"old": b"1", b"": b"2"}
+    cache, store = in_memory(bytes_max), {b"old": b"1", b"": b"2"}
 
     def read(keys: pa.BinaryArray) -> pa.BinaryArray:
         return pa.array([store.get(key) for key in keys.to_pylist()], pa.binary())
@@ -45,7 +51,7 @@ def test_cached_reads_equal_the_store(
 
 
 def test_only_cache_misses_are_read_from_the_store() -> None:
-    cache, asked = EntryCache(1 << 20), []
+    cache, asked = in_memory(1 << 20), []
 
     def read(keys: pa.BinaryArray) -> pa.BinaryArray:
         asked.append(keys.to_pylist())
@@ -63,7 +69,7 @@ def test_only_cache_misses_are_read_from_the_store() -> None:
 
 @pytest.mark.parametrize("size", range(100, 6_000, 100))
 def test_the_newest_entries_stay_when_the_cache_is_full(size: int) -> None:
-    cache = EntryCache(20_000)
+    cache = in_memory(20_000)
     unread: list[bytes] = []
 
     def read(keys: pa.BinaryArray) -> pa.BinaryArray:

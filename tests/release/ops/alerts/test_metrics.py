@@ -100,7 +100,7 @@ def test_a_driver_is_a_scrape_target_as_long_as_it_should_be_running(
     assert {1.0} == set(found["rollforward_task_running"].values())
     assert 2 == sum(found["rollforward_recoveries_total"].values())
     memory = found["rollforward_store_memory_bytes"]
-    parts = {"memtables", "block_cache", "table_readers", "entry_cache"}
+    parts = {"memtables", "block_cache", "table_readers", "entry_cache", "file_cache_index"}
     assert {(part, "totals", f"totals-{task}") for task in (0, 1) for part in parts} == memory.keys()
     # The thousand keys are in the memtables and in the entry cache in front of RocksDB.
     assert all(
