@@ -64,6 +64,7 @@ def parser() -> argparse.ArgumentParser:
         "--seconds", type=int, default=60, help="of input in latency and light, and of measuring in idle"
     )
     parser.add_argument("--state-keys", type=int, default=10_000_000, help="keys in restart and large-state")
+    parser.add_argument("--no-aging", action="store_true", help="do not make their pipeline a year old first")
     parser.add_argument("--pipelines", type=int, default=Options.pipelines, help="in light")
     parser.add_argument("--minutes", type=float, default=60, help="of the soak")
     parser.add_argument("--data", type=Path, help="folder in which the broker keeps the backlogs for later")
@@ -96,7 +97,9 @@ def main(arguments: list[str] | None = None) -> None:
     try:
         if not options.tables:
             with open_broker(options.data) as (broker, folder):
-                broker = replace(broker, changed=dict(options.set), logs=options.logs)
+                broker = replace(
+                    broker, changed=dict(options.set), logs=options.logs, ages_pipelines=not options.no_aging
+                )
                 failed = measure(options, broker, folder, f"{make} BENCH='{typed}'" if typed else make)
     finally:
         print(document.update(options.docs))

@@ -59,6 +59,7 @@ class Broker:
     stack: Stack | None = None
     relay: str = ""
     bucket: Bucket | None = None
+    ages_pipelines: bool = True
 
     @property
     def bootstrap(self) -> str:

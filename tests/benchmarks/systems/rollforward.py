@@ -94,7 +94,7 @@ class Rollforward(System):
         """Stop the driver, and make the pipeline a year old. That would take too long through a relay."""
         pipeline = self.pipeline
         pipeline.stop(600)
-        if not self.broker.relay:
+        if self.broker.ages_pipelines and not self.broker.relay:
             make_old(present(self.broker.stack), pipeline.settings, pipeline.registry, self.run)
 
     def start_supervised(self) -> None:
