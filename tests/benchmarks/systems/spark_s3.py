@@ -13,6 +13,7 @@ from tests.benchmarks.systems.base import NotPossible
 from tests.benchmarks.systems.spark import Spark
 
 _HADOOP_AWS = "org.apache.hadoop:hadoop-aws:3.5.0"
+_SPARK_CLOUD = "org.apache.spark:spark-hadoop-cloud_2.13:4.2.1"
 # It writes each file once. The default manager renames it, which S3 does by copying.
 _FILE_MANAGER = "org.apache.spark.internal.io.cloud.AbortableStreamBasedCheckpointFileManager"
 # More frequent listings would take CPU time from Spark.
@@ -33,9 +34,9 @@ class SparkOnS3(Spark):
         self._client = boto3.Session(bucket.key, bucket.secret).client("s3", "us-east-1", endpoint_url=bucket.url)
         self._read = cache(lambda key: self._client.get_object(Bucket=bucket.name, Key=key)["Body"].read())
         self._command[-1] = f"s3a://{bucket.name}/checkpoint"
-        java, cloud = find_java(self.broker.cache), f"org.apache.spark:spark-hadoop-cloud_2.13:{self.version()}"
+        java = find_java(self.broker.cache)
         self._jars += packages.resolve([_HADOOP_AWS], java, cache=self.broker.cache)
-        self._jars += packages.resolve([cloud], java, excludes=["*:*"], cache=self.broker.cache)
+        self._jars += packages.resolve([_SPARK_CLOUD], java, excludes=["*:*"], cache=self.broker.cache)
 
     def conf(self) -> dict[str, str]:
         s3a = {
