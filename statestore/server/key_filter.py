@@ -63,7 +63,7 @@ class KeyFilter:
         self._absent = 0
         # Corrects a store's estimate of its keys, after a build has found too many.
         self._keys_min = 0
-        self._words_min = _WORDS_MIN
+        self._expects_growth = False
         self._bytes_max = _BYTES_MAX
 
     @property
@@ -83,8 +83,8 @@ class KeyFilter:
 
     def expect_growth(self) -> None:
         """Have a small filter built again at a larger size, while a scan of the store is still short."""
-        if self._words_min < _GROWN_WORDS_MIN:
-            self._words_min = _GROWN_WORDS_MIN
+        if not self._expects_growth:
+            self._expects_growth = True
             if 2 * self.bytes <= min(self._bytes_max, _GROWN_WORDS_MIN * _WORD_BYTES):
                 self._words = None
 
@@ -110,7 +110,7 @@ class KeyFilter:
 
     def _begin(self, keys: int) -> None:
         allowed = 1 << (self._bytes_max // _WORD_BYTES).bit_length() >> 1
-        words = min(max(self._words_min, 1 << keys.bit_length()), allowed)
+        words = min(max(_GROWN_WORDS_MIN if self._expects_growth else _WORDS_MIN, 1 << keys.bit_length()), allowed)
         if keys < words * _KEYS_PER_WORD:
             self._next_key = b""
             self._room = words * _ENTRIES_PER_WORD

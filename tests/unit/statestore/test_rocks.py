@@ -246,8 +246,8 @@ def test_a_flipped_byte_is_corruption_and_not_the_end_of_a_scan(
 
 
 def test_files_with_snappy_and_whole_indexes_are_read_and_compacted(tmp_path, monkeypatch):
-    def earlier_options(config, cache):
-        options, table = rocks_options(config, cache), rd.BlockBasedOptions()
+    def earlier_options(*arguments):
+        options, table = rocks_options(*arguments), rd.BlockBasedOptions()
         table.set_bloom_filter(10, False)
         options.set_block_based_table_factory(table)
         options.set_compression_type(rd.DBCompressionType.snappy())
