@@ -42,20 +42,14 @@ def warm_up(settings: Settings) -> None:
     Waits for any other process that is doing the same.
     """
     from pipelines.engine import jit_warmup
-    from statestore.checksums import column_hashes
-    from statestore.columnar import radix, search
-    from statestore.server import file_cache, key_filter
+    from statestore.server import service
 
     if settings.java_home is None:
         settings = settings.model_copy(update={"java_home": find_java(default_cache()).home})
     archive = cached_archive(settings)
     with FileLock(archive.with_suffix(".lock"), timeout_s=_LOCK_TIMEOUT_S):
         jit_warmup.ready()
-        column_hashes.ready()
-        search.ready()
-        radix.ready()
-        key_filter.ready()
-        file_cache.ready()
+        service.preload(())
         if lacks_archive(settings):
             make_archive(settings, archive)
 
