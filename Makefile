@@ -125,6 +125,7 @@ docs: setup ## regenerate the CLI and settings references
 
 screenshots: setup ## run the demo and take the pictures of the Dagster pages in docs/images
 	@$(BIN)/rollforward demo --keep
+	@$(BIN)/python -m docs.tools.screenshots airports docs/images --home .rollforward-demo --graph
 	@$(BIN)/python -m docs.tools.screenshots flights docs/images --home .rollforward-demo
 	@ROLLFORWARD_HOME=.rollforward-demo $(BIN)/rollforward down --wipe
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from infra.errors import InfraError
+from ops.demo import runs
 from statestore.runtime.clock import Deadline
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 # How long graph and plot animations take. No event signals their end.
 _DRAWING_MS = 2_500
 _POLL_S = 1.0
+_RUN_S = 300.0
 _ASSETS = "{ assetNodes { assetKey { path } groupName isPartitioned repository { name location { name } } } }"
 _BACKFILLS = "{ partitionBackfillsOrError(limit: 20) { ... on PartitionBackfills { results { id status } } } }"
 _RUNS = """query Runs($filter: RunsFilter!) { runsOrError(filter: $filter, limit: 100) {
@@ -179,6 +181,15 @@ class Dagster:
         raise InfraError("no run has recovered this pipeline", url=self.url, hint="kill the driver, and wait")
 
     # Launching runs.
+
+    def run_job(self, job: str) -> None:
+        """Launch a job, and wait for its end. Raises InfraError unless it succeeds."""
+        run = runs.launch(self.url, job)
+        deadline = Deadline(_RUN_S)
+        while not self.runs(runIds=[run], statuses=["SUCCESS"]):
+            if deadline.has_passed or self.runs(runIds=[run], statuses=["FAILURE", "CANCELED"]):
+                raise InfraError("the job did not succeed", job=job, run=run, hint="look at its run in Dagster")
+            time.sleep(_POLL_S)
 
     def materialize(self, path: list[str]) -> None:
         """Click Materialize on an asset's page, and stay there."""

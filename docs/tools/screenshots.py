@@ -1,53 +1,68 @@
-"""Takes the documentation's screenshots of the Dagster UI. It launches a snapshot and a backfill on the way.
+"""Takes the documentation's screenshots of the Dagster UI. It launches snapshots, checks and a backfill on the way.
 
 python -m docs.tools.screenshots <pipeline> [<folder>] (--home <data directory of the local stack> | --url <Dagster's
-URL>) [--partitions '[2013-01-01...2013-01-14]']
+URL>) [--partitions '[2013-01-01...2013-01-14]'] [--graph]
 
 overview.png            the page that `up` prints, with all pipelines
-assets.png              the pipeline's asset graph
-job.png                 its job asset, with state and lag
+job.png                 the pipeline's job asset, with state and lag
 table.png               a table's metrics over time
 snapshots.png           its snapshots asset
 recovery.png            the summary of the latest recovery run
 backfill-launch.png     the dialog that launches a backfill
 backfill.png            the asset after that backfill
+
+With --graph, it takes only assets.png: the pipeline's asset graph, once all its checks have passed.
 """
 
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 from pathlib import Path
 
 from docs.tools.dagster_pages import Dagster, browser_page
 from infra.errors import InfraError
 from infra.stack import Stack
+from ops.dagster import drift, health
 
 FOLDER = Path("docs/images")
 _BACKFILL_S = 900.0
 PARTITIONS = "[2013-01-01...2013-01-14]"
+_UNHEALTHY = re.compile(r"Never materialized|\b(\d+) / (?!\1 )\d+ Passed")
 
 
 def take_screenshots(
-    dagster_url: str, pipeline: str, folder: Path = FOLDER, partitions: str = PARTITIONS
+    dagster_url: str, pipeline: str, folder: Path = FOLDER, partitions: str = PARTITIONS, *, graph: bool = False
 ) -> list[Path]:
     """Write the screenshots to the folder, and return their paths.
 
-    Raises InfraError if there is no browser, if Dagster is unreachable or does not know the pipeline, or if the
-    backfill fails.
+    Raises InfraError if there is no browser, if Dagster is unreachable or does not know the pipeline, or if a run
+    or a check fails.
     """
     folder.mkdir(parents=True, exist_ok=True)
     with browser_page() as page:
         from playwright.sync_api import Error
 
         try:
-            return _all(Dagster(page, dagster_url, pipeline), folder, partitions)
+            dagster = Dagster(page, dagster_url, pipeline)
+            return [_graph(dagster, folder)] if graph else _pages(dagster, folder, partitions)
         except Error as error:
             reason, hint = " ".join(error.message.split()), "check that Dagster answers at this URL, then try again"
             raise InfraError("could not take a screenshot", url=dagster_url, error=reason, hint=hint) from error
 
 
-def _all(dagster: Dagster, folder: Path, partitions: str) -> list[Path]:
+def _graph(dagster: Dagster, folder: Path) -> Path:
+    for job in ("snapshot_pipelines", health.VERIFY_JOB, health.LOOK_JOB, drift.JOB):
+        dagster.run_job(job)
+    # The graph is centred once, when it loads.
+    dagster.page.set_viewport_size({"width": 1400, "height": 640})
+    dagster.graph()
+    dagster.page.get_by_text(_UNHEALTHY).first.wait_for(state="hidden")
+    return dagster.picture(folder / "assets.png", height=640)
+
+
+def _pages(dagster: Dagster, folder: Path, partitions: str) -> list[Path]:
     pictures = []
     pipeline = dagster.pipeline
     dagster.materialize([pipeline, "snapshots"])
@@ -66,10 +81,6 @@ def _all(dagster: Dagster, folder: Path, partitions: str) -> list[Path]:
     summary.screenshot(path=pictures[-1])
     dagster.asset([pipeline, "snapshots"], "location")
     pictures.append(dagster.picture(folder / "snapshots.png", height=1250))
-    # The graph is centred once, when it loads.
-    dagster.page.set_viewport_size({"width": 1400, "height": 900})
-    dagster.graph()
-    pictures.append(dagster.picture(folder / "assets.png", height=900))
     launch = dagster.choose_partitions(timed, partitions)
     pictures.append(dagster.picture(folder / "backfill-launch.png", height=860))
     done = dagster.backfill(launch, timed, timeout_s=_BACKFILL_S)
@@ -87,6 +98,7 @@ def main() -> int:
     parser.add_argument(
         "--partitions", default=PARTITIONS, help="the partitions to backfill, in Dagster's range syntax"
     )
+    parser.add_argument("--graph", action="store_true", help="take only the picture of the asset graph")
     where = parser.add_mutually_exclusive_group(required=True)
     where.add_argument("--home", type=Path, help="data directory of a running local stack")
     where.add_argument("--url", help="address of a running Dagster webserver")
@@ -95,7 +107,9 @@ def main() -> int:
         url = arguments.url or Stack(arguments.home).status().dagster_url
         if url is None:
             raise InfraError("Dagster is not running", home=arguments.home, hint="start it with `rollforward up`")
-        for picture in take_screenshots(url, arguments.pipeline, arguments.folder, arguments.partitions):
+        for picture in take_screenshots(
+            url, arguments.pipeline, arguments.folder, arguments.partitions, graph=arguments.graph
+        ):
             print(picture)
     except InfraError as error:
         print(error, file=sys.stderr)
