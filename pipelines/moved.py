@@ -72,7 +72,7 @@ MOVED = {
     "pipelines.scripts.redirects": "pipelines.script_runtime.queries.redirects",
     "pipelines.scripts.rescaling": "pipelines.scripts.compiler.rescaling",
     "pipelines.scripts.running": "pipelines.script_runtime.queries.running",
-    "pipelines.scripts.session": "pipelines.scripts.compiler.session",
+    "pipelines.scripts.session": "pipelines.spark.script_session",
     "pipelines.scripts.shared_variables": "pipelines.scripts.deployment.shared_variables",
     "pipelines.scripts.spark_options": "pipelines.scripts.deployment.spark_options",
     "pipelines.scripts.spark_state.checkpoint": "pipelines.scripts.compiler.checkpoint_files",

@@ -68,7 +68,7 @@ def _aggregate(session: SparkSession, plan: Plan, choices: Collection[Choice], l
     sizes = ", ".join(f"size({name})" for name in names)
     nth = ", ".join(f"get({name}, n % greatest(1, size({name})))" for name in names)
     frame = frame.selectExpr("*", f"inline(transform(sequence(1, greatest(1, {sizes})), n -> struct({nth})))")
-    rows = frame._jdf.queryExecution().analyzed()
+    rows = jvm.analyzed(frame)
     results = {
         call.resultAttribute(): column if call.nullable() else jvm.expression("KnownNotNull", column)
         for call, column in zip(calls, jvm.items(rows.output())[-len(calls) :], strict=True)
@@ -78,7 +78,7 @@ def _aggregate(session: SparkSession, plan: Plan, choices: Collection[Choice], l
 
 def _parsed(session: SparkSession, sql: str, call: Expression) -> Expression:
     """The SQL expression, with the call and its arguments in place of the placeholders."""
-    parse = session._jsparkSession.sessionState().sqlParser().parseExpression
+    parse = jvm.session_state(session).sqlParser().parseExpression
     operands = {}
     for name, operand in zip(_PLACEHOLDERS, [call, *jvm.items(call.aggregateFunction().children())], strict=False):
         operands[parse(name)] = operand

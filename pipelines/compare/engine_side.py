@@ -23,8 +23,8 @@ from pipelines.metastore.registry import PipelineDefinition
 from pipelines.script_runtime.hosting.failures import summary
 from pipelines.script_runtime.queries.launcher import ScriptSpark
 from pipelines.scripts.compiler.planner import PlannedQuery
-from pipelines.scripts.compiler.session import job_session
 from pipelines.scripts.deployment.definition import Inspection
+from pipelines.spark.script_session import job_session
 from statestore.errors import InvalidInput
 
 

@@ -38,7 +38,7 @@ class Lineage:
         self.doubt = ""
         self.combining_steps: list[str] = []
         self.session = frame.sparkSession
-        self.plan = with_ctes_inlined(frame._jdf.queryExecution().analyzed())
+        self.plan = with_ctes_inlined(jvm.analyzed(frame))
         found = self._output(self.plan)
         self.columns = tuple(replace(each, name=name) for each, name in zip(found, frame.columns, strict=True))
 

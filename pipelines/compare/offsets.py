@@ -6,12 +6,10 @@ and the sides of a join cover the same time. Among equal timestamps each partiti
 
 from __future__ import annotations
 
-import json
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cache, partial
-from typing import Any
 
 from pipelines.compare.case import Offsets
 from statestore.kafka.admin import Admin
@@ -34,19 +32,6 @@ class Selection:
     records: int | None = None
     from_ms: int | None = None
     to_ms: int | None = None
-
-
-def source_topics(admin: Admin, options: Mapping[str, str], java: Any) -> list[str]:
-    """The topics that a Kafka source with these options reads now."""
-    if "subscribepattern" in options:
-        return [
-            each
-            for each in admin.topics()
-            if java.java.util.regex.Pattern.matches(options["subscribepattern"], each) and each[:2] != "__"
-        ]
-    return list(
-        json.loads(options["assign"]) if "assign" in options else map(str.strip, options["subscribe"].split(","))
-    )
 
 
 def trigger_bounds(

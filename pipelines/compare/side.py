@@ -25,7 +25,6 @@ from pipelines.compare.offsets import Selection
 from pipelines.compare.read_only import reject_writes
 from pipelines.config.settings import Settings
 from pipelines.delivery.lake.support import is_lake
-from pipelines.delivery.stock_query import cloned
 from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.hosting.failures import failure_of, summary
 from pipelines.script_runtime.inspection import Inspector
@@ -35,6 +34,7 @@ from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.deployment.definition import SPARK, STATE, Inspection, Packages, QueryRecord, Request
 from pipelines.scripts.spark_state.script import Importing
+from pipelines.spark.script_session import cloned
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.kafka.admin import Admin
 
@@ -152,7 +152,7 @@ class Side(Inspector):
 
         # As in Spark, later changes to the session's settings do not reach the query.
         session = cloned(frame.sparkSession)
-        frame = jvm.frame_of(session, frame._jdf.queryExecution().analyzed())
+        frame = jvm.frame_of(session, jvm.analyzed(frame))
         location = own_checkpoint(session, writer)
         session.conf.unset("spark.sql.streaming.checkpointLocation")
         frame = self._prepared(case, frame, location)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import shutil
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
 import structlog
-from pyspark.sql import DataFrame
+from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.compare.candidates import with_candidates
 from pipelines.compare.case import Candidates, Case, Choice, Offsets, Rule, Run
@@ -15,7 +17,7 @@ from pipelines.compare.checkpoint import copy_checkpoint
 from pipelines.compare.expressions import derived
 from pipelines.compare.files import as_stored
 from pipelines.compare.lineage import Lineage
-from pipelines.compare.offsets import source_topics, trigger_bounds
+from pipelines.compare.offsets import trigger_bounds
 from pipelines.compare.row_files import read_batches
 from pipelines.compare.side import Outcome, Side, StartedQuery
 from pipelines.compare.stock import kafka_records, run_on_spark
@@ -31,6 +33,7 @@ from pipelines.scripts.compiler.query import NO_STATE
 from pipelines.scripts.compiler.stateless import why_workers_cannot_write
 from pipelines.scripts.deployment.definition import CHECKPOINT, STATE
 from pipelines.scripts.spark_state.sources import checked_starts
+from pipelines.spark.java import matching
 from statestore.kafka.admin import Admin
 
 log = structlog.get_logger()
@@ -70,7 +73,7 @@ class SparkSide(Side):
         source = kafka_sources(query.frame)[0]
         if not self._settings.is_service_kafka(source.get(SERVERS, "")):
             return replace(case, obstacle="it reads a Kafka cluster other than the service's")
-        topics = source_topics(admin, source, query.frame.sparkSession._jvm)
+        topics = _source_topics(admin, source, query.frame.sparkSession)
         inputs = compiled.stages[0][0].inputs if compiled else list(map(StageInput, topics))
         starts: Offsets = {}
         if checkpoint := read_checkpoint(query.frame.sparkSession, f"file:{self._checkpoint(case)}", lambda: -1):
@@ -162,3 +165,12 @@ def _with_chosen_partitions(case: Case, run: Run) -> Case:
         elif True in nulls:
             columns[at] = column.depending_on(Choice("a null partition"))
     return replace(case, columns=tuple(columns))
+
+
+def _source_topics(admin: Admin, options: Mapping[str, str], session: SparkSession) -> list[str]:
+    """The topics that a Kafka source with these options reads now."""
+    if "subscribepattern" in options:
+        return [each for each in matching(session, options["subscribepattern"], admin.topics()) if each[:2] != "__"]
+    return list(
+        json.loads(options["assign"]) if "assign" in options else map(str.strip, options["subscribe"].split(","))
+    )

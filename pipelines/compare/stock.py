@@ -24,7 +24,7 @@ from pipelines.compare.row_files import computed, save_frame
 from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst import jvm, with_source_option
 from pipelines.scripts.compiler.kafka_columns import SINK
-from pipelines.spark.streams import stop_query
+from pipelines.spark.streams import query_manager, stop_query
 from statestore.errors import InvariantBroken
 
 # The options that would choose other offsets, or name the job's consumer group.
@@ -82,7 +82,7 @@ def run_on_spark(
     a trigger's rows elsewhere, and returns those that are left to save.
     """
     checkpoint = folder / "checkpoint"
-    manager = frame.sparkSession._jsparkSession.streams()
+    manager = query_manager(frame.sparkSession)
     sources = _Sources(manager, bounds[1])
     triggers: list[Trigger] = []
     started = time.monotonic()
@@ -119,7 +119,7 @@ def run_on_spark(
         if len(triggers) < len(bounds):
             raise
     finally:
-        stop_query(query._jsq, frame.sparkSession.sparkContext)
+        stop_query(query, frame.sparkSession.sparkContext)
     if len(triggers) < len(bounds) - 1:
         raise InvariantBroken("Spark ran fewer triggers than it was given", triggers=len(triggers))
     return triggers

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import cast
 
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import SparkSession
 
 from pipelines.config import names
 from pipelines.engine.runners import program_of
@@ -17,6 +17,7 @@ from pipelines.plan.flow import STREAM_STREAM, Flow, Join, Moves, Rank, Referenc
 from pipelines.plan.sql_plan import SqlPlan
 from pipelines.plan.stage import by_row_stage, stage_of
 from pipelines.plan.table_stages import in_stages
+from pipelines.spark.frames import explained
 
 # By whether a join keeps the unmatched rows of its left side, and of its right side.
 _JOIN_TYPES = {(False, False): "inner", (True, False): "left", (False, True): "right", (True, True): "full"}
@@ -111,10 +112,4 @@ def _operation(node: Stateful) -> str:
 def spark_plan(query: Query, session: SparkSession) -> str:
     """The physical plan of a batch, as Spark formats it. Computes nothing."""
     program = described(stage_of(query)).program
-    return _explained(SparkJob(program, max(1, query.tasks), query.output_topic).frame(session))
-
-
-def _explained(frame: DataFrame) -> str:
-    context = frame.sparkSession.sparkContext
-    assert context._jvm is not None
-    return str(context._jvm.PythonSQLUtils.explainString(frame._jdf.queryExecution(), "formatted")).strip()
+    return explained(SparkJob(program, max(1, query.tasks), query.output_topic).frame(session))

@@ -25,6 +25,7 @@ from pipelines.delivery.writes import capture, delta, files, iceberg, jdbc, kafk
 from pipelines.delivery.writes.base import Call, FrameTarget, InDoubt, Refused, Target, Write
 from pipelines.delivery.writes.replay import Appends
 from pipelines.delivery.writes.stamps import Stamps, random_generators, stamps_of_batch
+from pipelines.spark.frames import plain_writer
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken
 from statestore.failpoints import reach
@@ -92,7 +93,7 @@ class GuardedCallback:
             raise InvariantBroken("a foreachBatch function was called outside a streaming query")
         if self.run(frame, batch_id, identity_of(self.owner, query_id), stamps_of_batch(frame, query_id)).skipped:
             # Spark's stateful operators commit their state only if the batch is evaluated.
-            frame._jdf.write().format("noop").mode("append").save()
+            plain_writer(frame).format("noop").mode("append").save()
 
     def run(
         self,

@@ -13,6 +13,12 @@ from pipelines.delivery.hadoop import Folder
 _COMMITS_MAX = 1000
 
 
+def delta_version(session: SparkSession) -> str:
+    """The version of Delta's jar."""
+    java: Any = session._jvm
+    return str(java.io.delta.package.VERSION())
+
+
 def delta_table(session: SparkSession, *, path: str = "", name: str | None = None) -> Any:
     """The JVM's DeltaTable with this name, or else at this path; None if there is none yet."""
     java: Any = session._jvm

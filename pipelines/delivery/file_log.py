@@ -13,7 +13,6 @@ import json
 from collections.abc import Collection
 from typing import Any
 
-from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 
 from pipelines.delivery.base import Delivery, SinkFailed, without_secrets
@@ -22,6 +21,7 @@ from pipelines.delivery.guarantees import is_file_format
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder, describe_table
 from pipelines.delivery.iceberg_log import IcebergTable, Mark, require_known_outcome
 from pipelines.delivery.writer import Writer
+from pipelines.spark.errors import JavaError
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 
@@ -29,17 +29,21 @@ _LOG = "_spark_metadata"
 _CLAIMS = f"{OWN_FOLDER}/writer"
 
 
+def open_log(session: SparkSession, folder: Folder) -> Any:
+    """The JVM's `FileStreamSinkLog` of the file sink in `folder`."""
+    java: Any = session._jvm
+    sinks = java.org.apache.spark.sql.execution.streaming.sinks
+    return sinks.FileStreamSinkLog(1, session._jsparkSession, folder.url(_LOG), java.scala.Option.empty())
+
+
 class FileLog:
     """The batch log of the file sink at `path`."""
 
     def __init__(self, session: SparkSession, path: str) -> None:
         self._folder = Folder(session, path)
-        java: Any = session._jvm
         self._gateway: Any = session.sparkContext._gateway
-        self._sinks = java.org.apache.spark.sql.execution.streaming.sinks
-        self._log = self._sinks.FileStreamSinkLog(
-            1, session._jsparkSession, self._folder.url(_LOG), java.scala.Option.empty()
-        )
+        self._status_class = self._gateway.jvm.org.apache.spark.sql.execution.streaming.sinks.SinkFileStatus
+        self._log = open_log(session, self._folder)
 
     def last(self) -> int:
         """The last batch id in the file sink's `_spark_metadata` log; -1 if there is none."""
@@ -68,9 +72,9 @@ class FileLog:
 
     def add(self, log_id: int, names: Collection[str]) -> None:
         """Commit these files of the folder as a batch. Raises `SinkFailed` if another process has committed that id."""
-        entries = self._gateway.new_array(self._sinks.SinkFileStatus, len(names))
+        entries = self._gateway.new_array(self._status_class, len(names))
         for at, name in enumerate(names):
-            entries[at] = self._sinks.SinkFileStatus.apply(self._folder.status(name))
+            entries[at] = self._status_class.apply(self._folder.status(name))
         if self.last() >= log_id or not self._log.add(log_id, entries):
             raise SinkFailed("another process has written the batch at the same time")
 
@@ -89,7 +93,7 @@ class FileLog:
                     claim = json.loads(content)
                 except ValueError:
                     claim = None
-                except Py4JJavaError as error:
+                except JavaError as error:
                     if not error.java_exception.getClass().getName().endswith(("ChecksumException", "EOFException")):
                         raise
                     claim = None

@@ -7,7 +7,11 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from pyspark.errors import ParseException
 from pyspark.sql import SparkSession
+
+from pipelines.spark.errors import JavaError
+from pipelines.spark.java import items
 
 # Spark, Hive and Trino ignore names that begin with an underscore.
 OWN_FOLDER = "_rollforward"
@@ -17,8 +21,7 @@ class Folder:
     """A folder that need not exist. Names are relative to it. `options` add to the session's Hadoop configuration."""
 
     def __init__(self, session: SparkSession, path: str, options: Mapping[str, str] | None = None) -> None:
-        java: Any = session._jvm
-        self._java = java
+        self._java: Any = session._jvm
         self._path_class = self._java.org.apache.hadoop.fs.Path
         extra = self._java.PythonUtils.toScalaMap(dict(options or {}))
         given = self._path_class(path)
@@ -29,23 +32,36 @@ class Folder:
         """The URL of a file or subfolder, with the file system's scheme; the folder's own URL if `name` is empty."""
         return f"{self._root}/{name}" if name else self._root
 
-    def _path(self, name: str) -> Any:
+    def encoded(self, path: str) -> str:
+        """A path or a result of `url` in the percent-encoded form that the logs of sinks hold."""
+        return str(self._path_class(path).toUri().toString())
+
+    def decoded(self, uri: str) -> str:
+        """The inverse of `encoded`."""
+        return str(self._path_class(self._java.java.net.URI(uri)).toString())
+
+    def path(self, name: str) -> Any:
+        """Hadoop's `Path` of a file."""
         return self._path_class(self.url(name))
 
     def exists(self, name: str) -> bool:
         """Whether there is such a file or folder."""
-        return bool(self._fs.exists(self._path(name)))
+        return bool(self._fs.exists(self.path(name)))
+
+    def is_folder(self, name: str) -> bool:
+        """Whether there is a folder of this name."""
+        return bool(self._fs.isDirectory(self.path(name)))
 
     def names(self, folder: str) -> list[str]:
         """The entries of a folder; none if it is missing."""
         if not self.exists(folder):
             return []
-        return [status.getPath().getName() for status in self._fs.listStatus(self._path(folder))]
+        return [status.getPath().getName() for status in self._fs.listStatus(self.path(folder))]
 
     def files(self, folder: str) -> Iterator[str]:
         """The files below a folder at any depth, relative to it."""
         if self.exists(folder):
-            for status in self._fs.listStatus(self._path(folder)):
+            for status in self._fs.listStatus(self.path(folder)):
                 name = status.getPath().getName()
                 if status.isDirectory():
                     yield from (f"{name}/{below}" for below in self.files(f"{folder}/{name}"))
@@ -54,7 +70,7 @@ class Folder:
 
     def status(self, name: str) -> Any:
         """Hadoop's `FileStatus` of a file."""
-        return self._fs.getFileStatus(self._path(name))
+        return self._fs.getFileStatus(self.path(name))
 
     def size_and_time(self, name: str) -> tuple[int, int] | None:
         """A file's bytes and its modification time in milliseconds; None if it is missing."""
@@ -65,9 +81,10 @@ class Folder:
 
     def read(self, name: str) -> bytes | None:
         """A small file's content; None if it is missing."""
-        if not self.exists(name):
-            return None
-        stream = self._fs.open(self._path(name))
+        return self._content(name) if self.exists(name) else None
+
+    def _content(self, name: str) -> bytes:
+        stream = self._fs.open(self.path(name))
         try:
             return bytes(stream.readAllBytes())
         finally:
@@ -75,7 +92,7 @@ class Folder:
 
     def write(self, name: str, content: bytes = b"") -> None:
         """Create or replace a file. A crash can leave part of the content."""
-        stream = self._fs.create(self._path(name), True)
+        stream = self._fs.create(self.path(name), True)
         try:
             stream.write(content)
         finally:
@@ -83,18 +100,31 @@ class Folder:
 
     def upload(self, file: Path, name: str) -> None:
         """Move a local file into the folder. A crash can leave part of the content."""
-        self._fs.moveFromLocalFile(self._path_class(f"file:{file}"), self._path(name))
+        self._fs.moveFromLocalFile(self._path_class(f"file:{file}"), self.path(name))
+
+    def download(self, name: str, target: Path) -> None:
+        """Copy a file to this machine, unless it has been deleted meanwhile."""
+        try:
+            self._fs.copyToLocalFile(False, self.path(name), self._path_class(f"file:{target}"), True)
+        except JavaError:
+            if self.exists(name):
+                raise
 
     def move(self, source: str, target: str) -> None:
         """Rename a file. Raises `OSError` if the file system declines."""
-        path = self._path(target)
+        path = self.path(target)
         self._fs.mkdirs(path.getParent())
-        if not self._fs.rename(self._path(source), path):
+        if not self._fs.rename(self.path(source), path):
             raise OSError(f"cannot rename {self.url(source)} to {self.url(target)}")
 
     def delete(self, name: str) -> None:
         """Delete a file, or a folder with all that is in it, if it exists."""
-        self._fs.delete(self._path(name), True)
+        self._fs.delete(self.path(name), True)
+
+
+def hadoop_conf(session: SparkSession) -> Any:
+    """Hadoop's `Configuration`, with the session's settings."""
+    return session._jsparkSession.sessionState().newHadoopConf()
 
 
 def glob_escaped(path: str) -> str:
@@ -113,12 +143,34 @@ def describe_table(session: SparkSession, table: str) -> dict[str, str]:
 def catalog_of(session: SparkSession, table: str) -> tuple[str, list[str]]:
     """The name of a table's catalog, and the other parts of the table's name."""
     state = session._jsparkSession.sessionState()
-    name = state.sqlParser().parseMultipartIdentifier(table)
-    parts = [name.apply(position) for position in range(name.size())]
+    parts = items(state.sqlParser().parseMultipartIdentifier(table))
     manager = state.catalogManager()
     if len(parts) > 1 and manager.isCatalogRegistered(parts[0]):
         return parts[0], parts[1:]
     return manager.currentCatalog().name(), parts
+
+
+def database_folder(session: SparkSession, database: str) -> str:
+    """The URL of a database of the session's catalog; empty if there is no such database."""
+    java: Any = session._jvm
+    catalog = session._jsparkSession.sessionState().catalog()
+    if not catalog.databaseExists(database):
+        return ""
+    return str(java.org.apache.hadoop.fs.Path(catalog.getDatabaseMetadata(database).locationUri()).toString())
+
+
+def existing_table_folder(session: SparkSession, name: str) -> str:
+    """The URL at which the session's catalog would create a table; empty unless that folder exists."""
+    java: Any = session._jvm
+    state = session._jsparkSession.sessionState()
+    try:
+        table = state.sqlParser().parseTableIdentifier(name)
+    except ParseException:
+        return ""
+    if not state.catalog().databaseExists(table.database().get() if table.database().isDefined() else "default"):
+        return ""
+    path = java.org.apache.hadoop.fs.Path(state.catalog().defaultTablePath(table))
+    return str(path.toString()) if path.getFileSystem(state.newHadoopConf()).exists(path) else ""
 
 
 def table_format(session: SparkSession, table: str, requested: str) -> str:

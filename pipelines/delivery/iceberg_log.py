@@ -17,13 +17,13 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import structlog
-from py4j.protocol import Py4JJavaError
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from pipelines.delivery.base import without_secrets
 from pipelines.delivery.hadoop import Folder, table_format
 from pipelines.delivery.writer import Writer
+from pipelines.spark.errors import JavaError
 from statestore.errors import InvalidInput
 
 log = structlog.get_logger()
@@ -109,7 +109,7 @@ class IcebergTable:
         try:
             # Initializing the class also fails with the runtime for another Spark.
             java.org.apache.spark.util.Utils.classForName("org.apache.iceberg.spark.SparkCatalog", True, False)
-        except Py4JJavaError:
+        except JavaError:
             raise InvalidInput(
                 "the script writes Iceberg without a runtime for this Spark", hint=ICEBERG_HINT
             ) from None

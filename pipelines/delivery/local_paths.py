@@ -10,13 +10,12 @@ import os
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from pyspark.sql import SparkSession
 
 from pipelines.config.settings import Settings
 from pipelines.delivery.guarantees import is_file_format
-from pipelines.delivery.hadoop import Folder, catalog_of, describe_table
+from pipelines.delivery.hadoop import Folder, catalog_of, database_folder, describe_table
 from pipelines.delivery.writes.base import Write
 from pipelines.spark.cluster import is_cluster
 from statestore.errors import InvalidConfig
@@ -82,12 +81,8 @@ def _default_location(session: SparkSession, table: str) -> str:
         # A REST catalog's warehouse may be a name.
         return "/".join([warehouse, *parts]) if "/" in warehouse else ""
     database = parts[-2] if len(parts) > 1 else session.catalog.currentDatabase()
-    tables = session._jsparkSession.sessionState().catalog()
-    if not tables.databaseExists(database):
-        return ""
-    java: Any = session._jvm
-    folder = java.org.apache.hadoop.fs.Path(tables.getDatabaseMetadata(database).locationUri())
-    return f"{folder.toString()}/{parts[-1].lower()}"
+    folder = database_folder(session, database)
+    return f"{folder}/{parts[-1].lower()}" if folder else ""
 
 
 def write_check(settings: Settings) -> Callable[[Write], None]:

@@ -14,8 +14,9 @@ from pipelines.delivery.guarantees import is_callback
 from pipelines.delivery.lake.sink import LakeSink
 from pipelines.delivery.lake.support import FORMATS, why_driver_cannot_write
 from pipelines.delivery.rows import DeliveredRows
-from pipelines.delivery.stock_query import StockQuerySink, cloned
+from pipelines.delivery.stock_query import StockQuerySink
 from pipelines.delivery.writer import Writer
+from pipelines.spark.script_session import cloned
 from statestore.config import KafkaConfig
 
 log = structlog.get_logger()

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.streaming import DataStreamWriter
+from pyspark.sql.streaming import DataStreamWriter, StreamingQuery
 from pyspark.sql.types import StructType
 
 from pipelines.delivery.base import Delivery, SinkFailed, secret_values, sink_failed
@@ -31,6 +31,9 @@ from pipelines.delivery.ledger import holds_batch, require_no_later_batch
 from pipelines.delivery.rows import DeliveredRows, tickets_of
 from pipelines.delivery.spark_logs import COMMIT_ENTRY, offsets_entry
 from pipelines.delivery.writer import Writer
+from pipelines.spark.frames import analyzed
+from pipelines.spark.java import temporary_folder
+from pipelines.spark.script_session import cloned
 from pipelines.spark.streams import stop_query
 
 _QUERY_OPTIONS = {
@@ -43,11 +46,6 @@ _QUERY_OPTIONS = {
 _FILE_SINK, _DELTA_SINK = "FileSink[", "DeltaSink["
 # -1 is the offset of an empty MemoryStream.
 _OFFSETS = offsets_entry(-1, processing_ms=0, conf={})
-
-
-def cloned(session: SparkSession) -> SparkSession:
-    """Clone a SparkSession. The original does not list the clone's streaming queries or get their listener events."""
-    return SparkSession(session.sparkContext, session._jsparkSession.cloneSession())
 
 
 def stream_writer(frame: DataFrame, said: Writer) -> DataStreamWriter:
@@ -175,7 +173,7 @@ class StockQuerySink:
             self._session._jsparkSession, tasks, sql.Encoders.BINARY()
         )
         writer = stream_writer(self._rows.of_tickets(DataFrame(stream.toDF(), self._session)), self._writer)._jwrite
-        checkpoint = Path(tempfile.mkdtemp(prefix="delivery-", dir=self._java.System.getProperty("java.io.tmpdir")))
+        checkpoint = Path(tempfile.mkdtemp(prefix="delivery-", dir=temporary_folder(self._session)))
         try:
             _write_checkpoint(checkpoint, identity, batch_id)
             writer.option("checkpointLocation", f"file:{checkpoint}")
@@ -191,7 +189,7 @@ class StockQuerySink:
         return running
 
     def _share_view(self, name: str) -> None:
-        plan = self._session.table(name)._jdf.queryExecution().analyzed()
+        plan = analyzed(self._session.table(name))
         dataset = self._java.org.apache.spark.sql.classic.Dataset
         dataset.ofRows(self._script_session._jsparkSession, plan).createOrReplaceTempView(name)
 
@@ -200,7 +198,7 @@ class StockQuerySink:
             running, self._running = self._running, None
         if running is not None:
             try:
-                stop_query(running.query, self._session.sparkContext)
+                stop_query(StreamingQuery(running.query), self._session.sparkContext)
             finally:
                 shutil.rmtree(running.checkpoint, ignore_errors=True)
 

@@ -6,9 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
-
 from pipelines.backfill.requests import TAKINGS_MAX, BackfillRequests, aborted_message
 from pipelines.backfill.slices import SlicePlanner
 from pipelines.driver.batch_runner import BatchJob
@@ -17,6 +14,7 @@ from pipelines.driver.resume import counted
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
 from pipelines.engine.data_errors import cause_of
 from pipelines.metastore.recomputes import RecomputeRow
+from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.session import SparkNotStarted
 from statestore.errors import DataCorrupted, Fenced, InvalidInput, RollforwardError, Unavailable, Unrecoverable
 from statestore.log.batch_log import Planned
@@ -80,7 +78,7 @@ class SlicedBackfills:
         except (Fenced, SparkNotStarted):
             # The request stays for the next driver.
             raise
-        except (RollforwardError, PySparkException, Py4JJavaError) as error:
+        except (RollforwardError, *SPARK_ERRORS) as error:
             if driver.aborted.is_set():
                 raise BatchAborted from error
             driver.log.warning("backfill failed", request=asked.id, error=cause_of(error))

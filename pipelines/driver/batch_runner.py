@@ -16,8 +16,6 @@ from functools import partial
 from itertools import chain, count
 
 import structlog
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
 from pipelines.backfill.aggregation import ComparisonCounts, run_backfill
@@ -47,6 +45,7 @@ from pipelines.sources.batch_sizer import BatchSizer
 from pipelines.sources.inputs import StageSources
 from pipelines.sources.replays import ReplayReader
 from pipelines.spark.background import warm_up_in_background
+from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.job_queue import JOB_QUEUE
 from pipelines.spark.task_log import hide_task_failures
 from statestore.errors import Fenced, Unavailable
@@ -174,7 +173,7 @@ class BatchRunner:
         with self._claiming:
             if self._session is None:
                 self._session = self._spark.stage_session()
-                hide_task_failures(self._session.sparkContext._gateway)
+                hide_task_failures()
         context = self._session.sparkContext
         if not hasattr(self._claimed, "done"):
             # The stages of a query share a thread, and so a job group.
@@ -378,7 +377,7 @@ class BatchRunner:
         try:
             with self._own_session(job, long=True) as session:
                 yield job.runner, Isolation(session, reason_of, not self._stage.upstream, before_job, job.judge)
-        except (PySparkException, Py4JJavaError, Fenced, Unavailable):
+        except (*SPARK_ERRORS, Fenced, Unavailable):
             raise
         except Exception as error:
             raise NotIsolated("computing the batch in the driver failed", batch=batch, error=error) from error
@@ -432,7 +431,7 @@ class BatchRunner:
             with self._own_session(long=True) as session:
                 parts = tuple(each.part for each in self._replays.corrected(self._sources.parts(part.ranges)))
                 return find_extents(self._deployed.query, session, parts, from_ms=part.from_ms, to_ms=part.to_ms)
-        except (PySparkException, Py4JJavaError) as error:
+        except SPARK_ERRORS as error:
             if data_error(error) is None:
                 raise
             return None
@@ -461,7 +460,7 @@ class BatchRunner:
     def _reason(self, trial: Callable[[], object]) -> str | None:
         try:
             trial()
-        except (PySparkException, Py4JJavaError, NotIsolated) as error:
+        except (*SPARK_ERRORS, NotIsolated) as error:
             reason = data_error(error, self._masked)
             if reason is None:
                 raise

@@ -5,9 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
-
 from pipelines.driver.batch_runner import BatchJob
 from pipelines.driver.failures import FailureHandler
 from pipelines.driver.replanning import exclude_poison_records, isolate_failing_rows, shorten_to_fit
@@ -17,6 +14,7 @@ from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
 from pipelines.engine.data_errors import data_error
 from pipelines.engine.job import StagedBatch
 from pipelines.engine.sink_runner import RetryLater
+from pipelines.spark.errors import SPARK_ERRORS
 from statestore.errors import Unavailable
 from statestore.failpoints import reach
 
@@ -61,7 +59,7 @@ class BatchExecutor:
                         break
                     except RetryLater as error:
                         attempt = self.failures.await_sink(driver, attempt, error)
-                    except (Replanned, PySparkException, Py4JJavaError, Unavailable) as error:
+                    except (Replanned, *SPARK_ERRORS, Unavailable) as error:
                         attempt = self.failures.next_attempt(driver, attempt, error)
                         discarded_s = time.monotonic() - started
                 # 6 Finish: write "done".
@@ -96,7 +94,7 @@ class BatchExecutor:
                 staged = staged or driver.batch_runner.stage(job)
                 self.failures.end_sink_wait()
                 return staged, 0.0
-            except (PySparkException, Py4JJavaError) as error:
+            except SPARK_ERRORS as error:
                 if not (job.isolates and driver.writes_dead_letters(job.planned) and data_error(error)):
                     raise
             return isolate_failing_rows(driver, job), time.monotonic() - started

@@ -323,10 +323,10 @@ class PipelineDriver:
         start_workers(session)
         return session
 
-    def _jvm_is_up(self, gateway: Any) -> None:
+    def _jvm_is_up(self) -> None:
         # Watch the JVM as soon as it responds, because it can hang while it creates the session.
-        self._watchdog.watch_jvm(gateway)
-        self._application.remove_predecessors(gateway)
+        self._watchdog.watch_jvm(jvm.launched_process(), jvm.ping)
+        self._application.remove_predecessors()
 
     def _is_current(self) -> bool:
         row = self._registry.driver(self.name)

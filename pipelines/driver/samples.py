@@ -11,8 +11,6 @@ from dataclasses import dataclass
 from itertools import chain
 
 import pyarrow as pa
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 
 from pipelines.config.names import dead_letter_topic
 from pipelines.driver.recent_failures import RecentFailures
@@ -31,6 +29,7 @@ from pipelines.operators.event_time import Watermarks
 from pipelines.operators.failed_rows import FailedRows, Judge
 from pipelines.plan.stage import Stage
 from pipelines.spark import python_functions
+from pipelines.spark.errors import SPARK_ERRORS
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import PoisonRecord, Range
 from statestore.runtime.clock import now_ms
@@ -134,7 +133,7 @@ class Samples:
         executor = LocalExecutor(program, stage.tasks, stage.output.topic, first.batch_runner.session)
         try:
             executor.tasks(batch, MemoryStage(stage, program, {}, None), 0, uncounted)
-        except (PySparkException, Py4JJavaError) as error:
+        except SPARK_ERRORS as error:
             # The failure of a built-in expression says nothing about user code.
             if (data_error(error) or USER_CODE).startswith(USER_CODE):
                 raise

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import subprocess
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
-from typing import Any
 
 import psutil
 import structlog
@@ -33,8 +33,8 @@ class Watchdog:
         self._servers = servers
         self._answer_timeout_s = answer_timeout_s
         self._closed = threading.Event()
-        self._gateway: Any = None
-        self._jvm: subprocess.Popen[bytes] | None = None
+        self._ping: Callable[[], None] | None = None
+        self._process: subprocess.Popen[bytes] | None = None
         self._stopped: dict[psutil.Process, int] = {}
         self._kernel_kills = KernelKills()
         self._jvm_calls = ThreadPoolExecutor(max_workers=1, thread_name_prefix="jvm-ping")
@@ -44,14 +44,14 @@ class Watchdog:
         """Start monitoring the store servers."""
         self._thread.start()
 
-    def watch_jvm(self, gateway: Any) -> None:
-        """Also monitor the JVM behind this py4j gateway, and its Python workers."""
-        self._gateway = gateway
-        self._jvm = gateway.proc
+    def watch_jvm(self, process: subprocess.Popen[bytes], ping: Callable[[], None]) -> None:
+        """Also monitor the JVM and its Python workers. `ping` returns when the JVM answers."""
+        self._ping = ping
+        self._process = process
 
     def require_jvm(self) -> None:
         """Raise `Unavailable` if the JVM has died. Calls to it would only report "connection refused"."""
-        code = None if self._jvm is None else self._jvm.poll()
+        code = None if self._process is None else self._process.poll()
         if code is not None:
             raise Unavailable(
                 "the driver's JVM died", exit_code=code, hint="see the driver's log for the JVM's last output"
@@ -59,7 +59,7 @@ class Watchdog:
 
     def describe(self, error: BaseException) -> str:
         """The text of the error that ends the driver, which names a lack of memory. Call it before ending the JVM."""
-        return failure_text(error, None if self._jvm is None else self._jvm.poll(), self._kernel_kills)
+        return failure_text(error, None if self._process is None else self._process.poll(), self._kernel_kills)
 
     def close(self) -> None:
         """Stop the watchdog's monitoring of the driver's processes."""
@@ -77,13 +77,12 @@ class Watchdog:
         self._kernel_kills.poll()
         self._servers.kill_unresponsive()
         # Skipped before the JVM has started and after it was killed.
-        if self._gateway is not None and self._jvm is not None:
-            self._kill_suspended_workers(self._jvm)
-            self._kill_unresponsive_jvm(self._gateway, self._jvm)
+        if self._ping is not None and self._process is not None:
+            self._kill_suspended_workers(self._process)
+            self._kill_unresponsive_jvm(self._ping, self._process)
 
-    def _kill_unresponsive_jvm(self, gateway: Any, jvm: subprocess.Popen[bytes]) -> None:
-        # Even the class lookup calls the JVM, so the whole expression runs in the other thread.
-        asked = self._jvm_calls.submit(lambda: gateway.jvm.System.nanoTime())
+    def _kill_unresponsive_jvm(self, ping: Callable[[], None], jvm: subprocess.Popen[bytes]) -> None:
+        asked = self._jvm_calls.submit(ping)
         # In several waits, so that the time in which this process is itself suspended uses up only one.
         if any(
             wait([asked], timeout=self._answer_timeout_s / _CHECKS_PER_TIMEOUT).done for _ in range(_CHECKS_PER_TIMEOUT)
@@ -94,7 +93,7 @@ class Watchdog:
         elif not self._closed.is_set():
             log.error("killing the JVM because it stopped responding", pid=jvm.pid, seconds=self._answer_timeout_s)
             jvm.kill()
-            self._gateway = None
+            self._ping = None
 
     def _kill_suspended_workers(self, jvm: subprocess.Popen[bytes]) -> None:
         try:

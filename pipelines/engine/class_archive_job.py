@@ -24,6 +24,7 @@ from pipelines.engine.state_access import StateAccess
 from pipelines.formats.records import GivenRecords
 from pipelines.plan.stage import stage_of
 from pipelines.sources.parts import InMemoryPart, SourcePart
+from pipelines.spark.jvm import launched_process
 from pipelines.spark.session import start_session
 from pipelines.sql import parse_pipeline
 from statestore.config import KafkaConfig
@@ -61,9 +62,10 @@ def main() -> None:
     settings = load_settings().model_copy(update={"class_archive": None, "spark_conf": _writes(target)})
     session = start_session(settings, "class archive", target.parent)
     train(session)
-    jvm = session.sparkContext._gateway.proc  # type: ignore[union-attr]
+    jvm = launched_process()
     session.stop()
     # The JVM exits when its standard input closes, and writes the archive as it exits.
+    assert jvm.stdin is not None
     jvm.stdin.close()
     jvm.wait(_TIMEOUT_S)
 

@@ -12,13 +12,13 @@ from pipelines.engine.user_errors import (
     PYTHON_WORKER,
     blameless,
     has_own_frames,
-    java_causes,
     user_error,
     user_frames,
 )
 from pipelines.operators.aggregate.failures import KeysFailed
 from pipelines.operators.base import UserCodeFailed
 from pipelines.operators.blame import USER_CODE
+from pipelines.spark.java import java_causes
 from statestore.errors import RollforwardError, text_of
 
 _FAILED = "expression failed: "

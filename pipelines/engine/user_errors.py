@@ -12,6 +12,7 @@ from pipelines.engine.isolation import NotIsolated
 from pipelines.operators.base import UserCodeFailed
 from pipelines.operators.blame import NO_WITNESS, OUTAGE, USER_CODE, is_outage, is_outage_class
 from pipelines.operators.service_watch import CERTAIN_USES, MARK, WATCH
+from pipelines.spark.java import java_causes
 from statestore.errors import InvalidInput, Unavailable
 
 PYTHON_WORKER = "org.apache.spark.api.python.PythonException"
@@ -81,17 +82,6 @@ class UsesService(Unconfirmed):
 
 class NoWitness(Unconfirmed):
     """A SQL function has failed, and its worker has no evidence against the row. New witnesses may give some."""
-
-
-def java_causes(error: BaseException) -> Iterator[Any]:
-    """The Java exception behind an error of PySpark, and its causes."""
-    cause = getattr(error, "_origin", None) or getattr(error, "java_exception", None)
-    if cause is None and hasattr(error, "_origin"):
-        # Spark 4.1 gives a Python worker's error no origin, but raises it while handling the JVM's.
-        cause = getattr(error.__context__, "java_exception", None)
-    while cause is not None:
-        yield cause
-        cause = cause.getCause()
 
 
 def blameless(error: BaseException, masked: Callable[[str], str] = str) -> Unconfirmed | None:

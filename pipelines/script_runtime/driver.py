@@ -51,6 +51,7 @@ from pipelines.scripts.deployment.definition import Packages, Script, ScriptFail
 from pipelines.scripts.deployment.lake_packages import is_lake_package
 from pipelines.scripts.deployment.submit_line import PACKAGES, items
 from pipelines.scripts.deployment.time_zone import TZ, local_zone, use_zone
+from pipelines.spark import jvm
 from pipelines.spark.background import run_in_background, warm_up_in_background
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
 from statestore.failpoints import reach
@@ -202,7 +203,7 @@ class ScriptDriver(PipelineDriver):
         return self._settings.spark_jars
 
     def _context_created(self, context: SparkContext) -> None:
-        self._watchdog.watch_jvm(SparkContext._gateway)
+        self._watchdog.watch_jvm(jvm.launched_process(), jvm.ping)
         self._application.watch(context)
         self._heartbeat.show_spark(context.uiWebUrl)
         log.info("spark is up", pipeline=self.name, time_zone=local_zone())

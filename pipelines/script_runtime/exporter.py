@@ -17,8 +17,6 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import NoReturn
 
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
@@ -58,6 +56,7 @@ from pipelines.scripts.spark_state.new_checkpoint import LastBatch, NewCheckpoin
 from pipelines.scripts.spark_state.query import root_cause
 from pipelines.spark import child_process
 from pipelines.spark.cluster import is_cluster
+from pipelines.spark.errors import SPARK_ERRORS
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.runtime import logs
 
@@ -117,7 +116,7 @@ class Exporter:
             raise self._rejected or host.failure() or not_exportable(self._request.query, reason)
         try:
             return self._export(*self._found)
-        except (Py4JJavaError, PySparkException, OSError) as error:
+        except (*SPARK_ERRORS, OSError) as error:
             cause = str(error) if isinstance(error, OSError) else root_cause(error)
             raise Unavailable("the export failed", query=self._request.query, error=cause) from None
 

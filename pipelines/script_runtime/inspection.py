@@ -257,7 +257,7 @@ class Inspector:
         _, script, planner = self._first = self._first or self._describe()
         writer = redirected(script.cloning, frame.sparkSession, writer)
         if writer.format.lower() == "delta":
-            require_delta(frame.sparkSession._jvm)
+            require_delta(frame.sparkSession)
         planned = planner.plan(frame, writer, self._queries)
         require_shared_query(frame, planned, self._request.pipeline, self._settings)
         self._notices += unshared_notices(frame, planned, self._request.pipeline, self._settings)

@@ -6,15 +6,21 @@ variants. These functions exchange the same Arrow streams with the JVM, without 
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterator
 from typing import Any
 
 import pyarrow as pa
+from pyspark import RDD, StorageLevel
+from pyspark.serializers import NoOpSerializer
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.pandas.serializers import ArrowStreamSerializer
 from pyspark.sql.types import StructType
 
 from pipelines.formats.arrow_types import all_nullable
 from pipelines.spark_compat import from_arrow_schema, to_arrow_schema, with_offsets
+
+_PAGE_BYTES = 8 * 1024 * 1024
 
 
 def arrow_schema(schema: StructType, *, large: bool = False) -> pa.Schema:
@@ -48,6 +54,32 @@ def table_of(frame: DataFrame) -> pa.Table:
 def batches_of(frame: DataFrame) -> list[pa.RecordBatch]:
     """Collect the frame's rows as record batches, in order."""
     return list(table_of(frame).to_batches())
+
+
+def pages_of(frame: DataFrame, schema: pa.Schema) -> Iterator[pa.Table]:
+    """Yield the frame's rows in non-empty pages, in any order. Spark keeps them on disk, so memory stays bounded."""
+    context = frame.sparkSession.sparkContext
+    batches: RDD[bytes] = RDD(frame._jdf.toArrowBatchRdd().toJavaRDD(), context, NoOpSerializer())
+    stored = batches.persist(StorageLevel.DISK_ONLY)._jrdd
+    try:
+        if not stored.count():
+            return
+        sizes = [each.diskSize() for each in context._jsc.sc().getRDDStorageInfo() if each.id() == stored.id()]
+        # The iterator holds a whole partition, and one of Spark's state partitions can have any size.
+        parts = max(1, math.ceil(sum(sizes) / _PAGE_BYTES))
+        even: RDD[bytes] = RDD(stored.repartition(parts), context, NoOpSerializer())
+        page: list[pa.RecordBatch] = []
+        size = 0
+        for message in even.toLocalIterator(prefetchPartitions=True):
+            page.append(pa.ipc.read_record_batch(pa.py_buffer(message), schema))
+            size += len(message)
+            if size >= _PAGE_BYTES:
+                yield pa.Table.from_batches(page).combine_chunks()
+                page, size = [], 0
+        if page:
+            yield pa.Table.from_batches(page).combine_chunks()
+    finally:
+        batches.unpersist()
 
 
 def _uses_large_types(session: SparkSession) -> bool:

@@ -13,11 +13,10 @@ from contextlib import suppress
 from typing import Any
 
 import structlog
-from py4j.protocol import Py4JError
 from pyspark import SparkConf, SparkContext
-from pyspark.errors import PySparkException
 
 from pipelines.config.settings import Settings
+from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.jvm import JIT, STACK
 from statestore.errors import text_of
 
@@ -83,7 +82,7 @@ class Application:
             tagged = {**settings.spark_conf, f"spark.executorEnv.{_TAG}": identity}
             self.settings = settings.model_copy(update={"spark_conf": tagged})
 
-    def remove_predecessors(self, gateway: Any) -> None:
+    def remove_predecessors(self) -> None:
         """Have a standalone master end the applications of the pipeline's earlier drivers. A failure is only logged.
 
         Call this before the context is created. The only free cores might otherwise be those of the silent machine,
@@ -91,7 +90,7 @@ class Application:
         """
         for master in self._masters:
             try:
-                if self._remove_at(gateway.jvm, master):
+                if self._remove_at(SparkContext._jvm, master):
                     return
             except Exception as error:
                 reason = text_of(error)[:300]
@@ -131,7 +130,7 @@ class Application:
     def _watch(self, context: Any) -> None:
         served_at = time.monotonic()
         # The driver notices elsewhere that the JVM has died.
-        with suppress(Py4JError, PySparkException, OSError):
+        with suppress(*CALL_ERRORS, OSError):
             while not context.isStopped():
                 tracker = context.statusTracker()
                 # The list includes the driver.

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from pathlib import Path
+from subprocess import Popen
 from types import SimpleNamespace
 
 import psutil
@@ -130,6 +131,21 @@ def launch(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTI
             conf = spark_conf(settings, work, session)
             _launched = run_in_background("jvm-launch", lambda: SparkContext._ensure_initialized(conf=conf))
         return _launched
+
+
+def launched_process() -> Popen[bytes]:
+    """The process of the JVM, which must have been launched."""
+    return SparkContext._gateway.proc  # type: ignore[union-attr]
+
+
+def ping() -> None:
+    """Block until the JVM answers a call."""
+    SparkContext._jvm.System.nanoTime()  # type: ignore[union-attr]
+
+
+def set_property(name: str, value: str) -> None:
+    """Set a system property of the running JVM."""
+    SparkContext._jvm.System.setProperty(name, value)  # type: ignore[union-attr]
 
 
 def end() -> None:

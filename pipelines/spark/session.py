@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future, InvalidStateError, wait
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
@@ -106,19 +105,24 @@ class SparkStart:
 
 
 def start_session(
-    settings: Settings, app: str, work: Path, *, on_jvm: Callable[[Any], None] = lambda _gateway: None
+    settings: Settings, app: str, work: Path, *, on_jvm: Callable[[], None] = lambda: None
 ) -> SparkSession:
     """Start a Spark session in this process. Spark's files go to `work`, which can be deleted between runs.
 
-    `on_jvm` is called with the Py4J gateway once the JVM answers, before the session is created.
+    `on_jvm` is called once the JVM answers, before the session is created.
     """
     conf = spark_conf(settings, work).setAppName(app)
     SparkContext._ensure_initialized(conf=conf)
-    on_jvm(SparkContext._gateway)
+    on_jvm()
     session = SparkSession.builder.config(conf=with_cluster_defaults(conf, settings)).getOrCreate()
     # Not `spark.executorEnv`: properties appear on the JVM's command line, and these may hold credentials.
     session.sparkContext.environment.update(schemas.environment_of(settings))
     return session
+
+
+def is_stopped(session: SparkSession) -> bool:
+    """Whether the session's context has been stopped."""
+    return session.sparkContext._jsc is None
 
 
 def start_workers(session: SparkSession) -> threading.Thread:

@@ -7,7 +7,8 @@ not retried, so the same error reaches the job's caller, which handles or logs i
 from __future__ import annotations
 
 from functools import cache
-from typing import Any
+
+from pyspark import SparkContext
 
 _LOG4J = "org.apache.logging.log4j."
 _MESSAGES = (
@@ -22,10 +23,10 @@ _MESSAGES = (
 
 
 @cache
-def hide_task_failures(gateway: Any) -> None:
-    """Install a log4j filter that drops Spark's reports of failed tasks, once per JVM."""
-    result = getattr(gateway.jvm, f"{_LOG4J}core.Filter$Result")
-    matching = getattr(gateway.jvm, f"{_LOG4J}core.filter.RegexFilter").createFilter(
+def hide_task_failures() -> None:
+    """Install a log4j filter that drops Spark's reports of failed tasks, once per process."""
+    result = getattr(SparkContext._jvm, f"{_LOG4J}core.Filter$Result")
+    matching = getattr(SparkContext._jvm, f"{_LOG4J}core.filter.RegexFilter").createFilter(
         f"(?s)({'|'.join(_MESSAGES)}).*", None, False, result.DENY, result.NEUTRAL
     )
-    getattr(gateway.jvm, f"{_LOG4J}LogManager").getRootLogger().get().addFilter(matching)
+    getattr(SparkContext._jvm, f"{_LOG4J}LogManager").getRootLogger().get().addFilter(matching)

@@ -6,6 +6,8 @@ from typing import Any
 
 from pyspark.sql import Column, DataFrame
 
+from pipelines.spark.java import items
+
 _EXPRESSIONS = "org.apache.spark.sql.catalyst.expressions"
 # The only function in our plans that is itself a `TryEval`, and so would turn an error of its argument into null.
 _CATCHES_ERRORS = "try_to_binary"
@@ -28,8 +30,7 @@ def try_eval(frame: DataFrame, sql: str) -> Column:
 
 def _with_argument_errors(java: Any, expression: Any, null: Any) -> Any:
     """Rewrite a parsed expression to evaluate the argument of each `_CATCHES_ERRORS` outside that function first."""
-    before = expression.children()
-    children = [_with_argument_errors(java, before.apply(at), null) for at in range(before.size())]
+    children = [_with_argument_errors(java, child, null) for child in items(expression.children())]
     expression = expression.withNewChildren(java.PythonUtils.toSeq(children))
     if expression.nodeName() != "UnresolvedFunction" or expression.nameParts().last() != _CATCHES_ERRORS:
         return expression

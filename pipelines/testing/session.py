@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from pipelines.config.settings import Settings
+from pipelines.spark.session import is_stopped
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -27,7 +28,7 @@ SMALL = {
 def small_session(java_home: Path | None) -> SparkSession:
     """Return the test run's shared Spark session, starting it on first use or if other code has stopped Spark."""
     session = _started(java_home)
-    if session.sparkContext._jsc is None:
+    if is_stopped(session):
         _started.cache_clear()
         session = _started(java_home)
     return session
@@ -41,8 +42,8 @@ def script_session(java_home: Path | None, jars: Iterable[Path]) -> SparkSession
     from pyspark import SparkContext
     from pyspark.sql import SparkSession
 
-    from pipelines.scripts.compiler.session import script_conf
     from pipelines.spark.jvm import SQL_OPTIONS
+    from pipelines.spark.script_session import script_conf
 
     settings = Settings(java_home=java_home, spark_master="local[1]", spark_conf=SMALL, spark_driver_memory="512m")
     conf = script_conf(settings, _work_folder(), jars, {}).setAppName("rollforward test")

@@ -6,7 +6,7 @@ from pathlib import Path
 from pyspark.sql import SparkSession
 
 from pipelines.config.settings import Settings
-from pipelines.scripts.compiler.session import script_conf
+from pipelines.spark.script_session import script_conf
 
 
 def start_script_session(

@@ -9,7 +9,7 @@ from pipelines.config.names import dead_letter_topic
 from pipelines.config.secrets import Secrets
 from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.queries.launcher import ScriptSpark
-from pipelines.scripts.compiler.session import job_session
+from pipelines.spark.script_session import job_session
 from tests.support.chains import ChainWorld
 from tests.support.pyspark_jobs.oracle import compiled, kafka_orders
 from tests.support.service import UP, Service

@@ -139,7 +139,7 @@ def _analysed(query: ScriptQuery, compiled: CompiledQuery, own: str, shared: lis
         if query.name in query.script.idempotent:
             return _through_function(query, compiled, found, named_time(query.frame.schema, own, shared), notes)
         if compiled.delivered is None and query.planned.writer.output_mode == "update":
-            analysed_plan = query.frame._jdf.queryExecution().analyzed()
+            analysed_plan = jvm.analyzed(query.frame)
             keyed = keyed_of(
                 analysed_plan, compiled.nodes[-1], sink_columns(query.frame, compiled), [own] if own else shared
             )

@@ -15,11 +15,11 @@ from pyspark.sql import DataFrame
 from pipelines.backfill.scripts.trace import NotInPlace
 from pipelines.delivery.guarantees import is_callback, is_file_format
 from pipelines.delivery.hadoop import table_format
-from pipelines.delivery.stock_query import cloned
 from pipelines.delivery.writer import Writer
 from pipelines.delivery.writes import capture
 from pipelines.delivery.writes.base import Write
 from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.spark.script_session import cloned
 
 DELTA, JDBC = "delta", "jdbc"
 # Kinds of writes. For other connectors, such as Cassandra's, the mode `append` upserts.
@@ -52,7 +52,7 @@ class Append:
 
 def append_of(frame: DataFrame, writer: Writer) -> Append:
     """Describe the query's sink. Raises `NotInPlace` unless a backfill can replace its rows."""
-    aggregates = jvm.contains(frame._jdf.queryExecution().analyzed(), "AGGREGATE")
+    aggregates = jvm.contains(jvm.analyzed(frame), "AGGREGATE")
     if writer.output_mode != "append" and aggregates:
         raise NotInPlace(f"the sink gets the rows of {writer.output_mode} mode, so it is not known what it keeps")
     if is_callback(writer):

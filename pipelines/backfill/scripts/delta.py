@@ -13,9 +13,6 @@ from itertools import count, takewhile
 from typing import Any
 from urllib.parse import unquote
 
-from py4j.java_collections import ListConverter
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
@@ -23,6 +20,7 @@ from pipelines.backfill.scripts.slices import BY_HAND, Difference, Slice, with_p
 from pipelines.delivery.delta_log import Commit
 from pipelines.delivery.hadoop import Folder
 from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.spark.errors import SPARK_ERRORS
 from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
 
@@ -76,7 +74,7 @@ class DeltaSink:
         return with_partition_values(rows, jvm.items(snapshot.metadata().partitionColumns()))
 
     def _delta_options(self, options: Mapping[str, str]) -> Any:
-        conf = self._session._jsparkSession.sessionState().conf()
+        conf = jvm.session_state(self._session).conf()
         return jvm.sql_class("delta.DeltaOptions")(jvm.substitution(options), conf)
 
     def replace(self, wanted: DataFrame, part: Slice) -> Counter[str]:
@@ -116,7 +114,7 @@ class DeltaSink:
         reach("reload.before-commit")
         try:
             transaction.commit(actions, operation)
-        except (Py4JJavaError, PySparkException) as error:
+        except SPARK_ERRORS as error:
             if "DELTA_CONCURRENT" in str(error):
                 raise Unavailable("another writer changed the Delta table during the backfill") from error
             raise
@@ -160,7 +158,7 @@ def _private(owner: Any, name: str, *arguments: Any) -> Any:
     """Call a private method of a Java object."""
     (method,) = (each for each in owner.getClass().getDeclaredMethods() if each.getName() == name)
     method.setAccessible(True)
-    return method.invoke(owner, ListConverter().convert(arguments, owner._gateway_client).toArray())
+    return method.invoke(owner, jvm.java_class("java.util.ArrayList")(list(arguments)).toArray())
 
 
 def _called(owner: Any, method: str, *arguments: Any) -> Any:

@@ -18,6 +18,7 @@ from pipelines.backfill.scripts.slices import Difference, Slice, with_partition_
 from pipelines.backfill.scripts.time_column import quoted
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder
 from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.spark.frames import plain_writer
 from statestore.errors import InvalidInput
 
 _OWNER = f"{WORK}/destination"
@@ -96,8 +97,7 @@ class FileSink:
     def _write(self, rows: DataFrame, name: str) -> None:
         # A batch write fails if two times give one folder, as those of a repeated hour do.
         rows = with_partition_values(rows, self._append.partition_by, self._append.option("timezone"))
-        # The JVM's writer, because PySpark's is redirected in a clone.
-        writer = rows._jdf.write().format(self._append.format).options(jvm.substitution(self._options))
+        writer = plain_writer(rows).format(self._append.format).options(jvm.substitution(self._options))
         if self._append.partition_by:
             writer = writer.partitionBy(jvm.seq(self._append.partition_by))
         writer.save(self._folder.url(name))
@@ -106,8 +106,7 @@ class FileSink:
         """Copy the rows outside the slice. Raises `InvalidInput` if their files have columns that would be lost."""
         if others.isEmpty():
             return
-        java: Any = self._session._jvm
-        paths = [java.org.apache.hadoop.fs.Path(java.java.net.URI(url)).toString() for url in files]
+        paths = [self._folder.decoded(url) for url in files]
         if lost := list(_lost(self._reader().option("mergeSchema", "true").load(paths).schema, others.schema)):
             raise InvalidInput(
                 "files of the range also hold other rows, with columns that the query no longer writes",

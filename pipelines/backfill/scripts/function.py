@@ -21,7 +21,6 @@ from pyspark.sql import DataFrame, SparkSession
 from pipelines.backfill.scripts.appends import APPENDING, is_append
 from pipelines.delivery.base import error_text, secret_values, without_secrets
 from pipelines.delivery.guarantees import AT_LEAST_ONCE, IDEMPOTENT
-from pipelines.delivery.stock_query import cloned
 from pipelines.delivery.writes import capture, delta
 from pipelines.delivery.writes.base import Write
 from pipelines.host.activity import working_for
@@ -29,6 +28,7 @@ from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.deployment.libraries import is_installed
 from pipelines.spark.arrow_frames import frame_of
+from pipelines.spark.script_session import cloned
 from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
 

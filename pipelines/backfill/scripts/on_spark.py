@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import shutil
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 import pyarrow as pa
 import structlog
@@ -27,66 +27,15 @@ from pipelines.operators.columns import HEADERS, KEY, TIME, TOPIC, VALUE
 from pipelines.plan.backfills import BackfillOptions
 from pipelines.plan.stage import Stage
 from pipelines.scripts.compiler.offsets import committed_positions, read_checkpoint
+from pipelines.spark.streams import Execution, QueryEnded
 from statestore.errors import Fenced, InvariantBroken, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.producer import TransactionalProducer
 from statestore.log.batch_log import Recompute
 
 log = structlog.get_logger()
-_POLL_S, _HOLD_POLL_S = 0.5, 0.01
+_POLL_S = 0.5
 _PAGE_MAX = 50_000
-
-
-class QueryEnded(Exception):
-    """The query has stopped. Its backfill continues when it starts again."""
-
-
-class Execution:
-    """The JVM's side of a running Structured Streaming query."""
-
-    def __init__(self, query: Any) -> None:
-        self._query, self._execution = query, query.streamingQuery()
-
-    @property
-    def checkpoint(self) -> str:
-        """The URL of its checkpoint."""
-        return str(self._execution.resolvedCheckpointRoot())
-
-    def require_active(self) -> None:
-        """Raise `QueryEnded` if it has stopped."""
-        if not self._query.isActive():
-            raise QueryEnded
-
-    @contextmanager
-    def held(self) -> Iterator[None]:
-        """Wait until its last planned batch is committed, and keep it from planning another.
-
-        Spark takes one fair lock to plan a batch and to commit it. So a batch that is due runs between two holds.
-        """
-        lock, logs = self._execution.awaitProgressLock(), (self._execution.offsetLog(), self._execution.commitLog())
-        is_over = False
-        lock.lock()
-        try:
-            while True:
-                self.require_active()
-                planned, committed = (each.getLatestBatchId() for each in logs)
-                if committed.isDefined() and committed.equals(planned):
-                    break
-                while committed.isDefined() and not lock.hasQueuedThreads():
-                    self.require_active()
-                    time.sleep(_HOLD_POLL_S)
-                lock.unlock()
-                time.sleep(0 if committed.isDefined() else _POLL_S)
-                lock.lock()
-            reach("reload.held")
-            yield
-        except Fenced:
-            # A file sink's log may be left with batch ids that the query would skip. It must not write again.
-            is_over = True
-            raise
-        finally:
-            if not is_over and lock.isHeldByCurrentThread():
-                lock.unlock()
 
 
 class _Live:

@@ -41,12 +41,12 @@ from pipelines.backfill.scripts.time_column import NEVER, TimeColumn, quoted
 from pipelines.config.names import dead_letter_topic
 from pipelines.delivery.hadoop import describe_table
 from pipelines.delivery.local_paths import require_shared
-from pipelines.delivery.stock_query import cloned
 from pipelines.engine.program import Program
 from pipelines.plan.backfills import FUNCTION
 from pipelines.plan.destinations import TOPIC, Destination, parse_destination
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.lake import keeps_checkpoint
+from pipelines.spark.script_session import cloned
 from statestore.errors import InvalidInput
 from statestore.rocks.database import Database
 from statestore.server.staging import EMIT_VALUE

@@ -19,7 +19,7 @@ from pipelines.backfill.requests import BackfillRequests
 from pipelines.backfill.scripts.analysis import ScriptQuery, analysed, with_backfill
 from pipelines.backfill.scripts.appenders import appenders_of
 from pipelines.backfill.scripts.first_time import first_times_s
-from pipelines.backfill.scripts.on_spark import Execution, SparkBackfills
+from pipelines.backfill.scripts.on_spark import SparkBackfills
 from pipelines.backfill.scripts.run import script_backfill
 from pipelines.backfill.scripts.sink_log import SinkLog
 from pipelines.backfill.scripts.surroundings import Surroundings
@@ -42,10 +42,11 @@ from pipelines.metastore.validate import deployed_body
 from pipelines.plan.backfills import backfill_plans
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
-from pipelines.scripts.compiler.session import job_session
 from pipelines.scripts.deployment.definition import BACKFILL_FIELDS, Script
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.spark.background import run_in_background
+from pipelines.spark.script_session import job_session
+from pipelines.spark.streams import Execution
 from statestore.errors import Fenced
 
 log = structlog.get_logger()
@@ -95,7 +96,7 @@ class ScriptBackfills:
         self, frame: DataFrame, planned: PlannedQuery, started: StreamingQuery, is_active: Callable[[], bool]
     ) -> None:
         """Take the requests of a query that Spark runs, in the background."""
-        query, execution = self._query(frame, planned), Execution(started._jsq)
+        query, execution = self._query(frame, planned), Execution(started)
         identities = [identity_of(f"{query.pipeline}/{query.name}", started.id), started.id]
         backfill = partial(self._backfill, query, identities, execution.held, self._require_newest)
         backfills = SparkBackfills(
@@ -136,7 +137,7 @@ class ScriptBackfills:
 
     def _query(self, frame: DataFrame, planned: PlannedQuery) -> ScriptQuery:
         # The script may change its session's settings after it has started the query.
-        frozen = jvm.frame_of(job_session(frame.sparkSession), frame._jdf.queryExecution().analyzed())
+        frozen = jvm.frame_of(job_session(frame.sparkSession), jvm.analyzed(frame))
         return ScriptQuery(self._row.name, self._script, self._settings, frozen, planned)
 
     def _backfill(

@@ -20,12 +20,12 @@ import json
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from posixpath import dirname
-from typing import Any
 from urllib.parse import unquote, urlparse
 
 import structlog
 from pyspark.sql import SparkSession
 
+from pipelines.delivery.file_log import open_log
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder
 from statestore.errors import Fenced, InvalidInput
 from statestore.failpoints import reach
@@ -44,24 +44,17 @@ class SinkLog:
 
     def __init__(self, session: SparkSession, folder: Folder) -> None:
         self._session, self._folder = session, folder
-        self._java: Any = session._jvm
-
-    def _opened(self) -> Any:
-        sinks = self._java.org.apache.spark.sql.execution.streaming.sinks
-        return sinks.FileStreamSinkLog(
-            1, self._session._jsparkSession, self._folder.url(LOG), self._java.scala.Option.empty()
-        )
 
     def _batches(self) -> tuple[list[str], list[str]]:
         """The names of the batches that readers take now, and of the next ones up to a compacted one."""
-        interval, last = self._opened().compactInterval(), self.last()
+        interval, last = open_log(self._session, self._folder).compactInterval(), self.last()
         first, end = max(0, (last + 1) // interval * interval - 1), ((last + 1) // interval + 1) * interval
         names = [f"{each}.compact" if (each + 1) % interval == 0 else str(each) for each in range(first, end)]
         return names[: last + 1 - first], names[last + 1 - first :]
 
     def last(self) -> int:
         """The log's last batch id; -1 if it has none."""
-        found = self._opened().getLatestBatchId() if self._folder.exists(LOG) else None
+        found = open_log(self._session, self._folder).getLatestBatchId() if self._folder.exists(LOG) else None
         return int(found.get()) if found is not None and found.isDefined() else -1
 
     def _entries(self, batches: Iterable[str]) -> dict[str, bytes]:
@@ -162,12 +155,11 @@ class SinkLog:
         return self.last() <= last and all(self._folder.read(name) in (None, _EMPTY) for name in added[:-1])
 
     def _url(self, name: str) -> str:
-        return str(self._java.org.apache.hadoop.fs.Path(self._folder.url(name)).toUri().toString())
+        return self._folder.encoded(self._folder.url(name))
 
     def _write(self, name: str, content: bytes) -> None:
         """Create a file so that it appears complete or not at all."""
-        path = self._java.org.apache.hadoop.fs.Path(self._folder.url(name))
-        stream = self._opened().fileManager().createAtomic(path, True)
+        stream = open_log(self._session, self._folder).fileManager().createAtomic(self._folder.path(name), True)
         try:
             stream.write(content)
         except BaseException:

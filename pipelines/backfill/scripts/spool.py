@@ -19,6 +19,7 @@ from pipelines.backfill.scripts.time_column import HOUR_S, NEVER, TimeColumn, ea
 from pipelines.formats.internal import encode_rows
 from pipelines.operators.canonical import encode_keys
 from pipelines.spark.arrow_frames import arrow_schema, frame_of
+from pipelines.spark.frames import drop_checkpoint
 from statestore.errors import InvalidInput
 from statestore.rocks.database import Database
 
@@ -108,8 +109,7 @@ class Spool:
             for chunk in self.chunks(seconds):
                 if frames:
                     frames[-1] = frames[-1].localCheckpoint(storageLevel=StorageLevel.DISK_ONLY)
-                    stored = frames[-1]._jdf.queryExecution().analyzed().rdd()
-                    stack.callback(stored.sparkContext().unpersistRDD, stored.id(), False)
+                    stack.callback(drop_checkpoint, frames[-1])
                 frames.append(chunk)
             yield reduce(lambda first, second: first.union(second), frames) if frames else self._frame([])
 

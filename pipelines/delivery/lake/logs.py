@@ -47,9 +47,8 @@ class DeltaAppends:
         self._session = session
         self._schema = schema
         self._writer = writer
-        java: Any = session._jvm
-        self._java = java
-        self._delta = java.org.apache.spark.sql.delta
+        self._java: Any = session._jvm
+        self._delta = self._java.org.apache.spark.sql.delta
         self._folder = Folder(session, writer.options["path"])
         # This object's last commit: the table's id, its version and the writer's identity, and then the batch.
         self._last: tuple[tuple[str, int, str], int] | None = None
@@ -116,7 +115,7 @@ class DeltaAppends:
     def _added(self, name: str, file: DataFile) -> Any:
         return self._action(
             "add",
-            path=self._java.org.apache.hadoop.fs.Path(name).toUri().toString(),
+            path=self._folder.encoded(name),
             partitionValues=file.partition,
             size=file.size,
             modificationTime=now_ms(),

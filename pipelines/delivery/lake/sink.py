@@ -17,7 +17,6 @@ import threading
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed, wait
 from pathlib import Path
-from typing import Any
 
 import pyarrow as pa
 import structlog
@@ -34,6 +33,7 @@ from pipelines.delivery.writer import Writer
 from pipelines.host.activity import current_query, working_for
 from pipelines.sources.parts import SourcePart
 from pipelines.spark.arrow_frames import arrow_schema
+from pipelines.spark.java import temporary_folder
 from statestore.failpoints import reach
 
 log = structlog.get_logger()
@@ -45,7 +45,7 @@ class LakeSink:
     """Delivers to a sink for which `why_spark_writes` finds no reason. `stock` is the same sink with Spark's writer."""
 
     def __init__(self, session: SparkSession, schema: StructType, writer: Writer, owner: str, stock: Sink) -> None:
-        self._java: Any = session._jvm
+        self._session = session
         self._writer = writer
         self._owner = owner
         self._stock = stock
@@ -88,9 +88,7 @@ class LakeSink:
             return 0
         uploaded: list[DataFile] = []
         try:
-            with tempfile.TemporaryDirectory(
-                prefix="delivery-", dir=self._java.System.getProperty("java.io.tmpdir")
-            ) as work:
+            with tempfile.TemporaryDirectory(prefix="delivery-", dir=temporary_folder(self._session)) as work:
                 self._write_files(delivery, Path(work), uploaded)
         except Exception:
             self._delete(uploaded)

@@ -10,6 +10,8 @@ from urllib.parse import urlsplit
 from pyspark.sql import SparkSession
 from pyspark.sql import types as T
 
+from pipelines.delivery.delta_log import delta_version
+from pipelines.delivery.hadoop import hadoop_conf
 from pipelines.delivery.writer import Writer
 
 DELTA = "delta"
@@ -89,7 +91,7 @@ def uses_int96(session: SparkSession, schema: T.StructType) -> bool:
 
 def _is_tested_file_system(session: SparkSession, path: str) -> bool:
     """Whether the path is on a local disk or in S3."""
-    default = session._jsparkSession.sessionState().newHadoopConf().get("fs.defaultFS")
+    default = hadoop_conf(session).get("fs.defaultFS")
     return (urlsplit(path).scheme or urlsplit(default).scheme) in _FILE_SYSTEMS
 
 
@@ -99,14 +101,13 @@ def _obstacles(session: SparkSession, schema: T.StructType, writer: Writer) -> I
         yield "it is not Parquet or Delta at a path"
     if writer.output_mode.lower() != "append" or writer.cluster_by:
         yield "it does more than append rows"
-    java: Any = session._jvm
     # The commit uses Delta's private API.
-    if kind == DELTA and not java.io.delta.package.VERSION().startswith(_DELTA_RELEASE):
+    if kind == DELTA and not delta_version(session).startswith(_DELTA_RELEASE):
         yield "of Delta's version"
     yield from (f"it has the option {name}" for name in sorted(writer.options.keys() - _OPTIONS))
     watched = _FILE_SETTINGS + _DELTA_SETTINGS * (kind == DELTA)
     settings = [name for name in session.conf.getAll if name.startswith(watched) and name not in _KNOWN_SETTINGS]
-    hadoop = session._jsparkSession.sessionState().newHadoopConf()
+    hadoop = hadoop_conf(session)
     settings += (f"parquet.{name}" for name in hadoop.getPropsWithPrefix("parquet."))
     yield from (f"{name} is set" for name in settings)
     if codec_of(session, writer) not in CODECS:

@@ -10,7 +10,7 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from pipelines.delivery.hadoop import Folder
+from pipelines.delivery.hadoop import Folder, hadoop_conf
 from pipelines.delivery.lake.parquet import DataFile, NeedsSparkWriter
 from pipelines.spark.s3a import WEB_IDENTITY_PROVIDERS
 from statestore.config import ObjectsConfig
@@ -46,7 +46,7 @@ def uploader_of(session: SparkSession, path: str) -> Upload:
 
 def _s3a_settings(session: SparkSession, bucket: str) -> Mapping[str, str]:
     """The bucket's settings that are not Hadoop's defaults, without their prefix."""
-    hadoop = session._jsparkSession.sessionState().newHadoopConf()
+    hadoop = hadoop_conf(session)
     if hadoop.get(_KEY_STORE):
         raise NeedsSparkWriter(f"{_KEY_STORE} is set")
     given = {

@@ -19,6 +19,7 @@ from pipelines.delivery.hadoop import describe_table, table_format
 from pipelines.delivery.ledger import WriteKey
 from pipelines.delivery.writes.rows import MaterializedRows
 from pipelines.delivery.writes.stamps import Stamps, random_generators
+from pipelines.spark.frames import plain_writer
 from statestore.config import KafkaConfig
 
 _HOUSEKEEPING_S = 24 * 3600.0
@@ -61,7 +62,7 @@ class Write:
     def writer(self, frame: DataFrame, *, without: tuple[str, ...] = ()) -> Any:
         """A JVM writer that appends `frame` with this write's format, partitioning and options, except `without`."""
         options = {name: value for name, value in self.options.items() if name.lower() not in without}
-        writer = frame._jdf.write().format(self.format).mode("append")
+        writer = plain_writer(frame).format(self.format).mode("append")
         for name, value in options.items():
             writer.option(name, value)
         for method, arguments in self.layout:

@@ -16,6 +16,7 @@ from typing import Any
 from pyspark.sql import DataFrame, DataFrameWriter, DataFrameWriterV2, SparkSession
 
 from pipelines.delivery.writes.base import Write
+from pipelines.spark.frames import plain_writer
 
 Handler = Callable[[Write], None]
 FORMAT_CALLS = {"parquet", "orc", "json", "csv", "text", "xml"}
@@ -61,8 +62,13 @@ def _handler_of(frame: DataFrame) -> Handler | None:
 @cache
 def install() -> None:
     """Patch PySpark's writers, once per process. They behave as before outside `capturing`."""
+    patch_writers(_intercepting)
+
+
+def patch_writers(wrap: Callable[[Callable[..., None], str], Callable[..., None]]) -> None:
+    """Replace the constructors of PySpark's writers. `wrap` gets each, and the attribute with the JVM's writer."""
     for kind, attribute in ((DataFrameWriter, "_jwrite"), (DataFrameWriterV2, "_jwriter")):
-        kind.__init__ = _intercepting(kind.__init__, attribute)  # type: ignore[method-assign]
+        kind.__init__ = wrap(kind.__init__, attribute)  # type: ignore[method-assign]
 
 
 def _intercepting(initialize: Callable[..., None], attribute: str) -> Callable[..., None]:
@@ -114,7 +120,7 @@ class _StandIn:
     ) -> None:
         writer = self._real
         if frame is not None:
-            writer = frame._jdf.write() if self._write.table is None else frame._jdf.writeTo(self._write.table)
+            writer = plain_writer(frame, self._write.table)
             for setter, values in calls:
                 getattr(writer, setter)(*values)
         for name, value in options.items():

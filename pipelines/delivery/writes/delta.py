@@ -15,6 +15,7 @@ from pipelines.delivery.delta_log import are_rows_unchanged, commits_since, comm
 from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
 from pipelines.delivery.ledger import holds_batch
 from pipelines.delivery.writes.base import Call, Committed, FrameTarget, Refused, Write
+from pipelines.spark.frames import with_settings
 
 OWN_TRANSACTION = Guarantee(EXACTLY_ONCE, "the script sets txnAppId and txnVersion itself")
 _SESSION = "spark.databricks.delta.write."
@@ -79,13 +80,8 @@ class DeltaTarget(FrameTarget):
         Delta reads that id from the session here and not from the options, so a private session hides it from other
         writes.
         """
-        session = self.write.frame.sparkSession
-        java: Any = session._jvm
-        own = session._jsparkSession.cloneSession()
-        own.conf().set(_SESSION + "txnAppId", application)
-        own.conf().set(_SESSION + "txnVersion", str(version))
-        frame = java.org.apache.spark.sql.classic.Dataset.ofRows(own, self.rows.frame._jdf.queryExecution().analyzed())
-        self.write.writer(DataFrame(frame, session)).insertInto(self.write.table)
+        settings = {_SESSION + "txnAppId": application, _SESSION + "txnVersion": str(version)}
+        self.write.writer(with_settings(self.rows.frame, settings)).insertInto(self.write.table)
 
 
 def has_own_transaction(write: Write) -> bool:

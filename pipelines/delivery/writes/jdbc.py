@@ -18,7 +18,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property
 
-from py4j.protocol import Py4JJavaError
 from pyspark.sql import functions as F
 
 from pipelines.delivery.base import SinkFailed, secret_values, without_secrets
@@ -28,6 +27,7 @@ from pipelines.delivery.writes import jdbc_connection as errors
 from pipelines.delivery.writes.base import Call, Committed, FrameTarget, Refused, Write
 from pipelines.delivery.writes.jdbc_connection import Connection
 from pipelines.delivery.writes.jdbc_witness import MySqlWitness, PostgresWitness, Witness
+from pipelines.spark.errors import JavaError
 from statestore.failpoints import reach
 
 _NO_TABLES = "the database user may not create and drop tables in the target's schema, so there is no ledger"
@@ -122,7 +122,7 @@ class JdbcTarget(FrameTarget):
         with self._refusable("to describe the table"):
             try:
                 return self._db.column_types(self._table)
-            except Py4JJavaError as error:
+            except JavaError as error:
                 if not errors.is_missing_table(error):
                     raise
         # Spark creates it, with the script's options.
@@ -169,7 +169,7 @@ class JdbcTarget(FrameTarget):
 
     def _drop(self, staging: str) -> None:
         # The write does not depend on it, and `_prepare` drops what is left.
-        with suppress(Py4JJavaError):
+        with suppress(JavaError):
             self._db.update(f"DROP TABLE IF EXISTS {staging}")
 
     def _require_ledger(self) -> None:
@@ -224,7 +224,7 @@ class JdbcTarget(FrameTarget):
     def _refusable(self, what: str, if_denied: str = "") -> Iterator[None]:
         try:
             yield
-        except Py4JJavaError as error:
+        except JavaError as error:
             if not errors.is_statement_rejected(error):
                 raise
             if if_denied and errors.is_denied(error):
@@ -237,7 +237,7 @@ class JdbcTarget(FrameTarget):
     def _explaining_conflicts(self) -> Iterator[None]:
         try:
             yield
-        except Py4JJavaError as error:
+        except JavaError as error:
             is_replay = any(each and each.batch_id == self.call.batch_id for each in self._entries.values())
             if not (is_replay and errors.is_duplicate_key(error)):
                 raise

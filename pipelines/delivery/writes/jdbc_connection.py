@@ -6,9 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from py4j.protocol import Py4JJavaError
-
 from pipelines.delivery.writes.base import Write
+from pipelines.spark.errors import JavaError
 
 # PostgreSQL's SQLSTATE; MariaDB's and MySQL's error codes.
 _DENIED_STATE, _DENIED_CODES = "42501", (1044, 1142)
@@ -77,7 +76,7 @@ class Connection:
             self._connection.commit()
         except BaseException:
             # If this fails, the connection is lost and the server rolls back.
-            with suppress(Py4JJavaError):
+            with suppress(JavaError):
                 self._connection.rollback()
                 self._connection.setAutoCommit(True)
             raise
@@ -88,30 +87,30 @@ class Connection:
         self._connection.close()
 
 
-def is_denied(error: Py4JJavaError) -> bool:
+def is_denied(error: JavaError) -> bool:
     """Whether a statement failed for lack of a privilege."""
     state, code, _ = sql_error(error)
     return state == _DENIED_STATE or code in _DENIED_CODES
 
 
-def is_missing_table(error: Py4JJavaError) -> bool:
+def is_missing_table(error: JavaError) -> bool:
     """Whether a statement named a table that does not exist."""
     return sql_error(error)[0] in _MISSING_STATES
 
 
-def is_duplicate_key(error: Py4JJavaError) -> bool:
+def is_duplicate_key(error: JavaError) -> bool:
     """Whether a row violates a primary key or unique index."""
     state, code, _ = sql_error(error)
     return state == _DUPLICATE_STATE or code == _DUPLICATE_CODE
 
 
-def is_statement_rejected(error: Py4JJavaError) -> bool:
+def is_statement_rejected(error: JavaError) -> bool:
     """Whether the database rejected the statement itself, as opposed to an outage or a bad row."""
     state, code, _ = sql_error(error)
     return bool(state) and state[:2] not in _NO_REFUSAL_CLASSES and code not in _NO_REFUSAL_CODES
 
 
-def sql_error(error: Py4JJavaError) -> tuple[str, int, str]:
+def sql_error(error: JavaError) -> tuple[str, int, str]:
     """The SQLSTATE, the vendor's code and the message of the innermost SQLException; empty values if there is none."""
     thrown, found = error.java_exception, ("", 0, "")
     while thrown is not None:

@@ -15,6 +15,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import BinaryType, BooleanType, DataType, DateType, NumericType, StringType, TimestampType
 
 from pipelines.delivery.writes.stamps import Stamps, with_stamp_inputs
+from pipelines.spark.frames import drop_checkpoint
 from pipelines.spark_compat import for_to_json
 
 _HASHED_AS_IS = (NumericType, BooleanType, BinaryType, DateType, TimestampType)
@@ -84,9 +85,7 @@ class MaterializedRows:
 
     def close(self) -> None:
         """Unpersist the materialized rows from the Spark executors' memory and disks."""
-        # RDD.unpersist would log a warning in every batch.
-        rdd = self._stored._jdf.queryExecution().analyzed().rdd()
-        rdd.sparkContext().unpersistRDD(rdd.id(), False)
+        drop_checkpoint(self._stored)
 
 
 def _numbered(frame: DataFrame) -> DataFrame:

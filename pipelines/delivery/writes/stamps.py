@@ -15,11 +15,12 @@ from dataclasses import dataclass
 from typing import Any
 
 import structlog
-from py4j.protocol import Py4JError
-from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
 
 from pipelines.delivery.base import error_text
+from pipelines.spark.errors import CALL_ERRORS
+from pipelines.spark.frames import analyzed
+from pipelines.spark.java import items
 from pipelines.spark.streams import active_query
 
 log = structlog.get_logger()
@@ -61,14 +62,14 @@ def stamps_of_batch(frame: DataFrame, query_id: str) -> Stamps:
         if query is None or (plan := query.analyzedPlan()).deterministic():
             return {}
         found = _Lineage(frame, {}).visit(plan, may_widen=False)[1]
-        ours = _items(frame._jdf.queryExecution().analyzed().output())
-        ids = dict(zip(map(_id, _items(plan.output())), map(_id, ours), strict=False))
+        ours = items(analyzed(frame).output())
+        ids = dict(zip(map(_id, items(plan.output())), map(_id, ours), strict=False))
         return {
             ids[column]: Stamp(stamp.text, tuple(ids[each] for each in stamp.inputs))
             for column, stamp in found.items()
             if _SEED.search(stamp.text)
         }
-    except (Py4JError, PySparkException) as error:
+    except CALL_ERRORS as error:
         _log_failure(error)
         return {}
 
@@ -78,9 +79,9 @@ def with_stamp_inputs(frame: DataFrame, given: Stamps) -> tuple[DataFrame, dict[
     computed from.
     """
     try:
-        lineage, plan = _Lineage(frame, given), frame._jdf.queryExecution().analyzed()
+        lineage, plan = _Lineage(frame, given), analyzed(frame)
         widened, found = lineage.visit(plan, may_widen=True)
-        output = _items(plan.output()) if found else []
+        output = items(plan.output()) if found else []
         stamps = {position: found[_id(column)] for position, column in enumerate(output) if _id(column) in found}
         inputs = dict.fromkeys(each for stamp in stamps.values() for each in stamp.inputs)
         if not inputs:
@@ -88,21 +89,21 @@ def with_stamp_inputs(frame: DataFrame, given: Stamps) -> tuple[DataFrame, dict[
         columns = _columns(widened)
         selected = lineage.project([*output, *(columns[each] for each in inputs)], widened)
         return DataFrame(lineage.dataset(selected), frame.sparkSession), stamps
-    except (Py4JError, PySparkException) as error:
+    except CALL_ERRORS as error:
         _log_failure(error)
         return frame, {}
 
 
 def random_generators(frame: DataFrame, given: Stamps) -> set[str]:
     """The frame's calls of `uuid` and `rand`, with their seeds. Frames that share a call get the same values from it."""
-    plans = [frame._jdf.queryExecution().analyzed()]
+    plans = [analyzed(frame)]
     found, used = set(), set(_columns(plans[0]) if given else ())
     while plans:
         plan = plans.pop()
         if given or not plan.deterministic():
-            used.update(map(_id, _items(plan.references().toSeq())))
-            plans += _items(plan.children())
-            nodes = (node for each in _items(plan.expressions()) if not each.deterministic() for node in _nodes(each))
+            used.update(map(_id, items(plan.references().toSeq())))
+            plans += items(plan.children())
+            nodes = (node for each in items(plan.expressions()) if not each.deterministic() for node in _nodes(each))
             found |= {node.toString() for node in nodes if _name(node) in _RANDOM}
     return found | {f"column {column}" for column in used & given.keys()}
 
@@ -117,10 +118,10 @@ def _log_failure(error: Exception) -> None:
 
 class _Lineage:
     def __init__(self, frame: DataFrame, given: Stamps) -> None:
-        java: Any = frame.sparkSession._jvm
-        self._java, self._given = java, given
+        self._java: Any = frame.sparkSession._jvm
+        self._given = given
         self._session = frame.sparkSession._jsparkSession
-        self._sql = java.org.apache.spark.sql
+        self._sql = self._java.org.apache.spark.sql
         self._clock = self._sql.catalyst.trees.TreePattern.CURRENT_LIKE()
 
     def dataset(self, plan: Any) -> Any:
@@ -145,10 +146,10 @@ class _Lineage:
             return plan, {}
         # A join's sides must not come to share a column. Another plan would not find the cached rows.
         may_widen = may_widen and name not in {"Aggregate", "Join", *_DISTINCT} and not self._is_cached(plan)
-        visited = [self.visit(child, may_widen=may_widen) for child in _items(plan.children())]
+        visited = [self.visit(child, may_widen=may_widen) for child in items(plan.children())]
         stamps = {column: stamp for _, found in visited for column, stamp in found.items()}
         if name in ("Project", "Aggregate"):
-            listed = _items(plan.projectList() if name == "Project" else plan.aggregateExpressions())
+            listed = items(plan.projectList() if name == "Project" else plan.aggregateExpressions())
             stamps = {_id(each): stamp for each in listed if (stamp := self._stamp(each, stamps)) is not None}
             if may_widen:
                 child, kept = visited[0][0], set(map(_id, listed))
@@ -169,19 +170,19 @@ class _Lineage:
 
     def _of_union(self, plan: Any) -> dict[int, Stamp]:
         branches = []
-        for child in _items(plan.children()):
+        for child in items(plan.children()):
             found = self.visit(child, may_widen=False)[1]
-            branches.append([found.get(column) for column in map(_id, _items(child.output()))])
+            branches.append([found.get(column) for column in map(_id, items(child.output()))])
         return {
             _id(column): Stamp(" | ".join(stamp.text for stamp in stamps))
-            for column, *stamps in zip(_items(plan.output()), *branches, strict=True)
+            for column, *stamps in zip(items(plan.output()), *branches, strict=True)
             if all(stamp is not None and not stamp.inputs for stamp in stamps)
         }
 
     def _stamp(self, expression: Any, below: dict[int, Stamp]) -> Stamp | None:
         if _name(expression) == "AttributeReference":
             return below.get(_id(expression))
-        if not self._varies(expression) and below.keys().isdisjoint(map(_id, _items(expression.references().toSeq()))):
+        if not self._varies(expression) and below.keys().isdisjoint(map(_id, items(expression.references().toSeq()))):
             return None
         texts, inputs, is_stamp = [_SEED.sub(r"\1()", expression.sql())], list[int](), False
         for node in _nodes(expression):
@@ -200,21 +201,17 @@ class _Lineage:
 
 
 def _is_random_itself(node: Any) -> bool:
-    return not node.deterministic() and all(child.deterministic() for child in _items(node.children()))
+    return not node.deterministic() and all(child.deterministic() for child in items(node.children()))
 
 
 def _nodes(expression: Any) -> Iterator[Any]:
     yield expression
-    for child in _items(expression.children()):
+    for child in items(expression.children()):
         yield from _nodes(child)
 
 
 def _columns(plan: Any) -> dict[int, Any]:
-    return {_id(column): column for column in _items(plan.output())}
-
-
-def _items(sequence: Any) -> list[Any]:
-    return [sequence.apply(index) for index in range(sequence.size())]
+    return {_id(column): column for column in items(plan.output())}
 
 
 def _id(column: Any) -> int:

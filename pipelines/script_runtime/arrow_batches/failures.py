@@ -9,12 +9,11 @@ from __future__ import annotations
 import time
 
 import structlog
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder
 from pipelines.script_runtime.arrow_batches.workers import ArrowWorkerFailed
+from pipelines.spark.errors import SPARK_ERRORS
 
 log = structlog.get_logger()
 MARKER = f"{OWN_FOLDER}/arrow-failed"
@@ -56,6 +55,6 @@ class Failures:
         """Record that our workers have failed the query."""
         try:
             self._folder.write(MARKER)
-        except (Py4JJavaError, PySparkException) as error:
+        except SPARK_ERRORS as error:
             # The query's own error matters more, and its batch goes to Spark without the marker.
             log.warning("could not record that Arrow failed", error=type(error).__name__)

@@ -1,7 +1,7 @@
 """Calls Python at two points of each micro-batch: after the optimizer, and before a sink gets the rows.
 
-Py4J cannot extend a JVM class, so the Java compiler that Spark uses for its generated code compiles two small ones.
-They exist only in the driver. The second replaces a private field of the query.
+Py4J cannot extend a JVM class, so the Java compiler that Spark uses for its generated code compiles the two in
+`hooks.java`. They exist only in the driver. The second replaces a private field of the query.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
+from importlib.resources import files
 from typing import Any
 
 from pyspark.java_gateway import ensure_callback_server_started
@@ -19,61 +20,7 @@ from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Plan
 
 _STATUS_TIMEOUT_S = 60
-_SOURCE = """
-import java.util.function.BiFunction;
-import org.apache.spark.sql.Dataset;
-import org.apache.spark.sql.catalyst.rules.Rule;
-import org.apache.spark.sql.catalyst.trees.TreeNode;
-import org.apache.spark.sql.execution.datasources.v2.StreamingDataSourceV2ScanRelation;
-import org.apache.spark.sql.execution.streaming.Sink;
-import org.apache.spark.sql.execution.streaming.runtime.StreamExecution;
-
-public class ArrowRule extends Rule {
-    private final BiFunction python;
-    private Thread owner;
-
-    public ArrowRule(BiFunction python) { this.python = python; }
-
-    public TreeNode apply(TreeNode plan) {
-        scala.collection.Iterator leaves = ((scala.collection.IterableOnce) plan.collectLeaves()).iterator();
-        while (leaves.hasNext()) {
-            Object leaf = leaves.next();
-            if (leaf instanceof StreamingDataSourceV2ScanRelation) {
-                // A query that is started from a batch's session inherits the rule.
-                if (owner == null) owner = Thread.currentThread();
-                Object result = owner == Thread.currentThread() ? python.apply(plan, leaf) : (Object) plan;
-                if (result == null) throw new java.io.UncheckedIOException(new java.io.InterruptedIOException());
-                return (TreeNode) result;
-            }
-        }
-        return plan;
-    }
-}
-
-public class ArrowSink implements Sink {
-    private final StreamExecution query;
-    private final Sink sink;
-    private final BiFunction python;
-
-    public ArrowSink(StreamExecution query, BiFunction python) {
-        this.query = query;
-        this.sink = (Sink) query.sink();
-        this.python = python;
-    }
-
-    public void addBatch(long batchId, Dataset rows) {
-        if (Boolean.TRUE.equals(python.apply(Long.valueOf(batchId), rows))) return;
-        // Python may have caught the interrupt with which the query was stopped.
-        if (!query.isActive()) throw new java.io.UncheckedIOException(new java.io.InterruptedIOException());
-        sink.addBatch(batchId, rows);
-    }
-
-    public String name() { return sink.name(); }
-    public org.apache.spark.sql.types.StructType schema() { return sink.schema(); }
-    public java.util.Set capabilities() { return sink.capabilities(); }
-    public String toString() { return ((Object) sink).toString(); }
-}
-"""
+_SOURCE = files(__package__).joinpath("hooks.java").read_text(encoding="utf-8")
 
 
 class _Callback:
@@ -141,7 +88,7 @@ def stage_errors(batch: DataFrame) -> list[str]:
     failed = store.stageList([java.org.apache.spark.status.api.v1.StageStatus.FAILED], False, False, no_quantiles, [])
     if failed.isEmpty():
         return []
-    own = set(_lineage(batch._jdf.queryExecution().analyzed().collectLeaves().head().rdd()))
+    own = set(_lineage(jvm.analyzed(batch).collectLeaves().head().rdd()))
     return [each.failureReason().get() for each in jvm.items(failed) if own & set(each.rddIds().mkString(" ").split())]
 
 

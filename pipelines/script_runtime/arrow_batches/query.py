@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import structlog
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException, PythonException
+from pyspark.errors import PythonException
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.config.settings import Settings
@@ -35,6 +34,8 @@ from pipelines.scripts.compiler.stateless import (
     why_workers_cannot_write,
 )
 from pipelines.spark.cluster import is_cluster
+from pipelines.spark.errors import SPARK_ERRORS
+from pipelines.spark.frames import rebound
 from pipelines.spark.streams import active_query
 
 log = structlog.get_logger()
@@ -94,7 +95,7 @@ class ArrowBatches:
             return nullcontext()
         try:
             self._failures = Failures(self._frame.sparkSession, checkpoint) if checkpoint else None
-        except (Py4JJavaError, PySparkException):
+        except SPARK_ERRORS:
             # If the cause lasts, Spark raises its own error next.
             self._log.warning("Spark computes all batches of this run, because the checkpoint could not be listed")
             return nullcontext()
@@ -168,7 +169,7 @@ class ArrowBatches:
         context = self._frame.sparkSession.sparkContext
         # The query's own session has the settings that the script's had at the start.
         session = SparkSession(context, self._query.sparkSessionForStream())
-        self._frame = frame = DataFrame(self._frame._jdf, session)
+        self._frame = frame = rebound(self._frame, session)
         kafka = None if why_spark_reads(frame, self._settings.is_service_kafka) else self._settings.kafka_config()
         # Executors may reach the cluster only at the script's address. This job also fails if they cannot run our code.
         is_reachable = (

@@ -15,6 +15,7 @@ from pipelines.scripts.compiler.catalyst.jvm import Plan
 from pipelines.scripts.compiler.catalyst.lowering.micro_batches import physical
 from pipelines.scripts.compiler.catalyst.segments import as_dataset
 from pipelines.scripts.compiler.kafka_columns import SourceColumns
+from pipelines.spark.frames import query_execution
 from pipelines.spark_compat import from_arrow_schema, with_offsets
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
@@ -82,7 +83,7 @@ class BatchSource:
 
         `like` is a scan of an RDD with the same columns.
         """
-        execution = frame._jdf.queryExecution()
+        execution = query_execution(frame)
         if self._kafka is None:
             return execution.sparkPlan()
         return jvm.copied(

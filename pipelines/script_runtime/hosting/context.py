@@ -9,13 +9,11 @@ import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from pyspark import SparkConf, SparkContext
 
 from pipelines.config.settings import Settings
 from pipelines.script_runtime.hosting import workers
-from pipelines.scripts.compiler.session import SCRIPT_OPTIONS, script_conf
 from pipelines.scripts.deployment.definition import Packages
 from pipelines.scripts.deployment.lake_packages import replace_other_builds, require_built_for_spark
 from pipelines.scripts.deployment.launch import secret_notices
@@ -35,6 +33,7 @@ from pipelines.scripts.deployment.time_zone import TZ, local_zone
 from pipelines.scripts.deployment.variables import Secrets, for_workers
 from pipelines.spark import jvm
 from pipelines.spark.cluster import is_cluster
+from pipelines.spark.script_session import SCRIPT_OPTIONS, script_conf
 from statestore.errors import InvalidInput
 
 _NOT_STORED = "these files are not stored, so the agent's machine needs them at the same paths"
@@ -49,7 +48,7 @@ class ScriptContext:
     notice: tells the user what was overridden.
     options: the Spark properties of the launch line.
     is_deploy: reject what cannot work. A driver only warns, because an earlier release may have accepted it.
-    on_jvm: called with the Py4J gateway before each context is created.
+    on_jvm: called once the JVM answers, before each context is created.
     on_created: called with each new context.
     """
 
@@ -66,7 +65,7 @@ class ScriptContext:
         notice: Callable[[str], None],
         options: Mapping[str, str],
         is_deploy: bool = False,
-        on_jvm: Callable[[Any], None] = lambda _gateway: None,
+        on_jvm: Callable[[], None] = lambda: None,
         on_created: Callable[[SparkContext], None] = lambda _context: None,
     ) -> None:
         self.packages = Packages()
@@ -121,10 +120,9 @@ class ScriptContext:
             options[FILES] = ",".join(items(options.get(FILES, "")) + items(options[PY_FILES]))
         options = _with_our_flags(options)
         self.launch_jvm(options)
-        java: Any = SparkContext._jvm
-        java.System.setProperty("derby.system.home", os.getcwd())
+        jvm.set_property("derby.system.home", os.getcwd())
         conf = script_conf(self._settings, self._work, jars, options)
-        self._on_jvm(SparkContext._gateway)
+        self._on_jvm()
         # The JVM's own default is "pyspark-shell". Executors' pods are named after the application.
         named = {**options, **self._settings.spark_conf}.get("spark.app.name")
         return conf.setAppName(named or f"rollforward-{self._pipeline}")

@@ -6,7 +6,6 @@ import logging
 import re
 import traceback
 
-from py4j.protocol import Py4JJavaError
 from pyspark.errors import AnalysisException
 from pyspark.errors.exceptions.captured import CapturedException
 from pyspark.logger import PySparkLogger
@@ -14,6 +13,7 @@ from pyspark.logger import PySparkLogger
 from pipelines.scripts.deployment.definition import ScriptFailed
 from pipelines.scripts.deployment.missing_packages import missing_name, package_hint
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.spark.errors import JavaError
 from statestore.errors import RollforwardError, text_of
 from statestore.runtime import logs
 
@@ -59,7 +59,7 @@ def with_ansi_hint(error: RollforwardError) -> RollforwardError:
 
 def summary(error: BaseException) -> str:
     """An error's type and message. For one of Spark's, the root cause comes first, and plans and stacks are left out."""
-    if not isinstance(error, CapturedException | Py4JJavaError):
+    if not isinstance(error, CapturedException | JavaError):
         return f"{type(error).__name__}: {text_of(error)}".strip()
     texts = [_message(error)]
     while (cause := getattr(error, "_cause", None)) is not None:

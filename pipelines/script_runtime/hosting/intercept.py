@@ -27,6 +27,7 @@ from pipelines.script_runtime.hosting.failures import log_errors_once
 from pipelines.script_runtime.hosting.stop_handler import StopHandler
 from pipelines.script_runtime.queries.live import Queries
 from pipelines.scripts.compiler.kafka_options import ISOLATION
+from pipelines.spark.streams import query_manager
 
 # Gets the frame, what the script said, and Spark's own writer with all of that applied except a `foreachBatch` function.
 Start = Callable[[DataFrame, Writer, DataStreamWriter], StreamingQuery]
@@ -161,7 +162,7 @@ class ScriptStreams(StreamingQueryManager):
     """Stands in for `spark.streams`. It covers both the queries on our engine and those that Spark runs."""
 
     def __init__(self, session: SparkSession, queries: Queries) -> None:
-        super().__init__(session._jsparkSession.streams())
+        super().__init__(query_manager(session))
         self._queries = queries
 
     @property

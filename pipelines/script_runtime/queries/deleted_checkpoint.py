@@ -11,8 +11,6 @@ from pathlib import Path
 
 import psutil
 import structlog
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
 from pipelines.config.settings import Settings
@@ -26,6 +24,7 @@ from pipelines.operators.base import TRIGGER
 from pipelines.scripts.compiler.offsets import named_start
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.deployment.variables import script_folder
+from pipelines.spark.errors import SPARK_ERRORS
 from statestore.errors import InvalidInput
 
 log = structlog.get_logger()
@@ -47,7 +46,7 @@ def require_checkpoint(session: SparkSession, planned: PlannedQuery, first: Depl
                 raise _deleted(planned, first.pipeline, folder)
             # The location may be the folder of a file sink, which also keeps files in ours.
             folder.write(f"{OWN_FOLDER}/checkpoint")
-    except (Py4JJavaError, PySparkException, psutil.Error):
+    except (*SPARK_ERRORS, psutil.Error):
         # The engine itself does not need the location.
         log.warning("cannot check whether the checkpoint was deleted", query=first.stage.query)
         return

@@ -8,8 +8,6 @@ from __future__ import annotations
 import re
 
 import structlog
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
 from pipelines.delivery.base import without_secrets
@@ -17,6 +15,7 @@ from pipelines.delivery.hadoop import Folder
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.deployment.definition import STATE, Script
 from pipelines.scripts.spark_state.new_checkpoint import has_spark_continued
+from pipelines.spark.errors import SPARK_ERRORS
 from statestore.errors import InvalidInput, Unavailable
 
 log = structlog.get_logger()
@@ -36,7 +35,7 @@ def require_not_continued(session: SparkSession, planned: PlannedQuery, pipeline
         for location in filter(None, (exported_to, own) if query in current else ()):
             try:
                 has_continued = has_spark_continued(Folder(session, location), query_id)
-            except (Py4JJavaError, PySparkException) as error:
+            except SPARK_ERRORS as error:
                 message = "cannot check whether Spark has continued from an exported checkpoint"
                 if not _GONE.search(str(error)):
                     hint = "the pipeline starts when that storage answers"

@@ -52,11 +52,11 @@ from pipelines.scripts.compiler.catalyst.fingerprint import query_fingerprint
 from pipelines.scripts.compiler.latest import Ends, engine_starts
 from pipelines.scripts.compiler.lineage import target_location, with_lineage
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner, is_recoverable, own_checkpoint
-from pipelines.scripts.compiler.session import job_session
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from pipelines.scripts.deployment.variables import Secrets, script_folder
+from pipelines.spark.java import trigger_interval_s
+from pipelines.spark.script_session import job_session
 from pipelines.spark.session import SparkStart
-from pipelines.spark.streams import trigger_interval_s
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 from statestore.log.batch_log import QueryBuild
@@ -328,7 +328,7 @@ class Launcher:
                 started = native.toTable(
                     writer.table, **{key: writer.options[key] for key in writer.options.keys() & {"path"}}
                 )
-        interval_s = trigger_interval_s(started) if "processingTime" in writer.trigger else 0.0
+        interval_s = 0.0 if self._ignores_intervals else trigger_interval_s(session, writer.trigger)
         context = session.sparkContext
         query = SparkQuery(
             self._queries,

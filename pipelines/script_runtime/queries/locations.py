@@ -79,7 +79,7 @@ def _written_by_executors(
     writer = planned.writer
     yield "sink", written_location(session, writer.format, writer.options.get("path", ""), writer.table)
     # The driver alone writes the checkpoint of a query without state.
-    if planned.compiled is None and is_recoverable(writer) and _has_state(frame._jdf.queryExecution().analyzed()):
+    if planned.compiled is None and is_recoverable(writer) and _has_state(jvm.analyzed(frame)):
         yield "checkpoint", own_checkpoint(session, writer) or default_checkpoints(session, pipeline, settings)
 
 

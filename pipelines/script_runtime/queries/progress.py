@@ -12,8 +12,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import structlog
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 from pyspark.sql.streaming.listener import StreamingQueryProgress
 
 from pipelines.driver.batch_reports import BatchDone, summed
@@ -36,6 +34,7 @@ from pipelines.scripts.compiler.catalyst.observe import ARGUMENTS, BUFFERS, FAIL
 from pipelines.scripts.compiler.query import CompiledQuery
 from pipelines.scripts.compiler.task_counts import definition_of
 from pipelines.scripts.compiler.watermark_clock import USED, WATERMARK
+from pipelines.spark.errors import SPARK_ERRORS
 from statestore.log.batch_log import Range, slot_label
 
 log = structlog.get_logger()
@@ -74,7 +73,7 @@ class _Trigger:
         """Note a failure of Spark to compute an observation. The batch is committed, so the query goes on."""
         try:
             yield
-        except (PySparkException, Py4JJavaError) as error:
+        except SPARK_ERRORS as error:
             # The message may quote a record.
             self.metrics[FAILED, name].append(type(error).__name__)
 

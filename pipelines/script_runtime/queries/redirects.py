@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial, wraps
 from typing import Any
 
-from pyspark.sql import DataFrame, DataFrameWriter, DataFrameWriterV2, SparkSession
+from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.delivery.base import without_secrets
 from pipelines.delivery.writer import Writer
@@ -54,8 +54,7 @@ def redirect_writes(cloning: Cloning | None) -> None:
         return
     # First, so that the writes of a `foreachBatch` function are captured with their new destinations.
     capture.install()
-    for kind, attribute in ((DataFrameWriter, "_jwrite"), (DataFrameWriterV2, "_jwriter")):
-        kind.__init__ = _redirecting(kind.__init__, attribute, cloning)  # type: ignore[method-assign]
+    capture.patch_writers(partial(_redirecting, cloning=cloning))
 
 
 def _redirecting(initialize: Callable[..., None], attribute: str, cloning: Cloning) -> Callable[..., None]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import threading
 import time
@@ -28,8 +27,8 @@ from pipelines.script_runtime.queries.progress import ProgressReports
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.spark import streams
 from pipelines.spark.background import run_in_background
-from pipelines.spark.streams import stop_query
 from statestore.errors import text_of
 from statestore.log.batch_log import slot_label, slot_of
 
@@ -67,9 +66,8 @@ class EngineQuery(LiveQuery, TriggerListener):
         self._has_callback = planned.writer.format == "foreachBatch"
         self._reports = ProgressReports(self, planned.compiled)
         self._job_tags = session.sparkContext.getJobTags()
-        conf = session._jsparkSession.sessionState().conf()
-        self._progress = deque(maxlen=max(0, conf.streamingProgressRetention() - 1))
-        self._idle_interval_s = conf.streamingNoDataProgressEventInterval() / 1000
+        retained, self._idle_interval_s = streams.progress_settings(session)
+        self._progress = deque(maxlen=max(0, retained - 1))
         self._reported_at: float | None = None
         self._status = _INITIALIZING
         # The status at the time when `processAllAvailable` last returned.
@@ -188,7 +186,8 @@ class SparkQuery(LiveQuery):
         is_continuous: bool,
     ) -> None:
         super().__init__(queries, record, native.name, "")
-        self._native, self._jsq, self._secrets = native, native._jsq, secrets
+        self._native, self._secrets = native, secrets
+        streams.share_query(native, self)
         self._context, self._reported = context, -1
         self._is_continuous = is_continuous
         self._activity = Activity(record.name, native.runId, interval_s)
@@ -199,8 +198,7 @@ class SparkQuery(LiveQuery):
 
     def _observe(self) -> None:
         # An idle query reports too, so one that keeps listing an unchanged folder is not in one long step.
-        progress = self._jsq.lastProgress()
-        trigger = None if progress is None else progress.timestamp()
+        trigger = streams.last_trigger_time(self._native)
         is_open = self.status["isTriggerActive"] and not self._is_continuous
         self._activity = replace(
             self._activity,
@@ -230,23 +228,11 @@ class SparkQuery(LiveQuery):
             self._mark_terminated(None, "")
 
     def _report(self, on_batch: Callable[[BatchDone], None]) -> None:
-        for progress in self._finished_batches(after=self._reported):
+        for progress in streams.finished_batches(self._native, after=self._reported):
             self._reported = progress["batchId"]
             done = _batch_done(self.record, progress)
             self.records += done.records
             on_batch(done)
-
-    def _finished_batches(self, *, after: int) -> list[dict[str, Any]]:
-        found = []
-        recent = self._jsq.recentProgress()
-        for position in reversed(range(len(recent))):
-            progress = json.loads(recent[position].json())
-            if progress["batchId"] <= after:
-                break
-            # An idle query reports too, under the id of its next batch.
-            if "addBatch" in progress["durationMs"]:
-                found.append(progress)
-        return found[::-1]
 
     def request_stop(self) -> None:
         """Stop between batches.
@@ -256,7 +242,7 @@ class SparkQuery(LiveQuery):
 
         def stop_between_batches() -> None:
             reported, was_waiting = self._reported, False
-            while self.isActive and not self._finished_batches(after=reported):
+            while self.isActive and not streams.finished_batches(self._native, after=reported):
                 status = self._native.status
                 is_waiting = not status["isTriggerActive"]
                 # Data counts as available until the next trigger, which may come at once or in minutes.
@@ -264,7 +250,7 @@ class SparkQuery(LiveQuery):
                     break
                 was_waiting = is_waiting
                 time.sleep(_POLL_S)
-            stop_query(self._jsq, self._context)
+            streams.stop_query(self._native, self._context)
 
         run_in_background(f"stop-{self.record.name}", stop_between_batches)
 
@@ -277,7 +263,7 @@ class SparkQuery(LiveQuery):
         waiting = run_in_background(f"catch-up-{self.record.name}", self._native.processAllAvailable)
         while not waiting.done():
             time.sleep(_POLL_S)
-            batches = self._finished_batches(after=reported)
+            batches = streams.finished_batches(self._native, after=reported)
             since = [each for each in batches if datetime.fromisoformat(each["timestamp"]).timestamp() > asked]
             # Wait for two such batches, because the second applies the watermark of the first.
             if sum(_batch_done(self.record, each).lag == 0 and _is_bounded(each) for each in since) > 1:
@@ -316,7 +302,7 @@ class SparkQuery(LiveQuery):
         if self._queries.is_signalled and threading.current_thread().name in ("script", "sigterm"):
             self.request_stop()
         else:
-            stop_query(self._jsq, self._context)
+            streams.stop_query(self._native, self._context)
         self._await_end()
 
     def explain(self, extended: bool = False) -> None:

@@ -5,52 +5,27 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 
+from pipelines.delivery.hadoop import Folder
 
-class CheckpointFiles:
-    """Read access to the checkpoint at `location`. Names are relative to it."""
+
+class CheckpointFiles(Folder):
+    """The checkpoint at `location`. Names are relative to it."""
 
     def __init__(self, session: SparkSession, location: str) -> None:
+        super().__init__(session, location)
         self.session, self.location = session, location
-        java: Any = session._jvm
-        self._path = java.org.apache.hadoop.fs.Path
-        self._root = self._path(location)
-        self._files = self._root.getFileSystem(session._jsparkSession.sessionState().newHadoopConf())
-
-    def names(self, folder: str) -> list[str]:
-        """The names in a folder; none if it does not exist."""
-        path = self._path(self._root, folder)
-        return [each.getPath().getName() for each in self._files.listStatus(path)] if self._files.exists(path) else []
 
     def numbers(self, folder: str) -> list[int]:
         """The names in a folder that are numbers, in ascending order."""
         return sorted(int(name) for name in self.names(folder) if name.isdigit())
 
-    def is_folder(self, name: str) -> bool:
-        """Whether there is a folder of this name."""
-        return bool(self._files.isDirectory(self._path(self._root, name)))
-
-    def download(self, name: str, target: Path) -> None:
-        """Copy a file to this machine, unless Spark has deleted it meanwhile."""
-        path = self._path(self._root, name)
-        try:
-            self._files.copyToLocalFile(False, path, self._path(f"file:{target}"), True)
-        except Py4JJavaError:
-            if self._files.exists(path):
-                raise
-
     def lines(self, name: str) -> list[str]:
         """The lines of a text file."""
-        stream = self._files.open(self._path(self._root, name))
-        try:
-            return bytes(stream.readAllBytes()).decode().splitlines()
-        finally:
-            stream.close()
+        return self._content(name).decode().splitlines()
 
     def record(self, name: str) -> dict[str, Any]:
         """The JSON object that follows the version line of a log or metadata file; empty if there is none."""

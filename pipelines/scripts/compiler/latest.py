@@ -16,6 +16,7 @@ from pyspark.sql import DataFrame
 from pipelines.plan.stage import Stage
 from pipelines.scripts.compiler.catalyst import kafka_sources, with_source_option
 from pipelines.scripts.deployment.definition import LATEST
+from pipelines.spark.java import matching
 from statestore.errors import InvalidConfig
 from statestore.kafka.admin import Admin
 
@@ -101,10 +102,8 @@ class LatestOffsets:
 
     def _topics(self, frame: DataFrame, options: Options) -> list[str]:
         if "subscribepattern" in options:
-            java: Any = frame.sparkSession._jvm
-            pattern = java.java.util.regex.Pattern.compile(options["subscribepattern"].strip())
             topics = self._admin.topics().keys() - {"__consumer_offsets", "__transaction_state", "__share_group_state"}
-            return [topic for topic in sorted(topics) if pattern.matcher(topic).matches()]
+            return matching(frame.sparkSession, options["subscribepattern"].strip(), sorted(topics))
         named = _json_option(options, "assign") or options.get("subscribe", "").split(",")
         return [topic.strip() for topic in named if topic.strip()]
 

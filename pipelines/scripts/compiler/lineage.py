@@ -11,8 +11,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import structlog
-from py4j.protocol import Py4JError
-from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.config.settings import Settings
@@ -22,6 +20,7 @@ from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst.sources import stream_sources
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.deployment.definition import QueryRecord, SourceKind
+from pipelines.spark.errors import CALL_ERRORS
 
 log = structlog.get_logger()
 _URL = re.compile(r"([a-zA-Z][\w+.-]*):(?://([^/]*))?(.*)", re.DOTALL)
@@ -76,7 +75,7 @@ def location_of(session: SparkSession, format_name: str, path: str, table: str |
         location = written_location(session, format_name, path, table)
         if location and not _URL.match(location):
             location = Folder(session, location).url()
-    except (Py4JError, PySparkException) as error:
+    except CALL_ERRORS as error:
         # Spark reports the cause if it affects the query. The message may hold a secret.
         log.warning("cannot locate a table, so its lineage is unknown", kind=type(error).__name__)
         return ""

@@ -12,14 +12,13 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any, Protocol
 
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import IllegalArgumentException, ParseException
+from pyspark.errors import IllegalArgumentException
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.config.settings import Settings
 from pipelines.delivery.file_log import last_written
 from pipelines.delivery.guarantees import describe_sink, guarantee_of
-from pipelines.delivery.hadoop import table_format
+from pipelines.delivery.hadoop import existing_table_folder, table_format
 from pipelines.delivery.iceberg_log import IcebergTable, require_known_outcome
 from pipelines.delivery.stage import DELIVERY, delivery_stage
 from pipelines.delivery.writer import Writer
@@ -49,6 +48,8 @@ from pipelines.scripts.deployment.missing_packages import package_hint
 from pipelines.scripts.deployment.notices import Notice
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.sources.trigger_limits import LIMITS, SourceLimit
+from pipelines.spark.java import duration_ms, trigger_interval_s
+from pipelines.spark.streams import has_format
 from statestore.errors import InvalidConfig, InvalidInput
 from statestore.kafka.admin import Admin
 
@@ -230,7 +231,7 @@ class Planner:
             ends = deployed.get(FIRST_TRIGGER, {})
         if ends and isinstance(first.definition, dict):
             first = replace(first, definition={**first.definition, FIRST_TRIGGER: ends})
-        interval_s = _interval_s(session, request.writer)
+        interval_s = trigger_interval_s(session, request.writer.trigger) or None
         stages = [_limited(replace(first, inputs=inputs, interval_s=interval_s), options, session), *rest]
         if compiled.delivered is not None:
             stages.append(delivery_stage(stages[-1], first_batch=first_batch))
@@ -432,24 +433,15 @@ def _location_hash(session: SparkSession, writer: Writer) -> str:
     return checkpoint_hash(replace(writer, options={"checkpointlocation": location}) if location else writer)
 
 
-def _interval_s(session: SparkSession, writer: Writer) -> float | None:
-    if "processingTime" not in writer.trigger:
-        return None
-    java: Any = session._jvm
-    trigger = java.org.apache.spark.sql.streaming.Trigger.ProcessingTime(writer.trigger["processingTime"].strip())
-    return float(trigger.intervalMs() / 1000) or None
-
-
 def _limited(stage: Stage, options: Sequence[Mapping[str, str]], session: SparkSession) -> Stage:
     """The query's first stage with its sources' `maxOffsetsPerTrigger`, `minOffsetsPerTrigger` and `maxTriggerDelay`
     applied.
     """
-    java: Any = session._jvm
     limits = []
     for source in {tuple(sorted(each.items())): each for each in options}.values():
         most, least = (_offsets_option(source, name) for name in ("maxOffsetsPerTrigger", "minOffsetsPerTrigger"))
         delay = source.get("maxtriggerdelay", "15m")
-        delay_ms = java.org.apache.spark.network.util.JavaUtils.timeStringAsMs(delay) if least else 0
+        delay_ms = duration_ms(session, delay) if least else 0
         limits.append(SourceLimit([at for at, each in enumerate(options) if each == source], most, least, delay_ms))
     total = sum(each.max_offsets for each in limits) if all(each.max_offsets for each in limits) else 0
     if any(each.min_offsets for each in limits) or (len(limits) > 1 and any(each.max_offsets for each in limits)):
@@ -470,15 +462,9 @@ def _require_sink(session: SparkSession, writer: Writer) -> None:
     """Check that the sink's jar is available. Spark would report a missing one only at the first start."""
     if writer.format.lower() in _BUILT_IN_SINKS or writer.table is not None:
         return
-    java: Any = session._jvm
-    state = session._jsparkSession.sessionState()
-    try:
-        java.org.apache.spark.sql.execution.datasources.DataSource.lookupDataSource(writer.format, state.conf())
-    except Py4JJavaError:
-        # Python data sources come second, because Spark starts a Python process to list them.
-        if not state.dataSourceManager().dataSourceExists(writer.format):
-            hint = package_hint(writer.format)
-            raise InvalidInput("Spark cannot find the sink's format", format=writer.format, hint=hint) from None
+    if not has_format(session, writer.format):
+        hint = package_hint(writer.format)
+        raise InvalidInput("Spark cannot find the sink's format", format=writer.format, hint=hint)
 
 
 def _with_table_path(session: SparkSession, writer: Writer) -> Writer:
@@ -489,15 +475,5 @@ def _with_table_path(session: SparkSession, writer: Writer) -> Writer:
     """
     if writer.table is None or "path" in writer.options or session.catalog.tableExists(writer.table):
         return writer
-    state = session._jsparkSession.sessionState()
-    try:
-        table = state.sqlParser().parseTableIdentifier(writer.table)
-    except ParseException:
-        return writer
-    if not state.catalog().databaseExists(table.database().get() if table.database().isDefined() else "default"):
-        return writer
-    java: Any = session._jvm
-    path = java.org.apache.hadoop.fs.Path(state.catalog().defaultTablePath(table))
-    if not path.getFileSystem(state.newHadoopConf()).exists(path):
-        return writer
-    return replace(writer, options={**writer.options, "path": path.toString()})
+    path = existing_table_folder(session, writer.table)
+    return replace(writer, options={**writer.options, "path": path}) if path else writer

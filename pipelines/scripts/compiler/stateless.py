@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.delivery.lake.parquet import NeedsSparkWriter
@@ -22,6 +20,7 @@ from pipelines.scripts.compiler.kafka_options import ISOLATION, SERVERS
 from pipelines.scripts.compiler.lake import why_spark_writes_now
 from pipelines.scripts.compiler.query import ALL_IN_ARROW, QueryRequest
 from pipelines.scripts.deployment.definition import ALL_IN_SPARK
+from pipelines.spark.errors import SPARK_ERRORS
 
 _LARGE_TYPES = "spark.sql.execution.arrow.useLargeVarTypes"
 # It limits a worker's address space, of which native libraries and their threads reserve far more than they use.
@@ -35,7 +34,7 @@ def arrow_settings(session: SparkSession) -> dict[str, str | None]:
 
 def why_all_in_spark(frame: DataFrame, writer: Writer) -> str:
     """Why no batch of the query can use Arrow; empty if that depends on its steps."""
-    nodes = list(streaming_nodes(frame._jdf.queryExecution().analyzed()))
+    nodes = list(streaming_nodes(jvm.analyzed(frame)))
     if writer.is_continuous:
         return "its trigger has no micro-batches"
     if sum(node.children().isEmpty() for node in nodes) > 1:
@@ -66,7 +65,7 @@ def why_workers_cannot_write(frame: DataFrame, writer: Writer) -> str:
         uploader_of(frame.sparkSession, writer.options["path"])
     except NeedsSparkWriter as error:
         return str(error)
-    except (Py4JJavaError, PySparkException):
+    except SPARK_ERRORS:
         # A deploy may run where the lake is out of reach.
         return "its table cannot be read from this machine"
     return ""
@@ -94,8 +93,8 @@ def describe_steps(request: QueryRequest) -> str:
 def _first_step_in_spark(frame: DataFrame, *, writes_files: bool) -> str:
     session = frame.sparkSession
     with jvm.active(session), translating():
-        optimizer = session._jsparkSession.sessionState().optimizer()
-        plan = BatchPlan(session, optimizer.execute(frame._jdf.queryExecution().analyzed()))
+        optimizer = jvm.session_state(session).optimizer()
+        plan = BatchPlan(session, optimizer.execute(jvm.analyzed(frame)))
         if writes_files:
             with suppress(StaysInSpark):
                 return plan.whole().needs_spark

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
 
 from pyspark.sql import DataFrame
 
 from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst import kafka_sources
+from pipelines.spark.java import available_processors
 from statestore.errors import InvalidInput
 
 _LOCAL = re.compile(r"local(?:\[(\d+|\*).*\])?")
@@ -55,5 +55,4 @@ class TaskSlots:
     def _cores(self, frame: DataFrame) -> int | None:
         if (local := _LOCAL.fullmatch(self._master)) is None:
             return None
-        java: Any = frame.sparkSession._jvm
-        return int(java.Runtime.getRuntime().availableProcessors() if local[1] == "*" else local[1] or 1)
+        return int(available_processors(frame.sparkSession) if local[1] == "*" else local[1] or 1)

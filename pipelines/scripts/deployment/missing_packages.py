@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import Any
+
+from pyspark.sql import SparkSession
 
 from pipelines.delivery.iceberg_log import ICEBERG_HINT
 from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE
+from pipelines.spark.java import has_class
 from statestore.errors import InvalidInput
 
 _MISSING = re.compile(
@@ -29,9 +31,9 @@ def missing_name(error_text: str) -> str:
     return "" if found is None else found[1].rstrip(".")
 
 
-def require_delta(java: Any) -> None:
+def require_delta(session: SparkSession) -> None:
     """Raise `InvalidInput` unless the JVM has Delta's classes. For a table, Spark would notice only at the first start."""
-    if not java.org.apache.spark.util.Utils.classIsLoadable("io.delta.sql.DeltaSparkSessionExtension"):
+    if not has_class(session, "io.delta.sql.DeltaSparkSessionExtension"):
         raise InvalidInput("the script writes Delta without naming its package", hint=_DELTA_HINT)
 
 

@@ -14,7 +14,6 @@ import pyspark
 from pipelines.config import urls
 from pipelines.scripts.deployment.definition import Packages
 from pipelines.scripts.deployment.notices import ignored
-from pipelines.scripts.deployment.submit_line import parse_line
 from pipelines.spark_compat import DELTA_VERSION
 from statestore.errors import InvalidInput
 
@@ -54,11 +53,6 @@ class SparkOptions:
     packages: Packages = field(default_factory=Packages)
     jars: list[str] = field(default_factory=list)
     notices: list[str] = field(default_factory=list)
-
-
-def submit_options(submit_args: str) -> dict[str, str]:
-    """The configuration in a `PYSPARK_SUBMIT_ARGS` value."""
-    return parse_line(submit_args, Path()).options
 
 
 def sort_options(asked: Mapping[str, str], service: Mapping[str, str]) -> SparkOptions:

@@ -17,8 +17,6 @@ from contextlib import contextmanager
 from functools import partial
 
 import pyarrow as pa
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
@@ -26,7 +24,6 @@ from pipelines.operators.rerouting.tasks import NewTasks, Page
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles, CommittedBatch
 from pipelines.scripts.compiler.query import CompiledQuery
-from pipelines.scripts.compiler.session import job_session
 from pipelines.scripts.compiler.watermark_clock import USED, WATERMARK
 from pipelines.scripts.spark_state import rewriter
 from pipelines.scripts.spark_state.comparison import PlanComparison
@@ -39,6 +36,8 @@ from pipelines.scripts.spark_state.pushed_filters import PushedFilter
 from pipelines.scripts.spark_state.query import QueryImport, root_cause
 from pipelines.scripts.spark_state.rewriter import FAMILY, KEY, PARTITION, VALUE, StoreId
 from pipelines.scripts.spark_state.stored import Mismatch, NotCovered, StoredOperator
+from pipelines.spark.errors import SPARK_ERRORS
+from pipelines.spark.script_session import job_session
 from statestore.errors import InvalidInput, InvariantBroken, Unavailable
 from statestore.failpoints import reach
 
@@ -92,7 +91,7 @@ class QueryExport:
     def _spark_errors(self) -> Iterator[None]:
         try:
             yield
-        except (Py4JJavaError, PySparkException) as error:
+        except SPARK_ERRORS as error:
             raise Unavailable(
                 "Spark could not write the checkpoint", query=self._name, error=root_cause(error)
             ) from None

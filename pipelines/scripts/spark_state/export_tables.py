@@ -9,7 +9,6 @@ import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -22,6 +21,7 @@ from pipelines.operators.rerouting.routes import by_store, own_keys
 from pipelines.operators.rerouting.tasks import Page
 from pipelines.scripts.compiler.catalyst import wire
 from pipelines.scripts.spark_state.exporters import HASH, Table
+from pipelines.spark.java import temporary_folder
 from pipelines.spark_compat import from_arrow_schema
 from statestore.checksums.column_hashes import column_hashes
 from statestore.layouts import timestamped
@@ -104,8 +104,7 @@ class TableFiles:
         return str(list(self._tables).index(store))
 
     def _write(self, store: str) -> None:
-        java: Any = self._session._jvm
-        with tempfile.TemporaryDirectory(dir=java.System.getProperty("java.io.tmpdir")) as local:
+        with tempfile.TemporaryDirectory(dir=temporary_folder(self._session)) as local:
             file = Path(local, "rows.parquet")
             pq.write_table(pa.Table.from_batches(self._waiting.pop(store)), file)
             self._folder.upload(file, f"{self._subfolder(store)}/{self._files[store]}.parquet")

@@ -7,8 +7,6 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
 from pipelines.config.spark_version import installed_spark
@@ -29,6 +27,7 @@ from pipelines.scripts.spark_state.buffers import buffer_fields
 from pipelines.scripts.spark_state.comparison import PlanComparison
 from pipelines.scripts.spark_state.exporters import EXPORTERS
 from pipelines.scripts.spark_state.stored import NotCovered
+from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark_compat import EXPORT_LINES, LINE
 
 # The types with which the export is tested. A processor's key passes through Python, which may change its bytes.
@@ -72,7 +71,7 @@ def _difference(session: SparkSession, compiled: CompiledQuery) -> str:
             plans.check_export(node)
         except NotCovered as error:
             return f"of its {node.label}: {error}"
-        except (Py4JJavaError, PySparkException) as error:
+        except SPARK_ERRORS as error:
             # That must not fail a deploy. The message may hold a secret literal.
             return f"Spark's optimizer fails on it with {type(error).__name__}"
     return ""

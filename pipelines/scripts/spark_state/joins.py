@@ -85,7 +85,7 @@ def _as_input(frame: DataFrame, side: str, child: Plan, feed: Feed) -> DataFrame
     output, constants = stored_columns(child, [each.name for each in fields])
     positions = _positions(side, fields, output)
     rows = frame.select(*(values[at] for at in positions), F.monotonically_increasing_id(), matched)
-    below = rows._jdf.queryExecution().analyzed()
+    below = jvm.analyzed(rows)
     *given, serial, flag = jvm.items(below.output())
     named = {jvm.identity(own): jvm.alias(each, own.name(), own) for each, own in zip(given, output, strict=True)}
     computed = jvm.items(feed.fragments[0].plan.projectList())[: len(feed.columns)]

@@ -155,8 +155,7 @@ def _are_keys_shifted(frame: DataFrame, zone: str, stored: StoredOperator) -> bo
     if partitions > 1:
         return not frame.where(F.pmod(F.hash(*columns_of(frame, "key")), partitions) != F.col("partition_id")).isEmpty()
     zones = jvm.sql_object("catalyst.util.DateTimeUtils")
-    java: Any = frame.sparkSession._jvm
-    return not zones.getZoneId(zone).getRules().equals(java.java.time.ZoneId.systemDefault().getRules())
+    return not zones.getZoneId(zone).getRules().equals(jvm.java_class("java.time.ZoneId").systemDefault().getRules())
 
 
 def _entries(frame: DataFrame, variable: Variable, described: dict[str, Any]) -> DataFrame:

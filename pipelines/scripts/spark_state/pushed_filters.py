@@ -19,7 +19,8 @@ from pyspark.sql.types import StructField, StructType, _parse_datatype_json_valu
 
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Attribute, Expression, Plan
-from pipelines.scripts.spark_state.stored import NotCovered, retyped
+from pipelines.scripts.spark_state.stored import NotCovered
+from pipelines.spark.frames import retyped
 
 _LIMIT, _COLUMNS = "GlobalLimit", "RepartitionByExpression"
 _KEEPS_ROWS = {_LIMIT, "BatchEvalPython", "ArrowEvalPython"}
@@ -100,7 +101,7 @@ def with_computed(rows: DataFrame, columns: Mapping[int, Attribute], expressions
         for at, field in enumerate(rows.schema.fields)
     ]
     typed = retyped(rows, StructType([StructField(wire.column_name(at), kind) for at, kind in enumerate(kinds)]))
-    below = typed._jdf.queryExecution().analyzed()
+    below = jvm.analyzed(typed)
     given = jvm.items(below.output())
     named = [jvm.alias(given[at], own.name(), own) for at, own in columns.items()]
     output = [jvm.alias(each, wire.column_name(at)) for at, each in enumerate([*expressions, *given])]

@@ -6,11 +6,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
 
-from pipelines.engine.user_errors import java_causes
 from pipelines.operators.event_time import Measured
 from pipelines.operators.rerouting.tasks import NewTasks
 from pipelines.scripts.compiler.catalyst import jvm
@@ -18,13 +15,15 @@ from pipelines.scripts.compiler.catalyst.jvm import Plan
 from pipelines.scripts.compiler.catalyst.nodes import Node
 from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles, CommittedBatch
 from pipelines.scripts.compiler.query import CompiledQuery
-from pipelines.scripts.compiler.session import job_session
 from pipelines.scripts.compiler.watermark_clock import USED, WATERMARK, WatermarkClock
 from pipelines.scripts.spark_state import aggregates, deduplicate, joins, processors  # noqa: F401
 from pipelines.scripts.spark_state.comparison import PlanComparison
 from pipelines.scripts.spark_state.importers import IMPORTERS, Destination, Load
 from pipelines.scripts.spark_state.optimized import operator_in
 from pipelines.scripts.spark_state.stored import Mismatch, NotCovered, StoredOperator
+from pipelines.spark.errors import SPARK_ERRORS
+from pipelines.spark.java import java_causes
+from pipelines.spark.script_session import job_session
 from statestore.errors import InvalidInput
 
 _PARTITIONS = "spark.sql.shuffle.partitions"
@@ -96,7 +95,7 @@ class QueryImport:
         except NotCovered as error:
             hint = f"leave the job on Spark, {_WITHOUT_STATE}"
             raise InvalidInput("an operator's state cannot be imported", **where, reason=error, hint=hint) from None
-        except (Py4JJavaError, PySparkException) as error:
+        except SPARK_ERRORS as error:
             hint = "check that the checkpoint is complete, and that this script wrote it"
             raise InvalidInput("Spark cannot read the state", **where, error=root_cause(error), hint=hint) from None
 
@@ -117,7 +116,7 @@ class QueryImport:
         return program.clock.progress({WATERMARK: batch.next_watermark_ms}, marks, tasks.notes)
 
 
-def root_cause(error: Py4JJavaError | PySparkException) -> str:
+def root_cause(error: Exception) -> str:
     """The first line of the innermost cause. Spark wraps it in errors about tasks and jobs."""
     causes = list(java_causes(error))
     return str(causes[-1].toString() if causes else error).splitlines()[0][:300]

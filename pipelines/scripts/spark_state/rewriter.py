@@ -20,7 +20,7 @@ from pyspark.sql.types import BinaryType, StructField, StructType
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Plan
 from pipelines.scripts.spark_state.exporters import Family
-from pipelines.scripts.spark_state.stored import retyped
+from pipelines.spark.frames import retyped
 
 PARTITION, KEY, VALUE, FAMILY = "partition_key", "key_bytes", "value_bytes", "column_family_name"
 _POSITION = "position"
@@ -47,7 +47,7 @@ def run_empty_batch(session: SparkSession, frame: DataFrame, output_mode: str, l
 
     Returns the optimized plan of that batch.
     """
-    plan, empty = frame._jdf.queryExecution().analyzed(), {}
+    plan, empty = jvm.analyzed(frame), {}
     for leaf in jvm.items(plan.collectLeaves()):
         if leaf.isStreaming() and leaf not in empty:
             encoder = jvm.sql_class("Encoders").row(leaf.schema())

@@ -25,6 +25,7 @@ from pipelines.scripts.spark_state.query import QueryImport
 from pipelines.scripts.spark_state.sources import SETTLE, checked_starts
 from pipelines.scripts.spark_state.spool import SpooledQuery, SpooledStage
 from pipelines.scripts.spark_state.zone import needs_zone
+from pipelines.spark.session import is_stopped
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -118,7 +119,7 @@ class ScriptImport:
 
     def _checked(self, query: _Started) -> _Checked | None:
         session, name, location = query.frame.sparkSession, query.name, query.location
-        if session.sparkContext._jsc is None:
+        if is_stopped(session):
             hint = "let it wait for its queries, as with awaitTermination()"
             raise InvalidInput("the script stops Spark before its state can be imported", query=name, hint=hint)
         # A batch that only the sink holds does not count: Spark has not recorded the watermark after it.

@@ -18,7 +18,7 @@ def stored_sessions(stored: StoredOperator) -> DataFrame:
     if not stored.metadata:
         if [each.name for each in fields_of(frame, "key")][-1:] != ["sessionStartTime"]:
             raise Mismatch("the checkpoint has another operator than session windows in its place")
-        table = frame._jdf.queryExecution().analyzed().table()
+        table = jvm.analyzed(frame).table()
         key, field = table.schema().apply("key").dataType(), table.getClass().getDeclaredField("keyStateEncoderSpec")
         field.setAccessible(True)
         field.set(table, jvm.sql_class("execution.streaming.state.PrefixKeyScanStateEncoderSpec")(key, key.size() - 1))

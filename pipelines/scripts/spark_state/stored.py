@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -10,8 +9,6 @@ from functools import cached_property
 from typing import Any
 
 import pyarrow as pa
-from pyspark import RDD, StorageLevel
-from pyspark.serializers import NoOpSerializer
 from pyspark.sql import Column, DataFrame
 from pyspark.sql.types import StructField, StructType, _parse_datatype_json_value
 
@@ -19,9 +16,10 @@ from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Expression, Plan
 from pipelines.scripts.compiler.catalyst.segments import applied
 from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles, CommittedBatch
+from pipelines.spark.arrow_frames import pages_of
+from pipelines.spark.streams import query_manager
 
 JOIN = "symmetricHashJoin"
-_PAGE_BYTES = 8 * 1024 * 1024
 # A name that a script gives a column. Spark makes up the others, and may do so differently in each run.
 _GIVEN_NAME = re.compile(r"[^\W_][\w .-]*")
 
@@ -68,7 +66,7 @@ class StoredOperator:
     def frame(self, **options: str) -> DataFrame:
         """The state as the `statestore` source gives it with these further options. Nothing but its schema is read yet."""
         # The reader's stores report to Spark's coordinator, which starts with the manager of streaming queries.
-        self.files.session._jsparkSession.streams()
+        query_manager(self.files.session)
         reader = self.files.session.read.format("statestore")
         return reader.options(batchId=self.batch.number, operatorId=self.number, **options).load(self.files.location)
 
@@ -115,42 +113,8 @@ def _listed(columns: Sequence[tuple[str, Any]]) -> str:
     )
 
 
-def retyped(frame: DataFrame, schema: StructType) -> DataFrame:
-    """The frame's rows, read without a conversion as rows of `schema`. It must have the same layout."""
-    session = frame.sparkSession
-    parsed = session._jsparkSession.parseDataType(schema.json())
-    rows = frame._jdf.queryExecution().toRdd()
-    return DataFrame(session._jsparkSession.internalCreateDataFrame(rows, parsed, False), session)
-
-
 def pages(frame: DataFrame) -> Iterator[pa.Table]:
-    """Yield a frame's rows in no particular order, some megabytes at a time, as `wire.schema_of` its columns says.
-
-    Spark keeps them on disk meanwhile, so memory does not depend on their number. No page is empty.
-    """
-    session = frame.sparkSession
-    schema = wire.schema_of(jvm.items(frame._jdf.queryExecution().analyzed().output()))
-    sent = applied(session, frame, lambda plan: wire.sent(plan, schema.names))
-    batches: RDD[bytes] = RDD(sent._jdf.toArrowBatchRdd().toJavaRDD(), session.sparkContext, NoOpSerializer())
-    stored = batches.persist(StorageLevel.DISK_ONLY)._jrdd
-    try:
-        if not stored.count():
-            return
-        sizes = [
-            each.diskSize() for each in session.sparkContext._jsc.sc().getRDDStorageInfo() if each.id() == stored.id()
-        ]
-        # The iterator holds a whole partition, and one of Spark's state partitions can have any size.
-        parts = max(1, math.ceil(sum(sizes) / _PAGE_BYTES))
-        even: RDD[bytes] = RDD(stored.repartition(parts), session.sparkContext, NoOpSerializer())
-        page: list[pa.RecordBatch] = []
-        size = 0
-        for message in even.toLocalIterator(prefetchPartitions=True):
-            page.append(pa.ipc.read_record_batch(pa.py_buffer(message), schema))
-            size += len(message)
-            if size >= _PAGE_BYTES:
-                yield pa.Table.from_batches(page).combine_chunks()
-                page, size = [], 0
-        if page:
-            yield pa.Table.from_batches(page).combine_chunks()
-    finally:
-        batches.unpersist()
+    """Yield a frame's rows in no particular order, some megabytes at a time, as `wire.schema_of` its columns says."""
+    schema = wire.schema_of(jvm.items(jvm.analyzed(frame).output()))
+    sent = applied(frame.sparkSession, frame, lambda plan: wire.sent(plan, schema.names))
+    yield from pages_of(sent, schema)

@@ -15,11 +15,11 @@ _TIMESTAMP = re.compile(r"\btimestamp\b(?!:)")
 
 def needs_zone(frame: DataFrame) -> str:
     """The name of a function of the query that uses the machine's zone; empty if there is none, or the script sets one."""
-    conf = frame.sparkSession._jsparkSession.sessionState().conf()
+    conf = jvm.session_state(frame.sparkSession).conf()
     java_options = conf.getConfString("spark.driver.extraJavaOptions", "")
     if conf.contains("spark.sql.session.timeZone") or "-Duser.timezone=" in java_options:
         return ""
-    plan = frame._jdf.queryExecution().analyzed()
+    plan = jvm.analyzed(frame)
     for each in jvm.expressions_of(plan, "TIME_ZONE_AWARE_EXPRESSION"):
         if _uses_zone(each):
             return str(each.prettyName())

@@ -47,13 +47,13 @@ def test_only_the_current_driver_of_the_same_pipeline_removes_an_application(mas
         start_workers(session)
         assert "no executor" in await_("a report that the job cannot run", lambda: first.trouble, 30)
 
-        cluster.Application(settings, "another pipeline", lambda: True).remove_predecessors(context._gateway)
-        cluster.Application(settings, "orders", lambda: False).remove_predecessors(context._gateway)
+        cluster.Application(settings, "another pipeline", lambda: True).remove_predecessors()
+        cluster.Application(settings, "orders", lambda: False).remove_predecessors()
         assert applications() == ["first"]
 
         # The first of two masters is down.
         both = settings.model_copy(update={"spark_master": f"spark://127.0.0.1:{free_port()},127.0.0.1:{port}"})
-        cluster.Application(both, "orders", lambda: True).remove_predecessors(context._gateway)
+        cluster.Application(both, "orders", lambda: True).remove_predecessors()
         assert applications() == []
     finally:
         session.stop()

@@ -44,7 +44,7 @@ def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> Comp
     Nothing is read or written.
     """
     writer, names = request.writer, request.frame.columns
-    analyzed = request.frame._jdf.queryExecution().analyzed()
+    analyzed = jvm.analyzed(request.frame)
     session = prepare.query_session(request.frame.sparkSession, analyzed)
     with jvm.active(session):
         prepare.check(analyzed, writer.output_mode)

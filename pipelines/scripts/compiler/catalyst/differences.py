@@ -49,7 +49,7 @@ def _watermarks(plan: Plan) -> list[Plan]:
 def _has_other_filters(frame: DataFrame, plan: Plan) -> bool:
     """Whether more or fewer conditions precede a watermark in Spark's plan than in ours, once both are simplified."""
     with jvm.active(optimizer_session(frame.sparkSession)):
-        theirs = _watermarks(optimized(frame._jdf.queryExecution().analyzed()))
+        theirs = _watermarks(optimized(jvm.analyzed(frame)))
         ours = map(optimized, _watermarks(plan))
         return [len(_conditions(each)) for each in ours] != [len(_conditions(each)) for each in theirs]
 

@@ -20,7 +20,7 @@ _IN_LIST = re.compile(r"(?<= IN \()(?:[^()]|\([^()]*\))*")
 
 def query_fingerprint(frame: DataFrame) -> str:
     """A hash of a query's streaming operators and their expressions, which is the same in every process."""
-    plan = frame._jdf.queryExecution().analyzed()
+    plan = jvm.analyzed(frame)
     nodes = [
         [jvm.kind(node), *(each.sql() for each in jvm.items(node.expressions()))] for node in streaming_nodes(plan)
     ]

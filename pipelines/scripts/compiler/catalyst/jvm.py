@@ -11,6 +11,8 @@ from py4j.java_gateway import JavaClass
 from pyspark import SparkContext
 from pyspark.sql import DataFrame, SparkSession
 
+from pipelines.spark.frames import analyzed as analyzed
+from pipelines.spark.java import items as items
 from pipelines.spark_compat import added_arguments
 
 Plan = Any
@@ -38,9 +40,14 @@ def _object(gateway: Any, name: str) -> Any:
     return getattr(_class(gateway, f"{name}$"), "MODULE$")
 
 
+def java_class(name: str) -> Any:
+    """The JVM's class with this qualified name."""
+    return _class(SparkContext._gateway, name)
+
+
 def sql_class(name: str) -> Any:
     """A class below `org.apache.spark.sql`. Call it to construct, with the arguments that it takes in Spark 4.2."""
-    found = _class(SparkContext._gateway, _SQL + name)
+    found = java_class(_SQL + name)
     if added := added_arguments(name):
         return lambda *arguments: found(*arguments, *added)
     return found
@@ -73,30 +80,29 @@ def frame_of(session: SparkSession, plan: Plan) -> DataFrame:
     return DataFrame(sql_object("classic.Dataset").ofRows(session._jsparkSession, plan), session)
 
 
+def session_state(session: SparkSession) -> Any:
+    """Catalyst's parser, optimizer, planner and settings for this session."""
+    return session._jsparkSession.sessionState()
+
+
 def seq(values: Iterable[Any] = ()) -> Any:
     """Convert Python items to a Scala `Seq`."""
     listed = list(values)
     if not listed:
         return _object(SparkContext._gateway, "scala.collection.immutable.Nil")
-    return _class(SparkContext._gateway, "org.apache.spark.api.python.PythonUtils").toSeq(listed)
+    return java_class("org.apache.spark.api.python.PythonUtils").toSeq(listed)
 
 
 def substitution(pairs: Mapping[Any, Any]) -> Any:
     """A Scala map. It is a partial function, so `transform` takes it as a rule without calling back into Python."""
-    return _class(SparkContext._gateway, "org.apache.spark.api.python.PythonUtils").toScalaMap(dict(pairs))
-
-
-def items(sequence: Any) -> list[Any]:
-    """The elements of a Scala collection."""
-    iterator = sequence.iterator()
-    return [iterator.next() for _ in range(sequence.size())]
+    return java_class("org.apache.spark.api.python.PythonUtils").toScalaMap(dict(pairs))
 
 
 def option(value: Any = None) -> Any:
     """Convert a value or None to a Scala `Option`."""
     if value is None:
         return _object(SparkContext._gateway, "scala.None")
-    return _class(SparkContext._gateway, "scala.Some")(value)
+    return java_class("scala.Some")(value)
 
 
 def kind(node: Any) -> str:
@@ -106,7 +112,7 @@ def kind(node: Any) -> str:
 
 def is_instance(node: Any, name: str) -> bool:
     """Whether a JVM object is an instance of the named class below `org.apache.spark.sql`."""
-    return bool(_class(SparkContext._gateway, _SQL + name)._java_lang_class.isInstance(node))
+    return bool(java_class(_SQL + name)._java_lang_class.isInstance(node))
 
 
 def identity(attribute: Attribute) -> int:

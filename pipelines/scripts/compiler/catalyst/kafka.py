@@ -28,7 +28,7 @@ _SINK_TYPES = {
 
 def kafka_sources(frame: DataFrame) -> list[dict[str, str]]:
     """The options of each of the frame's streaming Kafka sources, in lower case. They may hold secrets."""
-    leaves = jvm.items(frame._jdf.queryExecution().analyzed().collectLeaves())
+    leaves = jvm.items(jvm.analyzed(frame).collectLeaves())
     return [options for options in map(kafka_options, leaves) if options is not None]
 
 
@@ -39,7 +39,7 @@ def with_source_option(
 
     A source for which that is None is left unchanged. Any other loses the options `without`, given in lower case.
     """
-    plan, changed = frame._jdf.queryExecution().analyzed(), {}
+    plan, changed = jvm.analyzed(frame), {}
     for leaf in jvm.items(plan.collectLeaves()):
         if (options := kafka_options(leaf)) is not None and (value := value_of(options)) is not None:
             given = leaf.extraOptions().asCaseSensitiveMap()
@@ -53,7 +53,7 @@ def with_source_option(
 
 def reads_socket(frame: DataFrame) -> bool:
     """Whether one of the frame's sources is Spark's socket source."""
-    leaves = jvm.items(frame._jdf.queryExecution().analyzed().collectLeaves())
+    leaves = jvm.items(jvm.analyzed(frame).collectLeaves())
     tables = [leaf.table().getClass().getName() for leaf in leaves if jvm.kind(leaf) == "StreamingRelationV2"]
     return any(name.endswith(".TextSocketTable") for name in tables)
 

@@ -11,7 +11,7 @@ from pyspark.sql import SparkSession
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Expression, Plan
 from pipelines.scripts.compiler.catalyst.static_sides import StaticSides, with_ctes_inlined
-from pipelines.scripts.compiler.session import job_session
+from pipelines.spark.script_session import job_session
 from pipelines.spark_compat import QUERY_OPTIONS
 
 _OPTIMIZER = "catalyst.optimizer."

@@ -116,7 +116,7 @@ def _shown_type(column: Attribute) -> pa.DataType:
 def applied(session: SparkSession, frame: DataFrame, build: Physical) -> DataFrame:
     """The DataFrame whose physical plan is `build` of the frame's."""
     with jvm.active(session):
-        below = planned(session, frame._jdf.queryExecution().analyzed())
+        below = planned(session, jvm.analyzed(frame))
         return DataFrame(as_dataset(session, build(below)), session)
 
 

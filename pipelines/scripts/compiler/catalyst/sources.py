@@ -10,7 +10,7 @@ from pipelines.scripts.compiler.catalyst.kafka import kafka_options
 
 def stream_sources(frame: DataFrame) -> list[tuple[str, dict[str, str]]]:
     """Each streaming source's format and options, with names in lower case. A table's location is its `path`."""
-    leaves = jvm.items(frame._jdf.queryExecution().analyzed().collectLeaves())
+    leaves = jvm.items(jvm.analyzed(frame).collectLeaves())
     return [_source(leaf) for leaf in leaves if leaf.isStreaming()]
 
 

@@ -200,7 +200,7 @@ class Layout:
             written = (output if number == len(self._drafts) else None) or internal
             details = {key: value for node in draft.nodes for key, value in node.details.items()}
             if number == 1 and any(node.stores for node in self._cutter.nodes):
-                details["key"] = keys_fingerprint(request.frame._jdf.queryExecution().analyzed())
+                details["key"] = keys_fingerprint(jvm.analyzed(request.frame))
             state = [[node.stores, node.state] for node in draft.nodes if node.state is not None]
             stage = Stage(
                 name=name,

@@ -73,7 +73,7 @@ def evaluate_buffers(
     """Evaluate aggregate calls, given as SQL with their argument types, from the Arrow columns of their stored buffers."""
     fields = [{"name": name, "type": kind, "nullable": True, "metadata": {}} for name, kind in arguments.items()]
     empty = session.createDataFrame([], StructType.fromJson({"fields": fields}))
-    plan = empty.selectExpr(*calls)._jdf.queryExecution().analyzed()
+    plan = jvm.analyzed(empty.selectExpr(*calls))
     session = prepare.query_session(session, plan)
     with jvm.active(session):
         plan = jvm.sql_object("catalyst.optimizer.ReplaceExpressions").apply(plan)

@@ -20,7 +20,8 @@ from pipelines.script_runtime.inspection import Inspector
 from pipelines.scripts.deployment import variables
 from pipelines.scripts.deployment.bundle import BYTES_MAX, Bundle, collect
 from pipelines.scripts.deployment.definition import QueryRecord, Request, Script
-from pipelines.scripts.deployment.spark_options import sort_options, submit_options
+from pipelines.scripts.deployment.spark_options import sort_options
+from pipelines.scripts.deployment.submit_line import parse_line
 from statestore.errors import DataCorrupted, InvalidConfig, InvalidInput
 
 RUN = """
@@ -208,8 +209,8 @@ def test_the_service_overrides_the_master_and_the_connector_and_keeps_the_rest(t
     (tmp_path / "driver.jar").touch()
     packages = "org.apache.spark:spark-sql-kafka-0-10_2.12:3.5.0,org.postgresql:postgresql:42.7.1"
     packages += ",org.apache.spark:spark-avro_2.12:3.5.0"
-    asked = submit_options(f"--master local[*] --packages {packages} --jars '{tmp_path}/*' --conf a=b=c pyspark-shell")
-    found = sort_options(asked, {"spark.master": "local[2]"})
+    line = f"--master local[*] --packages {packages} --jars '{tmp_path}/*' --conf a=b=c pyspark-shell"
+    found = sort_options(parse_line(line, tmp_path).options, {"spark.master": "local[2]"})
     assert found.options == {"a": "b=c"}
     assert found.packages.coordinates == ("org.postgresql:postgresql:42.7.1",)
     assert found.jars == [str(tmp_path / "driver.jar")]

@@ -4,7 +4,7 @@ import pandas as pd
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from pipelines.scripts.compiler.session import job_session
+from pipelines.spark.script_session import job_session
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
 

@@ -58,7 +58,7 @@ def test_stopping_a_query_cancels_its_running_job(lines, script_spark):
     tracker = script_spark.sparkContext.statusTracker()
     query = lines.select(F.udf(lambda _: threading.Event().wait())("value")).writeStream.format("noop").start()
     await_("its job", tracker.getActiveJobsIds, 60)
-    stop_query(query._jsq, script_spark.sparkContext)
+    stop_query(query, script_spark.sparkContext)
     assert (query.awaitTermination(1), query.exception()) == (True, None)
     await_("the job's end", lambda: not tracker.getActiveJobsIds(), 60)
 

@@ -7,7 +7,6 @@ import subprocess
 import sys
 import threading
 import time
-from typing import Any
 
 from pipelines.driver.watchdog import Watchdog
 from tests import ROOT
@@ -33,25 +32,24 @@ class SilentJvm:
         self.proc = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
         self.never = threading.Event()
 
-    @property
-    def jvm(self) -> Any:
+    def ping(self) -> None:
         self.never.wait()
 
 
 def test_servers_are_still_checked_after_an_unresponsive_jvm_is_killed() -> None:
-    servers, gateway = Servers(), SilentJvm()
+    servers, jvm = Servers(), SilentJvm()
     watch = Watchdog(servers, answer_timeout_s=SILENCE_S)  # type: ignore[arg-type]
     try:
-        watch.watch_jvm(gateway)
+        watch.watch_jvm(jvm.proc, jvm.ping)
         watch.start()
-        await_("the end of the jvm", lambda: gateway.proc.poll() is not None, 30)
+        await_("the end of the jvm", lambda: jvm.proc.poll() is not None, 30)
         looks = servers.looks
         await_("more looks", lambda: servers.looks >= looks + 3, 30)
     finally:
         watch.close()
-        gateway.never.set()
-        gateway.proc.kill()
-        gateway.proc.wait()
+        jvm.never.set()
+        jvm.proc.kill()
+        jvm.proc.wait()
 
 
 SLEEPER = """
@@ -59,22 +57,21 @@ import sys, time
 from tests.unit.pipelines.engine.test_watch import Servers, SilentJvm, Watchdog
 
 class SlowJvm(SilentJvm):
-    @property
-    def jvm(self):
+    def ping(self):
         if not self.never.is_set():
             self.never.set()
             print("asked", flush=True)
             sys.stdin.readline()
             time.sleep(0.1)
 
-servers, gateway = Servers(), SlowJvm()
+servers, jvm = Servers(), SlowJvm()
 watch = Watchdog(servers, answer_timeout_s=2)
-watch.watch_jvm(gateway)
+watch.watch_jvm(jvm.proc, jvm.ping)
 watch.start()
 while servers.looks < 3:
     time.sleep(0.05)
-print(gateway.proc.poll())
-gateway.proc.kill()
+print(jvm.proc.poll())
+jvm.proc.kill()
 """
 
 

@@ -58,7 +58,7 @@ class Translation:
 
 def physical(session: SparkSession, plan: Plan) -> Plan:
     """The physical plan of a logical plan that is already optimized."""
-    return session._jsparkSession.sessionState().planner().plan(plan).next()
+    return jvm.session_state(session).planner().plan(plan).next()
 
 
 class BatchPlan:

@@ -10,8 +10,6 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 from py4j.java_gateway import get_field
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 
 from pipelines.formats.time_pattern import tokens
 from pipelines.operators.expressions import times
@@ -23,6 +21,7 @@ from pipelines.operators.expressions.values import Unsupported, constant, requir
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Expression
 from pipelines.scripts.compiler.catalyst.lowering.scope import Scope, arrow_type, lowers, setting
+from pipelines.spark.errors import SPARK_ERRORS
 
 _TIMESTAMPS = ("timestamp", "timestamp_ntz")
 _NUMBERS = ("byte", "short", "integer", "long", "float", "double", "decimal")
@@ -88,7 +87,7 @@ def zone_named(name: str) -> Zone:
     """The zone that Spark knows by this name. Raises `Unsupported` if there is none."""
     try:
         return zone_of(_date_time_utils().getZoneId(name))
-    except (Py4JJavaError, PySparkException):
+    except SPARK_ERRORS:
         raise Unsupported from None
 
 

@@ -14,7 +14,6 @@ from pipelines.backfill.scripts.appends import Append
 from pipelines.backfill.scripts.delta import DeltaSink
 from pipelines.backfill.scripts.files import FileSink
 from pipelines.backfill.scripts.jdbc import JdbcSink
-from pipelines.backfill.scripts.on_spark import Execution
 from pipelines.backfill.scripts.sink_log import SinkLog
 from pipelines.backfill.scripts.slices import Slice
 from pipelines.backfill.scripts.time_column import NUMBER, TIMESTAMP, TimeColumn
@@ -22,6 +21,7 @@ from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.delta_log import committed_version, delta_table
 from pipelines.delivery.hadoop import Folder
 from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.spark.streams import Execution
 from statestore.errors import Fenced, InvalidInput, Unavailable
 from tests.support.waiting import await_
 
@@ -150,7 +150,7 @@ def test_files_keep_the_batch_ids_of_sparks_query(session, tmp_path, kind, parti
     with closing(FileQuery(session, tmp_path, kind, partition_by)) as live:
         for batch in ([4], [5, 6], [7], [12, 7]):
             live.send(*batch)
-        with Execution(live.query._jsq).held():
+        with Execution(live.query).held():
             live.send(20, waits=False)
             check_replacing(live.session, live.sink, live.current, live.files)
             assert live.log.last() == 3
@@ -217,7 +217,7 @@ def test_a_query_is_held_between_two_batches(session, tmp_path):
     query = writer.start(checkpointLocation=str(tmp_path))
     try:
         for _ in range(3):
-            with Execution(query._jsq).held():
+            with Execution(query).held():
                 before = seen.copy()
                 session.range(1000).repartition(2).count()
                 assert (seen, set(seen.values())) == (before, {2})
@@ -351,7 +351,7 @@ def test_a_query_stays_held_until_a_batch_that_a_failed_rename_has_lost_is_back(
     with closing(FileQuery(session, tmp_path, "parquet")) as live:
         for batch in ([4], [5, 6], [7], [12, 7]):
             live.send(*batch)
-        with suppress(InvalidInput), Execution(live.query._jsq).held():
+        with suppress(InvalidInput), Execution(live.query).held():
             live.send(20, waits=False)
             replaced(live.session, live.sink, [8])
         live.query.processAllAvailable()

@@ -34,9 +34,14 @@ def script_conf(settings: Settings, work: Path, jars: Iterable[Path | str], opti
     return with_cluster_defaults(conf, settings)
 
 
+def cloned(session: SparkSession) -> SparkSession:
+    """Clone a SparkSession. The original does not list the clone's streaming queries or get their listener events."""
+    return SparkSession(session.sparkContext, session._jsparkSession.cloneSession())
+
+
 def job_session(session: SparkSession) -> SparkSession:
     """A copy of the session, as Spark makes for each streaming query, with the settings that our jobs need."""
-    copy = SparkSession(session.sparkContext, session._jsparkSession.cloneSession())
+    copy = cloned(session)
     for name, value in jvm.JOB_OPTIONS.items():
         copy.conf.set(name, value)
     return copy
