@@ -46,6 +46,7 @@ MOVED = {
     "pipelines.scripts.backfill": "pipelines.backfill.scripts",
     "pipelines.scripts.bundle": "pipelines.scripts.deployment.bundle",
     "pipelines.scripts.catalyst": "pipelines.scripts.compiler.catalyst",
+    "pipelines.scripts.compiler.session": "pipelines.spark.script_session",
     "pipelines.scripts.context": "pipelines.script_runtime.hosting.context",
     "pipelines.scripts.definition": "pipelines.scripts.deployment.definition",
     "pipelines.scripts.driver": "pipelines.script_runtime.driver",

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from ops.drivers import control
 from ops.machine.environment import Progress
+from ops.machine.testing import session
 from pipelines.admin.rewind import Rewound, chosen, one_by_one, rewind
 from pipelines.admin.stages import abort_open, stages_of
 from pipelines.config.settings import Settings
@@ -13,9 +12,6 @@ from pipelines.metastore.deploy import DeployedStage
 from pipelines.metastore.embedded import require_current
 from pipelines.metastore.registry import STOPPED, Registry
 from statestore.errors import InvalidInput
-
-if TYPE_CHECKING:
-    from pyspark.sql import SparkSession
 
 
 def rewind_all(
@@ -44,16 +40,10 @@ def rewind_all(
 
     def rewound(one: DeployedStage) -> Rewound:
         return rewind(
-            one, settings, registry, batch=batch, at_ms=at_ms, dry_run=dry_run, on_progress=on_progress, spark=_session
+            one, settings, registry, batch=batch, at_ms=at_ms, dry_run=dry_run, on_progress=on_progress, spark=session
         )
 
     return [rewound(one) for one in found] if dry_run else one_by_one(found, rewound)
-
-
-def _session() -> SparkSession:
-    from ops.machine.testing import session
-
-    return session()
 
 
 def require_stopped(settings: Settings, registry: Registry, pipeline: str, *, hint: str = "") -> None:

@@ -48,7 +48,7 @@ def with_candidates(lineage: Lineage) -> tuple[DataFrame, frozenset[Choice]] | N
 
 def _aggregate(session: SparkSession, plan: Plan, choices: Collection[Choice], listed: set[Choice]) -> Plan:
     """The aggregate with a row for each candidate. Adds to `listed` the choices that it has all values of."""
-    parts = jvm.sql_object("catalyst.planning.PhysicalAggregation").unapply(plan).get()
+    parts = jvm.aggregate_parts(plan)
     groups = jvm.items(parts._1())
     calls = jvm.items(parts._2())
     names = [f"__candidates_{at}" for at in range(len(calls))]

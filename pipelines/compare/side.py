@@ -34,7 +34,7 @@ from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.deployment.definition import SPARK, STATE, Inspection, Packages, QueryRecord, Request
 from pipelines.scripts.spark_state.script import Importing
-from pipelines.spark.script_session import cloned
+from pipelines.spark.frames import cloned
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.kafka.admin import Admin
 

@@ -42,7 +42,6 @@ class FileLog:
     def __init__(self, session: SparkSession, path: str) -> None:
         self._folder = Folder(session, path)
         self._gateway: Any = session.sparkContext._gateway
-        self._status_class = self._gateway.jvm.org.apache.spark.sql.execution.streaming.sinks.SinkFileStatus
         self._log = open_log(session, self._folder)
 
     def last(self) -> int:
@@ -72,9 +71,10 @@ class FileLog:
 
     def add(self, log_id: int, names: Collection[str]) -> None:
         """Commit these files of the folder as a batch. Raises `SinkFailed` if another process has committed that id."""
-        entries = self._gateway.new_array(self._status_class, len(names))
+        status = getattr(self._gateway.jvm, "org.apache.spark.sql.execution.streaming.sinks.SinkFileStatus")
+        entries = self._gateway.new_array(status, len(names))
         for at, name in enumerate(names):
-            entries[at] = self._status_class.apply(self._folder.status(name))
+            entries[at] = status.apply(self._folder.status(name))
         if self.last() >= log_id or not self._log.add(log_id, entries):
             raise SinkFailed("another process has written the batch at the same time")
 

@@ -21,8 +21,9 @@ class Folder:
     """A folder that need not exist. Names are relative to it. `options` add to the session's Hadoop configuration."""
 
     def __init__(self, session: SparkSession, path: str, options: Mapping[str, str] | None = None) -> None:
-        self._java: Any = session._jvm
-        self._path_class = self._java.org.apache.hadoop.fs.Path
+        java: Any = session._jvm
+        self._path_class = java.org.apache.hadoop.fs.Path
+        self._java = java
         extra = self._java.PythonUtils.toScalaMap(dict(options or {}))
         given = self._path_class(path)
         self._fs = given.getFileSystem(session._jsparkSession.sessionState().newHadoopConfWithOptions(extra))

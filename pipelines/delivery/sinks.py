@@ -16,7 +16,7 @@ from pipelines.delivery.lake.support import FORMATS, why_driver_cannot_write
 from pipelines.delivery.rows import DeliveredRows
 from pipelines.delivery.stock_query import StockQuerySink
 from pipelines.delivery.writer import Writer
-from pipelines.spark.script_session import cloned
+from pipelines.spark.frames import cloned
 from statestore.config import KafkaConfig
 
 log = structlog.get_logger()

@@ -31,9 +31,8 @@ from pipelines.delivery.ledger import holds_batch, require_no_later_batch
 from pipelines.delivery.rows import DeliveredRows, tickets_of
 from pipelines.delivery.spark_logs import COMMIT_ENTRY, offsets_entry
 from pipelines.delivery.writer import Writer
-from pipelines.spark.frames import analyzed
+from pipelines.spark.frames import analyzed, cloned
 from pipelines.spark.java import temporary_folder
-from pipelines.spark.script_session import cloned
 from pipelines.spark.streams import stop_query
 
 _QUERY_OPTIONS = {

@@ -1,4 +1,4 @@
-"""Operations on DataFrames for which PySpark has no public API."""
+"""Operations on DataFrames and their sessions for which PySpark has no public API."""
 
 from __future__ import annotations
 
@@ -31,6 +31,11 @@ def retyped(frame: DataFrame, schema: StructType) -> DataFrame:
     parsed = session._jsparkSession.parseDataType(schema.json())
     rows = query_execution(frame).toRdd()
     return DataFrame(session._jsparkSession.internalCreateDataFrame(rows, parsed, False), session)
+
+
+def cloned(session: SparkSession) -> SparkSession:
+    """Clone a SparkSession. The original does not list the clone's streaming queries or get their listener events."""
+    return SparkSession(session.sparkContext, session._jsparkSession.cloneSession())
 
 
 def rebound(frame: DataFrame, session: SparkSession) -> DataFrame:

@@ -13,6 +13,11 @@ def _class(session: SparkSession, name: str) -> Any:
     return getattr(session._jvm, name)
 
 
+def is_stopped(session: SparkSession) -> bool:
+    """Whether the session's context has been stopped."""
+    return session.sparkContext._jsc is None
+
+
 def temporary_folder(session: SparkSession) -> str:
     """The JVM's folder for temporary files, which is deleted with the driver's other files."""
     return str(_class(session, "java.lang.System").getProperty("java.io.tmpdir"))

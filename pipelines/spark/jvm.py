@@ -135,7 +135,7 @@ def launch(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTI
 
 def launched_process() -> Popen[bytes]:
     """The process of the JVM, which must have been launched."""
-    return SparkContext._gateway.proc  # type: ignore[union-attr]
+    return SparkContext._gateway.proc  # type: ignore[union-attr, no-any-return]
 
 
 def ping() -> None:

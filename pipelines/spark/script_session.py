@@ -12,6 +12,7 @@ from pyspark.sql import SparkSession
 from pipelines.config.settings import Settings
 from pipelines.spark import jvm
 from pipelines.spark.cluster import is_cluster, with_cluster_defaults
+from pipelines.spark.frames import cloned
 
 SCRIPT_OPTIONS = {"spark.python.daemon.module": "pipelines.script_runtime.hosting.worker_daemon"}
 
@@ -32,11 +33,6 @@ def script_conf(settings: Settings, work: Path, jars: Iterable[Path | str], opti
     if is_cluster(settings):
         conf.set("spark.jars", ",".join(paths))
     return with_cluster_defaults(conf, settings)
-
-
-def cloned(session: SparkSession) -> SparkSession:
-    """Clone a SparkSession. The original does not list the clone's streaming queries or get their listener events."""
-    return SparkSession(session.sparkContext, session._jsparkSession.cloneSession())
 
 
 def job_session(session: SparkSession) -> SparkSession:

@@ -120,11 +120,6 @@ def start_session(
     return session
 
 
-def is_stopped(session: SparkSession) -> bool:
-    """Whether the session's context has been stopped."""
-    return session.sparkContext._jsc is None
-
-
 def start_workers(session: SparkSession) -> threading.Thread:
     """Start Spark's Python daemon and one worker in a background thread, and return the thread.
 

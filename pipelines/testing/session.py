@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from pipelines.config.settings import Settings
-from pipelines.spark.session import is_stopped
+from pipelines.spark.java import is_stopped
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

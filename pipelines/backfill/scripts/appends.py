@@ -19,7 +19,7 @@ from pipelines.delivery.writer import Writer
 from pipelines.delivery.writes import capture
 from pipelines.delivery.writes.base import Write
 from pipelines.scripts.compiler.catalyst import jvm
-from pipelines.spark.script_session import cloned
+from pipelines.spark.frames import cloned
 
 DELTA, JDBC = "delta", "jdbc"
 # Kinds of writes. For other connectors, such as Cassandra's, the mode `append` upserts.

@@ -28,7 +28,7 @@ from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.deployment.libraries import is_installed
 from pipelines.spark.arrow_frames import frame_of
-from pipelines.spark.script_session import cloned
+from pipelines.spark.frames import cloned
 from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
 

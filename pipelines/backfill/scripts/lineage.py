@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -38,13 +38,6 @@ def references(expression: Expression) -> set[int]:
     return identities(jvm.items(expression.references()))
 
 
-def substituted(expression: Expression, given: Mapping[int, Expression]) -> Expression:
-    """Replace the attributes with these ids."""
-    read = (each for each in jvm.items(expression.collectLeaves()) if jvm.kind(each) == "AttributeReference")
-    pairs = {each: given[identity] for each in read if (identity := jvm.identity(each)) in given}
-    return expression.transformUp(jvm.substitution(pairs)) if pairs else expression
-
-
 def over_input(fragment: Fragment, expression: Expression) -> tuple[Expression | None, bool]:
     """Rewrite an expression over the output of a chain of stateless steps as one over its input.
 
@@ -63,7 +56,7 @@ def over_input(fragment: Fragment, expression: Expression) -> tuple[Expression |
                 if jvm.identity(own) in read:
                     given[jvm.identity(own)] = first
                     is_single &= first.semanticEquals(last)
-        expression = substituted(expression, given)
+        expression = jvm.substituted(expression, given)
         plan = next(each for each in jvm.items(plan.children()) if each.collectLeaves().contains(fragment.leaf))
     return expression if expression.references().subsetOf(fragment.leaf.outputSet()) else None, is_single
 

@@ -46,7 +46,7 @@ from pipelines.plan.backfills import FUNCTION
 from pipelines.plan.destinations import TOPIC, Destination, parse_destination
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.lake import keeps_checkpoint
-from pipelines.spark.script_session import cloned
+from pipelines.spark.frames import cloned
 from statestore.errors import InvalidInput
 from statestore.rocks.database import Database
 from statestore.server.staging import EMIT_VALUE

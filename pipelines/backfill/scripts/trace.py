@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from pipelines.backfill.scripts.lineage import identities, over_input, references, substituted, window_of
+from pipelines.backfill.scripts.lineage import identities, over_input, references, window_of
 from pipelines.operators.buffers import RestoreBuffers
 from pipelines.operators.deduplicate import Deduplicate, DeduplicateWithinWatermark
 from pipelines.operators.joins.watermarked import FindTimelyPairs
@@ -125,7 +125,7 @@ class Trace:
         """Trace an expression over `columns`, which stand for the first columns of an operator's input."""
         for fragment in feed.fragments:
             given = dict(zip(map(jvm.identity, columns), jvm.items(fragment.plan.output()), strict=False))
-            found, is_one = (None, True) if time is None else over_input(fragment, substituted(time, given))
+            found, is_one = (None, True) if time is None else over_input(fragment, jvm.substituted(time, given))
             self.of_input(fragment, found, is_single=is_single and is_one)
 
     def _join(

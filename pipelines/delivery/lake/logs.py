@@ -47,8 +47,9 @@ class DeltaAppends:
         self._session = session
         self._schema = schema
         self._writer = writer
-        self._java: Any = session._jvm
-        self._delta = self._java.org.apache.spark.sql.delta
+        java: Any = session._jvm
+        self._java = java
+        self._delta = java.org.apache.spark.sql.delta
         self._folder = Folder(session, writer.options["path"])
         # This object's last commit: the table's id, its version and the writer's identity, and then the batch.
         self._last: tuple[tuple[str, int, str], int] | None = None

@@ -118,10 +118,10 @@ def _log_failure(error: Exception) -> None:
 
 class _Lineage:
     def __init__(self, frame: DataFrame, given: Stamps) -> None:
-        self._java: Any = frame.sparkSession._jvm
-        self._given = given
+        java: Any = frame.sparkSession._jvm
+        self._java, self._given = java, given
         self._session = frame.sparkSession._jsparkSession
-        self._sql = self._java.org.apache.spark.sql
+        self._sql = java.org.apache.spark.sql
         self._clock = self._sql.catalyst.trees.TreePattern.CURRENT_LIKE()
 
     def dataset(self, plan: Any) -> Any:

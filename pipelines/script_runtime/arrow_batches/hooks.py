@@ -68,16 +68,14 @@ def count_input(rows: Any, records: int) -> None:
     rows.queryExecution().executedPlan().collectLeaves().head().metrics().apply("numOutputRows").add(records)
 
 
-def query_error(session: SparkSession, query: Any) -> str:
+def query_error(query: Any) -> str:
     """The error that has ended the JVM's query, with its causes; empty if there is none."""
-    java: Any = session._jvm
     error = query.exception()
-    return str(java.org.apache.spark.util.Utils.exceptionString(error.get())) if error.isDefined() else ""
+    return str(jvm.java_class("org.apache.spark.util.Utils").exceptionString(error.get())) if error.isDefined() else ""
 
 
 def stage_errors(batch: DataFrame) -> list[str]:
     """The errors of the failed Spark stages that have computed a `foreachBatch` function's rows, in any thread."""
-    java: Any = batch.sparkSession._jvm
     context = batch.sparkSession.sparkContext._jsc.sc()
     for queue in context.listenerBus().queues().toArray():
         # The other queues may wait for the script's listeners.
@@ -85,7 +83,8 @@ def stage_errors(batch: DataFrame) -> list[str]:
             queue.waitUntilEmpty(round((time.time() + _STATUS_TIMEOUT_S) * 1000))
     store = context.statusStore()
     no_quantiles = getattr(store, "stageList$default$4")()
-    failed = store.stageList([java.org.apache.spark.status.api.v1.StageStatus.FAILED], False, False, no_quantiles, [])
+    status = jvm.java_class("org.apache.spark.status.api.v1.StageStatus")
+    failed = store.stageList([status.FAILED], False, False, no_quantiles, [])
     if failed.isEmpty():
         return []
     own = set(_lineage(jvm.analyzed(batch).collectLeaves().head().rdd()))

@@ -122,7 +122,7 @@ class ArrowBatches:
 
     def ended(self) -> None:
         """Record the error that has ended the query, if our workers may have caused it."""
-        error = hooks.query_error(self._frame.sparkSession, self._query) if self._has_workers else ""
+        error = hooks.query_error(self._query) if self._has_workers else ""
         if self._failures and worker_error_in(error):
             self._log.warning("a batch failed with Arrow; Spark computes it at the query's next start")
             self._failures.record()

@@ -19,7 +19,7 @@ from pipelines.scripts.spark_state.stored import NotCovered
 
 def groups_of(aggregate: Plan) -> list[Attribute]:
     """The grouping columns of a Catalyst `Aggregate`."""
-    return [each.toAttribute() for each in jvm.items(_parts(aggregate)._1())]
+    return [each.toAttribute() for each in jvm.items(jvm.aggregate_parts(aggregate)._1())]
 
 
 def constant_groups(aggregate: Plan) -> dict[int, Column]:
@@ -114,12 +114,8 @@ def _to_spark(call: Expression, theirs: Expression, columns: list[Column]) -> li
     return [total, columns[1]] if len(_fields(theirs)) > 1 else [F.when(~columns[1], total)]
 
 
-def _parts(aggregate: Plan) -> Plan:
-    return jvm.sql_object("catalyst.planning.PhysicalAggregation").unapply(aggregate).get()
-
-
 def _calls(aggregate: Plan) -> list[Expression]:
-    return jvm.items(_parts(aggregate)._2())
+    return jvm.items(jvm.aggregate_parts(aggregate)._2())
 
 
 def _fields(call: Expression) -> list[Attribute]:

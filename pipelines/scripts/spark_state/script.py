@@ -25,7 +25,7 @@ from pipelines.scripts.spark_state.query import QueryImport
 from pipelines.scripts.spark_state.sources import SETTLE, checked_starts
 from pipelines.scripts.spark_state.spool import SpooledQuery, SpooledStage
 from pipelines.scripts.spark_state.zone import needs_zone
-from pipelines.spark.session import is_stopped
+from pipelines.spark.java import is_stopped
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin

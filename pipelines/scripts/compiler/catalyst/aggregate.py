@@ -29,7 +29,7 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Fragment | None:
     """Build the plan node of a streaming aggregate: it aggregates partially, shuffles, merges with the stored buffers,
     and evaluates.
     """
-    parts = jvm.sql_object("catalyst.planning.PhysicalAggregation").unapply(plan).get()
+    parts = jvm.aggregate_parts(plan)
     named, calls, results = jvm.items(parts._1()), jvm.items(parts._2()), jvm.items(parts._3())
     named.sort(key=_is_session)
     groups, sessions = [each.toAttribute() for each in named], any(map(_is_session, named))

@@ -141,6 +141,18 @@ def project(columns: Iterable[Expression], child: Plan) -> Plan:
     return logical("Project", seq(columns), child)
 
 
+def substituted(expression: Expression, given: Mapping[int, Expression]) -> Expression:
+    """Replace the attributes with these ids."""
+    read = (each for each in items(expression.collectLeaves()) if kind(each) == "AttributeReference")
+    pairs = {each: given[found] for each in read if (found := identity(each)) in given}
+    return expression.transformUp(substitution(pairs)) if pairs else expression
+
+
+def aggregate_parts(aggregate: Plan) -> Any:
+    """A Scala tuple of an `Aggregate` node's grouping columns, distinct calls, result columns and child."""
+    return sql_object("catalyst.planning.PhysicalAggregation").unapply(aggregate).get()
+
+
 def fold_constants(plan: Plan) -> Plan:
     """The plan with constant expressions, and references to them, replaced by their values."""
     for rule in ("ConstantFolding", "FoldablePropagation") * 2:

@@ -64,7 +64,7 @@ def _labels(aggregate: Mapping[str, Any], optimized: Plan, query: Plan) -> list[
 
 def _call_ids(node: Plan) -> list[int]:
     """The ids of an Aggregate node's distinct calls, in their stored order. The optimizer keeps them."""
-    parts = jvm.sql_object("catalyst.planning.PhysicalAggregation").unapply(node).get()
+    parts = jvm.aggregate_parts(node)
     return [call.resultId().id() for call in jvm.items(parts._2())]
 
 

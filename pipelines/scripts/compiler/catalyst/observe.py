@@ -38,7 +38,7 @@ class Observation:
         self.name: str = plan.name()
         self._session = session
         aggregate = jvm.logical("Aggregate", jvm.seq(), plan.metrics(), plan.child(), jvm.option())
-        parts = jvm.sql_object("catalyst.planning.PhysicalAggregation").unapply(aggregate).get()
+        parts = jvm.aggregate_parts(aggregate)
         calls, self._results = jvm.items(parts._2()), jvm.items(parts._3())
         # The first gives the number of rows if no function has an argument.
         always = jvm.literal(True, jvm.sql_object("types.BooleanType"))

@@ -5,13 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from pyspark import SparkContext
-
 from pipelines.formats.avro.schema import DECIMAL, OURS, Parsed, parsed
 from pipelines.operators.expressions.from_avro import FromAvro
 from pipelines.operators.expressions.terms import Term
 from pipelines.operators.expressions.values import Unsupported, require
 from pipelines.plan.types import SqlType, alike
+from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Expression
 from pipelines.scripts.compiler.catalyst.lowering.decoding import declared_type, decoded, options_of
 from pipelines.scripts.compiler.catalyst.lowering.scope import Scope, arrow_type, lowers, setting
@@ -83,6 +82,5 @@ def _has_known_map_order() -> bool:
 
     Without its fast reader, the order also depends on the records before.
     """
-    java: Any = SparkContext._jvm
-    avro = java.org.apache.avro
-    return bool(avro.generic.GenericData.get().isFastReaderEnabled() and avro.util.Utf8("").hashCode() == 1)
+    data, text = jvm.java_class("org.apache.avro.generic.GenericData"), jvm.java_class("org.apache.avro.util.Utf8")
+    return bool(data.get().isFastReaderEnabled() and text("").hashCode() == 1)
