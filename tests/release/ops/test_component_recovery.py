@@ -28,12 +28,11 @@ from tests.support.ops.component_project import Project, failure
 from tests.support.ops.dagster_world import SQL, world
 from tests.support.pipeline import settings_for
 from tests.support.served import TOKEN, Server
-from tests.support.upgrade.installation import extract_release
+from tests.support.upgrade.installation import FIFTH_RELEASE, FOURTH_RELEASE, extract_release
 from tests.support.waiting import await_
 
 __all__ = ["world"]
 pytestmark = pytest.mark.full
-FIRST_RELEASE_WITH_COMPONENT = "4f96e3bb"
 
 
 @pytest.fixture
@@ -164,10 +163,12 @@ for catalog in (released, current):
 """
 
 
-def test_the_released_client_and_a_catalog_that_it_saved_still_work(kafka, tmp_path):
+@pytest.mark.parametrize(("release", "saved", "refreshed"), [(FOURTH_RELEASE, "4", "5"), (FIFTH_RELEASE, "6", "7")])
+def test_the_released_client_and_a_catalog_that_it_saved_still_work(kafka, tmp_path, release, saved, refreshed):
+    """`saved` and `refreshed` count the released client's sensors, with the release's catalog and with the new one."""
     name, released = f"p{uuid.uuid4().hex[:12]}", tmp_path / "released"
     released.mkdir()
-    extract_release(released, FIRST_RELEASE_WITH_COMPONENT, "client")
+    extract_release(released, release, "client")
     create_topic(kafka, name)
     settings = settings_for(tmp_path / "home", kafka)
     old_settings = settings.model_copy(update={"home": tmp_path / "old-home"})
@@ -178,7 +179,7 @@ def test_the_released_client_and_a_catalog_that_it_saved_still_work(kafka, tmp_p
         old.await_ready()
         assert old.post(SQL.format(topic=name, table="cities"), name).ok
         await_("the pipeline", lambda: new.get(f"/pipelines/{name}").ok)
-        for client, sensors in {released / "client": ["4", "5"], ROOT / "client": ["4", "7"]}.items():
+        for client, sensors in {released / "client": [saved, refreshed], ROOT / "client": [saved, "7"]}.items():
             path = os.pathsep.join(map(str, (client, ROOT / "tests" / "support" / "ops")))
             environment = {**os.environ, "PYTHONPATH": path, "ROLLFORWARD_API_TOKEN": TOKEN}
             command = [sys.executable, "-c", CLIENT, old.url, new.url, name, client]

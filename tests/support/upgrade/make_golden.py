@@ -1,6 +1,6 @@
 """Writes tests/support/upgrade/golden with the released code: `python -m tests.support.upgrade.make_golden`.
 
-With the argument `61e590fc`, `d46fe9da` or `4f96e3bb` it writes only the files of that release, which need no broker.
+With the commit of a release after 0.1.0, such as `1ad93fe9`, it writes only that release's files, which need no broker.
 
 Run it only to add a case, or after changing `scenario.py`. A golden test that fails means that the working tree no
 longer reads what users have stored, and new files would not change that.
@@ -23,6 +23,7 @@ from pipelines.settings import Settings
 from tests.support.own_broker import own_broker
 from tests.support.upgrade import scenario
 from tests.support.upgrade.installation import (
+    FIFTH_RELEASE,
     FIRST_RELEASE,
     FOURTH_RELEASE,
     HERE,
@@ -168,6 +169,7 @@ if __name__ == "__main__":
         SECOND_RELEASE: write_second_release,
         THIRD_RELEASE: partial(write_public_names, THIRD_RELEASE),
         FOURTH_RELEASE: partial(write_public_names, FOURTH_RELEASE),
+        FIFTH_RELEASE: partial(write_public_names, FIFTH_RELEASE),
     }
     for commit in sys.argv[1:] or writers:
         writers[commit]()

@@ -2,7 +2,14 @@
 
 import pytest
 
-from tests.support.upgrade.installation import FIRST_RELEASE, FOURTH_RELEASE, REPOSITORY, SECOND_RELEASE, THIRD_RELEASE
+from tests.support.upgrade.installation import (
+    FIFTH_RELEASE,
+    FIRST_RELEASE,
+    FOURTH_RELEASE,
+    REPOSITORY,
+    SECOND_RELEASE,
+    THIRD_RELEASE,
+)
 from tests.support.upgrade.make_golden import GOLDEN, list_public_names
 
 
@@ -15,6 +22,7 @@ RELEASED = {
     SECOND_RELEASE: parse((GOLDEN / f"public_names_{SECOND_RELEASE}.txt").read_text()),
     THIRD_RELEASE: parse((GOLDEN / f"public_names_{THIRD_RELEASE}.txt").read_text()),
     FOURTH_RELEASE: parse((GOLDEN / f"public_names_{FOURTH_RELEASE}.txt").read_text()),
+    FIFTH_RELEASE: parse((GOLDEN / f"public_names_{FIFTH_RELEASE}.txt").read_text()),
 }
 
 
