@@ -8,7 +8,9 @@ from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE
 from tests import ROOT
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/guides/production.md", "docs/guides/traces.md"])
+@pytest.mark.parametrize(
+    "page", ["README.md", "docs/guides/production.md", "docs/guides/traces.md", "docs/guides/upgrade.md"]
+)
 def test_an_install_command_names_the_locked_spark(page):
     locked = re.findall(r"^pyspark==\S+", (ROOT / "requirements.lock").read_text(), re.MULTILINE)
     assert locked == re.findall(r'pip install .*"(pyspark==.+)"', (ROOT / page).read_text())
