@@ -125,7 +125,11 @@ def _named_tests():
             by_file=True,
         ),
         _tests("simulation", "tests/integration/test_simulation.py::test_a_pool_with_standbys_is_exact_through_faults"),
-        _tests("upgrade", "tests/integration/upgrade", "tests/release/upgrade"),
+        replace(
+            _tests("upgrade", "tests/integration/upgrade", "tests/release/upgrade"),
+            needs=("systemd-analyze",),
+            reads=("docs/guides/upgrade.md",),
+        ),
         _tests("turns", "tests/release/pipelines/delivery/test_turns.py"),
         _tests("export", "tests/release/pipelines/scripts/test_export_state.py"),
         _in_parallel("interop", "tests/release/interop", by_file=True),

@@ -45,19 +45,21 @@ _NOT_INHERITED = ("ROLLFORWARD_", "DAGSTER_", "PYTHON", "VIRTUAL_ENV", "AWS_", "
 class Layout:
     """`stack` is an `ExitStack`, which stops everything."""
 
-    def __init__(self, root, stack):
+    added_settings = f"progress_timeout_s = {ALLOWANCE_S}"
+
+    def __init__(self, root, stack, page=PAGE):
         self.root = root
         self.home = root / "var/lib/rollforward/agent"
         self.hang_file = root / "hang"
         self.lake = root / "lake"
-        self.secrets = {name: secrets.token_hex(20) for name in re.findall(r"<[\w-]+>", PAGE)}
+        self.secrets = {name: secrets.token_hex(20) for name in re.findall(r"<[\w-]+>", page)}
         self.secrets["<s3-key>"] = secrets.token_hex(8)
         self._stack = stack
         self._units = {}
         self._environment = {name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)}
         self._environment["AWS_EC2_METADATA_DISABLED"] = "true"
         self._start_servers()
-        self._page = self._adapted_page()
+        self._page = self._adapted_page(page)
         self._prepare_shell()
 
     def build(self):
@@ -147,7 +149,7 @@ class Layout:
         self.prometheus = Prometheus.at(self.root / "prometheus")
         self._stack.callback(self.prometheus.stop)
 
-    def _adapted_page(self):
+    def _adapted_page(self, page):
         api_port = ports.free_port()
         self._api = f"http://{ports.HOST}:{api_port}"
         real = {
@@ -155,14 +157,14 @@ class Layout:
             "https://s3.example.com": self.s3.url,
             "http://alerts.example.com:9093": self.prometheus.url(ALERTMANAGER),
             "db.example.com/rollforward": self.database.url.partition("@")[2],
-            'agent = "main"': f'agent = "main"\nprogress_timeout_s = {ALLOWANCE_S}',
+            'agent = "main"': f'agent = "main"\n{self.added_settings}',
             "8088": api_port,
             "8089": ports.free_port(avoid={api_port}),
             "python3.11": f"python3.{sys.version_info.minor}",
             **{folder: f"{self.root}{folder}" for folder in ("/etc/", "/opt/", "/var/")},
             **self.secrets,
         }
-        page = re.sub("|".join(map(re.escape, real)), lambda found: str(real[found[0]]), PAGE)
+        page = re.sub("|".join(map(re.escape, real)), lambda found: str(real[found[0]]), page)
         assert "example.com" not in page
         return page
 

@@ -12,9 +12,9 @@ TIMEOUT_S = 120
 
 
 class Topics:
-    def __init__(self, bootstrap_servers):
+    def __init__(self, bootstrap_servers, **login):
         self.bootstrap_servers = bootstrap_servers
-        self._client = {"bootstrap.servers": bootstrap_servers}
+        self._client = {"bootstrap.servers": bootstrap_servers, **login}
         self._admin = AdminClient(self._client)
 
     def create(self, names, partitions):
