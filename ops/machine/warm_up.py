@@ -1,6 +1,7 @@
 """One-time work that makes drivers start faster: compile the Numba loops and make the JVM's class archive.
 
-`python -m ops.machine.warm_up` does what is missing. No driver waits for it: one that starts earlier is only slower.
+`python -m ops.machine.warm_up` does what is missing. No driver waits for it: one that starts earlier compiles for itself,
+which can exceed a store server's start timeout on a busy machine.
 """
 
 from __future__ import annotations
