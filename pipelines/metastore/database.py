@@ -11,7 +11,9 @@ deleted file, are discarded, and `prepare` recreates the tables if the database 
 from __future__ import annotations
 
 import re
+import sqlite3
 import threading
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -25,6 +27,7 @@ from sqlalchemy.orm import DeclarativeBase, Session
 from pipelines.config.postgres import DROP_SILENT_CLIENT, PRIMARY_ONLY
 from pipelines.config.urls import ENCODE_HINT, has_login
 from statestore.errors import Fault, FormatUnsupported, InvalidConfig, Unavailable
+from statestore.runtime.clock import Deadline
 
 # The newest migration. Compared first, because loading alembic would be most of a short command's time.
 NEWEST = "0016"
@@ -60,6 +63,8 @@ _POSTGRES = {
     "keepalives_count": 3,
     "tcp_user_timeout": 20_000,
 }
+# How long a statement waits for another connection's lock.
+_SQLITE_WAIT_S = 30
 # The SQLSTATE of a write to a server that is read-only.
 _READ_ONLY = "25006"
 # The connections that `one_connection` holds, by engine and thread.
@@ -127,7 +132,7 @@ def _engine(url: URL) -> Engine:
             event.listen(engine, "connect", _prepare_postgres)
             event.listen(engine, "handle_error", _leave_demoted_server)
         return engine
-    engine = create_engine(url, connect_args={"timeout": 30})
+    engine = create_engine(url, connect_args={"timeout": _SQLITE_WAIT_S})
     event.listen(engine, "connect", _prepare_sqlite)
     event.listen(engine, "begin", _begin_sqlite)
     if url.database:
@@ -250,9 +255,22 @@ def _prepare_sqlite(connection: Any, _record: Any) -> None:
     # The driver begins transactions only at the first write; `_begin_sqlite` does it instead.
     connection.isolation_level = None
     cursor = connection.cursor()
-    cursor.execute("PRAGMA journal_mode=WAL")
+    _switch_to_wal(cursor)
     cursor.execute("PRAGMA synchronous=NORMAL")
     cursor.close()
+
+
+def _switch_to_wal(cursor: sqlite3.Cursor) -> None:
+    """On a new database this upgrades a read lock, for which SQLite never waits. So the waiting is done here."""
+    deadline = Deadline(_SQLITE_WAIT_S)
+    while True:
+        try:
+            cursor.execute("PRAGMA journal_mode=WAL")
+            return
+        except sqlite3.OperationalError as error:
+            if not error.sqlite_errorname.startswith("SQLITE_BUSY") or deadline.has_passed:
+                raise
+        time.sleep(0.01)
 
 
 def _begin_sqlite(connection: Connection) -> None:

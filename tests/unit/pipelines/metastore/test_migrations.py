@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 import threading
 from contextlib import closing
 from pathlib import Path
@@ -128,6 +129,18 @@ def test_many_processes_may_open_a_new_database_at_once(url: str) -> None:
     for thread in threads:
         thread.join()
     assert [] == failed
+
+
+def test_the_first_open_of_sqlite_waits_for_another_writer(tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "new.db", check_same_thread=False)) as other:
+        other.execute("BEGIN IMMEDIATE")
+        release = threading.Timer(0.5, other.rollback)
+        release.start()
+        engine = open_database(f"sqlite:///{tmp_path}/new.db")
+        release.join()
+    with engine.connect() as connection:
+        assert "wal" == connection.scalar(text("PRAGMA journal_mode"))
+    engine.dispose()
 
 
 def test_tables_of_a_newer_release_are_rejected(url: str) -> None:
