@@ -27,15 +27,23 @@ _queries: dict[int, str] = {}
 
 @dataclass
 class Sample:
-    """Readings of one query's work: `positions` change when it advances, and `cpu_s` are by thread or process."""
+    """Readings of one query's work: `positions` change when it advances, and `cpu_s` are by thread or process.
+
+    `threads` are the native ids of the threads that work for it, and `all_threads` those of the whole process.
+    """
 
     positions: dict[object, object] = field(default_factory=dict)
     cpu_s: dict[object, float] = field(default_factory=dict)
     line: str = ""
     at: float = field(default_factory=time.monotonic)
+    threads: set[int] = field(default_factory=set)
+    all_threads: set[int] = field(default_factory=set)
 
     def shows_progress(self, before: Sample) -> bool:
-        """Whether a reading that both samples have shows work between them."""
+        """Whether a reading that both samples have, or a new thread, shows work between them."""
+        # A thread that lives for less than the time between two samples is never in both.
+        if before.all_threads and self.threads - before.all_threads:
+            return True
         if any(before.positions.get(key, value) != value for key, value in self.positions.items()):
             return True
         busy_s = _BUSY_SHARE * (self.at - before.at)
@@ -66,7 +74,10 @@ def sample_threads(query: str) -> Sample:
     sample = Sample()
     cpu_s = {thread.id: thread.user_time + thread.system_time for thread in psutil.Process().threads()}
     native_ids = {thread.ident: thread.native_id or 0 for thread in threading.enumerate()}
-    for thread, stack in _stacks_of(query).items():
+    stacks = _stacks_of(query)
+    sample.all_threads = set(native_ids.values())
+    sample.threads = {native_ids[thread] for thread in stacks.keys() & native_ids.keys()}
+    for thread, stack in stacks.items():
         sample.cpu_s[thread] = cpu_s.get(native_ids.get(thread, 0), 0.0)
         for depth, frame in enumerate(filter(_is_users, stack)):
             code = frame.f_code

@@ -143,6 +143,13 @@ def uses_a_pool(end):
         list(pool.map(lambda _row: end.wait(0.05), range(2000)))
 
 
+def starts_threads(end):
+    while not end.is_set():
+        thread = threading.Thread(target=lambda: end.wait(0.05))
+        thread.start()
+        thread.join()
+
+
 @contextmanager
 def running(query, function):
     end = threading.Event()
@@ -156,12 +163,17 @@ def running(query, function):
         thread.join()
 
 
-@pytest.mark.parametrize("function", [computes, sends_rows, uses_a_pool])
+@pytest.mark.parametrize("function", [computes, sends_rows, uses_a_pool, starts_threads])
 def test_a_function_that_keeps_working_is_a_sign(function):
+    def has_sign():
+        """Compare consecutive samples, as the monitor does. Only `computes` may pass by its CPU time."""
+        samples.append(sample_threads("q") if function is computes else replace(sample_threads("q"), cpu_s={}))
+        return samples[-1].shows_progress(samples[-2])
+
     with running("q", function):
-        for _ in range(2):
-            before = sample_threads("q")
-            await_("a sign", lambda before=before: sample_threads("q").shows_progress(before))
+        samples = [sample_threads("q")]
+        for _ in range(3):
+            await_("a sign", has_sign)
 
 
 @pytest.mark.parametrize("function", [blocks, polls])
