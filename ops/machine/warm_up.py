@@ -1,7 +1,7 @@
 """One-time work that makes drivers start faster: compile the Numba loops and make the JVM's class archive.
 
-`python -m ops.machine.warm_up` does what is missing. No driver waits for it: one that starts earlier compiles for itself,
-which can exceed a store server's start timeout on a busy machine.
+`python -m ops.machine.warm_up` does what is missing. It is optional: without it, the first process that needs a
+loop compiles it for all others.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from pipelines.spark.class_archive import archive_exists, archive_path, is_suppo
 
 _LOCK_TIMEOUT_S = 900.0
 _LOWEST_PRIORITY = 19
+_BACKGROUND_FLAG = "--background"
 
 
 def cached_archive(settings: Settings) -> Path:
@@ -37,10 +38,11 @@ def lacks_archive(settings: Settings) -> bool:
     return settings.class_archive is None and is_supported(settings) and not archive_exists(cached_archive(settings))
 
 
-def warm_up(settings: Settings) -> None:
+def warm_up(settings: Settings, *, is_background: bool = False) -> None:
     """Compile the Numba loops and make the JVM's class data sharing archive, unless they are cached.
 
-    Waits for any other process that is doing the same.
+    Waits for any other process that is doing the same. With `is_background`, the archive is made at the lowest priority.
+    The loops never are, because drivers may be waiting for them.
     """
     from pipelines.engine import jit_warmup
     from statestore.server import service
@@ -52,12 +54,14 @@ def warm_up(settings: Settings) -> None:
         jit_warmup.ready()
         service.preload(())
         if lacks_archive(settings):
+            if is_background:
+                os.nice(_LOWEST_PRIORITY)
             make_archive(settings, archive)
 
 
 def in_background(settings: Settings) -> None:
-    """Build the Numba and JVM class caches that speed up driver starts, in a detached process of lowest priority."""
-    os.setpriority(os.PRIO_PROCESS, _spawn(settings, detached=True).pid, _LOWEST_PRIORITY)
+    """Build the Numba and JVM class caches that speed up driver starts, in a detached process."""
+    _spawn(settings, detached=True)
 
 
 @contextmanager
@@ -77,7 +81,7 @@ def concurrently(settings: Settings) -> Iterator[subprocess.Popen[bytes]]:
 def _spawn(settings: Settings, *, detached: bool) -> subprocess.Popen[bytes]:
     paths = {"ROLLFORWARD_JAVA_HOME": settings.java_home, "ROLLFORWARD_CLASS_ARCHIVE": settings.class_archive}
     return subprocess.Popen(
-        [sys.executable, "-m", "ops.machine.warm_up"],
+        [sys.executable, "-m", "ops.machine.warm_up", *([_BACKGROUND_FLAG] if detached else [])],
         env=child_environment(**{name: str(path) for name, path in paths.items() if path is not None}),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
@@ -92,4 +96,4 @@ if __name__ == "__main__":
     from statestore.runtime import logs
 
     logs.to_stderr(structlog.dev.ConsoleRenderer(colors=False))
-    warm_up(load_settings())
+    warm_up(load_settings(), is_background=_BACKGROUND_FLAG in sys.argv)

@@ -1,14 +1,9 @@
-"""Numba decorators, which compile a Python function to machine code on its first call.
-
-The code is cached next to the module, or in the user's cache directory if that is read-only, so not every process
-compiles it. If the cache cannot be written or is corrupt, the process compiles its own.
-"""
+"""Numba decorators, which compile a Python function to machine code on its first call. `jit_cache` keeps that code."""
 
 from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, ParamSpec, TypeVar, cast
 
 import llvmlite.binding
@@ -17,7 +12,8 @@ import numpy as np
 import numpy.typing as npt
 import structlog
 from numba import types
-from numba.core.caching import FunctionCache
+
+from statestore.columnar.jit_cache import use_cache
 
 log = structlog.get_logger()
 
@@ -46,33 +42,10 @@ def compiled_without_refcounts(function: Callable[P, T]) -> Callable[P, T]:
 def _machine_code(function: Callable[P, T], **options: Any) -> Callable[P, T]:
     made: Any = numba.njit(nogil=True, **options)(function)
     try:
-        # Like `cache=True`, but tolerates corrupt cache files.
-        made._cache = _TolerantCache(function)
+        use_cache(made)
     except RuntimeError as error:
         log.debug("Numba cache is not available", function=function.__qualname__, error=str(error))
     return cast(Callable[P, T], made)
-
-
-class _TolerantCache(FunctionCache):
-    """A Numba cache that ignores corrupt files. Numba does not sync them, so a power loss can leave garbage.
-
-    They are pickles, so reading a corrupt one can raise any exception. So can writing, which reads the index first.
-    """
-
-    def load_overload(self, signature: Any, context: Any) -> Any:
-        try:
-            return super().load_overload(signature, context)
-        except Exception as error:
-            log.info("could not read the Numba cache", function=self._name, error=str(error))
-            with suppress(OSError):
-                self.flush()
-            return None
-
-    def save_overload(self, signature: Any, data: Any) -> None:
-        try:
-            super().save_overload(signature, data)
-        except Exception as error:
-            log.info("could not write the Numba cache", function=self._name, error=str(error))
 
 
 def inlined(function: Callable[P, T]) -> Callable[P, T]:

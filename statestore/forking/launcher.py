@@ -21,9 +21,10 @@ from statestore.forking import linux
 from statestore.forking.process import Child, ForkedProcess
 from statestore.forking.server import NO, YES
 from statestore.runtime.clock import Deadline
+from statestore.runtime.compiling import is_compiling
 
 log = structlog.get_logger()
-_IMPORT_S, _FORK_S, _MIN_WAIT_S = 60.0, 10.0, 0.01
+_IMPORT_S, _FORK_S, _POLL_S, _MIN_WAIT_S = 60.0, 10.0, 0.5, 0.01
 # Importing Arrow would start a thread for jemalloc. OpenBLAS ends its own threads before a fork.
 _NO_THREADS = {"JE_ARROW_MALLOC_CONF": "background_thread:false"}
 
@@ -136,11 +137,15 @@ class ForkServer:
 
     def _can_fork(self, server: socket.socket) -> bool:
         """Wait for the end of the server's imports. Its only message stays in the socket, for later calls."""
-        server.settimeout(max(_MIN_WAIT_S, self._imports.left_s))
-        try:
-            return server.recv(1, socket.MSG_PEEK) != NO
-        except TimeoutError:
-            return False
+        while True:
+            server.settimeout(max(_MIN_WAIT_S, min(_POLL_S, self._imports.left_s)))
+            try:
+                return server.recv(1, socket.MSG_PEEK) != NO
+            except TimeoutError:
+                if (running := self._running) is not None and is_compiling(running[0].pid):
+                    self._imports.restart()
+                elif self._imports.has_passed:
+                    return False
 
     def stop(self) -> None:
         """Kill the server, which has no state. The children go on, and the next launch starts another."""

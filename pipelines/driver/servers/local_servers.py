@@ -23,6 +23,7 @@ from pipelines.host.processes import disk_bytes, runs, waits_for_disk
 from statestore.errors import EXIT_FENCED, Fenced, Unavailable
 from statestore.forking.process import Child
 from statestore.runtime.clock import Deadline
+from statestore.runtime.compiling import is_compiling
 from statestore.server import protocol
 from statestore.server.client import StoreClient, require_answer
 
@@ -104,6 +105,8 @@ class LocalServers:
                     return StoreClient(socket, pipeline=self._pipeline)
                 except Unavailable as error:
                     log.debug("waiting for the store server to start", error=str(error))
+            elif is_compiling(process.pid):
+                deadline.restart()
             time.sleep(0.02)
         process.kill()
         raise Unavailable("timed out waiting for the store server to start", log=self._log_file, seconds=_START_S)

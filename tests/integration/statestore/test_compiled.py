@@ -6,12 +6,14 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from statestore.columnar.jit import compiled, read_only
+from statestore.runtime import compiling
 
 PROGRAM = """
 import sys
@@ -56,6 +58,30 @@ def test_machine_code_is_cached_for_other_processes(tmp_path: Path) -> None:
     (tmp_path / "loop.py").write_text(LOOP)
     assert run(tmp_path) == "45 0"
     assert run(tmp_path) == "45 1"
+
+
+def test_only_one_of_several_processes_compiles(tmp_path: Path) -> None:
+    (tmp_path / "loop.py").write_text(LOOP)
+    with ThreadPoolExecutor(3) as pool:
+        assert ["45 0", "45 1", "45 1"] == sorted(pool.map(run, [tmp_path] * 3))
+
+
+def test_a_process_goes_on_without_a_lock_that_is_never_released(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(compiling, "_WAIT_S", 0.1)
+    with compiling.compile_lock(tmp_path / "loop"), compiling.compile_lock(tmp_path / "loop"):
+        assert compiling.is_compiling(os.getpid())
+    assert not compiling.is_compiling(os.getpid())
+
+
+def test_a_change_to_another_file_is_compiled_in(tmp_path: Path) -> None:
+    loop = LOOP.replace("return found", "return other.scaled(found) + ADDED")
+    (tmp_path / "loop.py").write_text(f"import other\nfrom other import ADDED\n{loop}")
+    other = "from statestore.columnar.jit import inlined\nADDED = {}\nFACTOR = {}\nscaled = inlined(lambda n: {})\n"
+    results = []
+    for version in [(0, 1, "n * FACTOR"), (1, 1, "n * FACTOR"), (1, 2, "n * FACTOR"), (1, 2, "n - FACTOR")]:
+        (tmp_path / "other.py").write_text(other.format(*version))
+        results.append(run(tmp_path))
+    assert ["45 0", "46 0", "91 0", "44 0", "44 1"] == [*results, run(tmp_path)]
 
 
 @pytest.mark.full

@@ -28,6 +28,10 @@ if at_import == "numpy":
     from numpy import random
 if at_import == "thread":
     threading.Thread(target=time.sleep, args=(60,), daemon=True).start()
+if at_import == "compiles":
+    from statestore.runtime.compiling import compile_lock
+    with compile_lock(__file__):
+        time.sleep(3)
 if "--serve-forks" in sys.argv:
     server = os.getpid()
     serve_forks(Installation(time.time()).is_current)
@@ -150,3 +154,12 @@ def test_the_server_exits_with_a_killed_launcher(forks):
         [server] = psutil.Process(process.pid).children()
         process.kill()
     await_("its end", lambda: not runs(server.pid))
+
+
+def test_the_time_in_which_a_server_compiles_does_not_count(forks, tmp_path, monkeypatch):
+    forks.server.use_environment(forks.environment | {"AT_IMPORT": "compiles"})
+    forks.server.start()
+    await_("the compilation", lambda: any(tmp_path.glob("*.compile.lock")))
+    # The time for its imports is over.
+    monkeypatch.setattr(forks.server._imports, "_at", 0)
+    assert "compiles" == forks.launch()[1]["at_import"]
