@@ -33,6 +33,7 @@ class Write:
     options: with their names as given, because they are case-sensitive for JDBC drivers.
     layout: calls of `partitionBy` and the like, with their JVM arguments.
     table: the name of a catalog table. `is_insert`: the call is `insertInto`.
+    table_location: the table property `location` of a `writeTo`.
     plain: runs the write through Spark unchanged. It optionally takes another DataFrame and additional options.
     """
 
@@ -43,6 +44,7 @@ class Write:
     layout: list[tuple[str, tuple[Any, ...]]] = field(default_factory=list)
     table: str | None = None
     is_insert: bool = False
+    table_location: str = ""
     plain: Callable[..., None] = field(default=lambda _frame=None, **_options: None, repr=False)
 
     @property

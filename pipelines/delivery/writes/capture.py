@@ -1,7 +1,8 @@
 """Intercepts `DataFrame.write` and `DataFrame.writeTo` while a `foreachBatch` function runs.
 
 PySpark's writers pass every call on to a JVM object. A writer that is made during a batch gets a stand-in for that
-object, which notes the settings and hands the final call to the batch. Other writers get one only to be checked.
+object, which notes the settings and hands the final call to the batch. Other writers get one only to be checked
+or skipped.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ _this_thread = threading.local()
 # By the id of a batch's session, for the threads that its function starts.
 _by_session: dict[int, Handler] = {}
 _checks: list[Handler] = []
+_skips: list[Callable[[Write], bool]] = []
 _installing = threading.Lock()
 
 
@@ -55,6 +57,13 @@ def check_all(check: Handler) -> None:
     _checks.append(check)
 
 
+def skip_if(skips: Callable[[Write], bool]) -> None:
+    """From now on, leave out the writes outside `capturing` for which `skips` is true."""
+    with _installing:
+        install()
+    _skips.append(skips)
+
+
 def _handler_of(frame: DataFrame) -> Handler | None:
     return getattr(_this_thread, "handler", None) or _by_session.get(id(frame.sparkSession))
 
@@ -75,7 +84,7 @@ def _intercepting(initialize: Callable[..., None], attribute: str) -> Callable[.
     @wraps(initialize)
     def __init__(self: Any, df: DataFrame, *table: str) -> None:
         initialize(self, df, *table)
-        if _checks or _handler_of(df) is not None:
+        if _checks or _skips or _handler_of(df) is not None:
             setattr(self, attribute, _StandIn(getattr(self, attribute), Write(df, table=next(iter(table), None))))
 
     return __init__
@@ -104,10 +113,10 @@ class _StandIn:
         write.plain = partial(self._plain, tuple(self._calls), method, arguments)
         for check in _checks:
             check(write)
-        if handler is None:
-            write.plain()
-        else:
+        if handler is not None:
             handler(write)
+        elif not any(skips(write) for skips in _skips):
+            write.plain()
         return None
 
     def _plain(
@@ -139,6 +148,8 @@ class _StandIn:
                 write.options = {key: old for key, old in write.options.items() if key.lower() != name.lower()}
                 if value is not None:
                     write.options[name] = value
+        elif method == "tableProperty" and arguments[0] == "location":
+            write.table_location = arguments[1]
         elif method in _LAYOUT_CALLS:
             write.layout.append((method, arguments))
 

@@ -30,6 +30,13 @@ class Connection:
         self._connection.setAutoCommit(True)
         self._quote: str = self._connection.getMetaData().getIdentifierQuoteString()
         self._timeout_s: int = options.queryTimeout()
+        self._sql = sql
+        self._options = options
+
+    def has_table(self) -> bool:
+        """Whether the write's table exists, by Spark's own test."""
+        jdbc = self._sql.execution.datasources.jdbc
+        return bool(jdbc.JdbcUtils.tableExists(self._connection, jdbc.JdbcOptionsInWrite(self._options.parameters())))
 
     def quoted(self, name: str) -> str:
         """A column name as an identifier."""
