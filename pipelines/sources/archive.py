@@ -21,7 +21,7 @@ import pyarrow as pa
 import structlog
 
 from statestore.config import KafkaConfig, ObjectsConfig
-from statestore.errors import DataCorrupted, InvalidConfig, RollforwardError, Unrecoverable
+from statestore.errors import DataCorrupted, InvalidConfig, RollforwardError, Unavailable, Unrecoverable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin, Topic
 from statestore.kafka.offsets import OffsetsGone
@@ -241,11 +241,25 @@ def _archive(
     for until, records in _cut(reader.read(name, partition, start=at, end=end), end, records_max):
         on_progress(f"{name} {partition}", f"{until:,} of {end:,}")
         if not archive.put(partition, at, until, records):
+            _require_listed(archive, partition, at)
             # Another archiver is running, and continues from here.
             break
         reach("archive.put")
         at, total, files = until, total + len(records), files + 1
     return Archived(name, partition, first, at, total, files)
+
+
+def _require_listed(archive: Archive, partition: int, start: int) -> None:
+    """Raise `Unavailable` unless the listing reaches an existing file. Otherwise every run would stop at that file."""
+    pieces = archive.pieces(partition)
+    if not pieces or pieces[-1].start < start:
+        raise Unavailable(
+            "object storage does not list a file of the archive, so no records were added after it",
+            topic=archive.topic.name,
+            partition=partition,
+            offset=start,
+            hint="archive again; if it persists, use storage whose listings are consistent",
+        )
 
 
 def _require_not_truncated(topic: Topic, admin: Admin, partition: int, at: int) -> None:

@@ -18,7 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from statestore.errors import InvalidConfig, InvalidInput, RollforwardError
+from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait_random_exponential
+
+from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable
 
 _KEY = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]*(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*")
 # Spark and Delta skip a file whose name starts with an underscore.
@@ -27,6 +29,20 @@ PROBE_KEY = "_conditional_write_probe"
 
 class ObjectMissing(RollforwardError):
     """No object has this key."""
+
+
+class DeletionFailed(Unavailable):
+    """The successful reply to a bulk delete reports a transient failure. Client libraries do not retry that."""
+
+
+def deletion_retries(attempts: int) -> Retrying:
+    """The policy that repeats a request after `DeletionFailed`."""
+    return Retrying(
+        retry=retry_if_exception_type(DeletionFailed),
+        stop=stop_after_attempt(attempts),
+        wait=wait_random_exponential(0.5, max=15),
+        reraise=True,
+    )
 
 
 @dataclass(frozen=True)
@@ -64,6 +80,8 @@ class ObjectStore(ABC):
     """
 
     parallel: int = 4
+    # Whether the provider guarantees that a listing is up to date. NFS and some S3-compatible servers do not.
+    has_consistent_listings: bool = False
 
     @property
     @abstractmethod
@@ -94,8 +112,11 @@ class ObjectStore(ABC):
         """The objects whose keys start with `prefix`, in key order. Some servers also list incomplete uploads."""
 
     @abstractmethod
-    def delete(self, keys: Iterable[str]) -> None:
-        """Delete objects. A missing one is not an error."""
+    def delete(self, keys: Iterable[str], before_request: Callable[[], None] = lambda: None) -> None:
+        """Delete objects. A missing one is not an error.
+
+        `before_request` is called before each request, possibly in several threads at once. It may raise to prevent it.
+        """
 
     @abstractmethod
     def refresh(self, key: str) -> bool:
@@ -161,6 +182,15 @@ class RemoteObjects(ObjectStore):
     """An object store on a server, which may lose the reply to a conditional write, or ignore its condition."""
 
     _has_conditional_writes = False
+
+    def list(self, prefix: str) -> Iterator[ObjectInfo]:
+        # obstore and S3's directory buckets list only whole folders, and in any order.
+        listed = self._list_folder(prefix[: prefix.rfind("/") + 1])
+        yield from sorted((info for info in listed if info.key.startswith(prefix)), key=lambda info: info.key)
+
+    @abstractmethod
+    def _list_folder(self, folder: str) -> Iterator[ObjectInfo]:
+        """The objects at any depth under `folder`, which is empty or ends with a slash."""
 
     def put_if_absent(self, key: str, body: bytes) -> bool:
         self.require_conditional_writes()

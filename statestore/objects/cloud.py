@@ -9,7 +9,7 @@ Its errors quote the request's URL, whose query can be a secret. They are never 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -21,13 +21,22 @@ from obstore.store import AzureStore, GCSStore
 
 from statestore.config import ObjectsConfig
 from statestore.errors import Fault, InvalidConfig, RollforwardError, Unavailable
-from statestore.objects.base import ObjectInfo, ObjectMissing, RemoteObjects, require_key
+from statestore.objects.base import (
+    DeletionFailed,
+    ObjectInfo,
+    ObjectMissing,
+    RemoteObjects,
+    deletion_retries,
+    require_key,
+)
 from statestore.objects.throttle import Throttle
 
 log = structlog.get_logger(__name__)
 
 # obstore has no error class for most statuses, and none at all for those of a listing.
 _STATUS = re.compile(r"status code: (\d{3})")
+# On Azure every delete is a Blob Batch, which reports a failure inside a reply of status 202.
+_BATCH_STATUS = re.compile(r"\(code: (\d{3})\)")
 # Only the debug output says why a request could not be sent.
 _NETWORK_CAUSE = re.compile("InvalidCertificate|dns error|Connection refused|TimedOut")
 _DENIED = {401: Fault.AUTHENTICATION, 403: Fault.AUTHORIZATION}
@@ -39,9 +48,12 @@ _REQUEST_TIMEOUT_FACTOR = 4
 class CloudObjects(RemoteObjects):
     """The objects under a `gs://`, `az://` or `abfss://` URL. The bucket or container has to exist."""
 
+    has_consistent_listings = True
+
     def __init__(self, config: ObjectsConfig) -> None:
         self._url = config.url.rstrip("/")
         self.parallel = config.parallel
+        self._attempts = config.attempts
         self._part_bytes = config.part_bytes
         self._throttle = Throttle(config.bandwidth_bytes_per_s)
         timeout = timedelta(seconds=config.timeout_s)
@@ -78,7 +90,8 @@ class CloudObjects(RemoteObjects):
 
     def _translated(self, what: str, key: str, error: Exception) -> RollforwardError:
         text = _text(error)
-        status = int(found[1]) if (found := _STATUS.search(text)) else 0
+        in_batch = _BATCH_STATUS.search(text)
+        status = int(found[1]) if (found := in_batch or _STATUS.search(text)) else 0
         # Only the error of a local file has an errno. For a write or a listing, it is the bucket that is missing.
         if isinstance(error, FileNotFoundError) and error.errno is None and what not in ("put", "upload", "list"):
             return ObjectMissing("object is missing", key=key, url=self.url)
@@ -87,17 +100,21 @@ class CloudObjects(RemoteObjects):
             if status in _DENIED:
                 fields["fault"] = (Fault.AUTHENTICATION if "AuthenticationFailed" in text else _DENIED[status]).value
             return InvalidConfig(f"object storage rejected the request: {what}", **fields, hint=_CREDENTIALS_HINT)
+        if what == "delete" and status in (409, 412):
+            hint = "check for an immutability policy, and for a lease or snapshot of the blob"
+            return InvalidConfig(f"object storage rejected the request: {what}", **fields, hint=hint)
+        transient = DeletionFailed if in_batch else Unavailable
         if status in (429, 503):
             fields |= {
                 "fault": Fault.THROTTLING.value,
                 "hint": "lower snapshot_parallel, or raise the storage's rate limit",
             }
-            return Unavailable(f"object storage is throttling requests: {what}", **fields)
+            return transient(f"object storage is throttling requests: {what}", **fields)
         fields |= {
             "fault": Fault.UNREACHABLE.value,
             "hint": "check that it is reachable, and that this machine has credentials",
         }
-        return Unavailable(f"object storage is not responding: {what}", **fields)
+        return transient(f"object storage is not responding: {what}", **fields)
 
     def put(self, key: str, body: bytes) -> None:
         with self._errors("put", key):
@@ -128,19 +145,30 @@ class CloudObjects(RemoteObjects):
             found = self._store.head(require_key(key))
         return ObjectInfo(key, found["size"], found["last_modified"].timestamp())
 
-    def list(self, prefix: str) -> Iterator[ObjectInfo]:
-        # obstore lists only whole folders, and promises no order.
-        with self._errors("list", prefix):
-            listed = self._store.list(prefix.rpartition("/")[0] or None).collect()
-        for found in sorted(listed, key=lambda each: each["path"]):
-            if found["path"].startswith(prefix):
-                yield ObjectInfo(found["path"], found["size"], found["last_modified"].timestamp())
+    def _list_folder(self, folder: str) -> Iterator[ObjectInfo]:
+        with self._errors("list", folder):
+            listed = self._store.list(folder.removesuffix("/") or None).collect()
+        return (ObjectInfo(found["path"], found["size"], found["last_modified"].timestamp()) for found in listed)
 
-    def delete(self, keys: Iterable[str]) -> None:
-        # obstore's bulk delete stops at the first missing object.
-        self._all([(require_key(key),) for key in keys], self._delete)
+    def delete(self, keys: Iterable[str], before_request: Callable[[], None] = lambda: None) -> None:
+        in_doubt: list[Unavailable] = []
 
-    def _delete(self, key: str) -> None:
+        def one(key: str) -> None:
+            try:
+                deletion_retries(self._attempts)(self._delete, key, before_request)
+            except Unavailable as error:
+                in_doubt.append(error)
+                raise
+
+        try:
+            # obstore's bulk delete stops at the first missing object.
+            self._all([(require_key(key),) for key in keys], one)
+        except InvalidConfig as rejection:
+            # The caller must learn that a concurrent request may still take effect.
+            raise next(iter(in_doubt), rejection) from None
+
+    def _delete(self, key: str, before_request: Callable[[], None]) -> None:
+        before_request()
         with suppress(ObjectMissing), self._errors("delete", key):
             self._store.delete(key)
 

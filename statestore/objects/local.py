@@ -11,7 +11,7 @@ import os
 import shutil
 import time
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -144,8 +144,9 @@ class LocalObjects(ObjectStore):
                 if path.is_file() and not path.is_relative_to(self._temporary):
                     yield path
 
-    def delete(self, keys: Iterable[str]) -> None:
+    def delete(self, keys: Iterable[str], before_request: Callable[[], None] = lambda: None) -> None:
         for key in keys:
+            before_request()
             with self._errors("delete", key):
                 self._path(key).unlink(missing_ok=True)
 

@@ -11,7 +11,7 @@ rate. The manager does not support `If-None-Match`, so only small bodies can be 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -31,7 +31,15 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_attempt
 
 from statestore.config import ObjectsConfig
 from statestore.errors import Fault, InvalidConfig, RollforwardError, Unavailable
-from statestore.objects.base import ObjectInfo, ObjectMissing, RemoteObjects, UnfinishedUpload, require_key
+from statestore.objects.base import (
+    DeletionFailed,
+    ObjectInfo,
+    ObjectMissing,
+    RemoteObjects,
+    UnfinishedUpload,
+    deletion_retries,
+    require_key,
+)
 from statestore.objects.s3_client import new_client
 from statestore.objects.throttle import Throttle
 
@@ -80,6 +88,8 @@ class S3Objects(RemoteObjects):
         with self._errors("connect"):
             self._client = new_client(config)
             self._transfers = create_transfer_manager(self._client, _transfer_config(config))
+        # A variable or a profile can name another server too.
+        self.has_consistent_listings = self._client.meta.endpoint_url.endswith(".amazonaws.com")
 
     @property
     def url(self) -> str:
@@ -188,32 +198,41 @@ class S3Objects(RemoteObjects):
             return None
         return ObjectInfo(key, about["ContentLength"], about["LastModified"].timestamp())
 
-    def list(self, prefix: str) -> Iterator[ObjectInfo]:
+    def _list_folder(self, folder: str) -> Iterator[ObjectInfo]:
         pages = self._client.get_paginator("list_objects_v2").paginate(
-            Bucket=self._bucket, Prefix=self._prefix + prefix
+            Bucket=self._bucket, Prefix=self._prefix + folder
         )
-        with self._errors("list", prefix):
+        with self._errors("list", folder):
             for page in pages:
                 for found in page.get("Contents", []):
                     key = found["Key"].removeprefix(self._prefix)
                     yield ObjectInfo(key, found["Size"], found["LastModified"].timestamp())
 
-    def delete(self, keys: Iterable[str]) -> None:
+    def delete(self, keys: Iterable[str], before_request: Callable[[], None] = lambda: None) -> None:
         names = [self._key(key) for key in keys]
         for start in range(0, len(names), _DELETE_MAX):
-            with self._errors("delete"):
-                errors = self._delete(names[start : start + _DELETE_MAX])
-            failed = [error for error in errors if error.get("Code") not in _MISSING]
-            if failed:
-                raise Unavailable(
-                    "objects could not be deleted", url=self.url, failed=len(failed), error=failed[0].get("Message")
-                )
+            self._delete_batch(names[start : start + _DELETE_MAX], before_request)
 
-    def _delete(self, names: Sequence[str]) -> Sequence[dict[str, str]]:
+    def _delete_batch(self, names: Sequence[str], before_request: Callable[[], None]) -> None:
+        """Delete as many objects as one request can name, and try again those that the reply lists as failed."""
+        for attempt in deletion_retries(self._attempts):
+            with attempt, self._errors("delete"):
+                failed = [each for each in self._delete(names, before_request) if each.get("Code") not in _MISSING]
+                if not failed:
+                    return
+                names = [each["Key"] for each in failed]
+                cause = ClientError({"Error": failed[0]}, "DeleteObjects")
+                error = self._client_error("delete", names[0].removeprefix(self._prefix), cause)
+                if isinstance(error, Unavailable):
+                    raise DeletionFailed(error.message, hint=error.hint, **error.fields)
+                raise error
+
+    def _delete(self, names: Sequence[str], before_request: Callable[[], None]) -> Sequence[dict[str, str]]:
         """Delete objects, and return the per-object errors.
 
         Falls back from a bulk request to one request per object.
         """
+        before_request()
         try:
             objects = {"Objects": [{"Key": name} for name in names], "Quiet": True}
             errors: Sequence[dict[str, str]] = self._client.delete_objects(Bucket=self._bucket, Delete=objects).get(
@@ -224,6 +243,7 @@ class S3Objects(RemoteObjects):
             if _code(error) not in _UNSUPPORTED:
                 raise
         for name in names:
+            before_request()
             try:
                 self._client.delete_object(Bucket=self._bucket, Key=name)
             except ClientError as error:

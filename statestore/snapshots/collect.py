@@ -17,6 +17,7 @@ after such a request, a mark is left in place for a while.
 from __future__ import annotations
 
 import math
+import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -42,7 +43,7 @@ from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository, UnreadableManifest
 from statestore.snapshots.retention import Selection, select_snapshots
 
-# Keys deleted between two checks of the mark's expiry. This is also S3's limit for one request.
+# S3's limit for one request. Other storage needs a request for each key.
 _DELETE_BATCH_KEYS = 1000
 # Longer than a timed-out request can stay in flight.
 _IN_FLIGHT_MAX_S = 900.0
@@ -226,10 +227,17 @@ def _is_still_old(repository: Repository, file: ObjectInfo, config: SnapshotConf
 
 
 def _delete(repository: Repository, mark: Lease, keys: list[str], point: str) -> None:
+    lock = threading.Lock()
+
+    def renew() -> None:
+        with lock:
+            renew_mark(repository.objects, mark)
+
     for start in range(0, len(keys), _DELETE_BATCH_KEYS):
-        renew_mark(repository.objects, mark)
+        # A failure here leaves no request in doubt.
+        renew()
         try:
-            repository.objects.delete(keys[start : start + _DELETE_BATCH_KEYS])
+            repository.objects.delete(keys[start : start + _DELETE_BATCH_KEYS], renew)
         except Unavailable as error:
             raise DeletionInDoubt(error.message, hint=error.hint, **error.fields) from error
         reach(point)

@@ -14,6 +14,10 @@ age again before deleting it. So even a listing that is hours old is harmless: a
 deleted, and a deleted file that it still shows is old enough to be refreshed here, which finds it missing. Only
 the files of a snapshot that is deleted early (`retention`) depend on the leases alone, and so on consistent listings.
 
+A refresh overwrites the object, and soft delete or versioning keeps every overwritten copy. So where listings are known
+to be consistent, the files of the newest manifest are not refreshed. The leases protect them, and so does that manifest
+if this process is paused beyond its pin.
+
 A crash at any point leaves only unreferenced files, a pin that expires and a local copy. All are cleaned up later.
 """
 
@@ -152,9 +156,8 @@ def _upload(
     config: SnapshotConfig,
 ) -> dict[str, int]:
     """Upload the files that cannot be reused, and return their sizes by SHA-256."""
-    missing = {
-        file.sha256: file for file in files if not _is_reusable(repository, present.get(file.sha256), file, pin, config)
-    }
+    reusable = _reusable(repository, files, present, pin.now_s - config.minimum_age_s / 2)
+    missing = {file.sha256: file for file in files if file.sha256 not in reusable}
 
     def arrived(_path: Path, _key: str) -> None:
         reach("snapshot.in-upload")
@@ -165,15 +168,14 @@ def _upload(
     return {sha256: file.bytes for sha256, file in missing.items()}
 
 
-def _is_reusable(
-    repository: Repository, found: ObjectInfo | None, file: SnapshotFile, pin: DatedLease, config: SnapshotConfig
-) -> bool:
-    """Whether the stored file can be reused; an old one is refreshed first.
-
-    A wrong size means an interrupted upload.
-    """
-    if found is None or found.bytes != file.bytes:
-        return False
-    if pin.now_s - found.modified_at_s < config.minimum_age_s / 2:
-        return True
-    return repository.objects.refresh(found.key)
+def _reusable(
+    repository: Repository, files: tuple[SnapshotFile, ...], present: dict[str, ObjectInfo], old_until_s: float
+) -> set[str]:
+    """The SHA-256 of each file that need not be uploaded. Refreshes those that are old and have no other protection."""
+    objects = repository.objects
+    # A wrong size means an interrupted upload.
+    whole = {file.sha256 for file in files if file.sha256 in present and present[file.sha256].bytes == file.bytes}
+    old = {sha256 for sha256 in whole if present[sha256].modified_at_s <= old_until_s}
+    if old and objects.has_consistent_listings and (newest := repository.newest_readable(history=False)):
+        old -= {file.sha256 for file in newest.files}
+    return whole - {sha256 for sha256 in sorted(old) if not objects.refresh(present[sha256].key)}

@@ -156,11 +156,12 @@ class FaultyObjects(ObjectStore):
         now, later = (lambda: _done(self.inner.upload(path, key))), (lambda: _done(self.inner.put(key, body)))
         self._write("upload", key, now, later=later)
 
-    def delete(self, keys: Iterable[str]) -> None:
+    def delete(self, keys: Iterable[str], before_request: Callable[[], None] = lambda: None) -> None:
         # In two requests, so that a deletion may be half done.
         listed = list(keys)
         for part in (listed[::2], listed[1::2]):
             if part:
+                before_request()
                 self._write("delete", "", lambda part=part: _done(self.inner.delete(part)))  # type: ignore[misc]
 
     def get(self, key: str) -> bytes:

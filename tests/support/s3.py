@@ -203,3 +203,21 @@ class SlowDowns:
         # The answer to HEAD has no body.
         body = b"" if request.method == "HEAD" else _SLOW_DOWN
         return AWSResponse(request.url, 503, {"Content-Type": "application/xml"}, Body(body))
+
+
+def list_like_a_directory_bucket(store: S3Objects) -> S3Objects:
+    """Make a store's real client list only whole folders, in a random order that is never the keys' own."""
+    chance = random.Random(0)
+
+    def require_folder(params: dict[str, Any], **_: Any) -> None:
+        assert params["Prefix"].endswith("/")
+
+    def shuffle(parsed: dict[str, Any], **_: Any) -> None:
+        listed = parsed.get("Contents", [])
+        last = listed[-1:]
+        while len(listed) > 1 and listed[-1:] == last:
+            chance.shuffle(listed)
+
+    store._client.meta.events.register("provide-client-params.s3.ListObjectsV2", require_folder)
+    store._client.meta.events.register("after-call.s3.ListObjectsV2", shuffle)
+    return store

@@ -13,7 +13,7 @@ from statestore.objects.base import ObjectStore
 from statestore.objects.open import open_objects
 from tests.support.objects import emulators
 from tests.support.objects.loopback import use_only
-from tests.support.s3 import RunningServer
+from tests.support.s3 import RunningServer, list_like_a_directory_bucket
 
 _EMULATED = {"azurite": "az", "fake_gcs": "gs"}
 
@@ -44,16 +44,23 @@ def server(request: pytest.FixtureRequest) -> RunningServer:
 
 
 @pytest.fixture(
-    params=["local", "s3proxy", "ministack", *(pytest.param(name, marks=pytest.mark.full) for name in _EMULATED)]
+    params=[
+        "local",
+        "s3proxy",
+        "ministack",
+        "shuffled",
+        *(pytest.param(name, marks=pytest.mark.full) for name in _EMULATED),
+    ]
 )
 def objects(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ObjectStore]:
-    """An empty store of each kind."""
+    """An empty store of each kind. The `shuffled` one is an S3 server that lists in random order."""
     if request.param == "local":
         config = ObjectsConfig((tmp_path / "objects").as_uri())
     elif request.param in _EMULATED:
         config = ObjectsConfig(emulated_url(request, request.param))
     else:
-        config = request.getfixturevalue(request.param).under(f"{uuid.uuid4().hex}/deep")
+        server = request.getfixturevalue("ministack" if request.param == "shuffled" else request.param)
+        config = server.under(f"{uuid.uuid4().hex}/deep")
     store = open_objects(config)
-    yield store
+    yield list_like_a_directory_bucket(store) if request.param == "shuffled" else store
     store.close()

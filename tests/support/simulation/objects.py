@@ -61,7 +61,8 @@ class Objects(ObjectStore):
             )
             return iter([self._info(key) for key in keys])
 
-    def delete(self, keys):
+    def delete(self, keys, before_request=lambda: None):
+        before_request()
         with self._request():
             for key in keys:
                 self.stored.pop(key, None)

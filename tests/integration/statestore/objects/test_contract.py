@@ -88,6 +88,16 @@ def test_deleting_twice_is_harmless(objects: ObjectStore) -> None:
     assert objects.head("a/b") is None
 
 
+def test_a_failed_check_prevents_a_deletion(objects: ObjectStore) -> None:
+    def check() -> None:
+        raise Unavailable("too late")
+
+    objects.put("a", b"kept")
+    with pytest.raises(Unavailable, match="too late"):
+        objects.delete(["a"], check)
+    assert b"kept" == objects.get("a")
+
+
 @pytest.mark.full
 def test_a_refresh_updates_the_modification_time_and_keeps_the_body(objects: ObjectStore) -> None:
     assert not objects.refresh("a")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
@@ -23,7 +24,7 @@ from statestore.runtime.clock import Moment
 from statestore.snapshots.collect import collect_garbage
 from statestore.snapshots.hashes import FileHashes
 from statestore.snapshots.layout import TaskLayout
-from statestore.snapshots.leases import put_lease
+from statestore.snapshots.leases import put_lease, read_leases
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
@@ -235,13 +236,13 @@ def test_a_delayed_delete_request_removes_no_file_that_was_reused_meanwhile(tmp_
     objects.advance(2 * AGE_S)
     deletions = []
 
-    def files_late(keys: Iterable[str], delete: Callable[[Iterable[str]], None] = objects.delete) -> None:
+    def files_late(keys: Iterable[str], *check: Any, delete: Callable[..., None] = objects.delete) -> None:
         listed = list(keys)
         is_files = listed[0].startswith(snapshots.repository.layout.files)
         deletions.append(is_files)
         objects.begin({"late"} if is_files else (), 0)
         try:
-            delete(listed)
+            delete(listed, *check)
         finally:
             objects.begin((), 0)
 
@@ -321,3 +322,58 @@ def test_a_collection_that_cannot_read_back_its_mark_leaves_none(snapshots: Snap
     with patch.object(objects, "head", lambda _: None), pytest.raises(Unavailable, match="did not return an object"):
         snapshots.collect()
     assert [] == list(objects.list(snapshots.repository.layout.marks))
+
+
+@pytest.mark.parametrize(("request_s", "left"), [(LIFE_S / 2, 0), (LIFE_S, 5)])
+def test_slow_deletions_renew_the_mark_or_stop(tmp_path: Path, request_s: float, left: int) -> None:
+    objects = FaultyObjects(LocalObjects(tmp_path / "objects"))
+    snapshots = SnapshotSetup(tmp_path, objects)
+    layout = snapshots.repository.layout
+    for number in range(6):
+        objects.put(layout.file(f"{number:064}"), b"garbage")
+    objects.advance(2 * AGE_S)
+
+    def one_by_one(keys: Iterable[str], before_request: Callable[[], None] = lambda: None) -> None:
+        for key in keys:
+            before_request()
+            if key.startswith(layout.files):
+                assert read_leases(objects, layout.marks, objects.now_s).active
+                objects.advance(request_s)
+            objects.inner.delete([key])
+
+    with (
+        patch("statestore.snapshots.leases.Moment", objects.moment),
+        patch.object(objects, "delete", one_by_one),
+        pytest.raises(Unavailable, match="outlasted its lease") if left else nullcontext(),
+    ):
+        snapshots.collect()
+    assert left == len(snapshots.repository.files())
+
+
+@pytest.mark.parametrize(("is_consistent", "rewritten"), [(True, [b"old"]), (False, [b"old", b"shared"])])
+def test_files_of_the_newest_snapshot_are_not_rewritten_where_listings_are_consistent(
+    snapshots: SnapshotSetup, is_consistent: bool, rewritten: list[bytes]
+) -> None:
+    repository = snapshots.repository
+    repository.objects.has_consistent_listings = is_consistent
+    before = set(repository.files().values())
+    snapshots.take(3, {"a": b"shared", "b": b"old"})
+    assert rewritten == sorted(repository.objects.get(info.key) for info in set(repository.files().values()) - before)
+
+
+@pytest.mark.parametrize("step", ["hashed", "pinned", "in-upload", "uploaded", "manifest-put", "unpinned"])
+def test_a_file_that_is_not_refreshed_outlives_the_snapshot_that_it_came_from(
+    snapshots: SnapshotSetup, step: str
+) -> None:
+    repository = snapshots.repository
+    repository.objects.has_consistent_listings = True
+
+    def reached(name: str) -> None:
+        if name == f"snapshot.{step}":
+            repository.objects.delete(map(repository.layout.manifest, (1, 2)))
+            snapshots.collect()
+
+    with patch("statestore.snapshots.take.reach", reached):
+        snapshots.take(3, files := {"a": b"shared", "d": b"newest"})
+    assert [3] == repository.batches()
+    assert files == snapshots.restored(3)
