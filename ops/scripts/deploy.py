@@ -107,7 +107,7 @@ def _register(
         _require_recomputable(request, settings, registry)
         saved = _saved_variables(settings, pipeline, Script.from_json(body["script"]))
         is_changed = any(saved.get(name, value) != value for name, value in found.variables.items())
-        # Libraries and static data may have changed too, which only computing those rows again can show.
+        # Only a new driver can tell whether the script now builds another query than the one that computed them.
         is_changed |= has_undelivered(before, body, settings, is_running=_is_healthy(registry, pipeline))
         changes, keep = tuple(stage_changes(body, found.stages)), frozenset(codes_in_use(before, body, settings))
     # Save these first, because a driver may start as soon as the pipeline is registered.

@@ -24,6 +24,7 @@ from pipelines.metastore.pipeline_body import (
     SourceEntry,
     StageEntry,
     all_entries,
+    code_revision_of,
     empty_body,
     revision_of,
     stages_of,
@@ -49,6 +50,8 @@ from statestore.errors import InvalidInput
 
 # The fields of a known query that its driver may change.
 _REPORTED = ("writes", "repeated_writes", "sources", "outputs", "in_use")
+# The fields of a script on which its rows depend. A driver compares the values of its variables.
+_COMPUTATION = ("code", "packages", "time_zone", "spark_version")
 # What a deploy declares for backfills. It leaves out those that it removes.
 _DECLARED = ("idempotent", "destinations")
 
@@ -79,11 +82,7 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
             changes.append(drop(DROPPED, pipeline))
     known = {query["name"] for query in body["script"]["queries"]}
     added = [query for query in job.script["queries"] if query["name"] not in known]
-    reported = {
-        query["name"]: {field: query[field] for field in _REPORTED if query.get(field)}
-        for query in job.script["queries"]
-        if statement.kind != DEPLOY_JOB
-    }
+    reported = {query["name"]: _reported(query) for query in job.script["queries"] if statement.kind != DEPLOY_JOB}
     kept = [{**query, **reported.get(query["name"], {})} for query in body["script"]["queries"]]
     script = {**body["script"], "queries": [*kept, *added]}
     script = _redeployed(script, job.script) if statement.kind == DEPLOY_JOB else _with_learned(script, job.script)
@@ -106,6 +105,11 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
         # Set last, because a query that is added to a clone does not count as copied.
         body["origin"] = statement.origin
     return Accepted((put(PIPELINE, pipeline, body), *changes, *kept_topics([*read, *written], snapshot)), names)
+
+
+def _reported(query: dict[str, Any]) -> dict[str, Any]:
+    """What a driver has found out about a known query. An empty list of differences is a finding too."""
+    return {field: value for field, value in query.items() if field == "differences" or (field in _REPORTED and value)}
 
 
 def _sources(topics: Iterable[str]) -> list[SourceEntry]:
@@ -135,7 +139,8 @@ def awaiting_state(entries: Iterable[StageEntry]) -> frozenset[str]:
 def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[str, Any]:
     """The script with what a later deploy of the same code may change.
 
-    That is its backfills' declarations and plans and expected locations, and variables that are no longer saved.
+    That is its backfills' declarations and plans and expected locations, variables that are no longer saved, and
+    differences from Spark that an earlier release did not record.
     """
     again = {query["name"]: query for query in deployed_again["queries"]}
     queries = []
@@ -144,6 +149,8 @@ def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[
         changes = {"backfill": new["backfill"]} if new.get("backfill") else {}
         if "locations" in query and new.get("locations", query["locations"]) != query["locations"]:
             changes |= {"locations": new["locations"], "in_use": query.get("in_use", query["locations"])}
+        if new.get("differences") and "differences" not in query:
+            changes["differences"] = new["differences"]
         queries.append(query | changes)
     kept = {field: value for field, value in script.items() if field not in _DECLARED}
     declared = {field: value for field, value in deployed_again.items() if field in (*_DECLARED, "time_columns")}
@@ -205,6 +212,9 @@ def _replaced(
     script = {**_with_learned(job.script, old["script"]), "queries": records}
     body = next_revision({**body, "sources": _sources(read), "script": script, "earlier": earlier})
     body["replacement"] = {"revision": revision_of(body), "keeps_undelivered": job.keeps_undelivered}
+    has_same_stages = all(entry in all_entries(body) for entry in all_entries(old))
+    if has_same_stages and all(script.get(each) == old["script"].get(each) for each in _COMPUTATION):
+        body["replacement"]["code_revision"] = code_revision_of(old)
     kept = {_archive_name(snapshot, pipeline, each["script"]["code"]) for each in earlier}
     new = f"{pipeline}/{script['code']}"
     unused = [name for name in snapshot.names(CODE) if is_code_of(pipeline, name) and name not in (*kept, new)]

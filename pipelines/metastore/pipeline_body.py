@@ -66,10 +66,14 @@ class EarlierVersion(TypedDict):
 
 
 class Replacement(TypedDict):
-    """A script's latest `deploy --replace`: the revision that it created, and whether it had `--keep-undelivered`."""
+    """A script's latest `deploy --replace`: the revision that it created, and whether it had `--keep-undelivered`.
+
+    `code_revision` is set if it kept the code, packages, time zone and stages: the revision that last changed those.
+    """
 
     revision: int
     keeps_undelivered: bool
+    code_revision: NotRequired[int]
 
 
 class PipelineBody(TypedDict):
@@ -100,6 +104,12 @@ def empty_body(deployed_at: float = 0.0) -> PipelineBody:
 def revision_of(body: PipelineBody) -> int:
     """The version of the pipeline's code and plans. The first deploy's is 1."""
     return body.get("revision", 1)
+
+
+def code_revision_of(body: PipelineBody) -> int:
+    """The revision since which no replacement has changed a script's code, packages, time zone or stages."""
+    replacement = body.get("replacement")
+    return 1 if replacement is None else replacement.get("code_revision", replacement["revision"])
 
 
 def generation_of(stored: PipelineBody | StageEntry) -> int:

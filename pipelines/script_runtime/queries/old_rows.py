@@ -2,6 +2,9 @@
 
 A new driver discards them and computes them again, as Spark does with an uncommitted batch. A deploy checks beforehand
 that this is possible. If it is not, the driver fails. With `--keep-undelivered`, `unfinished.py` decides who delivers them.
+
+A replacement that changes nothing keeps them, as a restart does. Computed again they could differ, for example in a
+start time, and a function that has already appended them would append them once more.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from pipelines.config.settings import Settings
 from pipelines.delivery.stage import DELIVERY
 from pipelines.engine.clock import is_unfinished
 from pipelines.metastore.deploy import DeployedStage, deployed_chains, log_of
-from pipelines.metastore.pipeline_body import PipelineBody, all_entries
+from pipelines.metastore.pipeline_body import PipelineBody, all_entries, code_revision_of
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.operators.base import REPEAT, TRIGGER
 from pipelines.reads.as_of import temporary_folder
@@ -43,7 +46,7 @@ def query_build(first: DeployedStage, revision: int, plan: str, variables: Mappi
 
 
 def has_undelivered(row: PipelineDefinition, body: PipelineBody, settings: Settings, *, is_running: bool) -> bool:
-    """Whether a query has rows that a replacement would compute again."""
+    """Whether a query has rows that its sink has not confirmed, and that a new version would compute again."""
     for _, chain in _chains(row, body):
         logs = [log_of(each, settings).driver_log(uncommitted=True) for each in chain]
         is_recent = logs[0].planned is not None and now_ms() - logs[0].planned.processing_ms < _DELIVERY_MS
@@ -98,7 +101,7 @@ def _discard(chain: Sequence[DeployedStage], body: PipelineBody, build: QueryBui
     def has_old_rows(logs: Sequence[DriverLog]) -> bool:
         used = None if logs[0].planned is None else logs[0].planned.build
         differs = build is not None and used is not None and used.fingerprint != build.fingerprint
-        return (differs or is_interrupted(logs) or _is_replaced(logs, body)) and _has_rows(chain, logs, settings)
+        return (differs or is_interrupted(logs) or _has_new_code(logs, body)) and _has_rows(chain, logs, settings)
 
     if not has_old_rows([committed_log(each, settings) for each in chain]):
         return
@@ -137,10 +140,17 @@ def _chains(row: PipelineDefinition, body: PipelineBody) -> Iterator[tuple[str, 
 
 def _is_replaced(logs: Sequence[DriverLog], body: PipelineBody) -> bool:
     """Whether the script has been replaced since a stage planned its part of the newest batch."""
+    build = None if logs[0].planned is None else logs[0].planned.build
+    is_older = "replacement" in body and build is not None and build.revision < body["replacement"]["revision"]
+    return is_older or _has_new_code(logs, body)
+
+
+def _has_new_code(logs: Sequence[DriverLog], body: PipelineBody) -> bool:
+    """Whether such a replacement has changed more than the query's build shows, or the batch has no build to compare."""
     now = logs[0].planned
     if now is None:
         return False
-    if "replacement" in body and (now.build is None or now.build.revision < body["replacement"]["revision"]):
+    if "replacement" in body and (now.build is None or now.build.revision < code_revision_of(body)):
         return True
     start = now.batch - 1 if now.rollback is None else now.rollback.batch
     codes = {planned_by(past) for past in logs if past.planned is not None and past.planned.batch > start}

@@ -12,6 +12,7 @@ from ops.scripts import deploy
 from pipelines.admin.export_point import export_point
 from pipelines.config import names
 from pipelines.delivery.stage import DeliveryRunner, delivery_stage
+from pipelines.driver.stage import StageDriver
 from pipelines.driver.triggers import TriggerPlanner
 from pipelines.engine.program import Branch
 from pipelines.engine.runners import ProgramRunner
@@ -21,10 +22,15 @@ from pipelines.metastore.embedded import execute
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.stage import SCRIPT, StageOutput
-from pipelines.script_runtime.queries.old_rows import discard_old_rows, has_undelivered, require_recomputable
+from pipelines.script_runtime.queries.old_rows import (
+    discard_old_rows,
+    discard_rows_of_other_builds,
+    has_undelivered,
+    require_recomputable,
+)
 from statestore import failpoints
 from statestore.errors import InvalidInput
-from statestore.log.batch_log import BatchesLog
+from statestore.log.batch_log import BatchesLog, QueryBuild
 from tests.support.chains import ChainWorld, Killed, services_of, two_stages
 from tests.support.compacted import allow_deletion
 from tests.support.programs import WORDS, words
@@ -53,7 +59,7 @@ class Counting(ChainWorld):
         self.registry = Registry(settings.metastore)
         self.sink = LatestCounts()
 
-    def deploy_without(self, word, **job):
+    def deploy_without(self, word, time_zone="UTC", **job):
         def kept(blocks, reading):
             for rows in words(blocks, reading):
                 yield rows.filter([each != word.encode() for each in rows["__key"].to_pylist()])
@@ -70,7 +76,7 @@ class Counting(ChainWorld):
             runners.append(DeliveryRunner(stages[-1], self.sink))
             runners[-1].is_local = True
         query = {"name": "q", "topic": "", "topics": self.sources, "stages": [each.name for each in stages]}
-        script = {"file": "job.py", "code": word, "packages": [], "queries": [query]}
+        script = {"file": "job.py", "code": word, "packages": [], "time_zone": time_zone, "queries": [query]}
         execute(deploy_job(self.name, Job(script, tuple(stages), **job), replaces=True), self.settings)
         self.stages = list(zip(deployed_stages(self.registry.pipeline(self.name)), runners, strict=True))
 
@@ -100,6 +106,11 @@ class Counting(ChainWorld):
         self.run()
         self.send(text)
         self.run_killed(point, passes)
+
+
+def record_build(monkeypatch, build):
+    """Make drivers plan their batches with this build, as a script's launcher does."""
+    monkeypatch.setattr(StageDriver, "build", property(lambda _: build, lambda _self, _value: None), raising=False)
 
 
 @pytest.fixture
@@ -165,12 +176,46 @@ def test_a_replacement_is_rejected_if_that_is_impossible_and_keeping_the_rows_lo
 
 
 @pytest.mark.full
-def test_a_replacement_by_the_same_code_discards_them_too(world):
+def test_the_same_code_discards_rows_of_a_release_that_recorded_no_build(world):
     world.fail_second_trigger("a b")
     assert has_undelivered(*world.definition(), world.settings, is_running=False)
     world.deploy_without("nothing", is_changed=True)
     world.discard()
     assert not has_undelivered(*world.definition(), world.settings, is_running=False)
+    world.run()
+    assert [(1, {"a": 2, "b": 2})] == world.sink.batches[1:]
+
+
+def test_only_a_replacement_that_changes_something_discards_them(world, monkeypatch):
+    def are_kept():
+        world.discard()
+        return has_undelivered(*world.definition(), world.settings, is_running=False)
+
+    record_build(monkeypatch, QueryBuild(1, "first"))
+    world.fail_second_trigger("a b")
+    for keeps in (False, True):
+        world.deploy_without("nothing", is_changed=True, keeps_undelivered=keeps)
+        assert are_kept()
+    # No driver starts between these two.
+    world.deploy_without("nothing", time_zone="Asia/Tokyo")
+    world.deploy_without("nothing", time_zone="Asia/Tokyo", is_changed=True)
+    assert not are_kept()
+
+
+def test_rows_of_other_variables_that_cannot_be_computed_again_can_be_kept(world, monkeypatch):
+    def start():
+        row, body = world.definition()
+        world.discard()
+        discard_rows_of_other_builds(deployed_stages(row), body, QueryBuild(row.revision, "second"), world.settings)
+
+    record_build(monkeypatch, QueryBuild(1, "first"))
+    world.fail_second_trigger("a b")
+    world.admin.trim(world.sources[0], 0, before=2)
+    world.deploy_without("nothing", is_changed=True)
+    with pytest.raises(InvalidInput, match="--keep-undelivered"):
+        start()
+    world.deploy_without("nothing", is_changed=True, keeps_undelivered=True)
+    start()
     world.run()
     assert [(1, {"a": 2, "b": 2})] == world.sink.batches[1:]
 
