@@ -145,9 +145,7 @@ def status(
         )
         _show_standbys(pipelines)
         show_query_lags(verdicts, letters)
-        if queries := [(pipeline.pipeline, *query.values()) for pipeline in pipelines for query in pipeline.queries]:
-            say()
-            table(("pipeline", "query", "runs on", "state", "sink", "guarantee", "steps", "repeated writes"), queries)
+        _show_queries(pipelines, verdicts)
         if estimates := [f"{name}: {verdict.recovery}" for name, verdict in verdicts.items() if verdict.recovery]:
             say("\n" + "\n".join(estimates))
         for name, reasons in letters.items():
@@ -158,6 +156,22 @@ def status(
                 say(f"\n{name}: {each['text']}")
     elif stack.bootstrap_servers or settings.bootstrap_servers:
         say("No pipeline is deployed: rollforward deploy FILE --pipeline NAME")
+
+
+def _show_queries(pipelines: list[PipelineStatus], verdicts: dict[str, Verdict]) -> None:
+    queries = [(pipeline.pipeline, query) for pipeline in pipelines for query in pipeline.queries]
+    if not queries:
+        return
+    fields = ("query", "engine", "state", "sink", "guarantee", "steps", "repeated_writes")
+    say()
+    table(
+        ("pipeline", "query", "runs on", "state", "sink", "guarantee", "steps", "repeated writes"),
+        [(name, *(query[field] for field in fields)) for name, query in queries],
+    )
+    for name, query in queries:
+        # The verdict names it only if nothing is more urgent.
+        if query["difference"] and query["difference"] not in verdicts[name].cause:
+            say(f"\n{name}: {query['difference']}")
 
 
 def _show_stack(stack: StackStatus) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from ops.dagster.outline import Column, Outline, Program, Result, RowCountKind, Source, Store, Target
 from pipelines.plan.stage import Stage
 from pipelines.scripts.deployment.definition import QueryRecord, Script
+from pipelines.scripts.deployment.differences import difference_warning
 
 
 def script_outline(pipeline: str, script: Script, stages: Sequence[Stage]) -> Outline:
@@ -27,6 +28,7 @@ def _result(query: QueryRecord, stages: Sequence[Stage], program: Program, code:
     if repeated:
         writes["repeated writes"] = str(sum(repeated.values()))
     sink, state = query.current
+    difference = difference_warning(query.name, query.differences)
     return Result(
         name=query.name,
         is_table=query.output_mode != "append",
@@ -46,6 +48,7 @@ def _result(query: QueryRecord, stages: Sequence[Stage], program: Program, code:
             "sink": sink,
             "guarantee": query.guarantees,
             **({"warning": query.moved} if query.moved else {}),
+            **({"differs from Spark": difference} if difference else {}),
             **writes,
         },
         sink=sink,

@@ -30,6 +30,7 @@ from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, PipelineDefinition, Registry
 from pipelines.metastore.validate import DESIRED
 from pipelines.scripts.deployment.definition import QueryRecord
+from pipelines.scripts.deployment.differences import difference_warning
 from statestore.errors import FAULT_FIELD, Fault, fault_in
 
 STARTING = "starting"
@@ -153,6 +154,7 @@ def verdicts(
             or _stuck_start(registry, row, state, seen, driver, restarts.get(row.name))
             or _warning(settings, seen, state, cause, lag, reasons, queries)
             or _moved(row, state)
+            or _differing(row, state)
             or (Health.OK, state.capitalize(), cause)
         )
         estimate_s = estimated_s(live)
@@ -325,6 +327,14 @@ def _moved(row: PipelineDefinition, state: str) -> _Outcome:
     moved = next(filter(None, (QueryRecord(**query).moved for query in stored if "in_use" in query)), "")
     cause = f"Query {moved}. Check its variables, files and relative paths; then deploy it again and restart it."
     return (Health.WARNING, f"{state.capitalize()}, not as deployed", cause) if moved else None
+
+
+def _differing(row: PipelineDefinition, state: str) -> _Outcome:
+    """The queries that stay on the engine with their state, although their results can differ from Spark's."""
+    stored = row.script["queries"] if row.script else ()
+    warnings = (difference_warning(query["name"], query.get("differences")) for query in stored)
+    cause = " ".join(f"Query {warning}." for warning in warnings if warning)
+    return (Health.WARNING, f"{state.capitalize()}, differs from Spark", cause) if cause else None
 
 
 def _warning(

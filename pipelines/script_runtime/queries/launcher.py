@@ -142,6 +142,7 @@ class Launcher:
         planned = replace(planned, record=record)
         if self.reports_writes:
             self._report_locations(frame, planned)
+            self.writes.report_differences(record)
         log.info("starting query", query=record.name, engine=record.engine, guarantee=record.guarantee)
         query = self._on_spark(frame, planned, native) if planned.compiled is None else self._on_engine(frame, planned)
         self.backfills.find_start(frame, planned, lambda: query.isActive)

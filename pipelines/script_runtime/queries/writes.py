@@ -54,6 +54,13 @@ class WriteReports:
             self._lineage_reports[query] += 1
             self._put(query, in_use=list(in_use))
 
+    def report_differences(self, record: QueryRecord) -> None:
+        """Queue a report of how a query differs from Spark, unless the metastore shows that."""
+        known = self._records[record.name]
+        if record.differences is not None and record.differences != known.differences:
+            self._records[record.name] = replace(known, differences=record.differences)
+            self._put(record.name, differences=list(record.differences))
+
     def report_output(self, query: str, location: str) -> None:
         """Add the location of a `foreachBatch` function's write, if it has one, to the query's `outputs`."""
         known = self._records[query]

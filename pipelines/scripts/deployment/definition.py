@@ -77,6 +77,8 @@ class QueryRecord:
     outputs: the locations of the folders and tables that it writes. Its driver keeps these two fields up to date.
     locations: `sink` and `state` with absolute paths, as a deploy saw them. Empty if none has recorded them.
     in_use: the same as a driver found them. Empty until one finds others.
+    differences: how it differs from Spark on the engine (`differences.py`). None for a query on Spark, and for one of
+        an earlier release until a driver has checked it.
     """
 
     name: str
@@ -102,6 +104,7 @@ class QueryRecord:
     outputs: tuple[str, ...] = ()
     locations: tuple[str, ...] = ()
     in_use: tuple[str, ...] = ()
+    differences: tuple[str, ...] | None = None
 
     @property
     def current(self) -> tuple[str, ...]:
@@ -241,6 +244,8 @@ class Script:
             for optional in ("sources", "outputs", "locations", "in_use"):
                 if not query[optional]:
                     del query[optional]
+            if query["differences"] is None:
+                del query["differences"]
         return plain
 
     @classmethod

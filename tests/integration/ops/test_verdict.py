@@ -23,7 +23,11 @@ from ops.drivers.restarts import STEADY_S, Restarts
 from ops.machine.environment import settings_now
 from ops.observability import lag, recent_letters
 from ops.observability.verdict import verdicts
+from pipelines.metastore.command import put
+from pipelines.metastore.pipeline_body import empty_body
 from pipelines.metastore.registry import STOPPED, DriverRow
+from pipelines.metastore.validate import PIPELINE
+from pipelines.scripts.deployment.definition import QueryRecord, Script
 from statestore.errors import Fault
 from statestore.kafka.faults import MESSAGES, kafka_error
 from tests.support.batches import batch_row
@@ -132,6 +136,23 @@ def test_status_shows_the_verdict_and_that_the_local_broker_is_down(world, livin
     [pipeline] = json.loads(CliRunner().invoke(app, ["status", "--json"]).stdout)["pipelines"]
     assert ("running", "failing", None) == (pipeline["state"], pipeline["verdict"]["health"], pipeline["lag_seconds"])
     assert pipeline["verdict"]["cause"].startswith("Kafka does not answer.")
+
+
+def test_status_shows_a_difference_from_spark_whatever_the_verdict(world, living_driver):
+    def times_shown():
+        return " ".join(CliRunner().invoke(app, ["status"]).stdout.split()).count("queryName")
+
+    query = QueryRecord("days", "rollforward", "", "stores", "console", "", "", differences=("watermark-type",))
+    script = Script("job.py", "code", queries=(query,)).to_json()
+    world.log.define("sales")
+    world.log.change(put(PIPELINE, "sales", {**empty_body(), "script": script}))
+    assert 1 == times_shown()
+    world.driver_row("sales", living_driver)
+    health, headline, cause = judged(world)
+    assert ("warning", "Running, differs from Spark", 1) == (health, headline, times_shown())
+    assert "days can give other results than on Spark, because its watermark is on a window" in cause
+    [pipeline] = json.loads(CliRunner().invoke(app, ["status", "--json"]).stdout)["pipelines"]
+    assert pipeline["queries"][0]["difference"] in cause
 
 
 def test_the_job_asset_shows_the_watermark_and_late_records_of_each_query(world):
