@@ -156,7 +156,7 @@ class GuardedCallback:
         target = without_secrets(target)
         if (kind, target) not in self._seen and len(self._seen) >= _SEEN_MAX:
             target = f"other {guarantee.level} targets"
-        return SeenWrite(kind, target, guarantee.level, guarantee.reason)
+        return SeenWrite(kind, target, guarantee.level, guarantee.reason, only_creates=guarantee.only_creates)
 
     def close(self) -> None:
         """Close the Kafka producers."""
@@ -241,6 +241,7 @@ class RunningBatch:
             reason = "only JDBC, Delta, Iceberg, Kafka and files by path are written once"
         elif write.mode != "append" and kind != "kafka":
             reason = "the write does not append, so a replay fails if the target exists"
+            return Guarantee(AT_LEAST_ONCE, reason, only_creates=True)
         elif not self.callback.exactly_once:
             reason = "exactly_once_writes is off"
         elif write.option(OPT_OUT).lower() == "false":

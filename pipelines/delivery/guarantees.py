@@ -21,10 +21,14 @@ _FILE_FORMATS = {"parquet", "orc", "json", "csv", "text", "avro", "xml"}
 
 @dataclass(frozen=True)
 class Guarantee:
-    """A sink's delivery guarantee and the reason for it. `level` is one of this module's constants."""
+    """A sink's delivery guarantee and the reason for it. `level` is one of this module's constants.
+
+    only_creates: the write fails if its target exists, so it never appends.
+    """
 
     level: str
     reason: str
+    only_creates: bool = False
 
 
 ICEBERG_BRANCH = Guarantee(AT_LEAST_ONCE, "a replay looks for its commit only on the table's main branch")
@@ -35,6 +39,7 @@ class SeenWrite:
     """A write that a `foreachBatch` function has made. `target` holds no secrets.
 
     is_repeat: it was just made again in a replay, and may have duplicated rows.
+    only_creates: as in a `Guarantee`.
     """
 
     kind: str
@@ -42,6 +47,7 @@ class SeenWrite:
     guarantee: str
     reason: str
     is_repeat: bool = False
+    only_creates: bool = False
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)

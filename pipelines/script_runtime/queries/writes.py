@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from pipelines.config.settings import Settings
+from pipelines.delivery.guarantees import AT_LEAST_ONCE
 from pipelines.driver.reporter import ReportQueue
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import Job, add_query
@@ -32,6 +33,7 @@ class WriteReports:
             query.name: {(kind, target): count for kind, target, count in query.repeated_writes}
             for query in script.queries
         }
+        self._plain_appends = {query.name: list(query.plain_appends) for query in script.queries}
         self._records = {query.name: query for query in script.queries}
         self._lineage_reports: Counter[str] = Counter()
         self._reports = ReportQueue(pipeline)
@@ -74,6 +76,8 @@ class WriteReports:
         """
         write = (seen["kind"], seen["target"], seen["guarantee"], seen["reason"])
         writes = self._writes.setdefault(query, {})
+        if seen["guarantee"] == AT_LEAST_ONCE and not seen.get("only_creates"):
+            self._report_plain_append(query, seen["target"])
         if seen.get("is_repeat"):
             repeats = self._repeats.setdefault(query, {})
             key = write[:2] if write[:2] in repeats or len(repeats) < _REPORTS_MAX else (write[0], "other targets")
@@ -82,6 +86,12 @@ class WriteReports:
         elif writes.get(write[:2]) != write and self._counts.get(query, 0) < _REPORTS_MAX:
             writes[write[:2]], self._counts[query] = write, self._counts.get(query, 0) + 1
             self._put(query, writes=list(map(list, writes.values())))
+
+    def _report_plain_append(self, query: str, target: str) -> None:
+        targets = self._plain_appends.setdefault(query, [])
+        if target not in targets and len(targets) < _REPORTS_MAX:
+            targets.append(target)
+            self._put(query, plain_appends=list(targets))
 
     def report_zone(self, zone: str) -> None:
         """Queue a report of the time zone in which a script that has none stored is running. Later drivers use it."""

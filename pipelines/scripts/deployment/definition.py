@@ -69,6 +69,7 @@ class QueryRecord:
     is_bounded: its trigger is `once` or `availableNow`.
     writes: kind, target, guarantee and reason of each write that its `foreachBatch` function was seen to make.
     repeated_writes: kind, target and count of the writes that a retried batch repeated, and so may have duplicated.
+    plain_appends: the targets of the at-least-once `writes`, except of those that only create their target.
     latest_offsets: the topics that it reads from `latest`, each with its end offsets when the query was registered.
         None if an earlier release registered it.
     backfill: the fields of its `BackfillPlan`. Empty if an earlier release registered it.
@@ -104,6 +105,7 @@ class QueryRecord:
     outputs: tuple[str, ...] = ()
     locations: tuple[str, ...] = ()
     in_use: tuple[str, ...] = ()
+    plain_appends: tuple[str, ...] = ()
     differences: tuple[str, ...] | None = None
 
     @property
@@ -211,7 +213,7 @@ class Script:
     first_checkpoints: for each query that the script has started with several checkpoint locations, the hash of the first.
     spark_version: the version of Spark with which it was deployed. Empty if an earlier release deployed it.
     exports: the query, the location and the query id of each checkpoint that was exported to Spark.
-    idempotent: the queries whose function may get the same rows again.
+    idempotent: the queries whose function may get the same rows again, each as QUERY or QUERY=KEY[,KEY].
     destinations: where backfills write, by query.
     """
 
@@ -241,7 +243,7 @@ class Script:
             if not plain[optional]:
                 del plain[optional]
         for query in plain["queries"]:
-            for optional in ("sources", "outputs", "locations", "in_use"):
+            for optional in ("sources", "outputs", "locations", "in_use", "plain_appends"):
                 if not query[optional]:
                     del query[optional]
             if query["differences"] is None:
