@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from statestore.errors import InvalidConfig
 from statestore.kafka.schema_registry import Schema, SchemaRegistry
+from statestore.runtime.environment import as_service
 
 if TYPE_CHECKING:
     from pipelines.config.settings import Settings
@@ -121,6 +122,7 @@ def using(schemas: Schemas) -> Iterator[None]:
         _override.reset(token)
 
 
+@as_service()
 def current() -> Schemas:
     """The Schema Registry client, or its stand-in, of this process. Raises `InvalidConfig` if none is configured."""
     if (schemas := _override.get()) is not None:

@@ -24,6 +24,7 @@ from sqlalchemy.engine import URL, ExceptionContext, make_url
 from sqlalchemy.exc import ArgumentError, DisconnectionError, InvalidRequestError, NoSuchModuleError, SQLAlchemyError
 from sqlalchemy.orm import DeclarativeBase, Session
 
+from pipelines.config import libpq
 from pipelines.config.postgres import DROP_SILENT_CLIENT, PRIMARY_ONLY
 from pipelines.config.urls import ENCODE_HINT, has_login
 from statestore.errors import Fault, FormatUnsupported, InvalidConfig, Unavailable
@@ -129,6 +130,7 @@ def _engine(url: URL) -> Engine:
         # The ping replaces connections to a restarted server before they are used.
         engine = create_engine(url, connect_args=_connect_args(url), pool_pre_ping=True)
         if url.get_backend_name() == "postgresql":
+            event.listen(engine, "do_connect", _ignore_script_variables)
             event.listen(engine, "connect", _prepare_postgres)
             event.listen(engine, "handle_error", _leave_demoted_server)
         return engine
@@ -152,6 +154,12 @@ def _connect_args(url: URL) -> dict[str, Any]:
     if url.get_backend_name() != "postgresql":
         return {}
     return {name: value for name, value in {**_POSTGRES, **PRIMARY_ONLY}.items() if name not in url.query}
+
+
+def _ignore_script_variables(dialect: Any, _record: Any, arguments: Any, parameters: dict[str, Any]) -> Any:
+    """Connect as if a script in this process had set no variable of libpq."""
+    added = libpq.service_parameters(parameters) if dialect.driver.startswith("psycopg") else {}
+    return dialect.connect(*arguments, **parameters, **added)
 
 
 def _watch_file(engine: Engine, path: Path) -> None:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 from pipelines.config.settings import Settings
 from statestore.errors import InvalidConfig
+from statestore.runtime.environment import as_service
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
@@ -87,7 +88,10 @@ def traces_of(settings: Settings, pipeline: str) -> Traces:
     resource = Resource.create({"service.name": f"{_NAMESPACE}-{pipeline}", "service.instance.id": str(os.getpid())})
     # The driver calls `close` itself, or is killed. An exit hook would export twice or too late.
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
-    provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(settings.otlp_endpoint, timeout=_SEND_S)))
+    exporter = OTLPSpanExporter(settings.otlp_endpoint, timeout=_SEND_S)
+    # Each request looks for a proxy in the environment.
+    vars(exporter)["export"] = as_service()(exporter.export)
+    provider.add_span_processor(BatchSpanProcessor(exporter))
     return OtlpTraces(provider)
 
 

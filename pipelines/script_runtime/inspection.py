@@ -165,7 +165,12 @@ class Inspector:
         values = self._variables(bundle)
         script = replace(script, queries=tuple(each.record for each in self._planned), variables=tuple(sorted(values)))
         stages = tuple(stage for each in self._planned for stage in each.stages)
-        notices = [*self._option_notices, *self._notices, *self._files.unstored_notices(bundle), *self._reads.notices()]
+        notices = [
+            *self._option_notices,
+            *self._notices,
+            *self._files.unstored_notices(bundle),
+            *self._reads.notices(values),
+        ]
         kept = "deploy has not let the script delete these, but every start of the pipeline will"
         notices += [Notice(f"{kept}: {path}", kept, path) for path in sorted(self._deletions.skipped)[:5]]
         # A cluster's executors may not have registered yet.

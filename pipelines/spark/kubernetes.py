@@ -21,6 +21,7 @@ from urllib.parse import quote, urlencode
 
 from pipelines.config.settings import Settings
 from pipelines.spark.background import warm_up_in_background
+from statestore.runtime.environment import as_service
 
 SCHEME = "k8s://"
 POD_NAME, SECRET_FILE = "ROLLFORWARD_POD_NAME", "ROLLFORWARD_SPARK_SECRET_FILE"
@@ -76,6 +77,7 @@ def remove_exited_executors(settings: Settings) -> None:
 
 @cache
 def _remove_once(server: str, namespace: str) -> None:
+    @as_service()
     def remove() -> None:
         headers = {"Authorization": f"Bearer {Path(os.environ[TOKEN_FILE]).read_text().strip()}"}
         trust = ssl.create_default_context(cafile=os.environ.get(CA_FILE))

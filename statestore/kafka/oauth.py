@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from statestore.errors import InvalidConfig
+from statestore.runtime.environment import as_service
 
 CALLBACK = "oauth_cb"
 CONFIG = "sasl.oauthbearer.config"
@@ -36,11 +37,13 @@ def with_provider(settings: Mapping[str, Any]) -> dict[str, Any]:
     elif isinstance(found.get(CALLBACK), str):
         # Amazon MSK's principal includes the role session's name, which botocore otherwise takes from the clock. A
         # broker closes a connection whose principal changes when it authenticates again.
-        os.environ.setdefault("AWS_ROLE_SESSION_NAME", "rollforward")
+        with as_service():
+            os.environ.setdefault("AWS_ROLE_SESSION_NAME", "rollforward")
         found[CALLBACK] = partial(_token, _imported(found[CALLBACK]))
     return found
 
 
+@as_service()
 def _imported(name: str) -> Provider:
     try:
         provider: object = pkgutil.resolve_name(name)
@@ -54,11 +57,13 @@ def _imported(name: str) -> Provider:
     raise InvalidConfig("cannot import the OAuth token function", setting=CALLBACK, error=problem, hint=hint)
 
 
+@as_service()
 def _token(provider: Provider, config: str | None) -> tuple[Any, ...]:
     token, expiry_s, *rest = provider(config)
     return (token, float(expiry_s), *rest)
 
 
+@as_service()
 def _aws_provider(config: str, extensions: str | None) -> Provider:
     try:
         from confluent_kafka._oauthbearer.aws.aws_autowire import create_handler
@@ -67,6 +72,6 @@ def _aws_provider(config: str, extensions: str | None) -> Provider:
     except (ImportError, ValueError, RuntimeError) as error:
         problem = type(error).__name__
     else:
-        return lambda given: handler(given or "")
+        return as_service()(lambda given: handler(given or ""))
     hint = f"set {CONFIG} to region=...,audience=..."
     raise InvalidConfig("cannot set up aws_iam authentication", setting=CONFIG, error=problem, hint=hint)

@@ -16,6 +16,7 @@ import structlog
 from tenacity import Retrying, retry_if_exception_type, stop_before_delay, wait_exponential
 
 from statestore.errors import InvalidConfig, Unavailable
+from statestore.runtime.environment import as_service
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -164,6 +165,7 @@ class SchemaRegistry:
         answer: T = retrying(self._once, request, fields)
         return answer
 
+    @as_service()
     def _once(self, request: Callable[[Any], T], fields: dict[str, Any]) -> T:
         from confluent_kafka.schema_registry.error import SchemaRegistryError
 

@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import cache
 from pathlib import Path
 from typing import BinaryIO
 
@@ -30,6 +31,7 @@ from statestore.objects.base import (
     require_key,
 )
 from statestore.objects.throttle import Throttle
+from statestore.runtime.environment import as_service_in_native_code, is_shared
 
 log = structlog.get_logger(__name__)
 
@@ -56,19 +58,9 @@ class CloudObjects(RemoteObjects):
         self._attempts = config.attempts
         self._part_bytes = config.part_bytes
         self._throttle = Throttle(config.bandwidth_bytes_per_s)
-        timeout = timedelta(seconds=config.timeout_s)
-        service: type[GCSStore] | type[AzureStore] = GCSStore if self._url.lower().startswith("gs:") else AzureStore
+        connect = _service_store if is_shared() else _new_store
         try:
-            self._store = service.from_url(
-                self._url,
-                # Plain HTTP is used only if a variable names such an endpoint.
-                client_options={
-                    "allow_http": True,
-                    "connect_timeout": timeout,
-                    "timeout": _REQUEST_TIMEOUT_FACTOR * timeout,
-                },
-                retry_config={"max_retries": config.attempts - 1, "backoff": {"init_backoff": timedelta(seconds=0.5)}},
-            )
+            self._store = connect(self._url, config.timeout_s, config.attempts)
         except (BaseError, ValueError) as error:
             # The parser of a key quotes what it cannot read.
             cause = re.sub(r'".*"', '"..."', _text(error))
@@ -210,6 +202,27 @@ class CloudObjects(RemoteObjects):
                     length = min(self._part_bytes, size - start)
                     self._throttle.take(length)
                     file.write(self._store.get_range(key, start=start, length=length))
+
+
+def _new_store(url: str, timeout_s: float, attempts: int) -> GCSStore | AzureStore:
+    timeout = timedelta(seconds=timeout_s)
+    service: type[GCSStore] | type[AzureStore] = GCSStore if url.lower().startswith("gs:") else AzureStore
+    return service.from_url(
+        url,
+        # Plain HTTP is used only if a variable names such an endpoint.
+        client_options={"allow_http": True, "connect_timeout": timeout, "timeout": _REQUEST_TIMEOUT_FACTOR * timeout},
+        retry_config={"max_retries": attempts - 1, "backoff": {"init_backoff": timedelta(seconds=0.5)}},
+    )
+
+
+@cache
+def _service_store(url: str, timeout_s: float, attempts: int) -> GCSStore | AzureStore:
+    """The client in a script's process. obstore reads the variables as it creates one, and no option unsets them.
+
+    A driver creates it before the script starts, and a worker between the calls of the script's functions.
+    """
+    with as_service_in_native_code():
+        return _new_store(url, timeout_s, attempts)
 
 
 def _text(error: Exception) -> str:

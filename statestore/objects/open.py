@@ -12,11 +12,18 @@ from statestore.objects.base import ObjectStore
 from statestore.objects.local import LocalObjects
 
 _S3 = "statestore.objects.s3"
+_CLOUD_SCHEMES = ("gs", "az", "abfss")
 
 
 def modules_of(config: ObjectsConfig) -> tuple[str, ...]:
     """The slow-to-import modules that opening this store needs, so that a process can load them in advance."""
     return (_S3,) if urlsplit(config.url).scheme == "s3" else ()
+
+
+def prepare_objects(config: ObjectsConfig) -> None:
+    """Create the store's client now if it must exist before a script changes the environment. Sends no request."""
+    if urlsplit(config.url).scheme in _CLOUD_SCHEMES:
+        open_objects(config).close()
 
 
 def open_objects(config: ObjectsConfig) -> ObjectStore:
@@ -31,7 +38,7 @@ def open_objects(config: ObjectsConfig) -> ObjectStore:
         from statestore.objects.s3 import S3Objects
 
         return S3Objects(url.netloc, url.path, config)
-    if url.scheme in ("gs", "az", "abfss") and url.netloc:
+    if url.scheme in _CLOUD_SCHEMES and url.netloc:
         if find_spec("obstore") is None:
             raise InvalidConfig(
                 f"{url.scheme}:// storage needs the package obstore", hint="pip install 'rollforward[cloud]'"

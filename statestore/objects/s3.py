@@ -40,7 +40,7 @@ from statestore.objects.base import (
     deletion_retries,
     require_key,
 )
-from statestore.objects.s3_client import new_client
+from statestore.objects.s3_client import service_client
 from statestore.objects.throttle import Throttle
 
 _MISSING = {"404", "NoSuchKey", "NotFound"}
@@ -86,7 +86,7 @@ class S3Objects(RemoteObjects):
         self._extra = _encryption(config)
         self._throttle = Throttle(config.bandwidth_bytes_per_s)
         with self._errors("connect"):
-            self._client = new_client(config)
+            self._client = service_client(config)
             self._transfers = create_transfer_manager(self._client, _transfer_config(config))
         # A variable or a profile can name another server too.
         self.has_consistent_listings = self._client.meta.endpoint_url.endswith(".amazonaws.com")

@@ -17,6 +17,7 @@ from botocore.credentials import CredentialResolver, Credentials, SharedCredenti
 from botocore.exceptions import BotoCoreError
 
 from statestore.config import ObjectsConfig
+from statestore.runtime.environment import as_service
 
 _PROFILE = "default"
 _READ_BYTES = 512 * 1024
@@ -54,6 +55,15 @@ def new_client(config: ObjectsConfig, keys: Sequence[str | None] = ()) -> Any:
     if signing:
         client.meta.events.register("before-sign.s3.PutObject", _add_content_md5)
         client.meta.events.register("before-sign.s3.UploadPart", _add_content_md5)
+    return client
+
+
+@as_service()
+def service_client(config: ObjectsConfig) -> Any:
+    """A client for the service's own storage, which ignores the variables of a script in this process."""
+    client = new_client(config)
+    # Any request may renew the credentials, in one of boto3's own threads too.
+    client._make_api_call = as_service()(client._make_api_call)
     return client
 
 

@@ -24,9 +24,12 @@ from urllib.parse import urlsplit
 import pyarrow.flight as flight
 
 from statestore.errors import InvalidConfig
+from statestore.runtime.environment import as_service, service_variables
 
 TLS = "tls://"
 _HEADER = "authorization"
+# In the order in which gRPC looks for them.
+_PROXIES = ("grpc_proxy", "https_proxy", "http_proxy")
 TOKEN = "ROLLFORWARD_STORE_TOKEN"
 CA = "ROLLFORWARD_STORE_CA"
 CERTIFICATE = "ROLLFORWARD_STORE_CERTIFICATE"
@@ -69,6 +72,7 @@ def shakes_hands(address: Path | str, timeout_s: float) -> bool:
     return True
 
 
+@as_service()
 def _secret(name: str, what: str) -> str:
     value = os.environ.get(name, "")
     if not value:
@@ -89,7 +93,19 @@ def client(address: Path | str) -> Any:
     if not is_remote(address):
         return flight.FlightClient(_location(address))
     authority = Path(_secret(CA, "the store servers' CA certificate")).read_bytes()
-    return flight.FlightClient(_location(address), tls_root_certs=authority)
+    return flight.FlightClient(_location(address), tls_root_certs=authority, generic_options=_proxy_options(address))
+
+
+def _proxy_options(address: Path | str) -> list[tuple[str, str | int]]:
+    """gRPC's options for the service's proxy or for none, since it would otherwise use that of a script."""
+    ours = service_variables()
+    if all(ours.get(name) == os.environ.get(name) for name in _PROXIES):
+        return []
+    proxy = next((ours[name] for name in _PROXIES if name in ours), "")
+    exempt = ours.get("no_grpc_proxy", ours.get("no_proxy", ""))
+    host = urlsplit(str(address)).hostname or ""
+    is_exempt = any(host.endswith(suffix) for suffix in exempt.lower().replace(",", " ").split())
+    return [("grpc.http_proxy", proxy)] if proxy and not is_exempt else [("grpc.enable_http_proxy", 0)]
 
 
 def options(address: Path | str, timeout_s: float | None) -> Any:

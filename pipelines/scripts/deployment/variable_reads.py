@@ -10,26 +10,31 @@ import re
 import sys
 import traceback
 import zipfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsError
 
+from pipelines.config import libpq
 from pipelines.config.secrets import MACHINE_VARIABLE
 from pipelines.config.settings import Settings
 from pipelines.scripts.deployment.bundle import MAIN, PY_FILES, Bundle
-from pipelines.scripts.deployment.libraries import calling_user_frame, top_package
+from pipelines.scripts.deployment.libraries import calling_user_frame, is_installed, top_package
 from pipelines.scripts.deployment.variables import mentioned
 
-# Libraries read these to adapt to a machine, or to log in as its user. They are saved only if the script's own files
-# mention them.
+# Libraries read these to adapt to a machine, or to log in as its user. So a library's read does not save them.
+# The script's own read does, and so does a field of a settings class.
 _AMBIENT = re.compile(
-    rf"{MACHINE_VARIABLE.pattern}|(?i:(https?|ftp|all|no)_proxy)|\w*_CA_BUNDLE|\w*_THREADS|TZ(DIR)?|TE?MP|CI"
+    r"(?i:(https?|ftp|all|no)_proxy)|\w*_CA_BUNDLE|\w*_THREADS|TZ(DIR)?|TE?MP|CI"
     r"|(AWS|AZURE|GOOGLE|CLOUDSDK|SSL_CERT|SSH|KUBERNETES|CONDA|PIP|UV|PYTEST|NUMBA|ARROW|MALLOC|TERM)_\w+|_\w+"
     r"|\w+_CONF_DIR|COLUMNS|LINES|COLORTERM|(NO|FORCE)_COLOR|DISPLAY|EDITOR|PAGER|LANGUAGE"
 )
+_CLOUD = re.compile(r"(AWS|AZURE|GOOGLE|CLOUDSDK)_\w+")
+# The modules between a reader and the environment.
+_MAPPINGS = ("os", "collections", "_collections_abc")
 _PREFIX = re.compile(rb"""["']([A-Z][A-Z0-9_]*_)["'{%]""")
 _LOOKUPS = ("getenv", "environ.get", "environ.setdefault", "environ.pop")
 # Larger files in an archive are data.
@@ -42,8 +47,9 @@ class VariableReads:
     def __init__(self, environment: Mapping[str, str]) -> None:
         self.unclear: set[str] = set()
         self._environment = environment
-        self._candidates = {name for name in environment if not _AMBIENT.fullmatch(name)}
+        self._candidates = {name for name in environment if not MACHINE_VARIABLE.fullmatch(name)}
         self._read: set[str] = set()
+        self._left_to_machine: set[str] = set()
         self._sources: list[EnvSettingsSource] = []
         self._searched: dict[str, bytes] = {}
 
@@ -56,8 +62,9 @@ class VariableReads:
 
         def watched_look_up(mapping: Any, key: Any) -> Any:
             value = look_up(mapping, key)
-            if listed.get(key) is not key and os.fsdecode(key) in self._candidates and calling_user_frame():
-                self._read.add(os.fsdecode(key))
+            name = os.fsdecode(key)
+            if listed.get(key) is not key and name in self._candidates and (user := calling_user_frame()):
+                self._note_read(name, user)
             return value
 
         def watched_iterate(mapping: Any) -> Iterator[Any]:
@@ -77,8 +84,8 @@ class VariableReads:
         names = self._read | {name for name in self._candidates if any(_takes(each, name) for each in sources)}
         return mentioned(bundle, self._environment) | {name: self._environment[name] for name in names}
 
-    def notices(self) -> list[str]:
-        """A notice if the script may depend on variables that were not found."""
+    def notices(self, saved: Collection[str] = ()) -> list[str]:
+        """Notices if the script may depend on variables other than the `saved` ones."""
         loaded = [str(vars(each).get("__file__")) for each in sys.modules.copy().values() if hasattr(each, "__dict__")]
         unseen_classes = {
             name
@@ -89,11 +96,25 @@ class VariableReads:
         text = (
             f"deploy cannot tell all the variables that are read in {places}; name any that it has not saved with --env"
         )
-        return [text] if places else []
+        notices = [text] if places else []
+        if left := ", ".join(sorted(self._left_to_machine.difference(saved))):
+            notices.append(f"a library reads {left}; the driver uses its machine's values, unless --env names them")
+        return notices
+
+    def _note_read(self, name: str, user: FrameType) -> None:
+        if not _AMBIENT.fullmatch(name):
+            self._read.add(name)
+            return
+        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(2)))
+        reader = next((each for each in frames if top_package(each) not in (*_MAPPINGS, "posixpath", "string")), None)
+        if reader is user and not is_installed(Path(user.f_code.co_filename)):
+            self._read.add(name)
+        elif _CLOUD.fullmatch(name):
+            self._left_to_machine.add(name)
 
     def _note_listing(self) -> None:
         frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(2))]
-        reader = next(each for each in frames if top_package(each) not in ("os", "collections", "_collections_abc"))
+        reader = next(each for each in frames if top_package(each) not in _MAPPINGS)
         package = top_package(reader)
         if package == "pydantic_settings":
             # A source has the prefix that this instance was given, which its class may lack.
@@ -107,7 +128,9 @@ class VariableReads:
         """UDFs and `foreachBatch` functions do not run at a deploy, so their reads are found only in the text."""
         words = set(re.findall(rb"\w+", data))
         # The C library below psycopg reads PGHOST and others.
-        prefixes = [b"PG"] if words & {b"psycopg", b"psycopg2"} else []
+        if words & {b"psycopg", b"psycopg2"}:
+            self._read |= libpq.VARIABLES & self._candidates
+        prefixes = []
         if file.endswith(".py") and words & {b"environ", b"getenv"} and _computes_names(data):
             self.unclear.add(file)
             prefixes += _PREFIX.findall(data)

@@ -30,7 +30,7 @@ bundle = inspector._collect()
 Path("../code.zip").write_bytes(bundle.packed())
 print(json.dumps({
     "variables": sorted(inspector._variables(bundle)),
-    "notices": " ".join([*inspector._notices, *inspector._reads.notices()]),
+    "notices": " ".join([*inspector._notices, *inspector._reads.notices(inspector._variables(bundle))]),
     "deleted": sorted(Path(each).name for each in inspector._deletions.attempted),
 }))
 """
@@ -122,6 +122,31 @@ def test_variables_are_found_however_they_are_read_and_no_others(project):
     assert found["variables"] == sorted(read)
     assert f"{', '.join(temporary)} are not saved" in found["notices"]
     assert "variables that are read in job.py;" in found["notices"]
+
+
+def test_the_scripts_own_variables_are_saved_whatever_their_prefix(project):
+    job = """
+        import os, psycopg2, sdk, zipped
+        from pydantic_settings import BaseSettings
+
+        class Config(BaseSettings):
+            aws_bucket: str = "dev-lake"
+            google_cloud_project: str = "dev"
+            worker_threads: int = 4
+
+        Config(), sdk.connect(), os.getenv("ssh_target".upper())
+        def udf(name): return os.getenv(f"AZURE_CONTAINER_{name}")
+    """
+    library = "import os\ndef connect(): os.getenv('AWS_PROFILE'), os.getenv('AWS_BUCKET')"
+    write(project, {"job.py": job, "site-packages/sdk.py": library})
+    with zipfile.ZipFile(project / "lib.zip", "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("zipped.py", "import os\n" + "def later(): return os.environ['AWS_QUEUE']\n" * 9)
+    read = ["AWS_BUCKET", "AWS_QUEUE", "AZURE_CONTAINER_EU", "GOOGLE_CLOUD_PROJECT", "PGPORT", "SSH_TARGET"]
+    read += ["WORKER_THREADS"]
+    environment = dict.fromkeys([*read, "AWS_PROFILE", "AWS_UNUSED", "PGP_PASSPHRASE"], "1")
+    found = inspect(project, environment | {"PYTHONPATH": "lib.zip"})
+    assert found["variables"] == read
+    assert "a library reads AWS_PROFILE;" in found["notices"]
 
 
 @pytest.mark.full
