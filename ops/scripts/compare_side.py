@@ -20,10 +20,10 @@ from pipelines.compare.side import PROGRESS, Assignment, Outcome
 from pipelines.compare.spark_side import SparkSide
 from pipelines.config.names import spark_folder
 from pipelines.config.settings import Settings
-from pipelines.host.child_environment import keep_environment
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.statement import Job, deploy_job
+from pipelines.script_runtime.hosting import service_environment
 from pipelines.scripts.deployment.definition import Inspection
 from pipelines.spark import child_process
 from statestore.errors import RollforwardError
@@ -34,9 +34,9 @@ from statestore.runtime.logs import only_warnings, write_text
 def main() -> None:
     """Run the side, and write its outcome or its error to the file that the argument names."""
     log_to_stderr()
-    keep_environment()
     result = Path(sys.argv[1])
     assignment, scratch = pickle.load(sys.stdin.buffer)
+    service_environment.keep_in_driver(assignment.source)
     work = spark_folder(assignment.source.home, assignment.request.pipeline)
     child_process.end_with_parent(work)
     outcome: Outcome | RollforwardError

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import os
 import pickle
 import subprocess
@@ -33,7 +32,7 @@ from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.replacement import QueryChange
 from pipelines.script_runtime.queries.old_rows import has_undelivered, require_recomputable
 from pipelines.script_runtime.queries.unfinished import codes_in_use
-from pipelines.scripts.deployment import shared_variables, variables
+from pipelines.scripts.deployment import shared_variables, stored_code, variables
 from pipelines.scripts.deployment.definition import STATE, Inspection, Request, Script
 from pipelines.scripts.deployment.spark_change import require_readable_state, version_to_record
 from pipelines.scripts.deployment.time_zone import TZ
@@ -115,9 +114,11 @@ def _register(
     if found.variables:
         shared_variables.save(settings, pipeline, found.script.code, found.variables)
     imports = frozenset(name for query in found.imports for name in query.stages)
-    job = Job(found.script.to_json(), found.stages, base64.b64encode(found.archive).decode(), keep, imports)
+    archive = stored_code.encode(settings, pipeline, found.script, found.archive)
+    job = Job(found.script.to_json(), found.stages, archive, keep, imports)
     job = replace(job, is_changed=is_changed, keeps_undelivered=request.keeps_undelivered)
     outcome = execute(deploy_job(pipeline, job, replaces=request.replaces, backfill=backfill), settings)
+    stored_code.renew_key(settings, registry, pipeline, found.script, archive)
     row = registry.pipeline(pipeline)
     assert row.script is not None
     notices = dict.fromkeys((*found.notices, *_environment_notices(found, settings)))
@@ -196,14 +197,15 @@ def _inspect(request: Request, settings: Settings, registry: Registry, spool: IO
     saved = {} if deployed is None else _saved_variables(settings, request.pipeline, deployed)
     if deployed is not None and not deployed.time_zone:
         deployed = replace(deployed, time_zone=saved.get(TZ, ""))
-    environment, secrets = {**saved, **driver_environment(settings)}, variables.Secrets()
+    own = driver_environment(settings)
+    environment, secrets = {**saved, **own}, variables.Secrets()
     secrets.learn_environment({**environment, **request.variables})
     with tempfile.TemporaryDirectory() as folder, filtered_stderr(secrets.masked) as output:
         result = Path(folder, "result")
         # Arguments and variables may be secrets, so they go through stdin.
         ended = subprocess.run(
             [sys.executable, "-m", "ops.scripts.inspect", str(result)],
-            input=pickle.dumps((request, deployed, stored, waiting, descriptor)),
+            input=pickle.dumps((request, deployed, stored, waiting, descriptor, own)),
             pass_fds=() if descriptor is None else (descriptor,),
             stdout=output,
             stderr=output,

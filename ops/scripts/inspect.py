@@ -12,6 +12,7 @@ from infra.errors import InfraError
 from ops.machine.environment import script_jars
 from ops.terminal.output import log_to_stderr, note
 from pipelines.config.settings import Settings, load_settings
+from pipelines.script_runtime.hosting import service_environment
 from pipelines.script_runtime.inspection import Inspector
 from pipelines.scripts.deployment.definition import Inspection, Packages
 from pipelines.scripts.spark_state.script import Importing
@@ -35,7 +36,9 @@ def main() -> None:
     """
     log_to_stderr()
     result, settings = Path(sys.argv[1]), load_settings()
-    request, deployed, stored, waiting, descriptor = pickle.load(sys.stdin.buffer)
+    request, deployed, stored, waiting, descriptor, own = pickle.load(sys.stdin.buffer)
+    # This process has started with the variables that an earlier deploy has saved, too.
+    service_environment.keep_in_driver(settings, own)
     spool = None if descriptor is None else os.fdopen(descriptor, "wb")
     importing = Importing(waiting, spool, lambda query, detail: note(f"{query}: {detail}"))
 

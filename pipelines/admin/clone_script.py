@@ -5,7 +5,6 @@ The clone has the same code, and stages with its own topics. `script_runtime/que
 
 from __future__ import annotations
 
-import base64
 import os
 import posixpath
 import re
@@ -18,15 +17,12 @@ from pipelines.config.settings import Settings
 from pipelines.delivery.base import without_secrets
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import execute
-from pipelines.metastore.jobs import stored_archive
 from pipelines.metastore.pipeline_body import state_topics
-from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.stage import Stage
 from pipelines.scripts.compiler.query import NO_STATE
-from pipelines.scripts.deployment import shared_variables, variables
-from pipelines.scripts.deployment.bundle import Bundle
+from pipelines.scripts.deployment import shared_variables, stored_code, variables
 from pipelines.scripts.deployment.definition import HARMLESS_SINKS, SPARK, Cloning, QueryRecord, QueryStart, Script
 from pipelines.scripts.deployment.time_zone import TZ
 from statestore.errors import InvalidInput
@@ -72,8 +68,7 @@ class ScriptClone:
         own = tuple(sorted((old.rstrip("/"), new.rstrip("/")) for old, new in destinations.items()))
         self._own = Cloning((own,))
         self._cloning = Cloning((*earlier, own), options.allows_custom_writes)
-        with registry.engine.connect() as connection:
-            self._archive = stored_archive(Snapshot(connection), row.name, self._script.code)
+        self._bundle = stored_code.load(settings, registry, row.name, self._script.code)
         self._require_replaced()
         self._require_free()
 
@@ -88,7 +83,7 @@ class ScriptClone:
             raise missing_destinations(self._row.name, examples, ", ".join(custom))
 
     def _require_free(self) -> None:
-        directory = Bundle.unpacked(base64.b64decode(self._archive), self._script.code).directory
+        directory = self._bundle.directory
         others = [row for row in self._registry.pipelines() if row.name != self._name]
         used = [(row.name, each) for row in others for each in _written(row)]
         olds = [old for redirects in self._cloning.redirects for old, _ in redirects]
@@ -172,7 +167,8 @@ class ScriptClone:
             destinations={},
         )
         stages = tuple(self._stage(each.stage) for each in deployed_stages(self._row))
-        statement = deploy_job(self._name, Job(script.to_json(), stages, self._archive))
+        archive = stored_code.encode(settings, self._name, script, self._bundle.packed())
+        statement = deploy_job(self._name, Job(script.to_json(), stages, archive))
         execute(replace(statement, origin=self._row.name), settings)
         return self._registry.pipeline(self._name)
 

@@ -30,6 +30,11 @@ def command_topic(service: str) -> str:
     return f"{METASTORE_PREFIX}{service}_commands"
 
 
+def code_key_topics(service: str, pipeline: str) -> tuple[str, str]:
+    """The two names that the topic with the keys of a script's stored code can have, the preferred one first."""
+    return f"{METASTORE_PREFIX}{service}_keys-{pipeline}", f"{pipeline}-code-keys"
+
+
 def batches_topic(pipeline: str, query: str, generation: int = 0) -> str:
     """The topic with a query's batch plans and its tasks' commit records."""
     return f"{_stem(pipeline, query, generation)}-batches"

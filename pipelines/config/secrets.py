@@ -14,8 +14,13 @@ RUNTIME_VARIABLE = re.compile(
 MACHINE_VARIABLE = re.compile(
     rf"{RUNTIME_VARIABLE.pattern}|(XDG_|LC_).*|HOME|HOSTNAME|USER|LOGNAME|SHELL|SHLVL|TERM|LANG|(OLD)?PWD|_"
 )
-_SECRET_NAME = re.compile(r"pass|pwd|secret|token|jaas|credential|user\.info|(access|api|private|store)[._]?key", re.I)
-_SECRET_IN_TEXT = re.compile(r"""((?:password|secret|token)\w*["']?\s*[=:,]\s*\\?["']|password=)[^"'\s&;]+""", re.I)
+_SECRET_NAME = re.compile(
+    r"pass|pwd|secret|token|jaas|credential|user\.info|(access|account|api|private|store)[._]?key|(^|[._])sas([._]|$)",
+    re.I,
+)
+_SECRET_IN_TEXT = re.compile(
+    r"""((?:password|secret|token)\w*["']?\s*[=:,]\s*\\?["']|password=|[?&]sig=)[^"'\s&;]+""", re.I
+)
 _LOGIN_IN_URL = re.compile(r"(://)[^/@\s]*:[^/@\s]*@")
 # Shorter values would mask ordinary words.
 _SECRET_LENGTH_MIN = 6

@@ -213,7 +213,7 @@ class Settings(BaseSettings):
         "",
         repr=False,
         description="A random secret of at least 32 characters. With it, a deploy stores a script's variables encrypted "
-        "under `snapshot_url`, where drivers on other machines find them.",
+        "under `snapshot_url`, where drivers on other machines find them. It also encrypts launch lines.",
     )
     kafka_aliases: list[Annotated[str, AfterValidator(urls.check_brokers)]] = Field(
         [], description="Other `host:port` addresses under which scripts name the cluster of `bootstrap_servers`."

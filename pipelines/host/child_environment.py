@@ -7,6 +7,8 @@ import sys
 from collections.abc import MutableMapping
 from pathlib import Path
 
+from statestore.runtime.environment import service_variables
+
 # PySpark trusts each of these. They would select another Spark's jars, Spark Connect, or a JVM that is not ours.
 FOREIGN_SPARK = (
     "SPARK_HOME",
@@ -19,7 +21,6 @@ FOREIGN_SPARK = (
     "PYSPARK_GATEWAY_PORT",
     "PYSPARK_GATEWAY_SECRET",
 )
-_kept: dict[str, str] = {}
 
 
 def remove_foreign_spark(environment: MutableMapping[str, str]) -> None:
@@ -43,14 +44,9 @@ def prefer_installed_spark() -> None:
         sys.path[:] = [entry for entry in sys.path if not any(map(Path(entry).match, archives))]
 
 
-def keep_environment() -> None:
-    """Save the current environment for later child processes, so that a user's script cannot change theirs."""
-    _kept.update(os.environ)
-
-
 def child_environment(**added: str) -> dict[str, str]:
-    """This process's environment for a child started with `python -m`, with the given variables added."""
+    """The service's environment for a child started with `python -m`, with the given variables added."""
     # Python would search the working directory first, and it may hold the user's own `pipelines` or `ops`.
-    environment = {**(_kept or os.environ), **added, "PYTHONSAFEPATH": "1"}
+    environment = {**service_variables(), **added, "PYTHONSAFEPATH": "1"}
     remove_foreign_spark(environment)
     return environment

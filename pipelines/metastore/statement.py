@@ -48,7 +48,7 @@ _VERBS = {"RESUME": START, "PAUSE": STOP}
 class Job:
     """A PySpark script as it is submitted to the metastore: its description and the stages of its queries.
 
-    archive: at deploy, the script's files as a ZIP archive in base64.
+    archive: at deploy, the script's files as text (`scripts/deployment/stored_code.py`).
     keep: when replacing a script, the code fingerprints of earlier versions that may still have a batch to finish.
     imports: the stages that must not run until they have their state from a Spark checkpoint.
     is_changed: a replacement is a new revision even if its code and plans are the deployed ones.
@@ -131,6 +131,11 @@ def add_query(pipeline: str, job: Job) -> Statement:
     """Build the metastore statement that adds the streaming queries of `job` to a deployed PySpark script."""
     names = ", ".join(query["name"] for query in job.script["queries"])
     return Statement(ADD_QUERY, pipeline, f"-- add query {names} to {pipeline}", job=job)
+
+
+def rewrite_code(pipeline: str, job: Job) -> Statement:
+    """A statement that stores the deployed version of a script's code again, as the `archive` of `job`."""
+    return Statement(ADD_QUERY, pipeline, f"-- encrypt the code of {pipeline} with its current key", job=job)
 
 
 def schedule_backfill(pipeline: str, backfill: BackfillSchedule | None) -> Statement:

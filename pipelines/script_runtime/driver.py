@@ -6,7 +6,6 @@ does, so that it is recovered, and it finishes when the script has ended and no 
 
 from __future__ import annotations
 
-import base64
 import fcntl
 import os
 import socket
@@ -25,16 +24,14 @@ from pipelines.delivery.writer import Writer
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.driver.progress import Activity
 from pipelines.driver.services import Services
-from pipelines.host.child_environment import keep_environment
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import set_desired_state
-from pipelines.metastore.jobs import stored_archive
 from pipelines.metastore.pipeline_body import revision_of
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, STOPPED, PipelineDefinition, Registry
 from pipelines.metastore.validate import find_body
 from pipelines.script_runtime.earlier_versions import EarlierVersions
-from pipelines.script_runtime.hosting import program
+from pipelines.script_runtime.hosting import program, service_environment
 from pipelines.script_runtime.hosting.context import ScriptContext
 from pipelines.script_runtime.hosting.failures import failure_of, with_ansi_hint
 from pipelines.script_runtime.hosting.host import Host
@@ -45,8 +42,7 @@ from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import check_batch_writes
 from pipelines.script_runtime.queries.old_rows import discard_old_rows
 from pipelines.script_runtime.queries.redirects import redirect_writes
-from pipelines.scripts.deployment import shared_variables, variables
-from pipelines.scripts.deployment.bundle import Bundle
+from pipelines.scripts.deployment import shared_variables, stored_code, variables
 from pipelines.scripts.deployment.definition import Packages, Script, ScriptFailed
 from pipelines.scripts.deployment.lake_packages import is_lake_package
 from pipelines.scripts.deployment.submit_line import PACKAGES, items
@@ -114,7 +110,7 @@ class ScriptDriver(PipelineDriver):
 
     def _start(self) -> None:
         self._prepare()
-        keep_environment()
+        service_environment.keep_in_driver(self._settings)
         self._folder.mkdir(exist_ok=True)
         self._await_predecessor()
         if not self._stop.is_set():
@@ -161,9 +157,7 @@ class ScriptDriver(PipelineDriver):
 
     def _run_script(self) -> None:
         script = self._script
-        with self._registry.engine.connect() as connection:
-            packed = base64.b64decode(stored_archive(Snapshot(connection), self.name, script.code))
-        bundle = Bundle.unpacked(packed, script.code)
+        bundle = stored_code.load(self._settings, self._registry, self.name, script.code)
         values = deployed_variables(self._settings, self.name, script)
         self._secrets.learn(values)
         os.environ.update(values)

@@ -6,7 +6,6 @@ descriptor that the argument names.
 
 from __future__ import annotations
 
-import base64
 import os
 import pickle
 import sys
@@ -30,12 +29,10 @@ from pipelines.delivery.local_paths import require_shared
 from pipelines.delivery.writer import Writer
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
-from pipelines.metastore.jobs import stored_archive
-from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.statement import Job, add_query
 from pipelines.script_runtime.driver import deployed_variables
-from pipelines.script_runtime.hosting import program
+from pipelines.script_runtime.hosting import program, service_environment
 from pipelines.script_runtime.hosting.context import ScriptContext
 from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.script_runtime.hosting.host import Host
@@ -46,7 +43,7 @@ from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.offsets import SourceOffsets
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner, own_checkpoint
 from pipelines.scripts.compiler.query import CompiledQuery
-from pipelines.scripts.deployment.bundle import Bundle
+from pipelines.scripts.deployment import stored_code
 from pipelines.scripts.deployment.definition import Script
 from pipelines.scripts.deployment.time_zone import use_zone
 from pipelines.scripts.deployment.variables import Secrets
@@ -122,9 +119,10 @@ class Exporter:
 
     def _run_script(self) -> None:
         script, settings, name = self._script, self._request.settings, self._request.row.name
-        with closing(Registry(settings.metastore)) as registry, registry.engine.connect() as connection:
-            packed = base64.b64decode(stored_archive(Snapshot(connection), name, script.code))
-        bundle, values = Bundle.unpacked(packed, script.code), deployed_variables(settings, name, script)
+        with closing(Registry(settings.metastore)) as registry:
+            bundle = stored_code.load(settings, registry, name, script.code)
+        values = deployed_variables(settings, name, script)
+        service_environment.keep_in_driver(settings)
         self.secrets.learn(values)
         os.environ.update(values)
         use_zone(script.time_zone)

@@ -19,10 +19,10 @@ from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.config.settings import Settings
 from pipelines.delivery.writer import Writer
-from pipelines.host.child_environment import keep_environment
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.script_runtime.driver import ScriptDriver
 from pipelines.script_runtime.earlier_versions import NOT_REACHED
+from pipelines.script_runtime.hosting import service_environment
 from pipelines.script_runtime.queries.live import LiveQuery
 from statestore.errors import text_of
 from statestore.failpoints import reach
@@ -74,7 +74,7 @@ class Finisher(ScriptDriver):
         failed: BaseException | None = None
         try:
             self._prepare()
-            keep_environment()
+            service_environment.keep_in_driver(self._settings)
             self._host.start()
             while not self._paused.wait(_POLL_S) and not self._host.has_ended and not self._deadline.has_passed:
                 self._watchdog.require_jvm()

@@ -13,10 +13,9 @@ from pathlib import Path
 from pyspark import SparkConf, SparkContext
 
 from pipelines.config.settings import Settings
-from pipelines.script_runtime.hosting import workers
+from pipelines.script_runtime.hosting import service_environment, workers
 from pipelines.scripts.deployment.definition import Packages
 from pipelines.scripts.deployment.lake_packages import replace_other_builds, require_built_for_spark
-from pipelines.scripts.deployment.launch import secret_notices
 from pipelines.scripts.deployment.notices import Notice, ignored
 from pipelines.scripts.deployment.spark_options import SparkOptions, sort_options
 from pipelines.scripts.deployment.submit_line import (
@@ -27,7 +26,6 @@ from pipelines.scripts.deployment.submit_line import (
     combined,
     items,
     parse_line,
-    read_properties,
 )
 from pipelines.scripts.deployment.time_zone import TZ, local_zone
 from pipelines.scripts.deployment.variables import Secrets, for_workers
@@ -84,14 +82,15 @@ class ScriptContext:
         options = _with_our_flags(
             {name: value for name, value in {**self.submitted, **options}.items() if name in AT_LAUNCH}
         )
+        conf = jvm.spark_conf(self._settings, self._work, {**SCRIPT_OPTIONS, **options})
+        service_environment.pass_to_jvm()
         # Not `jvm.launch`: its thread would wait for PySpark's lock, which `getOrCreate` holds in this one.
-        SparkContext._ensure_initialized(conf=jvm.spark_conf(self._settings, self._work, {**SCRIPT_OPTIONS, **options}))
+        SparkContext._ensure_initialized(conf=conf)
 
     def _read_submit_args(self) -> None:
         line = parse_line(os.environ.pop("PYSPARK_SUBMIT_ARGS", ""), Path())
         if self._is_deploy:
             line.require_valid()
-            line.notices += [notice for file in line.files for notice in secret_notices(read_properties(file))]
         for notice in (*line.notices, *(f"PYSPARK_SUBMIT_ARGS: {error}" for error in line.errors)):
             self._notice(notice)
         self.submitted = combined(line.options, self.submitted)

@@ -28,7 +28,7 @@ from pipelines.config.secrets import Secrets
 from pipelines.engine import jit_warmup, worker_daemon
 from pipelines.operators.blame import OUTAGE, is_outage
 from pipelines.operators.service_watch import WORKER_TASK, mark_of
-from pipelines.script_runtime.hosting import workers
+from pipelines.script_runtime.hosting import service_environment, workers
 
 
 def _set_up(*arguments: Any) -> None:
@@ -69,6 +69,7 @@ if __name__ == "__main__":
     vars(pyspark.worker).update(
         setup_spark_files=_set_up, setup_broadcasts=_set_up_broadcasts, handle_worker_exception=_report_masked
     )
+    service_environment.keep_in_worker()
     jit_warmup.ready()
     gc.collect()
     gc.freeze()

@@ -68,6 +68,11 @@ class Bundle:
         return hashlib.sha256(json.dumps([hashes, self.arguments, *options], sort_keys=True).encode()).hexdigest()
 
     @property
+    def has_launch_line(self) -> bool:
+        """Whether it has arguments, Spark properties or `--files`, which include properties files."""
+        return bool(self.arguments or self.options) or any(name.startswith(FILES) for name in self.contents)
+
+    @property
     def names(self) -> tuple[str, ...]:
         """The names of the script and its other stored files, without the archive's internal folder prefixes."""
         others = sorted(name.removeprefix(FILES).removeprefix(PY_FILES) for name in self.contents if name != MAIN)

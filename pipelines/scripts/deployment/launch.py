@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
 from glob import glob
 from importlib import metadata
 from pathlib import Path
 
-from pipelines.config.secrets import Secrets
 from pipelines.scripts.deployment.definition import Request
 from pipelines.scripts.deployment.submit_line import FILES, PY_FILES, items, parse_line
 from statestore.errors import InvalidInput
@@ -64,17 +63,8 @@ def with_submit_line(request: Request, line: str | Iterable[str]) -> Request:
         files=(*request.files, *files),
         variables={**variables, **request.variables},
         options=options,
-        notices=(*parsed.notices, *secret_notices(options)),
+        notices=tuple(parsed.notices),
     )
-
-
-def secret_notices(options: Mapping[str, str]) -> list[str]:
-    """A notice if one of these properties, which are to be stored with the code, seems to be a secret."""
-    secrets = Secrets()
-    secrets.learn(options)
-    names = ", ".join(name for name, value in options.items() if secrets.masked(value) != value)
-    advice = "pass a secret as --conf in --env PYSPARK_SUBMIT_ARGS instead"
-    return [f"the command log stores {names} unencrypted; {advice}"] if names else []
 
 
 def _files(listed: str, directory: Path) -> tuple[list[Path], list[str]]:

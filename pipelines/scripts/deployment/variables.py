@@ -18,7 +18,16 @@ from pipelines.config.secrets import MACHINE_VARIABLE, RUNTIME_VARIABLE, Secrets
 from pipelines.scripts.deployment.bundle import Bundle
 from statestore.errors import InvalidConfig
 
-__all__ = ["Secrets", "for_workers", "load", "mentioned", "save", "script_folder", "temporary_credentials"]
+__all__ = [
+    "Secrets",
+    "for_workers",
+    "load",
+    "mentioned",
+    "save",
+    "script_folder",
+    "temporary_credentials",
+    "write_private",
+]
 _SHORT_LIVED = re.compile(
     r"AWS_(SESSION_TOKEN|SECURITY_TOKEN|\w+_EXPIRATION|WEB_IDENTITY_TOKEN_FILE|CONTAINER_\w+)"
     r"|AZURE_(FEDERATED_TOKEN_FILE|ACCESS_TOKEN|STORAGE_TOKEN)|GOOGLE_BEARER_TOKEN|(GOOGLE_OAUTH|CLOUDSDK_AUTH)_ACCESS_TOKEN"
@@ -64,11 +73,15 @@ def script_folder(home: Path, pipeline: str) -> Path:
 
 def save(home: Path, pipeline: str, code: str, variables: Mapping[str, str]) -> None:
     """Save the script's environment variables in a private file, for this machine's drivers."""
-    path = _file(home, pipeline, code)
+    write_private(_file(home, pipeline, code), json.dumps(dict(variables)).encode())
+
+
+def write_private(path: Path, data: bytes) -> None:
+    """Atomically write a file in a `script_folder` that only its owner can read."""
     path.parent.mkdir(exist_ok=True)
     temporary = path.with_suffix(f".{os.getpid()}")
     temporary.touch(mode=0o600)
-    temporary.write_text(json.dumps(dict(variables)), encoding="utf-8")
+    temporary.write_bytes(data)
     temporary.replace(path)
 
 

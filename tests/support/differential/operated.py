@@ -43,6 +43,7 @@ from pipelines.script_runtime.queries.launcher import Launcher
 from pipelines.script_runtime.queries.live import Queries
 from pipelines.script_runtime.queries.old_rows import discard_old_rows
 from pipelines.scripts.compiler.planner import Planner
+from pipelines.scripts.deployment.bundle import Bundle
 from pipelines.scripts.deployment.definition import STATE, Inspection, Request, Script
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.scripts.spark_state.exportable import why_not_exportable
@@ -221,8 +222,9 @@ class OnRollforward(OnSpark):
             importer = ScriptImport(request, self.settings, None, stored, Importing(spool=spool))
             importer.add(script, frame, planned)
             script = replace(script, queries=(planned.record,))
+            archive = Bundle({}, (), script.file, "/", {}).packed()
             found = Inspection(
-                script, planned.stages, b"", self.variables, (), imports=importer.run(script_sets_tz=True)
+                script, planned.stages, archive, self.variables, (), imports=importer.run(script_sets_tz=True)
             )
             row = _register(request, found, before, self.settings, self.registry, None).row
             if imports:

@@ -92,9 +92,9 @@ def test_a_module_gets_all_arguments(deploy, arguments):
     assert (request.entry, request.arguments) == ("shop.main", arguments)
 
 
-def test_a_secret_on_the_line_is_warned_of_by_name(deploy):
+def test_a_secret_on_the_line_is_not_shown(deploy):
     request = deploy("--conf spark.hadoop.fs.s3a.secret.key=hunter2 job.py")
-    assert "stores spark.hadoop.fs.s3a.secret.key unencrypted" in request.notices[0]
+    assert list(request.options.values()) == ["hunter2"]
     assert "hunter2" not in repr(request)
 
 
