@@ -72,7 +72,7 @@ test-long: setup ## run the nightly parts that have waited longest, for MINUTES=
 test-full: setup ## run the tests of all three folders, except those that take minutes each
 	@$(PYTEST) -m "not slow" tests --ignore tests/integration/installed $(TESTS)
 
-test-installed: setup ## install a wheel into a fresh environment and run the demo without a system Java (FROM=git: a git URL)
+test-installed: setup ## install a wheel into a fresh environment and run a small pipeline without a system Java (FROM=git: a git URL)
 	@$(BIN)/python -m pytest -m "" --capture no tests/integration/installed -k $(FROM) $(TESTS)
 
 test-upgrade: setup ## let each release write pipelines, and continue them with the working tree

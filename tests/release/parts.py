@@ -13,12 +13,18 @@ from tests import ROOT
 # The named parts that a release must pass, besides CI.
 RELEASE_CHECK = (
     *("failpoints-servers", "failpoints-driver", "simulation", "upgrade"),
-    *("spark-4.1", "spark-4.3", "production", "matrix-script"),
+    *("spark-4.1", "spark-4.3", "production", "matrix-script", "installed-demo"),
 )
 RELEASE_SEED = 7
 # A need is the name of a program on PATH, or this.
 ROOT_USER = "root"
 _INSTALLED = "tests/integration/installed"
+_INSTALLED_DEMO = "tests/release/ops/test_installed_demo.py"
+_DEMO_TESTS = (
+    "test_the_demo_counts_every_flight_once_on_the_bundled_java",
+    "test_the_demos_output_fits_on_a_screen_and_names_what_it_changed",
+    "test_every_dagster_run_succeeds",
+)
 # These need Spark 4.1, so `versions/test_iceberg.py` runs them in that environment.
 ICEBERG = "tests/release/iceberg"
 _FAILPOINTS = "tests/integration/crash/test_failpoints.py"
@@ -130,6 +136,7 @@ def _named_tests():
             needs=("systemd-analyze",),
             reads=("docs/guides/upgrade.md",),
         ),
+        _tests("installed-demo", *(f"{_INSTALLED_DEMO}::{test}[wheel]" for test in _DEMO_TESTS)),
         _tests("turns", "tests/release/pipelines/delivery/test_turns.py"),
         _tests("export", "tests/release/pipelines/scripts/test_export_state.py"),
         _in_parallel("interop", "tests/release/interop", by_file=True),
