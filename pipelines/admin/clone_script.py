@@ -185,6 +185,7 @@ class ScriptClone:
             state=own if query.state.startswith(_CHECKPOINT) else query.state,
             writes=(),
             repeated_writes=(),
+            plain_appends=(),
             outputs=(),
             locations=(),
             in_use=(),

@@ -8,12 +8,29 @@ import pytest
 from ops.dagster.catalogue import pipeline_assets
 from ops.dagster.deployed import read_deployed
 from pipelines.delivery.callback import GuardedCallback
-from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
+from pipelines.delivery.guarantees import AT_LEAST_ONCE, EXACTLY_ONCE, Guarantee
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.script_runtime.queries.writes import WriteReports
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from tests.support.scripts import ScriptWorld
+
+
+@pytest.mark.full
+def test_a_driver_records_which_writes_of_an_earlier_release_append(settings, unique, tmp_path):
+    settings.home.mkdir(exist_ok=True)
+    writes = tuple(("files", target, AT_LEAST_ONCE, "why") for target in ("/created", "/appended"))
+    record = QueryRecord("q", SPARK, "", "", "foreachBatch save", "per-write", "", writes=writes)
+    script = Script("job.py", "code", queries=(record,))
+    with closing(ScriptWorld(settings, unique, tmp_path / "project")) as world:
+        execute(deploy_job(unique, Job(script.to_json(), ())), settings)
+        reports = WriteReports(unique, script, settings)
+        callback = GuardedCallback(print, owner="p/q", on_write=lambda seen: reports.report("q", seen.to_json()))
+        callback.report("files", "/created", Guarantee(AT_LEAST_ONCE, "why", only_creates=True))
+        callback.report("files", "/appended", Guarantee(AT_LEAST_ONCE, "why"))
+        reports.close(60)
+        (stored,) = Script.from_json(world.registry.pipeline(unique).script).queries
+    assert (writes, ("/appended",)) == (stored.writes, stored.plain_appends)
 
 
 @pytest.mark.full
