@@ -49,12 +49,18 @@ class Counts(ComparisonCounts):
 
 @dataclass(frozen=True)
 class SentCounts(Counts):
-    """What a backfill through a query's own function did. It has `sent` rows, and has compared none."""
+    """What a backfill through a query's own function did. It has `sent` rows, and has compared none.
+
+    With a declared key, it has left out the keys whose last row is `ambiguous`, and the rows with `null_keys`.
+    """
 
     sent: int = 0
+    ambiguous: int = 0
+    null_keys: int = 0
 
     def to_json(self) -> dict[str, int]:
-        return {name: getattr(self, name) for name in ("tasks", "records", "sent", "state", "slices")}
+        left_out = [name for name in ("ambiguous", "null_keys") if getattr(self, name)]
+        return {name: getattr(self, name) for name in ("tasks", "records", "sent", "state", "slices", *left_out)}
 
 
 Steps = Generator[Corrections | None, None, Counts]
@@ -94,8 +100,11 @@ class Topics(Protocol):
         """
         ...
 
-    def chunks(self, starts: Offsets, ends: Offsets) -> Iterator[tuple[SourcePart, ...]]:
-        """Split the records of the slots in `starts` into batches that each end at one event time."""
+    def chunks(self, starts: Offsets, ends: Offsets, readers: int = 1) -> Iterator[tuple[SourcePart, ...]]:
+        """Split the records of the slots in `starts` into batches that each end at one event time.
+
+        `readers` is the number of such calls that share the memory of one batch.
+        """
         ...
 
     def written(self, topic: str, positions: Offsets, *, headers: bool = False) -> Iterator[Records]:

@@ -153,13 +153,13 @@ class KafkaTopics:
                 yield
         return starts
 
-    def chunks(self, starts: Offsets, ends: Offsets) -> Iterator[tuple[SourcePart, ...]]:
+    def chunks(self, starts: Offsets, ends: Offsets, readers: int = 1) -> Iterator[tuple[SourcePart, ...]]:
         at, sources = dict(starts), self.sources
         if not any(ends[slot] > start for slot, start in at.items()):
             return
         sources.refresh_metadata()
         whole = tuple(sources.range(slot, start, max(start, ends[slot])) for slot, start in sorted(at.items()))
-        limit = max(1, min(self._limit, int(_CHUNK_BYTES / max(1.0, sources.value_bytes(whole) or 0.0))))
+        limit = max(1, min(self._limit, int(_CHUNK_BYTES / max(1.0, sources.value_bytes(whole) or 0.0))) // readers)
         cut = TimeCut(sources.first_at, now_ms(), whole_ms=len(self._stage.inputs) > 1)
         while backlog := {slot: ends[slot] - start for slot, start in at.items() if ends[slot] > start}:
             taken = cut.taken(at, backlog, limit)

@@ -89,7 +89,7 @@ class MemoryLive:
         yield
         return None if self._inputs[number] in self.without_history else {}
 
-    def chunks(self, starts, ends):
+    def chunks(self, starts, ends, readers=1):
         """Merges the partitions by the largest time so far, as the cuts of a real backlog do."""
         order = []
         for slot, start in starts.items():
