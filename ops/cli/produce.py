@@ -67,6 +67,7 @@ def produce(
     from pipelines.loading.files import Options, read_file
     from pipelines.loading.load import create_stream, load, records_of
     from pipelines.loading.names import column_named, same_letters
+    from pipelines.loading.readings import reading_notices
     from pipelines.loading.target import declared_conventions
     from pipelines.sql.names import TOPIC_NAME
 
@@ -95,12 +96,18 @@ def produce(
             say(statement)
         return
     settings = settings_of_here()
-    with progress(f"Loading {file.name}") as on_progress:
+    with progress(f"Preparing {file.name}") as on_progress:
         on_progress("encoding", counted(read.count, "row"))
         target = _target(read, topic, readers, key, settings)
         is_table = any(each.kind == "TABLE" for each in readers)
         conventions = declared_conventions(target, settings.kafka_config(), is_table=is_table)
-        records = records_of(read, target, column_named(key, read.names) if key and read.count else None, conventions)
+        key_column = column_named(key, read.names) if key and read.count else None
+        records = records_of(read, target, key_column, conventions)
+        on_progress("checking", counted(read.count, "row"))
+        notices = [notice for each in readers for notice in reading_notices(read, records, each.source, key_column)]
+    for notice in dict.fromkeys(notices):
+        note(notice)
+    with progress(f"Loading {file.name}") as on_progress:
         created = load(
             records,
             topic,

@@ -60,13 +60,15 @@ class Options:
 class DataFile:
     """A file that has been read and checked.
 
-    `rows` yields each row with its JSON. `columns` may raise `InvalidInput`, because JSON rows need not share a schema.
+    `rows` yields each row with its JSON, and `values` without it. `columns` may raise `InvalidInput`, because JSON
+    rows need not share a schema.
     """
 
     format: str
     count: int
     names: Sequence[str]
     rows: Callable[[], Iterator[tuple[dict[str, Any], bytes]]]
+    values: Callable[[], Iterator[dict[str, Any]]]
     columns: Callable[[], dict[str, SqlType]]
     notices: Sequence[str] = ()
 
@@ -130,12 +132,21 @@ def _of_table(form: str, table: pa.Table, times: dict[str, str], notices: Sequen
     types = {each.name: _sql_type(each.type, each.name) for each in table.schema}
     plain = pa.table({name: _physical(table[name].combine_chunks(), kind) for name, kind in types.items()})
 
-    def rows() -> Iterator[tuple[dict[str, Any], bytes]]:
+    def values() -> Iterator[dict[str, Any]]:
         for chunk in plain.to_batches(_CHUNK_ROWS):
-            yield from ((row, dump(row).encode()) for row in chunk.to_pylist(maps_as_pydicts="lossy"))
+            yield from chunk.to_pylist(maps_as_pydicts="lossy")
+
+    def rows() -> Iterator[tuple[dict[str, Any], bytes]]:
+        return ((row, dump(row).encode()) for row in values())
 
     return DataFile(
-        form, len(table), list(types), rows, lambda: types | {n: parse_type(t) for n, t in times.items()}, notices
+        form,
+        len(table),
+        list(types),
+        rows,
+        values,
+        lambda: types | {n: parse_type(t) for n, t in times.items()},
+        notices,
     )
 
 
@@ -224,11 +235,12 @@ def _of_json(text: str, declared: Sequence[str]) -> DataFile:
             raise InvalidInput("the rows have no common schema", reason=str(error)[:200], hint=hint) from None
         return {each.name: _sql_type(each.type, each.name) for each in schema}
 
+    def values() -> Iterator[dict[str, Any]]:
+        return map(exact_json, objects)
+
     names = list(fields)
     notices = notices_of(names, names, declared)
-    return DataFile(
-        JSONL, len(objects), names, lambda: ((exact_json(each), each) for each in objects), columns, notices
-    )
+    return DataFile(JSONL, len(objects), names, lambda: zip(values(), objects, strict=True), values, columns, notices)
 
 
 def _json(text: str, line: int) -> Any:

@@ -1,6 +1,7 @@
 """From a file to a queried table and its dead letters, with the command line."""
 
 import json
+from datetime import date
 
 from typer.testing import CliRunner
 
@@ -76,3 +77,14 @@ def test_a_header_matches_its_declared_column_despite_spaces_and_a_missing_one_g
     said = " ".join(CliRunner().invoke(app, ["produce", desk.name, str(file)]).output.split())
     assert "no column for street_name" in said
     assert [("7", "1.10", None), ("8", None, 1)] == desk.rows("SELECT * FROM @;")
+
+
+def test_a_spreadsheet_loads_with_warnings_that_show_what_a_query_reads(desk, tmp_path):
+    desk.result("CREATE STREAM @ (day DATE, price DOUBLE) WITH (kafka_topic='@', value_format='json', partitions=1);")
+    file = tmp_path / "orders.csv"
+    file.write_text("day,price\n46095,3\n46096,$2.50\n")
+    result = CliRunner().invoke(app, ["produce", desk.name, str(file), "--json"])
+    assert (0, 2) == (result.exit_code, json.loads(result.stdout)["records"])
+    assert "DAY (DATE) reads 46095 as 2096-03-15" in result.stderr
+    assert "PRICE (DOUBLE) cannot read '$2.50'" in result.stderr
+    assert [((date(2096, 3, 15) - date(1970, 1, 1)).days, 3.0)] == desk.rows("SELECT * FROM @;")
