@@ -11,11 +11,12 @@ way.
 `read_all` first fetches short ranges of several partitions together. Whatever that leaves, for any reason, is read as above.
 
 Consumers are pooled (`consumers.py`), so a batch opens no connection. After any error the consumer is closed.
-A read that stalls continues with a consumer for a slow broker (`congestion.py`).
+A read that stalls continues with a consumer for a slow broker (`congestion.py`) or tiered storage (`fetch_wait.py`).
 """
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
@@ -42,6 +43,7 @@ from statestore.kafka.connection import (
     unavailable,
 )
 from statestore.kafka.consumers import ConsumerPool, Fetching
+from statestore.kafka.fetch_wait import Stalls
 from statestore.kafka.librdkafka import Consumer, Event, Records
 from statestore.kafka.offsets import LogBounds, OffsetsGone
 from statestore.layouts.timestamped import header_time
@@ -158,12 +160,15 @@ class BlockReader:
         waiting = deque(_Range(self._config, topic, *each) for each in ranges)
         while waiting:
             group = self._next_group(waiting)
-            short = {each.partition: each for each in group if not each.has_ended and self._is_short(each)}
+            short = {each.partition: each for each in group if self._can_share_fetches(each)}
             is_worthwhile = len(short) > 1 and not self._congestion.is_congested
             fetched = self._together(topic, short, headers) if is_worthwhile else {}
             for wanted in group:
                 yield from _blocks_of(fetched.pop(wanted.partition, ()))
                 yield from self._read(wanted, self._pooled, headers)
+
+    def _can_share_fetches(self, wanted: _Range) -> bool:
+        return not wanted.has_ended and self._is_short(wanted) and not wanted.stalls.needs_long_wait(wanted.partition)
 
     def _is_short(self, wanted: _Range) -> bool:
         return self.expected_bytes(wanted.topic, wanted.left) <= SHORT_BYTES
@@ -220,17 +225,28 @@ class BlockReader:
             yield Block(block.runs, exact_times=headers)
 
     def _read(self, wanted: _Range, usual: Callable[[_Range, bool], Iterator[Block]], headers: bool) -> Iterator[Block]:
-        if not wanted.has_ended and not self._congestion.is_congested:
+        if wanted.has_ended:
+            return
+        began_at, waits_long = time.monotonic(), wanted.stalls.needs_long_wait(wanted.partition)
+        if self._congestion.is_congested:
+            yield from self._congested(wanted, headers, waits_long=waits_long)
+        elif waits_long:
+            yield from self._dedicated(wanted, headers, waits_long=True)
+        else:
             yield from usual(wanted, headers)
         if not wanted.has_ended:
-            yield from self._congested(wanted, headers)
+            yield from self._after_stall(wanted, headers)
+            wanted.stalls.note_overcome(began_at)
 
-    def _congested(self, wanted: _Range, headers: bool) -> Iterator[Block]:
-        with closing(self._pool.congested(headers=headers)) as consumer:
-            yield from wanted.blocks(consumer, self._config.request_timeout_s)
+    def _after_stall(self, wanted: _Range, headers: bool) -> Iterator[Block]:
+        yield from self._congested(wanted, headers, waits_long=True)
         if not wanted.has_ended:
             raise read_timeout("read of a range", self._config, **wanted.where())
-        if wanted.longest_wait_s > attempt_timeout_s(self._config):
+
+    def _congested(self, wanted: _Range, headers: bool, *, waits_long: bool) -> Iterator[Block]:
+        with closing(self._pool.congested(headers=headers, waits_long=waits_long)) as consumer:
+            yield from wanted.blocks(consumer, self._config.request_timeout_s)
+        if wanted.has_ended and wanted.longest_wait_s > attempt_timeout_s(self._config):
             self._congestion.note_wait(is_long=True)
 
     def _pooled(self, wanted: _Range, headers: bool) -> Iterator[Block]:
@@ -248,8 +264,8 @@ class BlockReader:
                 self._pool.put_back(kind, consumer)
                 on_error.pop_all()
 
-    def _dedicated(self, wanted: _Range, headers: bool) -> Iterator[Block]:
-        with closing(self._pool.dedicated(headers=headers)) as consumer:
+    def _dedicated(self, wanted: _Range, headers: bool, *, waits_long: bool = False) -> Iterator[Block]:
+        with closing(self._pool.dedicated(headers=headers, waits_long=waits_long)) as consumer:
             yield from wanted.blocks(consumer, self._config.request_timeout_s / 2)
 
 
@@ -276,6 +292,7 @@ class _Range:
         self.next, self._end = start, end
         self.has_ended = start >= end
         self.longest_wait_s = 0.0
+        self.stalls = Stalls.of(config, topic)
 
     @property
     def left(self) -> int:
@@ -353,6 +370,7 @@ class _Range:
         """Handle a partition EOF or an error. Transient errors, such as a lost connection, are left to the deadline."""
         if event.code == PARTITION_END:
             self._require_expected(event, event.offset)
+            self.stalls.note_log_end(self.partition)
             self.has_ended = event.offset >= self._end
             if not self.has_ended:
                 self._require_in_log()

@@ -15,8 +15,8 @@ from enum import Enum, auto
 from statestore.config import READER_GROUP, KafkaConfig
 from statestore.kafka.congestion import CONGESTED_BYTES, Congestion, congested_timeout_ms
 from statestore.kafka.connection import AdminRequester, reader_settings, unless_given
+from statestore.kafka.fetch_wait import SHORT_WAIT, long_wait
 from statestore.kafka.librdkafka import Consumer
-from statestore.kafka.offsets import END_WAIT_MS
 
 _PARTITION_BYTES = 512 * 1024
 _QUEUED_RECORDS = 30_000
@@ -62,14 +62,15 @@ class ConsumerPool:
         consumer.unassign()
         self.idle[kind].append(consumer)
 
-    def dedicated(self, *, headers: bool) -> Consumer:
+    def dedicated(self, *, headers: bool, waits_long: bool = False) -> Consumer:
         """A new consumer for one long read."""
-        return self._new(unless_given(self._config, {"fetch.message.max.bytes": _LARGE_BYTES}), headers=headers)
+        large = unless_given(self._config, {"fetch.message.max.bytes": _LARGE_BYTES})
+        return self._new(large, headers=headers, waits_long=waits_long)
 
-    def congested(self, *, headers: bool) -> Consumer:
+    def congested(self, *, headers: bool, waits_long: bool = False) -> Consumer:
         """A new consumer for a slow broker. It overrides the user's settings, with which a read has stalled."""
         slow = {"fetch.message.max.bytes": CONGESTED_BYTES, "socket.timeout.ms": congested_timeout_ms(self._config)}
-        return self._new(slow, headers=headers)
+        return self._new(slow, headers=headers, waits_long=waits_long)
 
     def _ahead(self) -> dict[str, object]:
         self._round_trip_s = self._round_trip_s or AdminRequester(self._config).round_trip_s()
@@ -86,12 +87,13 @@ class ConsumerPool:
             settings |= {"fetch.max.bytes": _LARGE_BYTES, "message.max.bytes": _LARGE_BYTES}
         return settings
 
-    def _new(self, fetching: Mapping[str, object], *, headers: bool = False) -> Consumer:
+    def _new(self, fetching: Mapping[str, object], *, headers: bool = False, waits_long: bool = False) -> Consumer:
         settings = {
             "queued.max.messages.kbytes": 32 * 1024,
             # By default the client pauses for a second when its queue is full, and the reader would empty it sooner.
             "fetch.queue.backoff.ms": 5,
             "reconnect.backoff.max.ms": 1_000,
+            **SHORT_WAIT,
             **reader_settings(self._config),
             "group.id": READER_GROUP,
             "enable.auto.commit": False,
@@ -100,7 +102,7 @@ class ConsumerPool:
             "isolation.level": "read_committed",
             "auto.offset.reset": "error",
             "allow.auto.create.topics": False,
-            "fetch.wait.max.ms": END_WAIT_MS,
             **fetching,
+            **(long_wait(self._config) if waits_long else {}),
         }
         return Consumer(settings, headers=headers)

@@ -14,10 +14,6 @@ from statestore.errors import RollforwardError
 from statestore.kafka.connection import AdminRequester, attempt_timeout_s, request_with_retries
 from statestore.kafka.leaders import forget_leaders, send_to_leaders
 
-# The readers' `fetch.wait.max.ms`. If a log ends with a transaction marker, a reader sees the end only when a fetch
-# returns empty, so this delay is added to the read.
-END_WAIT_MS = 2
-
 
 class OffsetsGone(RollforwardError):
     """The requested offset is no longer in the log."""

@@ -8,8 +8,9 @@ markers and aborted or compacted records also take offsets. So it also stops at 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
 from operator import methodcaller
@@ -33,7 +34,8 @@ from statestore.kafka.connection import (
     unavailable,
     unless_given,
 )
-from statestore.kafka.offsets import END_WAIT_MS, LogBounds, OffsetsGone, list_offsets
+from statestore.kafka.fetch_wait import SHORT_WAIT, Stalls, long_wait, long_wait_s
+from statestore.kafka.offsets import LogBounds, OffsetsGone, list_offsets
 from statestore.runtime.clock import Deadline
 
 _REPLAY_CHUNK = 10_000
@@ -65,6 +67,10 @@ def has_keys(*keys: bytes) -> TailCheck:
 
 
 _ERROR = methodcaller("error")
+
+
+class _Stalled(Exception):
+    """A consumer has made no progress in time."""
 
 
 class _Ended(Enum):
@@ -156,20 +162,21 @@ class Reader(LogBounds):
             if found is not None:
                 self._idle.remove(found)
         consumer = found[1] if found is not None else self._new_consumer(isolation)
-        with ExitStack() as closing:
-            closing.callback(consumer.close)
+        with ExitStack() as cleanup:
+            cleanup.callback(consumer.close)
             yield consumer
             with self._pool_lock:
                 if self._pool_users:
                     consumer.unassign()
                     self._idle.append((isolation, consumer))
-                    closing.pop_all()
+                    cleanup.pop_all()
 
-    def _new_consumer(self, isolation: str) -> ck.Consumer:
+    def _new_consumer(self, isolation: str, *, waits_long: bool = False) -> ck.Consumer:
         return new_client(
             ck.Consumer,
             self._config,
             {
+                **SHORT_WAIT,
                 **reader_settings(self._config),
                 "group.id": READER_GROUP,
                 "enable.auto.commit": False,
@@ -178,7 +185,7 @@ class Reader(LogBounds):
                 "isolation.level": isolation,
                 "auto.offset.reset": "error",
                 "allow.auto.create.topics": False,
-                "fetch.wait.max.ms": END_WAIT_MS,
+                **(long_wait(self._config) if waits_long else {}),
                 **unless_given(self._config, {"fetch.message.max.bytes": self._fetch_bytes}),
             },
         )
@@ -350,42 +357,60 @@ class Reader(LogBounds):
         spans = {partition: span for partition, span in spans.items() if span.next < span.stop}
         if not spans:
             return
-        shared = self._share_with
-        lender = shared if isinstance(shared, Reader) and shared._pool_users and not self._pool_users else self
-        with lender._consumer(isolation) as consumer:
-            _assign(consumer, topic, spans)
-            alone = len(spans) == 1
-            deadline = Deadline(self._config.request_timeout_s)
-            while spans:
-                # `consume` waits its whole timeout for a full chunk. So wait for one message, then briefly for the
-                # rest.
-                messages = consumer.consume(1, timeout=0.2)
-                messages += consumer.consume(limit - 1, timeout=0.001) if messages else []
-                for partition, chunk in _by_partition(messages, spans, alone=alone).items():
-                    span = spans[partition]
-                    taken, ended_by = self._records_before(chunk, span.stop)
-                    if taken:
-                        span.next = taken[-1].offset() + 1  # type: ignore[operator]
-                        yield taken
-                        # Reset after the yield, so that the caller's processing time does not count as a timeout.
-                        deadline.restart()
-                    if ended_by is _Ended.AT_STOP:
-                        del spans[partition]
-                    if ended_by is _Ended.ASTRAY:
-                        self._require_present(topic, partition, span.next)
-                        _assign(consumer, topic, spans)
-                if spans and deadline.has_passed:
-                    # Compaction can leave a day's markers without a record between them.
-                    if _has_passed_markers(consumer, topic, spans):
-                        deadline.restart()
-                        continue
-                    raise read_timeout(
-                        "read to the end of the log",
-                        self._config,
-                        topic=topic,
-                        partitions=sorted(spans),
-                        ends=[span.stop for _, span in sorted(spans.items())],
-                    )
+        stalls, began_at = Stalls.of(self._config, topic), time.monotonic()
+        stall_s = self._config.request_timeout_s
+        begins_short = not any(map(stalls.needs_long_wait, spans))
+        if begins_short:
+            shared = self._share_with
+            lender = shared if isinstance(shared, Reader) and shared._pool_users and not self._pool_users else self
+            with suppress(_Stalled), lender._consumer(isolation) as consumer:
+                yield from self._polled(consumer, topic, spans, limit, stall_s / 2)
+                return
+            stall_s /= 2
+        try:
+            with closing(self._new_consumer(isolation, waits_long=True)) as consumer:
+                yield from self._polled(consumer, topic, spans, limit, stall_s + long_wait_s(self._config))
+        except _Stalled:
+            ends = [span.stop for _, span in sorted(spans.items())]
+            raise read_timeout(
+                "read to the end of the log", self._config, topic=topic, partitions=sorted(spans), ends=ends
+            ) from None
+        if begins_short:
+            stalls.note_overcome(began_at)
+
+    def _polled(
+        self, consumer: ck.Consumer, topic: str, spans: dict[int, _Span], limit: int, stall_s: float
+    ) -> Iterator[list[ck.Message]]:
+        """Yield the spans' messages, and remove each span at its end. Raises `_Stalled` after `stall_s` of silence."""
+        _assign(consumer, topic, spans)
+        for span in spans.values():
+            span.position = 0
+        alone = len(spans) == 1
+        deadline = Deadline(stall_s)
+        while spans:
+            # `consume` waits its whole timeout for a full chunk. So wait for one message, then briefly for the rest.
+            messages = consumer.consume(1, timeout=0.2)
+            messages += consumer.consume(limit - 1, timeout=0.001) if messages else []
+            for partition, chunk in _by_partition(messages, spans, alone=alone).items():
+                span = spans[partition]
+                taken, ended_by = self._records_before(chunk, span.stop)
+                if taken:
+                    span.next = taken[-1].offset() + 1  # type: ignore[operator]
+                    yield taken
+                    # Reset after the yield, so that the caller's processing time does not count as a timeout.
+                    deadline.restart()
+                if ended_by is _Ended.AT_STOP:
+                    del spans[partition]
+                    if (error := chunk[-1].error()) and error.code() == PARTITION_END:
+                        Stalls.of(self._config, topic).note_log_end(partition)
+                if ended_by is _Ended.ASTRAY:
+                    self._require_present(topic, partition, span.next)
+                    _assign(consumer, topic, spans)
+            if spans and deadline.has_passed:
+                # Compaction can leave a day's markers without a record between them.
+                if not _has_passed_markers(consumer, topic, spans):
+                    raise _Stalled
+                deadline.restart()
 
     def _records_before(self, messages: list[ck.Message], stop: int) -> tuple[list[ck.Message], _Ended | None]:
         """The records before `stop` among one partition's messages, and why reading must stop or restart, if it must."""

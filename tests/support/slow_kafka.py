@@ -1,4 +1,4 @@
-"""Makes a real broker slow: with a quota, or behind a slow link."""
+"""Makes a real broker slow: with a quota, behind a slow link, or as if it had tiered storage."""
 
 import select
 import socket
@@ -9,6 +9,7 @@ import time
 from tests.support.late_requests import LateRequests, read_frame
 
 _ALTER_CLIENT_QUOTAS = 49
+_FETCH = 1
 _PACKET_BYTES = 4096
 
 
@@ -36,6 +37,34 @@ class SlowLink(LateRequests):
             if hung_up.poll(0):
                 raise ConnectionResetError
             target.sendall(packet)
+
+
+class TieredStorage(LateRequests):
+    """A proxy that returns nothing for a fetch that waits less than `read_ms`, as Kafka 3.6 does for remote segments.
+
+    `waits_ms` has the wait of every fetch.
+    """
+
+    def __init__(self, broker, *, read_ms):
+        self.read_ms, self.waits_ms, self._cancelled = read_ms, [], set()
+        super().__init__(broker)
+
+    def _send(self, target, frame, *, source):
+        if target.getpeername() == self._broker:
+            api, version, request_id, name_bytes = struct.unpack_from(">hh4sh", frame, 4)
+            if api == _FETCH:
+                assert version >= 15, "older requests have another layout"
+                # The wait follows the client's name and the header's empty tags.
+                (wait_ms,) = struct.unpack_from(">i", frame, 15 + name_bytes)
+                self.waits_ms.append(wait_ms)
+                if wait_ms < self.read_ms:
+                    self._cancelled.add((source, request_id))
+                    time.sleep(wait_ms / 1000)
+        elif (target, frame[4:8]) in self._cancelled:
+            # No tags, throttling, error or session, and an empty array of topics.
+            empty = frame[4:8] + struct.pack(">bihibb", 0, 0, 0, 0, 1, 0)
+            frame = struct.pack(">i", len(empty)) + empty
+        target.sendall(frame)
 
 
 def set_quota(broker, client_id, bytes_per_s, kind="producer_byte_rate"):

@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 from confluent_kafka import KafkaError, KafkaException
 
-from statestore.kafka import connection, consumers, librdkafka
+from statestore.kafka import connection, consumers, fetch_wait, librdkafka
 from tests.support.simulation.cluster import Cluster, Partition, Rejected
 
 LOST_REQUEST, LOST_REPLY, LATE, REJECTED = "lost request", "lost reply", "late request", "rejected records"
@@ -450,5 +450,6 @@ def connect(network, replace=setattr):
     replace(consumers, "Consumer", partial(ColumnConsumer, network))
     replace(connection, "diagnose", lambda _: None)
     replace(consumers, "_pools", {})
+    replace(fetch_wait, "_stalls", {})
     # Nothing is queued through the C API, so every record takes the binding's `produce`.
     replace(librdkafka, "queue", lambda *_, **__: 0)
