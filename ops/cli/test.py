@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from ops.cli.options import Json
-from ops.terminal.output import answer, say
+from ops.terminal.output import answer, note, say
 
 if TYPE_CHECKING:
     from pipelines.testing.run import Outcome
@@ -79,13 +79,15 @@ def _outcomes(
     strict: bool,
     batch_records: int | None,
 ) -> Iterator[Outcome]:
-    from ops.machine.testing import session, start_script
+    from ops.machine.testing import session, start_guarded_script
     from pipelines.testing.case import case_folders, read_files, read_folder, script_files
     from pipelines.testing.run import run_case
     from pipelines.testing.script_case import run_script_case
 
     run = partial(run_case, spark=session, strict=strict, batch_records=batch_records)
-    run_script = partial(run_script_case, start=start_script, strict=strict, batch_records=batch_records)
+    warn_once = cache(lambda text: note(f"warning: {text}"))
+    start = partial(start_guarded_script, warn=warn_once)
+    run_script = partial(run_script_case, start=start, strict=strict, batch_records=batch_records)
     if folder is not None:
         if statements or inputs or outputs:
             raise typer.BadParameter("pass either DIR, or all of -s, -i and -o")

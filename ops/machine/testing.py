@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,6 +15,7 @@ from pipelines.testing.session import script_session, small_session
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
+    from pipelines.script_runtime.hosting.deletions import Deletions
     from pipelines.testing.scripts import ScriptUnderTest
 
 
@@ -26,6 +29,35 @@ def start_script(script: Path | str, *arguments: str) -> ScriptUnderTest:
     from pipelines.testing.scripts import ScriptUnderTest
 
     return ScriptUnderTest(script_session(_java_home(), _connector()), script, arguments)
+
+
+def start_guarded_script(script: Path, warn: Callable[[str], None]) -> ScriptUnderTest:
+    """Like `start_script`, but from now on no script of this process can delete existing data.
+
+    `warn` gets what the scripts have been kept from so far.
+    """
+    from pipelines.config.secrets import Secrets
+    from pipelines.scripts.deployment.notices import merged
+
+    deletions = _guard()
+    secrets = Secrets()
+    secrets.learn_environment(os.environ)
+    try:
+        return start_script(script)
+    finally:
+        for line in merged(deletions.notices("the test", secrets.masked)):
+            warn(line)
+
+
+@cache
+def _guard() -> Deletions:
+    from pipelines.script_runtime.hosting.deletions import Deletions
+    from pipelines.script_runtime.hosting.spark_guard import guard_jvm
+
+    deletions = Deletions()
+    deletions.guard_python()
+    guard_jvm(deletions)
+    return deletions
 
 
 @cache

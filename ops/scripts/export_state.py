@@ -61,7 +61,7 @@ def export_state(
     settings = with_jars(with_spark(settings, on_progress), row)
     exported = _run(ExportRequest(row, settings, name, point, location), on_progress)
     report = {"pipeline": pipeline, "query": name, **asdict(exported), "dead_letters": letters.total()}
-    return {**report, "warnings": list(_warnings(row, name, letters))}
+    return {**report, "warnings": [*exported.warnings, *_warnings(row, name, letters)]}
 
 
 def _chosen(row: PipelineDefinition, query: str | None) -> str:

@@ -17,6 +17,7 @@ from py4j.java_gateway import JavaMember
 
 from pipelines.compare.set_up import SetUp
 from pipelines.delivery import hadoop, stock_query
+from pipelines.spark.table_calls import table_call
 from statestore.errors import InvalidInput
 
 # Patterns for the simple name of a class, and for its methods that write.
@@ -36,24 +37,9 @@ _WRITES = {
 }
 _ANY_WRITE = re.compile("|".join(_WRITES.values()))
 _QUOTED = re.compile(r"""--[^\n]*|/\*.*?\*/|'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`""", re.DOTALL)
-_READING = re.compile(
-    r"[\s(]*(SELECT|WITH|FROM|VALUES|TABLE|SET|RESET|USE|SHOW|DESC|DESCRIBE|EXPLAIN|CACHE|UNCACHE|CLEAR|REFRESH|DECLARE|ADD"
-    r"|(CREATE|DROP)\s+(OR\s+REPLACE\s+)?(GLOBAL\s+)?TEMP(ORARY)?\s+(VIEW|FUNCTION))\b",
-    re.IGNORECASE,
-)
-# These may follow WITH or FROM.
-_CHANGING = re.compile(
-    r"\b((INSERT|MERGE)\s+(INTO|OVERWRITE|WITH)|DELETE\s+FROM|UPDATE\s.*\sSET)\b", re.IGNORECASE | re.DOTALL
-)
 _thread = threading.local()
 # The modules whose calls may write.
 _writers: set[str] = set()
-
-
-def only_reads(sql: str) -> bool:
-    """Whether a Spark SQL statement is known to change nothing outside its session."""
-    words = _QUOTED.sub(" ", sql)
-    return bool(_READING.match(words)) and not _CHANGING.search(words)
 
 
 def reject_writes(on_rejected: Callable[[InvalidInput], None]) -> None:
@@ -98,10 +84,16 @@ def own_writes() -> Iterator[None]:
         _thread.may_write = False
 
 
+def _only_reads(member: JavaMember, arguments: tuple[Any, ...]) -> bool:
+    """Whether a call of `sql` is known to change nothing outside its session."""
+    call = table_call(member, arguments)
+    return call is not None and not call.changes
+
+
 def _write_of(member: JavaMember, arguments: tuple[Any, ...]) -> str:
     """The name of the write that this call would make; empty if it makes none."""
     method = member.name
-    if method == "sql" and arguments and isinstance(arguments[0], str) and not only_reads(arguments[0]):
+    if method == "sql" and arguments and isinstance(arguments[0], str) and not _only_reads(member, arguments):
         # Only its first words, since the rest may hold a secret.
         return f"SQL {' '.join(_QUOTED.sub(' ', arguments[0]).split()[:2])}"
     if not _ANY_WRITE.fullmatch(method):

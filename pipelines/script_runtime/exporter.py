@@ -37,6 +37,7 @@ from pipelines.script_runtime.hosting.context import ScriptContext
 from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.script_runtime.hosting.host import Host
 from pipelines.script_runtime.hosting.intercept import intercept_process, intercept_queries
+from pipelines.script_runtime.hosting.spark_guard import guard_jvm
 from pipelines.script_runtime.queries.exported import require_not_continued
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.scripts.compiler.catalyst import kafka_sources
@@ -45,6 +46,7 @@ from pipelines.scripts.compiler.planner import PlannedQuery, Planner, own_checkp
 from pipelines.scripts.compiler.query import CompiledQuery
 from pipelines.scripts.deployment import stored_code
 from pipelines.scripts.deployment.definition import Script
+from pipelines.scripts.deployment.notices import merged
 from pipelines.scripts.deployment.time_zone import use_zone
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.scripts.spark_state.export import STEPS, QueryExport, not_exportable
@@ -83,6 +85,7 @@ class Exported:
     entries: int
     watermark_ms: int
     is_own_location: bool
+    warnings: tuple[str, ...] = ()
 
 
 class Exporter:
@@ -97,6 +100,7 @@ class Exporter:
         self.secrets, self._queries = Secrets(), Queries(self._pause)
         stored = {name: [each.stage for each in chain] for name, chain in self._chains.items()}
         self._planner = Planner(row.name, self._script, stored, settings, self.secrets)
+        self._deletions = Deletions()
         self._paused = threading.Event()
         self._found: tuple[DataFrame, PlannedQuery] | None = None
         self._rejected: RollforwardError | None = None
@@ -110,7 +114,8 @@ class Exporter:
             pass
         if self._found is None:
             reason = "the script does not start it before its first wait"
-            raise self._rejected or host.failure() or not_exportable(self._request.query, reason)
+            failure = self._rejected or host.failure() or not_exportable(self._request.query, reason)
+            raise self._deletions.explained(failure, self.secrets.masked)
         try:
             return self._export(*self._found)
         except (*SPARK_ERRORS, OSError) as error:
@@ -139,9 +144,8 @@ class Exporter:
         intercept_process(context, self._queries)
         intercept_queries(self._queries, self._start, self.secrets.learn)
         file = program.enter(bundle, self.work / "code", archives[1:])
-        deletions = Deletions()
-        deletions.guard_python()
-        deletions.guard_hadoop()
+        self._deletions.guard_python()
+        guard_jvm(self._deletions)
         program.run_main(bundle, file)
 
     def _start(self, frame: DataFrame, writer: Writer, _native: DataStreamWriter) -> LiveQuery:
@@ -191,7 +195,8 @@ class Exporter:
         checkpoint.publish(batch)
         own = own_checkpoint(session, planned.writer)
         is_own = own is not None and Folder(session, own).url() == checkpoint.url
-        return Exported(checkpoint.url, batch.number, entries, batch.next_watermark_ms, is_own)
+        warnings = tuple(merged(self._deletions.notices("export-state", self.secrets.masked)))
+        return Exported(checkpoint.url, batch.number, entries, batch.next_watermark_ms, is_own, warnings)
 
     def _last_batch(self, frame: DataFrame, planned: PlannedQuery) -> LastBatch:
         point, session = self._request.point, frame.sparkSession

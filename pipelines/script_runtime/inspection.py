@@ -31,7 +31,8 @@ from pipelines.script_runtime.hosting.context import ScriptContext
 from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.script_runtime.hosting.host import Host
 from pipelines.script_runtime.hosting.intercept import intercept_process, intercept_queries
-from pipelines.script_runtime.hosting.restarts import require_restartable
+from pipelines.script_runtime.hosting.restarts import overwrite_notices, require_restartable
+from pipelines.script_runtime.hosting.spark_guard import guard_jvm
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import (
     check_batch_writes,
@@ -51,7 +52,6 @@ from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT, Inspecti
 from pipelines.scripts.deployment.java_kafka import equivalent_settings
 from pipelines.scripts.deployment.libraries import is_installed
 from pipelines.scripts.deployment.missing_packages import require_delta
-from pipelines.scripts.deployment.notices import Notice
 from pipelines.scripts.deployment.other_brokers import unreachable_notices
 from pipelines.scripts.deployment.project_files import ProjectFiles
 from pipelines.scripts.deployment.spark_options import without_included
@@ -145,7 +145,7 @@ class Inspector:
         elif (failure := host.failure()) is not None:
             # A module with one of our names shows up as an ImportError. This raises the real reason.
             self._collect()
-            raise failure
+            raise self._deletions.explained(failure, self._secrets.masked)
         if self._first is None or not self._planned:
             raise InvalidInput(
                 "the script started no streaming query",
@@ -171,8 +171,7 @@ class Inspector:
             *self._files.unstored_notices(bundle),
             *self._reads.notices(values),
         ]
-        kept = "deploy has not let the script delete these, but every start of the pipeline will"
-        notices += [Notice(f"{kept}: {path}", kept, path) for path in sorted(self._deletions.skipped)[:5]]
+        notices += self._deletions.notices("deploy" if self._is_deploy else "compare", self._secrets.masked)
         # A cluster's executors may not have registered yet.
         cores = spark_cores(self._settings, None) or self._cores
         if script.tasks == Settings.model_fields["tasks"].default:
@@ -209,7 +208,7 @@ class Inspector:
         self._reads.watch()
         self._deletions.guard_python()
         if self._is_deploy:
-            self._deletions.guard_hadoop()
+            guard_jvm(self._deletions)
         program.run_main(bundle, script)
 
     def _variables(self, bundle: Bundle) -> dict[str, str]:
@@ -271,6 +270,7 @@ class Inspector:
             planned = with_backfill(query, self._secrets)
         if self._is_deploy:
             self._notices += require_restartable(frame.sparkSession, planned, self._deletions)
+            self._notices += overwrite_notices(frame.sparkSession, planned, self._deletions)
             planned = self._with_locations(frame, planned)
         self._import.add(script, frame, planned)
         self._planned.append(planned)

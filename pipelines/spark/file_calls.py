@@ -14,20 +14,26 @@ from pyspark import SparkContext
 _DELETING = re.compile(r"delete\w*|fullyDelete\w*|rename|moveTo\w*Trash")
 _TESTING = ("exists", "isDirectory")
 _PATH, _FILE = "org.apache.hadoop.fs.Path", "java.io.File"
+# Gets a call's method and arguments. To skip the call, it returns a function that makes the result instead.
+Substitute = Callable[[JavaMember, tuple[Any, ...]], Callable[[], Any] | None]
 
 
 def intercept_file_calls(
     caller_of_interest: Callable[[], FrameType | None],
     skips_deletion: Callable[[str, bool, FrameType], bool],
     on_missing: Callable[[str, FrameType], None],
+    substitute: Substitute,
 ) -> None:
-    """From now on, pass such calls to the last two functions if the first finds their caller.
+    """From now on, pass such calls to `skips_deletion` and `on_missing` if the first function finds their caller.
 
     Both get a local path or a URL, and `skips_deletion` also whether that exists. Renaming a folder counts as deleting.
+    `substitute` first gets every call to the JVM.
     """
     call = JavaMember.__call__
 
     def intercepted(member: JavaMember, *arguments: Any) -> Any:
+        if result := substitute(member, arguments):
+            return result()
         caller = caller_of_interest() if member.name in _TESTING or _DELETING.fullmatch(member.name) else None
         if caller is None or (path := _path_among(arguments)) is None:
             return call(member, *arguments)

@@ -2,7 +2,8 @@
 
 Many scripts begin by removing their checkpoint and output, which may be those of a running job. At that point no query
 has named them, so every deletion is skipped unless Python created the path during this run. This guards against
-accidents: it sees neither other programs, such as `rm`, nor the clients of an object storage.
+accidents: it sees neither other programs, such as `rm`, nor the clients of an object storage. `spark_guard` does the
+same for what Spark would delete.
 """
 
 from __future__ import annotations
@@ -14,16 +15,21 @@ import re
 import shutil
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from pipelines.delivery.base import without_secrets
 from pipelines.script_runtime.hosting.stored_files import ReplacedFunction
 from pipelines.scripts.deployment.libraries import calling_user_frame
-from pipelines.spark.file_calls import intercept_file_calls
+from pipelines.scripts.deployment.notices import Notice
+from pipelines.spark.file_calls import Substitute, intercept_file_calls
+from statestore.errors import RollforwardError
 
 _DELETING = re.compile(r"rmtree|remove|unlink|rmdir|rm|delete")
 _TESTING = re.compile(r"exists|is_?dir|isDirectory")
+_LISTED_MAX = 10
 
 
 class Deletions:
@@ -32,13 +38,18 @@ class Deletions:
     attempted: those that it has tried to delete, or would delete if they existed, each with the place in its code.
     skipped: those among them that were kept.
     temporary: the folders that `tempfile` has made for it.
+    created: the files and folders that Python has made for it.
+    overwritten: those in which it has asked Spark to overwrite or delete data, each with the place in its code.
+    skipped_calls: the target and the place of each call to Spark that was left out.
     """
 
     def __init__(self) -> None:
         self.attempted: dict[str, str] = {}
         self.skipped: set[str] = set()
         self.temporary: set[str] = set()
-        self._created: set[str] = set()
+        self.created: set[str] = set()
+        self.overwritten: dict[str, str] = {}
+        self.skipped_calls: list[str] = []
         self._started_at = time.time()
 
     def guard_python(self) -> None:
@@ -49,9 +60,27 @@ class Deletions:
         vars(shutil)["rmtree"] = _Guarded("shutil:rmtree", self)
         vars(os)["stat"] = _Stat("os:stat", self)
 
-    def guard_hadoop(self) -> None:
-        """From now on, skip the deletions through Hadoop's file systems."""
-        intercept_file_calls(calling_user_frame, self._skips_deletion, self.note_missing)
+    def guard_hadoop(self, substitute: Substitute) -> None:
+        """From now on, skip the deletions through Hadoop's file systems, and the calls that `substitute` takes."""
+        intercept_file_calls(calling_user_frame, self._skips_deletion, self.note_missing, substitute)
+
+    def notices(self, command: str, mask: Callable[[str], str]) -> list[str]:
+        """What this command has skipped, without the secrets that `mask` removes."""
+        notices: list[str] = []
+        for verb, subjects in (("delete", sorted(self.skipped)), ("overwrite, drop or change", self.skipped_calls)):
+            heading = f"{command} has not let the script {verb} these, but every start of the pipeline will"
+            notices += [Notice(f"{heading}: {each}", heading, each).masked(mask) for each in _listed(subjects)]
+        return notices
+
+    def explained(self, error: RollforwardError, mask: Callable[[str], str]) -> RollforwardError:
+        """The script's error, with a hint at the skipped calls that may have caused it."""
+        if not self.skipped_calls:
+            return error
+        hint = (
+            f"the script's changes to {mask(', '.join(_listed(self.skipped_calls)))} were skipped; "
+            "if it needs their result, make them first, or let it write to a new location"
+        )
+        return type(error)(error.message, **error.fields, hint="; ".join(filter(None, (error.hint, hint))))
 
     def skips(self, function: str, path: str, caller: FrameType) -> bool:
         """Whether to leave out this call of one of Python's functions."""
@@ -70,8 +99,8 @@ class Deletions:
             self._skips_deletion(path, False, caller)
 
     def _skips_deletion(self, path: str, exists: bool, caller: FrameType) -> bool:
-        self.attempted.setdefault(path, f"{Path(caller.f_code.co_filename).name}:{caller.f_lineno}")
-        if not exists or is_within(path, *self._created):
+        self.attempted.setdefault(path, place_of(caller))
+        if not exists or is_within(path, *self.created):
             return False
         self.skipped.add(path)
         return True
@@ -81,7 +110,7 @@ class Deletions:
             self.temporary.add(_absolute(arguments[0]))
         creates = event == "os.mkdir" or (event == "open" and arguments[2] & os.O_CREAT)
         if creates and not isinstance(arguments[0], int) and not os.path.lexists(arguments[0]):
-            self._created.add(_absolute(arguments[0]))
+            self.created.add(_absolute(arguments[0]))
 
 
 class _Guarded(ReplacedFunction):
@@ -112,6 +141,17 @@ class _Stat(_Guarded):
 def is_within(location: str, *folders: str) -> bool:
     """Whether a path or URL is one of these folders, or below one."""
     return any(f"{location}/".startswith(f"{folder.rstrip('/')}/") for folder in folders)
+
+
+def place_of(frame: FrameType) -> str:
+    """The name of the file and the line that the frame runs."""
+    return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
+
+
+def _listed(subjects: list[str]) -> list[str]:
+    distinct = list(dict.fromkeys(map(without_secrets, subjects)))
+    rest = len(distinct) - _LISTED_MAX
+    return [*distinct[:_LISTED_MAX], f"{rest} more"] if rest > 0 else distinct
 
 
 def _absolute(path: Any) -> str:

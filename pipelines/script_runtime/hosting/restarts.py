@@ -19,11 +19,10 @@ def require_restartable(session: SparkSession, planned: PlannedQuery, deletions:
     if not deletions.attempted and not deletions.temporary:
         return []
     name, writer = planned.record.name, planned.writer
-    checkpoint = comparable(location_of(session, "parquet", own_checkpoint(session, writer) or "", None))
-    output = comparable(location_of(session, writer.format, writer.options.get("path", ""), writer.table))
+    checkpoint, output = _checkpoint_and_output(session, planned)
     is_temporary = is_within(checkpoint, *deletions.temporary)
-    deletes_checkpoint = "" if is_temporary else _place_of_deletion(deletions, checkpoint, "offsets")
-    deletes_output = _place_of_deletion(deletions, output, "_spark_metadata", "_delta_log")
+    deletes_checkpoint = "" if is_temporary else _place_of_deletion(deletions.attempted, checkpoint, "offsets")
+    deletes_output = _place_of_deletion(deletions.attempted, output, "_spark_metadata", "_delta_log")
 
     starts_afresh = planned.compiled is None and (is_temporary or deletes_checkpoint)
     if deletes_output and not starts_afresh:
@@ -40,9 +39,32 @@ def require_restartable(session: SparkSession, planned: PlannedQuery, deletions:
     return [Notice(f"{_AFRESH}: {name}", _AFRESH, name)]
 
 
-def _place_of_deletion(deletions: Deletions, location: str, *logs: str) -> str:
+def overwrite_notices(session: SparkSession, planned: PlannedQuery, deletions: Deletions) -> list[str]:
+    """A warning if the script has Spark remove data from the query's output or checkpoint.
+
+    That is no reason to reject it: it may do so only while a table is missing, or delete only expired rows.
+    """
+    if not deletions.overwritten:
+        return []
+    return [
+        f"{place} overwrites or deletes data in the {what} of {planned.record.name}; every start or recovery that "
+        "reaches this line does so again, and that data is lost; to create a table only once, use "
+        'mode("ignore") or CREATE TABLE IF NOT EXISTS'
+        for what, location in zip(("checkpoint", "output"), _checkpoint_and_output(session, planned), strict=True)
+        if (place := _place_of_deletion(deletions.overwritten, location))
+    ]
+
+
+def _checkpoint_and_output(session: SparkSession, planned: PlannedQuery) -> tuple[str, str]:
+    writer = planned.writer
+    checkpoint = location_of(session, "parquet", own_checkpoint(session, writer) or "", None)
+    output = location_of(session, writer.format, writer.options.get("path", ""), writer.table)
+    return comparable(checkpoint), comparable(output)
+
+
+def _place_of_deletion(places: dict[str, str], location: str, *logs: str) -> str:
     """Where the script deletes the folder or one of these logs in it; empty if it does not."""
-    for path, place in list(deletions.attempted.items()) if location else ():
+    for path, place in list(places.items()) if location else ():
         if is_within(location, path) or is_within(path, *(f"{location}/{log}" for log in logs)):
             return place
     return ""

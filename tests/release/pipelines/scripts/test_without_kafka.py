@@ -1,11 +1,11 @@
 """`rollforward test` and the fixture `streaming_script`, on scripts."""
 
 import json
+import subprocess
+import sys
 
 import pytest
-from typer.testing import CliRunner
 
-from ops.cli.main import app
 from statestore.errors import InvalidInput
 
 JOB = """
@@ -63,13 +63,21 @@ def test_a_script_without_a_query_is_rejected(streaming_script, tmp_path):
 
 @pytest.mark.full
 @pytest.mark.parametrize(("number", "code", "text"), [(1, 0, "passed"), (2, 1, "topic counts: record 1 differs")])
-def test_the_command_compares_a_case(folder, number, code, text):
+def test_the_command_compares_a_case_and_keeps_existing_files(folder, number, code, text):
     inputs = [{"topic": "words", "value": "a", "timestamp": time_ms} for time_ms in (1_000, 61_000)]
     (folder / "input.json").write_text(json.dumps({"inputs": inputs}))
     (folder / "output.json").write_text(json.dumps({"outputs": [{"topic": "counts", "value": count("A", number)}]}))
-    ended = CliRunner().invoke(app, ["test", str(folder)])
-    assert code == ended.exit_code
-    assert text in ended.output
+    (folder / "out").mkdir()
+    (folder / "out/note").write_text("kept")
+    clear = "import shutil; shutil.rmtree('out'); spark.range(1).write.parquet('out', 'overwrite')\n"
+    (folder / "job.py").write_text(JOB.replace("def read", clear + "def read"))
+    # The command's guard stays in its process.
+    command = [sys.executable, "-m", "ops.cli.main", "test", str(folder)]
+    ended = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    assert code == ended.returncode, ended.stdout + ended.stderr
+    assert text in ended.stdout
+    assert f"{folder}/out (job.py:7)" in ended.stderr
+    assert [path.name for path in (folder / "out").iterdir()] == ["note"]
 
 
 @pytest.mark.full

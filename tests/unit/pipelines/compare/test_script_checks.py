@@ -12,44 +12,8 @@ from typer.testing import CliRunner
 from ops.cli.main import app
 from ops.scripts.compare import _isolated
 from pipelines.compare.later_queries import later_start
-from pipelines.compare.read_only import only_reads
 from pipelines.config.settings import Settings
 from pipelines.script_runtime.queries.live import Queries
-
-
-@pytest.mark.parametrize(
-    "sql",
-    [
-        "select * from t where a = 'insert into' -- delete from",
-        "/* a */ (WITH x AS (SELECT `merge into`, last_update FROM t) SELECT * FROM x)",
-        "CREATE OR REPLACE GLOBAL TEMP VIEW v AS SELECT 1",
-        "SET spark.sql.shuffle.partitions = 2",
-        "CACHE TABLE t",
-    ],
-)
-def test_sql_that_only_reads_is_allowed(sql):
-    assert only_reads(sql)
-
-
-@pytest.mark.parametrize(
-    "sql",
-    [
-        "-- select\nINSERT INTO t VALUES (1)",
-        "WITH x AS (SELECT 'it\\'s') INSERT /* a */ OVERWRITE t SELECT 'b' FROM x",
-        "FROM s INSERT INTO t SELECT *",
-        "WITH x AS (SELECT 1) UPDATE `t` SET a = 1",
-        "WITH x AS (SELECT 1) MERGE INTO t USING x ON true WHEN MATCHED THEN DELETE",
-        "CREATE TABLE IF NOT EXISTS t (a INT)",
-        "CREATE VIEW v AS SELECT 1",
-        "DROP TABLE t",
-        "VACUUM t",
-        "EXECUTE IMMEDIATE 'DROP TABLE t'",
-        "BEGIN DROP TABLE t; END",
-    ],
-)
-def test_any_other_sql_is_not(sql):
-    assert not only_reads(sql)
-
 
 STEPS = "def copy(*_): writer.start(); wait()\ndef totals(*_): writer.start(); wait()\n"
 

@@ -1,0 +1,58 @@
+"""Describes what a call to Spark would do to a table or a folder."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+
+class Effect(Enum):
+    """What a call does to its target."""
+
+    # Creates an empty table, or declares one over existing files.
+    CREATE = auto()
+    # Creates the target with rows, or appends them.
+    SAVE = auto()
+    # Creates the target, or overwrites it.
+    REPLACE = auto()
+    # Adds rows or metadata to a table.
+    ADD = auto()
+    # Deletes or changes a table's rows or columns.
+    MODIFY = auto()
+    # Drops or renames the target.
+    DROP = auto()
+    # Deletes a table's history.
+    VACUUM = auto()
+
+    @property
+    def creates(self) -> bool:
+        """Whether a missing target exists afterwards."""
+        return self in (Effect.CREATE, Effect.SAVE, Effect.REPLACE)
+
+    @property
+    def destroys(self) -> bool:
+        """Whether an existing target can lose data."""
+        return self in (Effect.REPLACE, Effect.MODIFY, Effect.DROP, Effect.VACUUM)
+
+
+@dataclass(frozen=True)
+class Change:
+    """An effect on a table, a path or a database. If it names none of them, its target is unknown.
+
+    table, database: names as in SQL. With a table, `path` is where it would be created.
+    format: in lower case; empty for the session's default.
+    options: those of a writer, which may configure its file system.
+    """
+
+    effect: Effect
+    table: str = ""
+    path: str = ""
+    database: str = ""
+    format: str = ""
+    options: Mapping[str, str] = field(default_factory=dict, repr=False)
+
+
+def quoted_name(parts: Iterable[str]) -> str:
+    """The SQL identifier with these parts."""
+    return ".".join("`" + part.replace("`", "``") + "`" for part in parts)

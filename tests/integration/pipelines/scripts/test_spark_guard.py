@@ -1,0 +1,326 @@
+"""A script that is only inspected cannot make Spark destroy existing data. This file's code plays the script."""
+
+import sys
+from contextlib import closing
+from importlib import import_module
+from unittest.mock import patch
+
+import pytest
+from py4j.java_gateway import JavaMember
+from pyspark.errors import ParseException
+from pyspark.ml.feature import Tokenizer
+from pyspark.sql import SparkSession
+from pyspark.sql import functions as F
+
+from ops.machine.environment import script_jars
+from pipelines.delivery.writes import capture
+from pipelines.script_runtime.hosting.deletions import Deletions
+from pipelines.script_runtime.hosting.spark_guard import guard_jvm
+from pipelines.spark.statements import statement_changes
+from tests.support.databases import POSTGRES_DRIVER, Postgres
+from tests.support.script_session import start_script_session
+from tests.support.sinks import DELTA, DELTA_OPTIONS
+
+
+@pytest.fixture(scope="module")
+def lake(tmp_path_factory):
+    return tmp_path_factory.mktemp("lake")
+
+
+@pytest.fixture(scope="module")
+def session(machine, tmp_path_factory, lake):
+    options = {**DELTA_OPTIONS, "spark.sql.shuffle.partitions": "1", "spark.sql.warehouse.dir": str(lake)}
+    jars = script_jars([DELTA, POSTGRES_DRIVER])
+    session = start_script_session(machine, "spark guard", tmp_path_factory.mktemp("spark"), jars, options)
+    session.sql(f"CREATE DATABASE shop LOCATION '{lake}/shop'")
+    row(session, 1).write.partitionBy("part").saveAsTable("shop.orders")
+    session.sql("DECLARE target = 'shop.orders'")
+    return session
+
+
+@pytest.fixture
+def guard(session, monkeypatch):
+    """A function that guards the rest of the test."""
+    session._jvm.org.apache.spark.sql.SparkSession.setActiveSession(session._jsparkSession)
+    monkeypatch.setattr(JavaMember, "__call__", JavaMember.__call__)
+    monkeypatch.setattr(capture, "_skips", [])
+
+    def start():
+        deletions = Deletions()
+        guard_jvm(deletions)
+        return deletions
+
+    return start
+
+
+@pytest.fixture(scope="module")
+def tables(session):
+    """Delta's Python API, which is in its jar, once there is the table `events`."""
+    row(session, 1).write.format("delta").saveAsTable("shop.events")
+    with patch.object(sys, "path", [*sys.path, *map(str, script_jars([DELTA]))]):
+        yield import_module("delta.tables").DeltaTable
+    for name in [name for name in sys.modules if name.partition(".")[0] == "delta"]:
+        del sys.modules[name]
+
+
+def row(session, number):
+    return session.sql(f"SELECT {number} AS id, 1 AS part")
+
+
+def ids(frame):
+    return sorted(each.id for each in frame.collect())
+
+
+def files(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def skipped(deletions):
+    return [each.partition(" (test_spark_guard.py:")[0] for each in deletions.skipped_calls]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "DROP TABLE IF EXISTS shop.orders PURGE",
+        "/* /* nested */ SELECT */ DROP TABLE shop.orders",
+        "DROP TABLE IDENTIFIER('shop.' || 'orders')",
+        "TRUNCATE TABLE IDENTIFIER(target)",
+        "TRUNCATE TABLE shop.orders PARTITION (part = 1)",
+        "ALTER TABLE shop.orders DROP PARTITION (part = 1)",
+        "ALTER TABLE shop.orders RENAME TO shop.old",
+        "INSERT OVERWRITE IDENTIFIER(target) VALUES (2, 1)",
+        "WITH new AS (SELECT 2) INSERT OVERWRITE shop.orders PARTITION (part = 1) SELECT * FROM new",
+        "FROM range(1) INSERT INTO shop.orders SELECT 2, 2 INSERT OVERWRITE shop.orders SELECT 3, 1",
+        "EXECUTE IMMEDIATE 'DROP TABLE ' || target",
+    ],
+)
+def test_sql_keeps_an_existing_table(session, lake, guard, sql):
+    before = files(lake)
+    deletions = guard()
+    session.sql(sql).collect()
+    assert skipped(deletions) == ["table shop.orders"]
+    assert files(lake) == before
+
+
+CALLS = {
+    "path": lambda rows, path: rows.write.mode("overwrite").parquet(path),
+    "parent": lambda rows, path: rows.write.option("PATH", f"file:{path}/..").save(format="csv", mode="Overwrite"),
+    "saveAsTable": lambda rows, _: rows.write.saveAsTable("shop.orders", mode="overwrite"),
+    "insertInto": lambda rows, _: rows.write.insertInto("shop.orders", overwrite=True),
+    "directory": lambda rows, path: rows.sparkSession.sql(f"INSERT OVERWRITE DIRECTORY '{path}' USING csv SELECT 2"),
+    "block": lambda rows, _: rows.sparkSession.sql("BEGIN USE shop; IF true THEN DROP TABLE orders; END IF; END"),
+    "database": lambda rows, _: rows.sparkSession.sql("DROP DATABASE shop CASCADE"),
+    "procedure": lambda rows, _: rows.sparkSession.sql("CALL system.expire_snapshots('shop.orders')"),
+    "connector": lambda rows, _: rows.write.save(format="mongodb", mode="overwrite"),
+    "model": lambda _, path: Tokenizer().write().overwrite().save(path),
+}
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_a_call_keeps_existing_files(session, lake, guard, name):
+    before = files(lake)
+    deletions = guard()
+    CALLS[name](row(session, 2), f"{lake}/shop/orders")
+    assert len(skipped(deletions)) == 1
+    assert files(lake) == before
+
+
+def test_the_catalog_s_methods_keep_an_existing_table(session, guard):
+    if not hasattr(session.catalog, "dropTable"):
+        pytest.skip("these methods are new in Spark 4.2")
+    guard()
+    session.catalog.truncateTable("shop.orders")
+    session.catalog.dropTable("shop.orders")
+    session.catalog.dropDatabase("shop", cascade=True)
+    assert ids(session.table("shop.orders")) == [1]
+
+
+@pytest.mark.parametrize("drop", ["DROP TABLE ORDERS", "DROP DATABASE shop CASCADE"])
+def test_what_would_rebuild_a_kept_table_is_skipped_too(session, lake, guard, drop):
+    other = session.newSession()
+    other.sql("USE shop")
+    before = files(lake)
+    guard()
+    other.sql(drop)
+    other.sql("CREATE TABLE orders (id int) USING parquet")
+    other.sql("ALTER TABLE orders ADD COLUMN part int")
+    other.sql("INSERT INTO spark_catalog.shop.orders VALUES (2, 1)")
+    other.catalog.createTable("orders", schema=row(other, 2).schema)
+    row(other, 2).write.parquet(f"{lake}/shop/orders", mode="append")
+    assert files(lake) == before
+    assert SparkSession._instantiatedSession is session
+
+
+@pytest.mark.parametrize("mode", ["overwrite", "append"])
+def test_a_table_that_the_catalog_has_forgotten_is_kept_and_can_be_read(session, lake, guard, mode):
+    guard()
+    session.sql(f"DROP TABLE IF EXISTS forgotten_{mode}")
+    row(session, 2).write.saveAsTable(f"forgotten_{mode}", mode=mode, path=f"{lake}/shop/orders")
+    assert ids(session.table(f"forgotten_{mode}")) == [1]
+
+
+@pytest.mark.parametrize("kind", ["TABLE", "TEMPORARY VIEW"])
+def test_a_new_name_for_existing_files_does_not_make_them_new(session, lake, guard, kind):
+    name = f"alias_{len(kind)}"
+    before = files(lake)
+    deletions = guard()
+    session.sql(f"CREATE {kind} {name} USING parquet OPTIONS (path '{lake}/shop/orders/part=1')")
+    session.sql(f"INSERT OVERWRITE {name} VALUES (2)")
+    assert skipped(deletions) == [f"table {name}"]
+    assert files(lake) == before
+
+
+def test_a_script_may_create_data_and_then_overwrite_it(session, guard, tmp_path):
+    deletions = guard()
+    row(session, 1).createTempView("fresh")
+    for number in (2, 3):
+        row(session, number).write.parquet(str(tmp_path), mode="overwrite")
+        row(session, number).write.saveAsTable("fresh", mode="overwrite")
+    session.sql("DROP TABLE fresh")
+    assert ids(session.read.parquet(str(tmp_path))) == ids(session.table("fresh")) == [3]
+    session.sql("DROP TABLE fresh")
+    assert not session.catalog.tableExists("fresh")
+    assert deletions.notices("deploy", str) == []
+
+
+def test_parameters_are_bound_and_errors_are_spark_s(session, guard):
+    # Delta's parser binds no parameters, so this session has no extension.
+    context = session.sparkContext
+    conf = context._jsc.sc().conf()
+    conf.remove("spark.sql.extensions")
+    session = SparkSession(context, context._jvm.org.apache.spark.sql.classic.SparkSession(context._jsc.sc()))
+    conf.set("spark.sql.extensions", DELTA_OPTIONS["spark.sql.extensions"])
+    session.conf.unset("spark.sql.catalog.spark_catalog")
+    session.sql("CREATE TABLE plain (id int) USING parquet")
+    deletions = guard()
+    session.sql("DROP TABLE IDENTIFIER(:name)", {"name": "plain"})
+    session.sql("INSERT OVERWRITE IDENTIFIER(?) VALUES (?)", ["plain", 2])
+    assert skipped(deletions) == ["table plain", "table plain"]
+    parameters = {"list": [1, 2], "map": F.create_map(F.lit("a"), F.lit(3)), "none": None}
+    assert ids(session.sql("SELECT size(:list) + size(:map) AS id, :none", parameters)) == [3]
+    with pytest.raises(ParseException):
+        session.sql("DROP")
+
+
+@pytest.mark.full
+def test_an_existing_jdbc_table_is_kept_and_a_missing_one_is_created(session, guard):
+    with closing(Postgres()) as postgres:
+        postgres.sql("CREATE TABLE kept AS SELECT 1 AS id, 1 AS part")
+        deletions = guard()
+        for table in ("kept", "fresh"):
+            row(session, 2).write.jdbc(postgres.jdbc["url"], table, "overwrite", postgres.jdbc)
+            row(session, 3).write.save(format="jdbc", mode="overwrite", truncate=True, dbtable=table, **postgres.jdbc)
+        session.catalog.createTable("linked", source="jdbc", dbtable="kept", **postgres.jdbc)
+        session.sql("INSERT OVERWRITE linked VALUES (4, 1)")
+        assert postgres.sql("SELECT kept.id, fresh.id FROM kept, fresh") == [(1, 3)]
+    assert [each.split()[-1] for each in skipped(deletions)] == ["kept", "kept", "linked"]
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("tables")
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "DELETE FROM delta.`{path}` AS e WHERE e.id = 1",
+        "UPDATE shop.events SET id = 2",
+        "MERGE INTO shop.events e USING shop.orders r ON e.id = r.id WHEN MATCHED THEN DELETE",
+        "INSERT INTO shop.events REPLACE WHERE part = 1 VALUES (2, 1)",
+        "CREATE OR REPLACE TABLE shop.events (id int) USING delta",
+        "CREATE OR REPLACE TABLE other_events USING delta LOCATION '{path}' AS SELECT 2 AS id",
+        "CREATE OR REPLACE TABLE shop.events SHALLOW CLONE shop.orders",
+        "ALTER TABLE shop.events DROP COLUMN part",
+        "RESTORE shop.events TO VERSION AS OF 0",
+        "VACUUM '{path}'",
+    ],
+)
+def test_sql_keeps_a_delta_table(session, lake, guard, sql):
+    before = files(lake)
+    deletions = guard()
+    session.sql(sql.format(path=lake / "shop/events"))
+    assert [each.endswith("events") for each in skipped(deletions)] == [True]
+    assert files(lake) == before
+
+
+DELTA_CALLS = {
+    "delete": lambda table, _rows, _path: table.delete(),
+    "update": lambda table, _rows, _path: table.update(set={"id": "2"}),
+    "merge": lambda table, rows, _path: table.alias("t").merge(rows, "true").whenMatchedDelete().execute(),
+    "vacuum": lambda table, _rows, _path: table.vacuum().collect(),
+    "restore": lambda table, _rows, _path: table.restoreToVersion(0),
+    "clone": lambda table, _rows, path: table.cloneAtVersion(0, path, True, True),
+    "by name": lambda table, rows, _path: table.replace(rows.sparkSession).tableName("shop.events").execute().toDF(),
+    "by path": lambda table, rows, path: table.createOrReplace(rows.sparkSession).location(path).execute().toDF(),
+    "save": lambda _table, rows, path: rows.write.save(path, "delta", "overwrite"),
+    "overwrite": lambda _table, rows, _path: rows.writeTo("shop.events").overwrite(F.lit(True)),
+    "partitions": lambda _table, rows, _path: rows.writeTo("shop.events").overwritePartitions(),
+    "location": lambda _table, rows, path: (
+        rows.writeTo("more_events").using("delta").tableProperty("location", path).createOrReplace(),
+        rows.sparkSession.table("more_events"),
+    ),
+    "mergeInto": lambda _table, rows, _path: rows.mergeInto("shop.events", F.lit(True)).whenMatched().delete().merge(),
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", DELTA_CALLS)
+def test_a_call_keeps_a_delta_table(session, lake, tables, guard, name):
+    before = files(lake)
+    deletions = guard()
+    DELTA_CALLS[name](tables.forName(session, "shop.events"), row(session, 2), f"{lake}/shop/events")
+    assert [each.endswith("events") for each in skipped(deletions)] == [True]
+    assert files(lake) == before
+
+
+@pytest.mark.full
+def test_a_missing_delta_table_is_created(session, tables, guard, tmp_path):
+    deletions = guard()
+    tables.createOrReplace(session).location(f"{tmp_path}/new").addColumn("first", "int").execute()
+    session.sql(f"REPLACE TABLE delta.`{tmp_path}/new` (second int) USING delta")
+    assert session.read.load(f"{tmp_path}/new", "delta").columns == ["second"]
+    assert skipped(deletions) == []
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "select * from t where a = 'insert into' -- delete from",
+        "/* a */ (WITH x AS (SELECT `merge into`, last_update FROM t) SELECT * FROM x)",
+        "CREATE OR REPLACE GLOBAL TEMP VIEW v AS SELECT 1",
+        "CREATE TEMPORARY FUNCTION f() RETURN 1",
+        "CREATE TEMPORARY FUNCTION f AS 'a.B'",
+        "DROP TEMPORARY FUNCTION f",
+        "SET spark.sql.shuffle.partitions = 2",
+        "SET TIME ZONE 'UTC'",
+        "USE DATABASE d",
+        "CACHE TABLE t",
+        "REFRESH FUNCTION f",
+        "DESCRIBE HISTORY t",
+        "SHOW TABLES",
+        "ADD JAR a.jar",
+        "EXPLAIN DROP TABLE t",
+    ],
+)
+def test_sql_that_only_reads_has_no_changes(session, sql):
+    assert statement_changes(session._jsparkSession, sql) == []
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "-- select\nINSERT INTO t VALUES (1)",
+        "FROM s INSERT INTO t SELECT *",
+        "CREATE TABLE IF NOT EXISTS t (a INT)",
+        "CREATE TABLE t LIKE s",
+        "CREATE VIEW v AS SELECT 1",
+        "CREATE FUNCTION f() RETURN 1",
+        "CREATE FUNCTION f AS 'a.B'",
+        "CREATE DATABASE d",
+        "ALTER TABLE t ADD CONSTRAINT c CHECK (a > 0)",
+        "OPTIMIZE t",
+        "CONVERT TO DELTA t",
+        "BEGIN CREATE TABLE t (a INT); END",
+    ],
+)
+def test_other_sql_has_a_change_that_destroys_nothing(session, sql):
+    assert [each.effect.destroys for each in statement_changes(session._jsparkSession, sql)] == [False]
