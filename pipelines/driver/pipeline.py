@@ -196,7 +196,7 @@ class PipelineDriver:
         except OSError as error:
             # Raised once the driver has a row, from which `status` and Dagster take the cause.
             metrics_error = error
-        self._progress.inherit(self._progress_history())
+        self._inherit_progress()
         self._progress.start()
         self._heartbeat.start(metrics_port=port)
         self._heartbeat.hold_lease(self._settings, self._is_unfenced)
@@ -539,12 +539,14 @@ class PipelineDriver:
         state = self._reported_state()
         return state, self._servers.describe(restoring=state != "stopping")
 
-    def _progress_history(self) -> dict[str, Any]:
-        """What earlier drivers have learnt about the queries. If they reported nothing, the last batches stand in."""
+    def _inherit_progress(self) -> None:
+        """Take what earlier drivers have learnt about the queries. If they reported nothing, the last batches stand in."""
         earlier = self._registry.driver(self.name)
+        last_s = {row.query: row.seconds / row.batches for row in self._registry.newest_batches(self.name)}
         if earlier is not None and earlier.progress and earlier.progress["deployed_at"] == self._row.deployed_at:
-            return dict(earlier.progress["history"])
-        return {row.query: (row.seconds / row.batches, 0) for row in self._registry.newest_batches(self.name)}
+            self._progress.inherit(earlier.progress["history"], earlier.progress.get("usual_batches", last_s))
+        else:
+            self._progress.inherit({query: (seconds, 0) for query, seconds in last_s.items()}, last_s)
 
     def _query_activities(self) -> list[Activity]:
         return [driver.activity for driver in list(self._drivers)]

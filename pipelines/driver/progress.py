@@ -1,6 +1,6 @@
 """Measures for how long each query's open batch has shown no sign of progress.
 
-The driver only reports this. A supervisor replaces it, and its successor inherits each query's `usual_s` and `cuts`.
+The driver only reports this. A supervisor replaces it, and its successor inherits what is usual for each query.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ class Activity:
     step: identifies its open batch or its search for input. None while it waits by design, as for its trigger.
     trigger: identifies its last finished trigger, with or without input. None before the first.
     retry_at: the monotonic time at which the latest pause between attempts ends.
+    is_backfilling: the step is a backfill's. Only the user's code counts as silent in it.
     """
 
     query: str
@@ -37,6 +38,7 @@ class Activity:
     finished_batch: int | None = None
     is_retrying: bool = False
     retry_at: float = 0.0
+    is_backfilling: bool = False
 
 
 class Probe(Protocol):
@@ -55,6 +57,7 @@ class _Tracked:
     sample: Sample | None = None
     longest_silence_s: float = 0.0
     has_hung: bool = False
+    has_retried: bool = False
 
     def follow(self, activity: Activity) -> None:
         before, facts = self.activity, self.facts
@@ -65,9 +68,14 @@ class _Tracked:
             self.longest_silence_s = 0.0
             self.has_hung = False
         if before is None or activity.step != before.step:
+            # Neither an outage nor a stall of hours may become the norm.
+            lasted_s = 0.0 if self.has_retried else min(facts.open_s, facts.age_limit_s)
+            facts = replace(facts, usual_batch_s=max(facts.usual_batch_s or 0.0, lasted_s))
+            self.has_retried = False
             facts = replace(facts, open_s=0.0, silent_s=0.0, line="")
             self.sample = None
         self.activity = activity
+        self.has_retried |= activity.is_retrying
         self.facts = replace(
             facts,
             interval_s=activity.interval_s,
@@ -89,10 +97,11 @@ class ProgressMonitor:
         self._lock = threading.RLock()
         self._closed = threading.Event()
 
-    def inherit(self, history: Mapping[str, Sequence[Any]]) -> None:
-        """Continue from the `history` in the previous driver's report."""
+    def inherit(self, history: Mapping[str, Sequence[Any]], usual_batches: Mapping[str, float] | None = None) -> None:
+        """Continue from the `history` and `usual_batches` in the previous driver's report."""
         for query, (usual_s, cuts) in history.items():
-            self._queries[query] = _Tracked(QueryProgress(query, usual_s=usual_s, cuts=cuts, timeout_s=self._timeout_s))
+            facts = QueryProgress(query, usual_s=usual_s, cuts=cuts, timeout_s=self._timeout_s)
+            self._queries[query] = _Tracked(replace(facts, usual_batch_s=(usual_batches or {}).get(query)))
 
     def start(self) -> None:
         """Tick in a thread until `close`."""
@@ -111,7 +120,8 @@ class ProgressMonitor:
         with self._lock:
             queries = [asdict(facts) for facts in self.facts()]
             history = {name: [one.facts.usual_s, one.facts.cuts + one.has_hung] for name, one in self._queries.items()}
-        return {"queries": queries, "history": history}
+            usual_batches = {name: one.facts.usual_batch_s for name, one in self._queries.items()}
+        return {"queries": queries, "history": history, "usual_batches": usual_batches}
 
     def _follow(self) -> Sequence[Activity]:
         with self._lock:
@@ -137,12 +147,12 @@ class ProgressMonitor:
             with self._lock:
                 before = tracked.sample
                 tracked.sample = before or Sample()
-                usual_s = tracked.facts.usual_s * 0.5 ** (elapsed_s / _USUAL_HALF_LIFE_S)
                 if activity.step is None or before is None:
-                    tracked.facts = replace(tracked.facts, usual_s=usual_s)
+                    tracked.facts = _decayed(tracked.facts, elapsed_s)
                     continue
             sample = self._probe.sample(activity, [each for each in activities if each is not activity])
             has_sign = sample.shows_progress(before) or activity.retry_at > before.at
+            has_sign |= activity.is_backfilling and not sample.line
             silent_s = 0.0 if has_sign else tracked.facts.silent_s + elapsed_s
             facts = replace(tracked.facts, open_s=tracked.facts.open_s + elapsed_s, silent_s=silent_s, line=sample.line)
             # Before a supervisor can learn of the hang.
@@ -154,3 +164,8 @@ class ProgressMonitor:
                     tracked.facts, tracked.sample = facts, sample
                     tracked.longest_silence_s = max(tracked.longest_silence_s, silent_s)
                     tracked.has_hung |= judge(facts) is Condition.HUNG
+
+
+def _decayed(facts: QueryProgress, elapsed_s: float) -> QueryProgress:
+    share = 0.5 ** (elapsed_s / _USUAL_HALF_LIFE_S)
+    return replace(facts, usual_s=share * facts.usual_s, usual_batch_s=share * (facts.usual_batch_s or 0.0))

@@ -506,16 +506,17 @@ class QueryDriver:
 
     @property
     def activity(self) -> Activity:
-        """What the query is doing. The first restore and a backfill may take any time, and have their own alerts."""
+        """What the query is doing. The first restore may take any time, and has its own alert."""
         return Activity(
             self.name,
             job_group=self.name,
             interval_s=max(self._first.stage.interval_s or 0.0, self._settings.batch_interval_s or 0.0),
-            step=None if self._has_ended or self.is_recomputing else self._step_at,
+            step=None if self._has_ended else self._step_at,
             trigger=self._trigger_at,
             finished_batch=self.last_runs[-1].planned.batch if self.last_runs else None,
             is_retrying=bool(self.waiting_for),
             retry_at=self.failures.retry_at,
+            is_backfilling=self.is_recomputing,
         )
 
     @property

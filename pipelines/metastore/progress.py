@@ -49,6 +49,7 @@ class QueryProgress:
     timeout_s: the driver's `progress_timeout_s`.
     is_retrying: the batch waits for the end of an outage.
     line: where the user's code was last seen in this batch, as in `job.py:12 in write`.
+    usual_batch_s: the duration of its longest recent batch. None from a driver of 0.6.0.
     """
 
     query: str
@@ -62,6 +63,17 @@ class QueryProgress:
     timeout_s: float = PROGRESS_TIMEOUT_S
     is_retrying: bool = False
     line: str = ""
+    usual_batch_s: float | None = None
+
+    @property
+    def age_limit_s(self) -> float:
+        """For how long a batch may run, however busy it looks, before it counts as stalled."""
+        return max(2 * self.first_allowance_s, 3 * (self.usual_batch_s or 0.0))
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the open batch is far older than the query's usual ones."""
+        return self.usual_batch_s is not None and self.open_s > self.age_limit_s
 
     @property
     def first_allowance_s(self) -> float:
@@ -88,6 +100,8 @@ def judge(facts: QueryProgress, waited_s: float = 0.0) -> Condition:
     if facts.timeout_s and facts.silent_s > facts.allowance_s:
         return Condition.HUNG
     if facts.silent_s > facts.first_allowance_s or (facts.is_retrying and facts.open_s > RETRYING_S_MAX):
+        return Condition.STALLED
+    if facts.is_overdue:
         return Condition.STALLED
     is_working = facts.open_s > 0 and not facts.is_retrying
     late_s = facts.silent_s - facts.usual_s if is_working else waited_s - facts.interval_s

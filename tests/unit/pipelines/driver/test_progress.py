@@ -28,7 +28,9 @@ class Driver:
         self.sample = lambda *_: Sample()
         self.save_stacks = Mock()
         self.monitor = ProgressMonitor(lambda: [self.activity], self, timeout_s=timeout_s)
-        self.monitor.inherit(earlier.monitor.report()["history"] if earlier else {})
+        if earlier:
+            report = earlier.monitor.report()
+            self.monitor.inherit(report["history"], report["usual_batches"])
 
     @property
     def facts(self):
@@ -84,10 +86,33 @@ def test_the_verdict_after_an_hour(options, condition):
     assert condition is Driver(**options).run(3600)
 
 
-def test_a_batch_with_signs_of_progress_may_take_any_time():
-    driver = Driver()
+def busy(earlier=None):
+    driver = Driver(earlier)
     driver.sample = lambda *_: Sample({"rows": driver.facts.open_s // 50})
-    assert OK is driver.run(3600) is judge(driver.facts, waited_s=3600)
+    return driver
+
+
+def test_a_busy_batch_pages_when_it_is_far_older_than_usual_but_is_never_cut_off():
+    driver = busy()
+    assert OK is driver.run(600) is judge(driver.facts, waited_s=3600)
+    assert [STALLED, STALLED] == [driver.run(20), driver.run(36_000)]
+    driver.finish()
+    assert [OK, STALLED] == [driver.run(1700), driver.run(200)]
+
+
+def test_a_query_whose_batches_are_long_does_not_page_also_after_a_restart():
+    driver = busy()
+    for seconds in (500, 1400, 3600):
+        assert OK is driver.run(seconds)
+        driver.finish()
+    assert OK is busy(driver).run(7200)
+
+
+@pytest.mark.parametrize(("line", "conditions"), [("", [OK, STALLED]), ("job.py:3 in save", [HUNG, HUNG])])
+def test_a_backfill_that_holds_up_its_query_pages_and_hangs_only_in_the_users_code(line, conditions):
+    driver = Driver(is_backfilling=True)
+    driver.sample = lambda *_: Sample(line=line)
+    assert conditions == [driver.run(400), driver.run(3600)]
 
 
 def test_the_time_of_a_suspended_machine_does_not_count():
