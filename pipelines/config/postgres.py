@@ -8,5 +8,10 @@ FROM (VALUES ('tcp_keepalives_idle', '2'), ('tcp_keepalives_interval', '1'), ('t
     ('tcp_user_timeout', '5000')) AS wanted (name, value)
 WHERE current_setting(name, true) IS NOT NULL"""
 
+# The kernel of a paused client answers those probes, and so does a pooler. So a sink's transaction, which never waits for
+# anything but the server, also ends when it is idle. This is shorter than its successor's wait for a lock.
+END_IDLE_TRANSACTION = """SELECT set_config('idle_in_transaction_session_timeout', '20s', true)
+WHERE current_setting('idle_in_transaction_session_timeout', true) IS NOT NULL"""
+
 # A libpq setting. After a failover, the address or the first of several hosts may be that of a standby.
 PRIMARY_ONLY = {"target_session_attrs": "read-write"}

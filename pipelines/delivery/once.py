@@ -11,6 +11,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine, inspect, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
+from pipelines.config.postgres import END_IDLE_TRANSACTION
 from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.callback import running_batch
 from pipelines.delivery.guarantees import AT_LEAST_ONCE, EXACTLY_ONCE, Guarantee
@@ -111,6 +112,9 @@ class _Transaction(Target):
             if evidence is None and self.looks_for_rows:
                 reason = "it inserts into a large table without a growing integer key, so a replay cannot find the rows"
                 self.guarantee = Guarantee(AT_LEAST_ONCE, reason)
+            if connection.dialect.name == "postgresql":
+                # Not earlier, because the work may wait for something else for any time.
+                connection.exec_driver_sql(END_IDLE_TRANSACTION)
             # After the work, because MySQL commits implicitly at TRUNCATE and CREATE TABLE.
             details = witness_text(work=fingerprint, token=token, evidence=evidence)
             Ledger(_Statements(connection)).record(self._call.key(write_id), self._entries[write_id], details)

@@ -6,6 +6,7 @@ the rows that the table rejected, so that a replay can write their dead letters.
 
 from __future__ import annotations
 
+import hashlib
 import json
 from contextlib import suppress
 from io import BytesIO
@@ -17,7 +18,7 @@ import pyarrow.compute as pc
 from psycopg2.extensions import parse_dsn
 from pyarrow import csv
 
-from pipelines.config.postgres import DROP_SILENT_CLIENT, PRIMARY_ONLY
+from pipelines.config.postgres import DROP_SILENT_CLIENT, END_IDLE_TRANSACTION, PRIMARY_ONLY
 from pipelines.delivery.ledger import COLUMNS, Ledger, WriteKey
 from pipelines.delivery.sql.postgres_schema import column_type, fit, quoted
 from pipelines.delivery.sql.target import (
@@ -49,6 +50,9 @@ _ROW_ERRORS = ("22", "23", "54")
 _STAGING = "pg_temp.rollforward_changes"
 # Arbitrary. PostgreSQL fails one of two concurrent CREATE TABLE IF NOT EXISTS.
 _CREATION_LOCK = 0x726F6C6C
+_END_LOCK_HOLDER = """SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
+WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND (classid::bigint << 32 | objid::bigint) = ?
+    AND datname = current_database() AND usename = session_user"""
 
 
 class PostgresTarget(Target):
@@ -88,6 +92,7 @@ class PostgresTarget(Target):
         self._connection = psycopg2.connect(**{**_CONNECTION, **PRIMARY_ONLY, **parse_dsn(self._url)})
         with self._connection:
             self.query(DROP_SILENT_CLIENT)
+            self.query(END_IDLE_TRANSACTION)
             self.query("SELECT pg_advisory_xact_lock(?)", _CREATION_LOCK)
             definitions = [f"{quoted(column.name)} {column_type(column.type)}" for column in self.columns]
             if self.keys:
@@ -115,6 +120,7 @@ class PostgresTarget(Target):
         with self._connection:
             # A long wait for a lock is then reported as the cause of the lag. Deferred constraints must blame their row.
             self.update("SET LOCAL lock_timeout = '30s'; SET CONSTRAINTS ALL IMMEDIATE")
+            self._displace_writer(key)
             entry = self._ledger.entry(key)
             if entry is not None and entry.batch_id == key.batch_id:
                 return [(partition, offset, reason) for partition, offset, reason in json.loads(entry.witness or "[]")]
@@ -130,6 +136,16 @@ class PostgresTarget(Target):
             self._prune(key)
             reach("write.before-commit")
         return rejected
+
+    def _displace_writer(self, key: WriteKey) -> None:
+        """End another driver's open transaction for this sink. No timeout ends one that is paused inside a COPY.
+
+        If that driver is the newer one, it only writes its batch again. The ledger decides who commits.
+        """
+        lock = int.from_bytes(hashlib.sha256(f"{key.identity}/{key.write_id}".encode()).digest()[:7])
+        if not self.query("SELECT pg_try_advisory_xact_lock(?)", lock)[0][0]:
+            self.query(_END_LOCK_HOLDER, lock)
+            self.query("SELECT pg_advisory_xact_lock(?)", lock)
 
     def _prune(self, key: WriteKey) -> None:
         if not self._is_pruned:

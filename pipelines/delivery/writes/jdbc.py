@@ -20,6 +20,7 @@ from functools import cached_property
 
 from pyspark.sql import functions as F
 
+from pipelines.config.postgres import END_IDLE_TRANSACTION
 from pipelines.delivery.base import SinkFailed, secret_values, without_secrets
 from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
 from pipelines.delivery.ledger import COLUMNS, Entry, Ledger, witness_text
@@ -81,8 +82,10 @@ class JdbcTarget(FrameTarget):
         db, columns = self._db, ", ".join(map(self._db.quoted, self._columns))
         if not self.rows.count:
             return False
-        staging = self._staging
+        staging, fingerprint = self._staging, self.fingerprint
         with db.transaction(), self._refusable("to copy the staging table"):
+            if self._is_postgres:
+                db.query(END_IDLE_TRANSACTION)
             # Behind a load balancer, this connection may reach a server that lacks some of the executors' rows.
             if int(db.query(f"SELECT COUNT(*) FROM {staging}")[0][0]) != self.rows.count:
                 raise Refused("the staging table did not show exactly the rows that Spark wrote to it")
@@ -90,7 +93,7 @@ class JdbcTarget(FrameTarget):
                 copy = f"INSERT INTO {self._table} ({columns}) SELECT {columns} FROM {staging} ORDER BY {_ROW}"
                 evidence = self._witness.insert(copy, staging)
             with self._refusable("to write the ledger", self._no_ledger_rights):
-                witness = witness_text(rows=self.fingerprint, token=token, evidence=evidence)
+                witness = witness_text(rows=fingerprint, token=token, evidence=evidence)
                 self._ledger.record(self.call.key(write_id), self._entries[write_id], witness)
             reach("write.before-commit")
         reach("write.committed")

@@ -6,7 +6,9 @@ from types import SimpleNamespace
 import pandas as pd
 import pytest
 from sqlalchemy import Column, Integer, MetaData, Table, create_engine, text
+from sqlalchemy.exc import DBAPIError
 
+from pipelines.delivery import once
 from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.ledger import COLUMNS
@@ -131,3 +133,16 @@ def test_an_entry_of_version_1_is_honoured(db):
     db.sql(f"INSERT INTO rollforward_writes VALUES {entry}")
     assert [False, True] == db.attempt(lambda: [db.insert(0), db.insert(1)])
     assert db.attempt(lambda: db.insert(0), 1)
+
+
+@pytest.mark.parametrize("db", ["postgres"], indirect=True)
+def test_a_driver_that_is_paused_before_its_commit_does_not_block_its_successor(db, monkeypatch):
+    def take_over(_point):
+        monkeypatch.undo()
+        assert db.attempt(lambda: db.insert(7))
+
+    monkeypatch.setattr(once, "END_IDLE_TRANSACTION", once.END_IDLE_TRANSACTION.replace("20s", "2s"))
+    monkeypatch.setattr(once, "reach", take_over)
+    with pytest.raises((DBAPIError, SinkFailed)):
+        db.attempt(lambda: db.insert(7))
+    assert [7] == db.current()
