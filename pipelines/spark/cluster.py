@@ -17,7 +17,7 @@ from pyspark import SparkConf, SparkContext
 
 from pipelines.config.settings import Settings
 from pipelines.spark.errors import CALL_ERRORS
-from pipelines.spark.jvm import JIT, STACK
+from pipelines.spark.jvm import JIT, STACK, driver_host
 from statestore.errors import text_of
 
 log = structlog.get_logger()
@@ -103,7 +103,7 @@ class Application:
         for name, value in {**self.settings.spark_conf, **_MASTER_TIMEOUTS}.items():
             conf.set(name, value)
         defaults = (getattr(spark.SecurityManager, f"$lessinit$greater$default${number}")() for number in (2, 3))
-        host, security = self.settings.spark_driver_host, spark.SecurityManager(conf, *defaults)
+        host, security = driver_host(self.settings), spark.SecurityManager(conf, *defaults)
         rpc = spark.rpc.RpcEnv.create("rollforward", host, 0, conf, security, True)
         try:
             master = rpc.setupEndpointRef(spark.rpc.RpcAddress.fromSparkURL(_STANDALONE + address), "Master")

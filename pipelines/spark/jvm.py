@@ -203,14 +203,20 @@ def remove_files(work: Path) -> None:
         shutil.rmtree(folder, ignore_errors=True)
 
 
+def driver_host(settings: Settings) -> str:
+    """The driver's address as Spark wants it: one of IPv6 is in brackets."""
+    host = settings.spark_driver_host
+    return f"[{host.strip('[]')}]" if ":" in host else host
+
+
 def _options(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTIONS) -> dict[str, str]:
     options = {
         "spark.driver.extraJavaOptions": JAVA_OPTIONS,
         # These go into defaultJavaOptions, so that `spark_conf` can set extraJavaOptions without losing them.
         "spark.driver.defaultJavaOptions": f"{JIT} {STACK} {_shared_classes(settings)}",
         "spark.driver.memory": settings.spark_driver_memory,
-        "spark.driver.host": settings.spark_driver_host,
-        "spark.driver.bindAddress": settings.spark_driver_host,
+        "spark.driver.host": driver_host(settings),
+        "spark.driver.bindAddress": driver_host(settings),
         # A full GC of the small live heap takes 0.1 s. The first one needs extra memory, so with the default of 30
         # minutes the process reached its final size only after hours.
         "spark.cleaner.periodicGC.interval": "5min",
