@@ -11,12 +11,12 @@ import threading
 import time
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
 import structlog
 
+from ops.agent.memory_growth import Growth, Usage
 from ops.drivers.driver_processes import detached_drivers, end_process
 from ops.drivers.memory_kills import record_kill
 from statestore.runtime.clock import Deadline
@@ -32,13 +32,6 @@ _RESERVE_SHARE, _RESERVE_BYTES_MAX = 0.1, 512 << 20
 _AMPLE_RESERVES = 3
 
 
-@dataclass(frozen=True)
-class _Usage:
-    pipeline: str
-    pid: int
-    size_bytes: int
-
-
 class MemoryGuard:
     """Watches the drivers of one data directory. It needs no database.
 
@@ -52,8 +45,7 @@ class MemoryGuard:
         self._home = home
         self._limits = limits
         self._measurement = Deadline(0)
-        # The sizes from which growth counts, by the driver's pid.
-        self._baseline: dict[int, int] = {}
+        self._growth = Growth()
         self._is_filled_by_others = False
 
     def run(self, stop: threading.Event) -> None:
@@ -80,13 +72,11 @@ class MemoryGuard:
         self.sizes = {usage.pipeline: usage.size_bytes for usage in usages}
         self.capacity_bytes = total + memory.free_bytes - reserve
         self._is_filled_by_others = is_full and total <= memory.used_bytes / 2
-        if memory.free_bytes >= _AMPLE_RESERVES * reserve:
-            self._baseline = {usage.pid: usage.size_bytes for usage in usages}
-        elif is_full and not self._is_filled_by_others:
-            grown = max(usages, key=lambda usage: usage.size_bytes - self._baseline.get(usage.pid, 0))
-            self._kill(grown, memory.limit_bytes)
+        self._growth.observe(usages, is_ample=memory.free_bytes >= _AMPLE_RESERVES * reserve)
+        if is_full and not self._is_filled_by_others:
+            self._kill(self._growth.choose_victim(usages, noise_bytes=reserve // 2), memory.limit_bytes)
 
-    def _kill(self, usage: _Usage, limit_bytes: int) -> None:
+    def _kill(self, usage: Usage, limit_bytes: int) -> None:
         detail = f"it used {usage.size_bytes >> 20} MiB when its agent's {limit_bytes >> 20} MiB were nearly full"
         record_kill(usage.pipeline, usage.pid, detail)
         end_process(usage.pid, timeout_s=0)
@@ -105,7 +95,7 @@ def _allocated_bytes(pid: int) -> int:
     return 0
 
 
-def _measure(home: Path) -> list[_Usage]:
+def _measure(home: Path) -> list[Usage]:
     """The memory of each driver and its descendants, without mapped files."""
     # One pass for all drivers: `Process.children` would read every process of the machine for each.
     children: dict[int, list[int]] = defaultdict(list)
@@ -116,4 +106,4 @@ def _measure(home: Path) -> list[_Usage]:
     def size_of(pid: int) -> int:
         return _allocated_bytes(pid) + sum(map(size_of, children.pop(pid, [])))
 
-    return [_Usage(name, driver.pid, size_of(driver.pid)) for name, driver in detached_drivers(home)]
+    return [Usage(name, driver.pid, size_of(driver.pid)) for name, driver in detached_drivers(home)]

@@ -70,7 +70,7 @@ class Agent:
         self._heartbeats = Mailbox(self._heartbeat_engine, self.name)
         self._takeover = Takeover(settings, registry, self.name)
         self._watcher = Watcher(settings, registry, self._request, defers=lambda: not self._takeover.is_connected)
-        self._memory = MemoryGuard(settings.home, Limits())
+        self._memory = MemoryGuard(settings.home, Limits(memory_limit_bytes=settings.agent_memory_limit_bytes))
         self._maintenance = Maintenance(settings, self.name)
         self._working: dict[int, threading.Thread] = {}
         self._is_leaving = False

@@ -53,7 +53,7 @@ def _java(settings: Settings) -> Iterator[Finding]:
 
 def _memory(settings: Settings) -> Finding:
     wanted = _bytes(settings.spark_driver_memory)
-    total = Limits().memory().limit_bytes
+    total = Limits(memory_limit_bytes=settings.agent_memory_limit_bytes).memory().limit_bytes
     text = f"{total >> 20} MiB in total; each driver's JVM heap may use {wanted >> 20} MiB"
     if wanted * 2 > total:
         return warning(

@@ -167,6 +167,11 @@ class Settings(BaseSettings):
         description="Another agent takes over a pipeline whose agent and driver have both been silent for this long. Use "
         "the same value for all agents.",
     )
+    agent_memory_limit_bytes: Annotated[int, Field(ge=1024**2, le=2**62)] | None = Field(
+        None,
+        description="The memory limit of the agent's container, if its cgroup does not show it, as in an ECS task on "
+        "cgroup v2.",
+    )
     agent_maintenance: bool = Field(
         True,
         description="Whether agents collect snapshots, archive topics, and back up and checkpoint the metastore.",

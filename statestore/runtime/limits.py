@@ -30,9 +30,13 @@ class Memory:
 
 
 class Limits:
-    """Reads this process's limits. Every call reads them again, since a container can be resized."""
+    """Reads this process's limits. Every call reads them again, since a container can be resized.
 
-    def __init__(self, proc: Path = _PROC) -> None:
+    `memory_limit_bytes` declares a limit of the container that its files do not show.
+    """
+
+    def __init__(self, proc: Path = _PROC, *, memory_limit_bytes: int | None = None) -> None:
+        self._memory_limit_bytes = memory_limit_bytes
         self._proc = proc
         self._cpu_folders = _cgroup_folders(proc, "cpu")
         self._memory_folders = _cgroup_folders(proc, "memory")
@@ -53,16 +57,28 @@ class Limits:
         total, available = (1024 * machine_kib.get(name, 0) for name in ("MemTotal:", "MemAvailable:"))
         limited = []
         for folder in self._memory_folders:
-            limit = _read(folder / "memory.max") or _read(folder / "memory.limit_in_bytes")
-            if limit.isdecimal() and int(limit) <= total:
+            limit = self._memory_limit(folder)
+            if limit is not None and limit <= total:
                 stat = _numbers(folder / "memory.stat")
                 names = ("anon", "shmem") if "anon" in stat else ("total_rss", "total_shmem")
                 forbids_swap = (
-                    _read(folder / "memory.swap.max") == "0" or _read(folder / "memory.memsw.limit_in_bytes") == limit
+                    _read(folder / "memory.swap.max") == "0"
+                    or _read(folder / "memory.memsw.limit_in_bytes") == str(limit)
+                    or limit in (stat.get("hierarchical_memsw_limit"), self._memory_limit_bytes)
                 )
                 is_hard = forbids_swap or not machine_kib.get("SwapTotal:")
-                limited.append(Memory(int(limit), sum(stat.get(name, 0) for name in names), is_hard))
+                limited.append(Memory(limit, sum(stat.get(name, 0) for name in names), is_hard))
         return min(limited, key=lambda memory: memory.free_bytes, default=Memory(total, total - available))
+
+    def _memory_limit(self, folder: Path) -> int | None:
+        own = _read(folder / "memory.max") or _read(folder / "memory.limit_in_bytes")
+        limits = [int(own) if own.isdecimal() else None]
+        if folder == self._memory_folders[0]:
+            limits.append(self._memory_limit_bytes)
+        if folder == self._memory_folders[-1]:
+            # Only v1 shows the limit of a hidden ancestor, such as an ECS task.
+            limits.append(_numbers(folder / "memory.stat").get("hierarchical_memory_limit"))
+        return min((limit for limit in limits if limit is not None), default=None)
 
     def oom_kills(self) -> int:
         """How many processes of this process's cgroup the kernel has killed for lack of memory."""

@@ -50,3 +50,15 @@ def test_a_limit_is_hard_only_without_swap(tmp_path, swap, is_hard):
     files = Cgroups(tmp_path, swap_kib=1 << 20)
     files.write("v2", {"memory.max": GIB, "memory.swap.max": swap})
     assert is_hard == files.limits.memory().is_hard
+
+
+def test_the_limit_of_a_hidden_parent_is_read_on_v1(tmp_path):
+    files = Cgroups(tmp_path, 1)
+    stat = f"hierarchical_memory_limit {4 * GIB}\ntotal_rss {3 * GIB}"
+    files.write("memory", {"memory.limit_in_bytes": 2**63 - 4096, "memory.stat": stat})
+    assert Memory(4 * GIB, 3 * GIB, is_hard=True) == files.limits.memory()
+
+
+def test_the_limit_of_a_hidden_parent_can_be_declared_on_v2(tmp_path):
+    Cgroups(tmp_path).write("v2", {"memory.max": "max", "memory.stat": f"anon {3 * GIB}"})
+    assert Memory(4 * GIB, 3 * GIB, is_hard=True) == Limits(tmp_path / "proc", memory_limit_bytes=4 * GIB).memory()
