@@ -124,6 +124,8 @@ class DriverRow(Base):
     is_transient: Mapped[bool] = mapped_column(Boolean, default=False, server_default=false())
     # Read it through `metastore/progress.py`.
     progress: Mapped[dict[str, Any] | None] = mapped_column(JSON, default=None)
+    # Read it through `metastore/stored_failure.py`.
+    failure: Mapped[dict[str, Any] | None] = mapped_column(JSON, default=None)
 
 
 class BatchRow(Base):
@@ -301,11 +303,14 @@ class Registry:
         servers: Any = None,
         is_transient: bool = False,
         progress: dict[str, Any] | None = None,
+        failure: dict[str, Any] | None = None,
     ) -> bool:
         """Record a heartbeat. Returns False, and changes nothing, if the row is gone, dead or another driver's."""
         values = {"state": state, "error": error, "heartbeat_at": time.time(), "is_transient": is_transient}
         if servers is not None:
             values["servers"] = servers
+        if failure is not None:
+            values["failure"] = failure
         if progress is not None:
             values["progress"] = {**progress, "process_started": process_started}
         return self._update_driver(values, pipeline=pipeline, pid=pid, process_started=process_started, host=host)
