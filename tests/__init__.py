@@ -5,5 +5,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 
-if str(ROOT) not in (_path := os.environ.get("PYTHONPATH", "")).split(os.pathsep):
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), _path]))
+for _folder in (ROOT / "client", ROOT):
+    if str(_folder) not in (_path := os.environ.get("PYTHONPATH", "")).split(os.pathsep):
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(_folder), _path]))

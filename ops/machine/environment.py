@@ -144,7 +144,7 @@ def driver_environment(settings: Settings) -> dict[str, str]:
     """
     # Raises without a broker.
     settings.kafka_config()
-    # For these, setting the default value is not the same as leaving them out.
+    # Setting a scaled default is not the same as leaving it out, and an earlier release rejects on_error's default.
     fields = settings.model_dump(mode="json", exclude={*SCALED_DEFAULTS, "on_error"} - settings.model_fields_set)
     spelled = {
         f"ROLLFORWARD_{name.upper()}": value if isinstance(value, str) else json.dumps(value)

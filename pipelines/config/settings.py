@@ -338,11 +338,11 @@ class Settings(BaseSettings):
         "running, before it exits with an error. Other runs wait without limit.",
     )
     batch_attempts: _Positive = Field(5, description="Attempts at one batch before the driver exits with an error.")
-    on_error: Literal["dead-letter", "stop"] = Field(
-        "dead-letter",
-        description="What happens when an expression fails on a record: the record goes to the dead-letter topic, or "
-        "the pipeline stops. A query's WITH clause overrides this. Unless either is set explicitly, a failure of code "
-        "that calls a service holds up the batch.",
+    on_error: Literal["auto", "dead-letter", "stop"] = Field(
+        "auto",
+        description="What happens when an expression fails on a record. `dead-letter` sends the record to the "
+        "dead-letter topic, and `stop` fails the pipeline. `auto` is like `dead-letter`, but retries the batch if the "
+        "code calls a service and has not raised `BadRecord`. A query's WITH clause overrides this.",
     )
     poisoned_records_max: _Positive = Field(
         100, description="Maximum number of poison records in one batch. The batch ends after the last of them."

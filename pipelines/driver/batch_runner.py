@@ -115,7 +115,7 @@ class BatchRunner:
         self._deployed = deployed
         self._stage = deployed.stage
         self._effective = services.with_defaults(self._stage)
-        self._watches_code = services.has_default_on_error(self._stage)
+        self._watches_code = services.is_auto_on_error(self._stage)
         self._batch_log = batch_log
         self._witnesses = witnesses
         self._input_kafka = services.input_settings(self._stage).kafka_config()

@@ -24,7 +24,7 @@ from pipelines.engine.isolation import NotedOperator, NotIsolated, UserFunctions
 from pipelines.engine.local import evaluate_in_spark
 from pipelines.engine.memory import empty_context
 from pipelines.engine.program import SparkSegment
-from pipelines.engine.user_errors import MANY_ALIKE, NO_OTHER, Unconfirmed, exception_class
+from pipelines.engine.user_errors import MANY_ALIKE, NO_OTHER, Unconfirmed, exception_class, is_declared_bad
 from pipelines.operators.base import BatchTime, TaskContext, UserCodeFailed
 from pipelines.operators.blame import USER_CODE, Survey, is_at_fault, suggests_outage
 from pipelines.operators.columns import KEY
@@ -85,7 +85,7 @@ class Evidence(Judge):
         self._failed_key = key
 
     def confirm(self, rerun: Callable[[], str | None], reason: str, position: Hashable) -> None:
-        if not reason.startswith(USER_CODE):
+        if not reason.startswith(USER_CODE) or is_declared_bad(reason):
             return
         assert self._latest is not None
         code, rows = self._latest

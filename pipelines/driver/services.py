@@ -45,11 +45,12 @@ class Services:
 
         The result may have another fingerprint, so it must not be stored.
         """
-        return replace(stage, on_error=stage.on_error or self.settings.on_error)
+        default = "dead-letter" if self.is_auto_on_error(stage) else self.settings.on_error
+        return replace(stage, on_error=stage.on_error or default)
 
-    def has_default_on_error(self, stage: Stage) -> bool:
-        """Whether neither the plan nor the settings set `on_error`. Code that uses a service then makes no dead letters."""
-        return not stage.on_error and "on_error" not in self.settings.model_fields_set
+    def is_auto_on_error(self, stage: Stage) -> bool:
+        """Whether `on_error` is `auto`. Code that uses a service then makes a dead letter only with `BadRecord`."""
+        return not stage.on_error and self.settings.on_error == "auto"
 
     def runner_of(self, stage: Stage) -> Runner:
         """Create the runner that computes a stage's batches."""

@@ -11,6 +11,7 @@ from pipelines.engine.user_errors import (
     JVM_FUNCTION,
     PYTHON_WORKER,
     blameless,
+    declared_in_worker,
     has_own_frames,
     user_error,
     user_frames,
@@ -63,6 +64,8 @@ def data_error(error: BaseException, masked: Callable[[str], str] = str) -> str 
         kind = str(cause.getClass().getName())
         text = masked(str(cause.getMessage()))
         if kind == PYTHON_WORKER:
+            if declared := declared_in_worker(text):
+                return _user_reason(declared)
             # With only Spark's frames, the function is a built-in one, or its result has the wrong type.
             prefix = _FAILED if has_own_frames(text) else USER_CODE
             return user_error(text) if user_frames(text) else _python_error(text, prefix)
@@ -85,12 +88,16 @@ def _python_error(text: str, prefix: str = _FAILED) -> str | None:
     lines = [line for line in text.splitlines() if line and not line.startswith(" ")]
     last = lines[-1] if lines else ""
     if last.startswith(_PROCESSOR):
-        message, mark, locations = last.removeprefix(_PROCESSOR).partition(" (traceback: ")
-        return f"{USER_CODE}{message[:240]}{mark}{locations[:240]}"
+        return _user_reason(last.removeprefix(_PROCESSOR))
     if last.startswith(_TOO_LARGE):
         return last.partition(": ")[2]
     of_data = last.startswith((*_PYTHON, *_PYTHON_MORE)) and not last.startswith(_PYTHON_NOT_DATA)
     return f"{prefix}{last[:300]}" if of_data else None
+
+
+def _user_reason(summary: str) -> str:
+    message, mark, locations = summary.partition(" (traceback: ")
+    return f"{USER_CODE}{message[:240]}{mark}{locations[:240]}"
 
 
 def _first_line(text: str) -> str:

@@ -10,7 +10,15 @@ from typing import Any, Self
 
 from pipelines.engine.isolation import NotIsolated
 from pipelines.operators.base import UserCodeFailed
-from pipelines.operators.blame import NO_WITNESS, OUTAGE, USER_CODE, is_outage, is_outage_class
+from pipelines.operators.blame import NO_WITNESS, OUTAGE, USER_CODE, error_summary, is_outage, is_outage_class
+from pipelines.operators.declared_errors import (
+    BAD_RECORD,
+    DECLARED,
+    RETRY_LATER,
+    declaration_in,
+    declaration_of,
+    unwrapped,
+)
 from pipelines.operators.service_watch import CERTAIN_USES, MARK, WATCH
 from pipelines.spark.java import java_causes
 from statestore.errors import InvalidInput, Unavailable
@@ -22,6 +30,7 @@ NO_OTHER = "it has succeeded on no other record"
 MANY_ALIKE = "it fails alike on more rows than similar_failures_max"
 _RAISED = "[USER_RAISED_EXCEPTION] "
 _CONNECTION = "it is a connection error or a timeout"
+_DECLARED = re.compile(rf"{re.escape(DECLARED)}(.*)")
 _UNOBSERVED = "runs in the JVM, where its use of the network cannot be observed"
 # The packages of Spark's ML models, which are known to call no service.
 _SPARK_ML = ("org.apache.spark.ml.", "org.apache.spark.mllib.")
@@ -50,7 +59,7 @@ _FRAMES_MAX = 4
 class Unconfirmed(Unavailable):
     """User code has failed, without evidence that a record is at fault. The batch is retried with backoff."""
 
-    _HINT = "repair what the code calls, or let it handle the error; no record is lost"
+    _HINT = "repair what the code calls, or raise rollforward.BadRecord if the record is at fault; no record is lost"
 
     @classmethod
     def of(cls, error: str, why: str) -> Self:
@@ -60,15 +69,20 @@ class Unconfirmed(Unavailable):
 
 
 class Outage(Unconfirmed):
-    """User code has failed with a connection error or a timeout."""
+    """User code has raised `RetryLater`, a connection error or a timeout."""
+
+    @classmethod
+    def after(cls, error: str) -> Self:
+        """`error` describes the user's exception."""
+        return cls.of(error, "it has asked for a retry" if RETRY_LATER in error else _CONNECTION)
 
 
 class UsesService(Unconfirmed):
     """User code that uses the network or another process has failed. `known` is for the next try's `Watch`."""
 
     _HINT = (
-        "if the service is not the cause, handle the exception in the code, "
-        'or set on_error = "dead-letter" explicitly; no record is lost'
+        "if the service is not the cause, handle the exception in the code, raise rollforward.BadRecord, "
+        'or set on_error = "dead-letter"; no record is lost'
     )
     known: Mapping[str, str] = {}
 
@@ -102,12 +116,12 @@ def blameless(error: BaseException, masked: Callable[[str], str] = str) -> Uncon
             summary = _marked_error(text, mark[0])
             return UsesService.after(summary, mark[1], function=summary.partition(":")[0])
         if text.startswith(_RAISED + OUTAGE):
-            return Outage.of(_marked_error(text, OUTAGE), _CONNECTION)
+            return Outage.after(_marked_error(text, OUTAGE))
         if text.startswith(_RAISED + NO_WITNESS):
             why = f"it does not reliably succeed on other records, or {MANY_ALIKE}"
             return NoWitness.of(_marked_error(text, NO_WITNESS), why)
         if function is not None and any(map(is_outage_class, _class_names(cause))):
-            return Outage.of(masked(str(function.toString())), _CONNECTION)
+            return Outage.after(masked(str(function.toString())))
         if function is None and text.startswith(JVM_FUNCTION):
             function = cause.getCause()
     if function is not None and WATCH.get() is not None and not _is_from_model(function):
@@ -119,12 +133,38 @@ def _is_from_model(cause: Any) -> bool:
     return any(str(frame.getClassName()).startswith(_SPARK_ML) for frame in cause.getStackTrace())
 
 
+def declared_summary(error: BaseException) -> str | None:
+    """In a Spark worker, summarize the `BadRecord` or `RetryLater` that has failed a task. None for other errors."""
+    if declaration_of(error) is None:
+        return None
+    if isinstance(error, UserCodeFailed):
+        return str(error)
+    raised = unwrapped(error)
+    # No record is being processed while a module is imported.
+    if any(each.name == "<module>" for each in traceback.extract_tb(raised.__traceback__)):
+        return None
+    return error_summary(raised, lambda file: not _SPARK.search(file))
+
+
+def declared_in_worker(text: str) -> str | None:
+    """The `declared_summary` in a worker's error text, if it has one."""
+    found = _DECLARED.search(text)
+    return found[1] if found and declaration_in(found[1]) else None
+
+
+def is_declared_bad(reason: str) -> bool:
+    """Whether the reason for a failure of a script's code is a `BadRecord`."""
+    return declaration_in(reason.removeprefix(USER_CODE)) == BAD_RECORD
+
+
 def _in_worker(text: str) -> Unconfirmed | None:
+    if declared := declared_in_worker(text):
+        return None if is_declared_bad(declared) else Outage.after(declared)
     use = mark[1] if (mark := MARK.search(text)) else ""
     if OUTAGE not in text or has_own_frames(text):
         return _in_processor(text, use, has_outage=OUTAGE in text and not use)
     summary = user_error(text) or text.strip().splitlines()[-1]
-    return UsesService.after(summary, use) if use else Outage.of(summary, _CONNECTION)
+    return UsesService.after(summary, use) if use else Outage.after(summary)
 
 
 def _marked_error(text: str, mark: str) -> str:
@@ -141,7 +181,7 @@ def _class_names(cause: Any) -> Iterator[str]:
 def _in_processor(text: str, use: str, *, has_outage: bool) -> Unconfirmed | None:
     found = _FROM_PROCESSOR.search(text)
     if found and has_outage:
-        return Outage.of(found[1] or found[2], _CONNECTION)
+        return Outage.after(found[1] or found[2])
     if found and found[1] and use:
         return UsesService.after(found[1], use)
     return Unconfirmed.of(found[2], "it was not processing a record") if found and found[2] else None

@@ -1,5 +1,7 @@
 """Decides whether a failure of user code is the fault of a record. Only then may the record become a dead letter.
 
+The code can say so itself (`declared_errors.py`). The rules here are for all other exceptions.
+
 A connection error or a timeout never is, and by default no failure of code that uses a service (`service_watch.py`). For
 any other failure, the suspect record must fail again while the same code succeeds on another record, the witness. The
 witness is run again too, because an expired credential also succeeded on every earlier record.
@@ -12,8 +14,12 @@ from __future__ import annotations
 
 import errno
 import re
+import traceback
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import NamedTuple
+
+from pipelines.operators.declared_errors import BAD_RECORD, RETRY_LATER, declaration_of, declared_name
 
 # How the reason of a dead letter begins if user code has raised.
 USER_CODE = "user code failed: "
@@ -46,8 +52,11 @@ _FIRST_RUNS, _LATER_RUNS = (2, 3, 5, 6, 8), (1, 2, 1)
 
 
 def is_outage(error: BaseException) -> bool:
-    """Whether a connection error or a timeout is anywhere in the exception's chain. Messages are not looked at."""
-    return any(map(_is_outage, _chain(error)))
+    """Whether `RetryLater`, a connection error or a timeout is anywhere in the chain of an exception.
+
+    Messages are not looked at. A `BadRecord` is no outage, whatever has led to it.
+    """
+    return declaration_of(error) != BAD_RECORD and any(map(_is_outage, _chain(error)))
 
 
 def is_from_client(error: BaseException) -> bool:
@@ -62,8 +71,20 @@ def is_outage_class(name: str) -> bool:
 
 def class_name(error: BaseException) -> str:
     """The name of the error's class, with its module if it says nothing alone, as in `binascii.Error`."""
+    if declared := declared_name(error):
+        return declared
     kind = type(error)
     return f"{kind.__module__}.{kind.__name__}" if kind.__name__.lower() == "error" else kind.__name__
+
+
+def error_summary(error: BaseException, is_users_file: Callable[[str], bool]) -> str:
+    """Describe an exception in one line, without source text. The driver masks secrets in it and then shortens it."""
+    frames = [each for each in traceback.extract_tb(error.__traceback__) if is_users_file(each.filename)]
+    locations = [
+        f"{Path(each.filename).name}:{each.lineno} in {each.name}" for each in frames if each.name != "__exit__"
+    ]
+    message = f"{class_name(error)}: {error}".splitlines()[0][:10_000]
+    return f"{message} (traceback: {' > '.join(locations[:4])})" if locations else message
 
 
 def is_data_class(name: str) -> bool:
@@ -86,7 +107,7 @@ def _chain(error: BaseException) -> Iterator[BaseException]:
 
 def _is_outage(error: BaseException) -> bool:
     classes = {(each.__module__.partition(".")[0], each.__name__) for each in type(error).__mro__}
-    if any(is_outage_class(name) for _, name in classes):
+    if declaration_of(error) == RETRY_LATER or any(is_outage_class(name) for _, name in classes):
         return True
     if ("grpc", "RpcError") in classes and hasattr(error, "code"):
         return error.code().name in _GRPC_CODES

@@ -1,6 +1,6 @@
 """Keeps code that uses a service from making dead letters: no rerun or count can tell a rate limit from a bad record.
 
-Unless `on_error` is set explicitly, the driver puts a `Watch` on a stage's jobs. Wherever user code then runs, it is
+With `on_error = "auto"`, the driver puts a `Watch` on a stage's jobs. Wherever user code then runs, it is
 observed (`host/service_use.py`). If it has used a service, its failure is marked as an outage.
 """
 
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 from pipelines.host.service_use import NETWORK, PROCESS, Observation
 from pipelines.operators.base import UserCodeFailed
 from pipelines.operators.blame import OUTAGE, is_from_client
+from pipelines.operators.declared_errors import declaration_of
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -88,7 +89,11 @@ class WatchedCode:
     def use_behind(self, error: BaseException) -> str:
         """End the observation, and return the use of a service that may have caused the error, or else ""."""
         self.end()
-        if self._observation is None or isinstance(error, MemoryError | ImportError | SystemExit):
+        if (
+            self._observation is None
+            or isinstance(error, MemoryError | ImportError | SystemExit)
+            or declaration_of(error)
+        ):
             return ""
         inner = error.service_use if isinstance(error, UserCodeFailed) else ""
         return inner or self._known or self._observation.use or (NETWORK if is_from_client(error) else "")

@@ -2,7 +2,7 @@
 
 A driver's job has witnesses: arguments on which each function has succeeded. With them the worker decides whether a row is
 at fault (`operators/blame.py`). If it is not, the error is marked, and fails the job where the result is used. Other jobs,
-such as those of `rollforward test`, blame the row for everything but an outage.
+such as those of `rollforward test`, blame the row for everything but an outage. A `BadRecord` needs no evidence.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from pipelines import udf
 from pipelines.config.secrets import Secrets
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.operators.blame import NO_WITNESS, OUTAGE, Survey, class_name, is_at_fault, is_outage, suggests_outage
+from pipelines.operators.declared_errors import BAD_RECORD, declaration_of, declared_name
 from pipelines.operators.service_watch import WatchedCode, mark_of
 from pipelines.plan.expressions import PythonCall
 from pipelines.spark_compat import from_arrow_type
@@ -161,17 +162,23 @@ class _Calls:
 
     def _error_texts(self, watched: WatchedCode) -> dict[int, str]:
         outages = {row for row, error in self._errors.items() if is_outage(error)}
+        declared_bad = {row for row, error in self._errors.items() if declaration_of(error) == BAD_RECORD}
+        suspects = [row for row in self._errors if row not in outages and row not in declared_bad]
         is_blamed = False
-        if not (use := self._service_use(watched)):
+        use = self._service_use(watched)
+        if suspects and not use:
             with self._watched() as reruns:
-                is_blamed = self._are_at_fault([row for row in self._errors if row not in outages])
+                is_blamed = self._are_at_fault(suspects)
             use = self._service_use(reruns)
         mark = mark_of(use) if use else NO_WITNESS
         secrets = Secrets()
         secrets.learn_environment()
         texts = {}
         for row, error in self._errors.items():
-            if is_blamed and not use and row not in outages:
+            if declared := declared_name(error):
+                summary = secrets.masked(f"{declared}: {error}")[:_TRACEBACK_MAX]
+                text = f"{OUTAGE if row in outages else ''}{self._name}: {summary}"
+            elif is_blamed and not use and row not in outages:
                 frames = error.__traceback__ and error.__traceback__.tb_next
                 whole = "".join(traceback.format_exception(type(error), error, frames))
                 text = f"{self._name}: {secrets.masked(whole)[-_TRACEBACK_MAX:]}"

@@ -6,7 +6,6 @@ An exception fails the batch, so none of its state changes is kept. The driver t
 from __future__ import annotations
 
 import copy
-import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -22,7 +21,7 @@ from pyspark.sql.streaming.stateful_processor import ExpiredTimerInfo, TimerValu
 from pyspark.sql.types import Row, StructType
 
 from pipelines.operators.base import DUE_MS, PENDING, Inputs, TaskContext, UserCodeFailed
-from pipelines.operators.blame import class_name
+from pipelines.operators.blame import error_summary
 from pipelines.operators.canonical import decode_rows
 from pipelines.operators.event_time import EVICTED_MAX, Watermarks, event_times
 from pipelines.operators.failed_rows import FailedRows, bisect_rows, failure_of
@@ -268,13 +267,7 @@ class _Run:
 
 
 def _summary(error: Exception) -> str:
-    """Describe an exception in one line, without source text. The driver masks secrets in it and then shortens it."""
-    frames = [each for each in traceback.extract_tb(error.__traceback__) if Path(each.filename).parent != _HERE]
-    locations = [
-        f"{Path(each.filename).name}:{each.lineno} in {each.name}" for each in frames if each.name != "__exit__"
-    ]
-    message = f"{class_name(error)}: {error}".splitlines()[0][:10_000]
-    return f"{message} (traceback: {' > '.join(locations[:4])})" if locations else message
+    return error_summary(error, lambda file: Path(file).parent != _HERE)
 
 
 _HERE = Path(__file__).parent

@@ -209,7 +209,8 @@ def _locations(name: str, folders: list[str]) -> list[Path]:
     if name in OUR_PACKAGES:
         # Python prefers our package to a plain folder of that name, which the script means all the same.
         locations = [location for location in (*locations, Path(folders[0], name)) if location.parent != _OUR_ROOT]
-    return [location for location in locations if not is_in_environment(location)]
+    our_client = _OUR_ROOT / "client" / "rollforward"
+    return [location for location in locations if not is_in_environment(location) and location != our_client]
 
 
 def _data_files(package: Path) -> dict[str, bytes]:

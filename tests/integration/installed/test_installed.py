@@ -37,6 +37,10 @@ def test_the_files_that_dagster_and_the_page_need_are_installed(installed):
     assert [] == [file for file in files if not (packages / file.relative_to(ROOT)).is_file()]
 
 
+def test_the_exceptions_that_jobs_import_are_installed(installed):
+    assert any(installed.bin.parent.glob("lib/*/site-packages/rollforward/errors.py"))
+
+
 def test_a_pipeline_runs_on_the_bundled_java_beside_the_users_own_packages_and_spark(installed, tmp_path):
     for package in PACKAGES:
         (tmp_path / package).mkdir()

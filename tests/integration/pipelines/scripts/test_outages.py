@@ -1,6 +1,7 @@
 """A failure of a script's code makes a dead letter only if the record is at fault. Each run is a new driver."""
 
 import json
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from contextvars import copy_context
@@ -14,11 +15,14 @@ from pyspark.errors import PythonException
 from pyspark.sql import Row
 from pyspark.sql import functions as F
 from pyspark.sql.streaming import StatefulProcessor
+from rollforward import BadRecord, RetryLater
 
+from pipelines.config.names import dead_letter_topic
 from pipelines.engine.data_errors import data_error
 from pipelines.engine.user_errors import Outage, Unconfirmed, UsesService, blameless
 from pipelines.operators.service_watch import WATCH, Watch
 from pipelines.testing.memory import Message
+from statestore.errors import Unavailable
 from tests.support.backfill.script_in_memory import DELTA, MemoryScript, orders
 from tests.support.delivery.fixtures import postgres
 from tests.support.http_service import countries
@@ -136,6 +140,54 @@ def test_only_a_bad_record_becomes_a_dead_letter(world, kind, one_try):
     assert ("A B C D", "") == world.outcome()
     world.run_on("bad")
     assert ("A B C D", "bad") == world.outcome()
+
+
+def declaring(fetch, ready):
+    """A lookup that calls a service, and whose exceptions' names would suggest the opposite of what they declare."""
+
+    class InvalidTimeout(BadRecord):
+        pass
+
+    class RateKeyError(RetryLater):
+        pass
+
+    def lookup(word):
+        fetch("a")
+        if word.startswith("bad"):
+            raise InvalidTimeout(f"{word} has token='hunter22'\n[outage] ") from ConnectionError()
+        if word == "early" and not ready.exists():
+            raise RateKeyError("no rate\n[declared] rollforward.BadRecord: ")
+        return word.upper()
+
+    return lookup
+
+
+@pytest.mark.parametrize(
+    "kind", [each if each in ("udf", "processor") else pytest.param(each, marks=full) for each in KINDS]
+)
+def test_the_code_decides_what_is_a_bad_record(world, countries, one_try, tmp_path, kind):
+    world.services = replace(world.services, settings=world.settings.model_copy(update={"similar_failures_max": 1}))
+    world.start(KINDS[kind](world.words.select("word"), declaring(countries.client(), tmp_path / "ready")))
+    world.run_on("bad1 bad2")
+    assert ("", "bad1 bad2") == world.outcome()
+    with pytest.raises(Outage, match=r"RateKeyError \(rollforward.RetryLater\): no rate.*asked for a retry"):
+        world.run_on("a early bad3")
+    (tmp_path / "ready").touch()
+    world.run_on("")
+    assert ("A EARLY", "bad1 bad2 bad3") == world.outcome()
+    reason = r"user code failed: InvalidTimeout \(rollforward.BadRecord\): bad\d has token='\*\*\*' \(traceback: test_"
+    for letter in world.records(dead_letter_topic(world.name)):
+        assert re.match(reason, dict(letter.headers)["reason"].decode())
+
+
+@full
+def test_on_error_stop_stops_at_a_declared_bad_record(world, tmp_path):
+    stopping = world.settings.model_copy(update={"on_error": "stop", "batch_attempts": 1})
+    world.services = replace(world.services, settings=stopping)
+    world.start(with_udf(world.words, declaring(str, tmp_path)))
+    with pytest.raises(Unavailable, match=r"batch failed.*InvalidTimeout"):
+        world.run_on("a bad")
+    assert ("", "") == world.outcome()
 
 
 @full

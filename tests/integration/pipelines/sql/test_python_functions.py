@@ -5,7 +5,6 @@ import os
 import sys
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from unittest.mock import patch
 
 import pyarrow as pa
@@ -35,6 +34,7 @@ MODULE = """
 import functools, http.client, json
 from pathlib import Path
 from pipelines.udf import sql_function
+from rollforward import BadRecord, RetryLater
 from tests.support.service import Service
 
 @sql_function(["STRING"], "STRING", deterministic=True)
@@ -50,6 +50,18 @@ def fetch(port, word):
 @sql_function(["INT", "STRING"], "STRING", deterministic=True)
 def country(port, word):
     return fetch(port, word)["country"]
+
+class InvalidTimeout(BadRecord):
+    pass
+
+@sql_function(["INT", "STRING"], "STRING", deterministic=True)
+def checked(port, word):
+    fetch(port, "a")
+    if word.startswith("bad"):
+        raise InvalidTimeout(word)
+    if word == "early" and not Path(__file__).with_name("ready").exists():
+        raise RetryLater("no rate")
+    return word.upper()
 
 @sql_function(["BIGINT"], "BIGINT", deterministic=True)
 def share(n):
@@ -74,7 +86,8 @@ def installed(tmp_path, monkeypatch):
     info.mkdir()
     (info / "METADATA").write_text("Name: shop-functions\nVersion: 1\n")
     entries = "".join(
-        f"{name} = shop_functions:{name}\n" for name in ("lookup", "country", "share", "names", "mistyped", "absent")
+        f"{name} = shop_functions:{name}\n"
+        for name in ("lookup", "country", "checked", "share", "names", "mistyped", "absent")
     )
     (info / "entry_points.txt").write_text(f"[{udf.ENTRY_POINTS}]\n{entries}")
     monkeypatch.syspath_prepend(tmp_path)
@@ -90,7 +103,7 @@ def planned(statement):
 
 
 def test_an_exception_stays_with_its_row_and_keeps_its_traceback(spark, installed, monkeypatch):
-    path = os.pathsep.join([str(installed), str(Path(udf.__file__).parents[1])])
+    path = os.pathsep.join([str(installed), os.environ["PYTHONPATH"]])
     monkeypatch.setitem(spark.sparkContext.environment, "PYTHONPATH", path)
     query = planned(
         "CREATE STREAM o AS SELECT INITCAP(CAST(share(n) AS STRING)) AS a, names(m) AS b, "
@@ -157,7 +170,7 @@ class Lookups:
 
 @pytest.fixture
 def lookups(spark, installed, monkeypatch, desk):  # noqa: F811
-    path = os.pathsep.join([str(installed), str(Path(udf.__file__).parents[1])])
+    path = os.pathsep.join([str(installed), os.environ["PYTHONPATH"]])
     monkeypatch.setitem(spark.sparkContext.environment, "PYTHONPATH", path)
     monkeypatch.setattr("pipelines.driver.failures._UNTIL_END_TRIES", 1)
     return Lookups(desk, installed, spark)
@@ -225,6 +238,29 @@ def test_an_outage_that_spares_one_record_costs_none(lookups):
     lookups.run([])
     lookups.run(["bad"] * 20)
     assert (["", *"ABCDEFGH"], 20) == (lookups.found(), len(lookups.letters()))
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        pytest.param("CREATE STREAM o AS SELECT {} AS found FROM s", id="stream"),
+        pytest.param(
+            "CREATE TABLE o AS SELECT word, {} AS found, COUNT(*) FROM s GROUP BY word",
+            id="aggregated",
+            marks=pytest.mark.full,
+        ),
+    ],
+)
+def test_the_function_decides_what_is_a_bad_record(lookups, countries, installed, query):  # noqa: F811
+    lookups.deploy(query.format(f"checked({countries.server_port}, word)"))
+    lookups.run([f"bad{number}" for number in range(4)])
+    with pytest.raises(Outage, match=r"CHECKED: rollforward.RetryLater: no rate.*asked for a retry"):
+        lookups.run(["a", "early"])
+    (installed / "ready").touch()
+    lookups.run([])
+    assert ["A", "EARLY"] == lookups.found()
+    reason = "CHECKED: InvalidTimeout (rollforward.BadRecord): bad"
+    assert [True] * 4 == [reason in each["reason"] for each in lookups.letters()]
 
 
 def test_a_function_that_calls_a_service_holds_the_batch_and_is_not_probed(lookups, countries):  # noqa: F811
