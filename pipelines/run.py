@@ -54,6 +54,7 @@ def run_pipeline(name: str, settings: Settings, *, until_end: bool) -> dict[str,
 def _reasons(row: PipelineDefinition, settings: Settings, count: int) -> dict[str, int]:
     """Why the run has made its `count` dead letters. Empty if Kafka does not say: the run has succeeded all the same."""
     try:
-        return count_reasons(row, with_short_timeout(settings).kafka_config(), newest=count) if count else {}
+        kafka = with_short_timeout(settings).kafka_config()
+        return count_reasons(row, kafka, newest=count, cache_home=settings.home) if count else {}
     except RollforwardError:
         return {}

@@ -30,7 +30,9 @@ def reasons_by_pipeline(settings: Settings, pipelines: Sequence[PipelineStatus])
             for name in started:
                 try:
                     row, kafka = registry.pipeline(name), with_short_timeout(settings).kafka_config()
-                    found[name] = count_reasons(row, kafka, is_handled=handled_letters(row, registry))
+                    found[name] = count_reasons(
+                        row, kafka, is_handled=handled_letters(row, registry), cache_home=settings.home
+                    )
                 except Unavailable:
                     # The other pipelines would wait for the same timeout.
                     break

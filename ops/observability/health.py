@@ -192,7 +192,9 @@ def _dead_letters(settings: Settings, registry: Registry, pipeline: str, query: 
         is_handled = handled_letters(row, registry)
         # Letters that cannot be read count as not handled.
         with suppress(RollforwardError):
-            letters = read_letters(row, with_short_timeout(settings).kafka_config(), offsets_max=COUNTED_OFFSETS)
+            letters = read_letters(
+                row, with_short_timeout(settings).kafka_config(), offsets_max=COUNTED_OFFSETS, cache_home=settings.home
+            )
             count -= sum([is_handled(each) for each in letters if each["query"] == query][-count:])
     bound = settings.check_dead_letters_max
     return Finding(

@@ -57,7 +57,11 @@ def _reasons(
     # A batch's report arrives a little after it has finished.
     if (wanted != count or read_at < changed_at + RECOUNT_S) and read_at <= now - RECOUNT_S:
         reasons = count_reasons(
-            row, with_short_timeout(settings).kafka_config(), newest=count, is_handled=handled_letters(row, registry)
+            row,
+            with_short_timeout(settings).kafka_config(),
+            newest=count,
+            is_handled=handled_letters(row, registry),
+            cache_home=settings.home,
         )
         _counted[row.name, row.deployed_at] = now, count, reasons
     return reasons
