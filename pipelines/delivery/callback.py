@@ -9,8 +9,8 @@ from __future__ import annotations
 import threading
 import uuid
 from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -18,13 +18,15 @@ from typing import Any
 import structlog
 from pyspark.sql import DataFrame
 
-from pipelines.delivery.base import secret_values, without_secrets
+from pipelines.delivery.base import SinkFailed, error_text, secret_values, without_secrets
 from pipelines.delivery.guarantees import AT_LEAST_ONCE, IDEMPOTENT, Guarantee, SeenWrite
 from pipelines.delivery.stage import identity_of
 from pipelines.delivery.writes import capture, delta, files, iceberg, jdbc, kafka
 from pipelines.delivery.writes.base import Call, FrameTarget, InDoubt, Refused, Target, Write
+from pipelines.delivery.writes.failed import FailedWrites
 from pipelines.delivery.writes.replay import Appends
 from pipelines.delivery.writes.stamps import Stamps, random_generators, stamps_of_batch
+from pipelines.operators.declared_errors import BAD_RECORD, NO_DEAD_LETTER_HINT, declaration_of
 from pipelines.spark.frames import plain_writer
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken
@@ -54,6 +56,7 @@ class GuardedCallback:
     kafka: the service's cluster, whose settings are used for writes to it. `kafka_aliases`: its other addresses.
     on_write: called when a write is first seen, when its guarantee changes, and when a replay makes it again
         because an earlier attempt's outcome is uncertain.
+    failed_writes: gets the outcomes of each batch's writes.
     """
 
     def __init__(
@@ -65,6 +68,7 @@ class GuardedCallback:
         kafka: KafkaConfig | None = None,
         kafka_aliases: Sequence[str] = (),
         on_write: OnWrite | None = None,
+        failed_writes: FailedWrites | None = None,
     ) -> None:
         self.owner, self.exactly_once, self.kafka = owner, exactly_once, kafka
         self.kafka_aliases = tuple(kafka_aliases)
@@ -74,6 +78,7 @@ class GuardedCallback:
         # By kind and target: how many writes were repeated in doubt.
         self.repeats: Counter[tuple[str, str]] = Counter()
         self._function, self._on_write = function, on_write
+        self._failed_writes = failed_writes or FailedWrites(owner)
         self._seen: dict[tuple[str, str], SeenWrite] = {}
         self._finished: tuple[str, int] | None = None
 
@@ -120,6 +125,8 @@ class GuardedCallback:
             )
             batch, _ = self._call(frame, replace(call, token=_token(), may_be_replay=True))
         self._finished = (identity, batch_id)
+        # A thread that the function has started may still be writing.
+        self._failed_writes.add_batch(batch_id, batch.outcomes.copy())
         return batch
 
     def _call(self, frame: DataFrame, call: Call) -> tuple[RunningBatch, list[str]]:
@@ -128,6 +135,11 @@ class GuardedCallback:
             try:
                 with capture.capturing(frame.sparkSession, batch.write):
                     self._function(frame, call.batch_id)
+            except Exception as error:
+                if declaration_of(error) != BAD_RECORD:
+                    raise
+                cause = error_text(error, self.secrets)
+                raise SinkFailed("the sink failed", cause=cause, hint=NO_DEAD_LETTER_HINT) from error
             finally:
                 _this_thread.batch = None
             return batch, batch.appends.undone()
@@ -166,12 +178,14 @@ class GuardedCallback:
 class RunningBatch:
     """One call of a user's `foreachBatch` function, whose writes are intercepted so that a replay can skip them.
 
-    `skipped` is true if it skipped a write that an earlier attempt at the same batch had made.
+    `skipped` is true if it skipped a write that an earlier attempt at the same batch had made. `outcomes` has the
+    error of the last write to each target, or "" if it succeeded.
     """
 
     def __init__(self, callback: GuardedCallback, call: Call) -> None:
         self.callback, self.call, self.skipped = callback, call, False
         self.appends = Appends(call, partial(callback.report_repeat, call.batch_id))
+        self.outcomes: dict[str, str] = {}
         self._thread = threading.get_ident()
         self._overwritten: set[str] = set()
         self._weaker: set[str] = set()
@@ -182,7 +196,7 @@ class RunningBatch:
 
         Returns whether it was skipped. Closes `target`.
         """
-        with ExitStack() as stack:
+        with self._noting_outcome(shown), ExitStack() as stack:
             stack.callback(target.close)
             try:
                 skipped, guarantee = self.appends.make(kind, name, shown, target), target.guarantee
@@ -198,6 +212,15 @@ class RunningBatch:
         self.report(kind, shown, guarantee)
         reach("write.done")
         return skipped
+
+    @contextmanager
+    def _noting_outcome(self, target: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            self.outcomes[without_secrets(target)] = error_text(error, self.callback.secrets.copy())
+            raise
+        self.outcomes[without_secrets(target)] = ""
 
     def close(self) -> None:
         """Clean up after the `foreachBatch` function has returned."""
@@ -218,6 +241,10 @@ class RunningBatch:
             write.plain()
             return
         kind, name, target = write.destination(self.callback.kept)
+        with self._noting_outcome(target):
+            self._write_to(write, kind, name, target)
+
+    def _write_to(self, write: Write, kind: str, name: str, target: str) -> None:
         guarantee = self._left_to_spark(write, kind, target)
         if guarantee is None and kind == "delta" and delta.has_own_transaction(write):
             self.skipped |= delta.append_with_own_transaction(write, self.call)

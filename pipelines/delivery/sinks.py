@@ -16,6 +16,7 @@ from pipelines.delivery.lake.support import FORMATS, why_driver_cannot_write
 from pipelines.delivery.rows import DeliveredRows
 from pipelines.delivery.stock_query import StockQuerySink
 from pipelines.delivery.writer import Writer
+from pipelines.delivery.writes.failed import FailedWrites
 from pipelines.spark.frames import cloned
 from statestore.config import KafkaConfig
 
@@ -32,6 +33,7 @@ def sink_of(
     kafka: KafkaConfig | None = None,
     kafka_aliases: Sequence[str] = (),
     on_write: OnWrite | None = None,
+    failed_writes: FailedWrites | None = None,
     uses_arrow: bool = True,
 ) -> Sink:
     """Build the sink for a script's `writeStream` settings (`writer`). Nothing is written before it is opened.
@@ -55,6 +57,7 @@ def sink_of(
         kafka=kafka,
         kafka_aliases=kafka_aliases,
         on_write=on_write,
+        failed_writes=failed_writes,
     )
     return CallbackSink(session, schema, callback)
 

@@ -11,6 +11,10 @@ BAD_RECORD = "rollforward.BadRecord"
 RETRY_LATER = "rollforward.RetryLater"
 # In the error text of a Spark worker, this mark precedes the one-line summary of such an exception.
 DECLARED = "[declared] "
+NO_DEAD_LETTER_HINT = (
+    "BadRecord makes no dead letter in foreachBatch, or in a query on Spark's checkpoint; "
+    "filter such records out, or write them elsewhere"
+)
 
 
 def unwrapped(error: BaseException) -> BaseException:

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import structlog
@@ -21,6 +22,7 @@ from pipelines.delivery.local_paths import is_shared
 from pipelines.delivery.stage import DeliveryRunner
 from pipelines.delivery.stock_query import stream_writer
 from pipelines.delivery.writer import Writer
+from pipelines.delivery.writes.failed import FailedWrites
 from pipelines.driver.batch_reports import BatchDone
 from pipelines.driver.query import QueryDriver, take_over
 from pipelines.driver.services import Services
@@ -40,6 +42,7 @@ from pipelines.script_runtime.arrow_batches.query import ArrowBatches
 from pipelines.script_runtime.queries.deleted_checkpoint import require_checkpoint
 from pipelines.script_runtime.queries.delivery import query_sink
 from pipelines.script_runtime.queries.exported import require_not_continued
+from pipelines.script_runtime.queries.input_counts import initial_offsets
 from pipelines.script_runtime.queries.lags import SparkLags
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import default_checkpoints, require_shared_query, sink_and_state
@@ -104,6 +107,7 @@ class Launcher:
         self.backfills = ScriptBackfills(row, script, registry, self._settings, secrets)
         self.writes = WriteReports(row.name, script, self._settings)
         self.reports_writes = True
+        self.failed_writes: dict[str, FailedWrites] = {}
         self.lags = SparkLags(row, registry, self._settings)
         # The names of the environment variables on which the script's queries may depend.
         self.variables = set(script.variables)
@@ -339,6 +343,7 @@ class Launcher:
             self._secrets,
             interval_s=interval_s,
             is_continuous=writer.is_continuous,
+            initial=partial(initial_offsets, session, started),
         )
 
         def close() -> None:
@@ -387,4 +392,5 @@ class Launcher:
             "kafka": self._settings.kafka_config(),
             "kafka_aliases": self._settings.kafka_aliases,
             "on_write": on_write,
+            "failed_writes": self.failed_writes.setdefault(query, FailedWrites(query, self._secrets.masked)),
         }

@@ -22,6 +22,7 @@ from pipelines.driver.batch_reports import BatchDone
 from pipelines.driver.progress import Activity
 from pipelines.driver.query import QueryDriver
 from pipelines.driver.triggers import TriggerListener
+from pipelines.script_runtime.queries.input_counts import InitialOffsets, input_records, is_kafka
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.progress import ProgressReports
 from pipelines.scripts.compiler.planner import PlannedQuery
@@ -184,12 +185,14 @@ class SparkQuery(LiveQuery):
         *,
         interval_s: float,
         is_continuous: bool,
+        initial: InitialOffsets = lambda _: {},
     ) -> None:
         super().__init__(queries, record, native.name, "")
         self._native, self._secrets = native, secrets
         streams.share_query(native, self)
         self._context, self._reported = context, -1
         self._is_continuous = is_continuous
+        self._initial = initial
         self._activity = Activity(record.name, native.runId, interval_s)
 
     @property
@@ -230,7 +233,7 @@ class SparkQuery(LiveQuery):
     def _report(self, on_batch: Callable[[BatchDone], None]) -> None:
         for progress in streams.finished_batches(self._native, after=self._reported):
             self._reported = progress["batchId"]
-            done = _batch_done(self.record, progress)
+            done = _batch_done(self.record, progress, self._initial)
             self.records += done.records
             on_batch(done)
 
@@ -314,16 +317,12 @@ class SparkQuery(LiveQuery):
 
 def _is_bounded(progress: dict[str, Any]) -> bool:
     """Whether every source in this progress report is Kafka or fully read, so that zero lag means caught up."""
-    return all(_is_kafka(source) or source["endOffset"] == source["latestOffset"] for source in progress["sources"])
+    return all(is_kafka(source) or source["endOffset"] == source["latestOffset"] for source in progress["sources"])
 
 
-def _is_kafka(source: dict[str, Any]) -> bool:
-    return str(source["description"]).startswith("KafkaV2")
-
-
-def _batch_done(record: QueryRecord, progress: dict[str, Any]) -> BatchDone:
+def _batch_done(record: QueryRecord, progress: dict[str, Any], initial: InitialOffsets = lambda _: {}) -> BatchDone:
     offsets, lag = {}, 0
-    for source in filter(_is_kafka, progress["sources"]):
+    for source in filter(is_kafka, progress["sources"]):
         starts, latest = source["startOffset"] or {}, source["latestOffset"] or {}
         for topic, ends in (source["endOffset"] or {}).items():
             for partition, end in ends.items():
@@ -336,7 +335,7 @@ def _batch_done(record: QueryRecord, progress: dict[str, Any]) -> BatchDone:
     return BatchDone(
         query=record.name,
         batch=progress["batchId"],
-        records=sum(source["numInputRows"] for source in progress["sources"]),
+        records=input_records(progress, initial),
         dead_letters=0,
         late_records=sum(each["numRowsDroppedByWatermark"] for each in operators),
         changed_keys=max(0, progress["sink"].get("numOutputRows", 0)),
