@@ -59,6 +59,7 @@ def observe(settings: Settings, registry: Registry, deployed_at: Mapping[str, fl
             attempts=[row for row in claims if row.counts],
             busy=busy.get(name, ""),
             is_taken_over=name in group.assignments and group.assignments[name].taken_over,
+            attempts_max=settings.restart_attempts_max,
         )
         if situation.ends_count:
             ended.append(situation.attempts[-1])

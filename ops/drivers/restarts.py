@@ -1,6 +1,6 @@
 """The history of what supervisors have done to drivers. Each row is also the claim on its action.
 
-Agents, the local stack's watcher and Dagster's runs all record their attempts here, so they share one limit.
+Agents, the local stack's watcher and Dagster's runs all record their attempts here, so they share one count.
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ from pipelines.metastore.database import Base, execute_alone, reading
 STEADY_S = 60.0
 DAGSTER = "Dagster"
 _ROWS_KEPT = 1_000
+# Of a crash loop, the first attempt and this many of the latest are kept. Fewer already give the longest backoff.
+ATTEMPTS_KEPT = 20
 
 
 class Action(StrEnum):
@@ -49,7 +51,7 @@ class RestartRow(Base):
     """One attempt of `actor` to replace, start or stop a driver. `log` is the end of a replaced driver's log.
 
     `ended_at` is when the attempt had succeeded, or had failed with `error`. `counts` is cleared when it no longer
-    counts towards the limits. With `in_outage`, it only delays the next one. `reported` is set once no Dagster run has
+    counts towards the limits. With `in_outage`, the next one follows sooner. `reported` is set once no Dagster run has
     to show it. A start counts and is shown only if it fails, and a stop never.
     """
 
@@ -74,9 +76,10 @@ def add_claim(session: Session, row: RestartRow) -> int:
     """Insert the row, delete the oldest ones, and return its id."""
     session.add(row)
     session.flush()
-    # One pipeline's long outage must not erase the count of another.
-    is_spare = ~RestartRow.counts | RestartRow.in_outage
-    session.execute(delete(RestartRow).where(RestartRow.id <= row.id - _ROWS_KEPT, is_spare))
+    # One pipeline's crash loop must not erase the count of another.
+    session.execute(delete(RestartRow).where(RestartRow.id <= row.id - _ROWS_KEPT, ~RestartRow.counts))
+    series = delete(RestartRow).filter_by(pipeline=row.pipeline, deployed_at=row.deployed_at, counts=True)
+    session.execute(series.where(RestartRow.attempt.between(2, row.attempt - ATTEMPTS_KEPT)))
     return row.id
 
 

@@ -9,8 +9,8 @@ Agents, the local stack's watcher, and Dagster's sensors and runs all call `deci
     running   fenced                                         wait: two drivers would keep fencing each other
     stopped   alive for longer than STOP_GRACE_S             stop
 
-Attempts back off exponentially, and end after `RUNS_MAX`. Those during an outage of a dependency are not counted, and
-are at most `OUTAGE_BACKOFF_MAX_S` apart. The count starts again when a driver is steady, or the pipeline is stopped.
+Attempts back off exponentially, and never end unless `restart_attempts_max` is set. During an outage of a dependency
+they are at most `OUTAGE_BACKOFF_MAX_S` apart. The count starts again when a driver is steady, or the pipeline is stopped.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from pipelines.metastore.registry import DEAD, RUNNING, STOPPED, DriverRow
 BACKOFF_FIRST_S = 5.0
 BACKOFF_MAX_S = 300.0
 OUTAGE_BACKOFF_MAX_S = 60.0
-RUNS_MAX = 10
 STOP_GRACE_S = 60.0
 # A claim holds for this long, and then for as long as its launch is in progress. So that of a killed process expires.
 CLAIM_S = 30.0
@@ -38,9 +37,10 @@ class Situation:
     """What every supervisor can read about a pipeline at the Unix time `now`.
 
     latest: the newest claim on it.
-    attempts: the claims that count towards the limits, oldest first.
+    attempts: the claims that count towards the limits, oldest first. Of a long series, the first and the latest ones.
     busy: describes a start, stop or run in progress, if there is one.
     is_taken_over: it has moved from a lost agent, whose driver may return and fence the new one.
+    attempts_max: the setting `restart_attempts_max`.
     """
 
     status: PipelineStatus
@@ -51,6 +51,7 @@ class Situation:
     attempts: Sequence[RestartRow] = ()
     busy: str = ""
     is_taken_over: bool = False
+    attempts_max: int = 0
 
     @property
     def in_progress(self) -> str:
@@ -76,10 +77,14 @@ class Situation:
         return is_steady(driver)
 
 
+def has_progressed(driver: DriverRow) -> bool:
+    """Whether each of the driver's queries has finished a batch or found no input, and has not stalled since."""
+    return all(facts.has_progressed and judge(facts) < Condition.STALLED for facts in progress_of(driver))
+
+
 def is_steady(driver: DriverRow) -> bool:
-    """Whether the driver has lasted, and each query has finished a batch or found no input, and has not stalled since."""
-    is_well = all(facts.has_progressed and judge(facts) < Condition.STALLED for facts in progress_of(driver))
-    return is_well and driver.heartbeat_at - driver.started_at >= STEADY_S
+    """Whether the driver has made progress, and has lasted."""
+    return has_progressed(driver) and driver.heartbeat_at - driver.started_at >= STEADY_S
 
 
 @dataclass(frozen=True)
@@ -138,6 +143,28 @@ def backoff_s(runs: int) -> float:
     return 0.0 if runs == 0 else min(BACKOFF_FIRST_S * 2.0 ** min(runs - 1, 30), BACKOFF_MAX_S)
 
 
+@dataclass(frozen=True)
+class NextAttempt:
+    """The number of the next restart, and the Unix time from which it is due."""
+
+    number: int
+    at: float
+
+
+def next_attempt(attempts: Sequence[RestartRow], driver: DriverRow | None, *, attempts_max: int) -> NextAttempt | None:
+    """The restart of a failed driver that follows these `Situation.attempts`. None if the limit allows no more."""
+    if not attempts:
+        return NextAttempt(1, 0.0)
+    last = attempts[-1]
+    if 0 < attempts_max <= last.attempt:
+        return None
+    if last.in_outage or (driver is not None and driver.is_transient):
+        pause_s = min(backoff_s(last.attempt), OUTAGE_BACKOFF_MAX_S)
+    else:
+        pause_s = backoff_s(sum(not attempt.in_outage for attempt in attempts))
+    return NextAttempt(last.attempt + 1, (last.ended_at or last.detected_at) + pause_s)
+
+
 def _needed(situation: Situation, observer: Observer) -> Decision:
     """What a pipeline that is marked as running needs, whatever the limits."""
     status, driver = situation.status, situation.driver
@@ -163,19 +190,15 @@ def _needed(situation: Situation, observer: Observer) -> Decision:
 
 def _within_limits(needed: Decision, situation: Situation) -> Decision:
     last = situation.attempts[-1]
-    failures = sum(not attempt.in_outage for attempt in situation.attempts)
-    if situation.in_outage or last.in_outage:
-        pause_s = min(backoff_s(last.attempt), OUTAGE_BACKOFF_MAX_S)
-    elif failures >= RUNS_MAX and needed.action is Action.REPLACE:
+    following = next_attempt(situation.attempts, situation.driver, attempts_max=situation.attempts_max)
+    if following is None:
         return Decision(
             Action.WAIT,
-            f"is given up after {failures} recoveries without lasting progress: {needed.reason}. "
+            f"is given up after {last.attempt} recoveries without lasting progress: {needed.reason}. "
             "Fix the cause (see `rollforward runbook GivenUp`), then run recover_pipeline",
             is_given_up=True,
         )
-    else:
-        pause_s = backoff_s(failures)
-    wait_s = (last.ended_at or last.detected_at) + pause_s - situation.now
+    wait_s = following.at - situation.now
     if wait_s > 0:
         return Decision(Action.WAIT, f"{needed.reason}; attempts so far: {last.attempt}, the next in {wait_s:.0f} s")
     return needed

@@ -362,6 +362,11 @@ class Settings(BaseSettings):
         description="A driver is replaced when a batch shows no sign of progress for this long, or for longer if earlier "
         "batches needed that. The time doubles whenever the same batch is cut off. 0 replaces none.",
     )
+    restart_attempts_max: _Count = Field(
+        0,
+        description="A pipeline stays down after this many restarts in a row without lasting progress, whatever the "
+        "error. 0 is no limit.",
+    )
     accept_loss: bool = Field(
         False,
         description="Continue when source records were deleted before they were read, or truncated away after it.",

@@ -14,7 +14,7 @@ from sqlalchemy import update
 from ops.dagster.jobs import recover_pipeline
 from ops.dagster.runs import PIPELINE_TAG, WORKER_TAG
 from ops.drivers.restarts import Restarts
-from ops.drivers.supervision import RUNS_MAX, STOP_GRACE_S
+from ops.drivers.supervision import STOP_GRACE_S
 from pipelines.metastore.command import put
 from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow
 from pipelines.metastore.validate import PIPELINE
@@ -152,15 +152,14 @@ def test_a_broken_definition_is_named_and_the_others_are_still_reconciled(
     assert request.tags[PIPELINE_TAG] == "sales"
 
 
-def test_a_new_deployment_starts_even_if_recovery_of_the_old_one_was_abandoned(
-    world: World, instance: dg.DagsterInstance
-) -> None:
+def test_a_new_deployment_starts_even_if_recovery_of_the_old_one_was_abandoned(world, instance, monkeypatch):
+    monkeypatch.setenv("ROLLFORWARD_RESTART_ATTEMPTS_MAX", "3")
     world.deploy("sales")
     world.dead_driver("sales", state="failed", error="batch failed query=`cities` batch=`7`")
     with world.registry.engine.begin() as connection:
         connection.execute(update(DriverRow).values(started_at=time.time() - 3600))
     memories = json.loads(tick(instance).cursor or "{}")
-    for _ in range(RUNS_MAX):
+    for _ in range(3):
         Restarts(world.registry.engine).end(world.claim_restart("sales", "failed", "Dagster"))
     assert "is given up" in str(tick(instance, json.dumps(memories)).skip_reason)
     row = world.registry.pipeline("sales")

@@ -17,7 +17,7 @@ from ops.agent.watcher import GRACE_S
 from ops.drivers import claims, control
 from ops.drivers.outages import find_outage
 from ops.drivers.restarts import RestartRow
-from ops.drivers.supervision import RUNS_MAX, Observer, decide
+from ops.drivers.supervision import Observer, decide
 from pipelines.config.settings import Settings
 from pipelines.host.processes import runs
 from pipelines.metastore.embedded import deploy, set_desired_state
@@ -172,7 +172,7 @@ def test_the_claim_of_a_killed_agent_expires(agent):
 
 @pytest.mark.full
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a tmpfs")
-def test_a_full_disk_does_not_use_up_the_attempts(agent):
+def test_a_full_disk_is_named_and_outlasted(agent):
     with closing(SmallDisk.mounted(agent.home, "200m")) as disk:
         agent.log = agent.home / "agent.log"
         agent.start()
@@ -181,9 +181,9 @@ def test_a_full_disk_does_not_use_up_the_attempts(agent):
         with disk.full() as fill:
             os.kill(pid, signal.SIGKILL)
             agent.feed.send(100)
-            for count in range(RUNS_MAX + 2):
+            for count in range(12):
                 agent.await_("another attempt", lambda count=count: fill() or agent.hurry() > count)
-            assert all(restart.error.startswith("disk is full") for restart in agent.restarts()[: RUNS_MAX + 1])
+            assert all(restart.error.startswith("disk is full") for restart in agent.restarts()[:11])
         agent.processes_input()
         assert agent.is_exact()
 

@@ -10,8 +10,8 @@ from ops.agent import watcher as watching
 from ops.dagster import recovery
 from ops.dagster.jobs import recover_pipeline
 from ops.drivers import control
-from ops.drivers.restarts import RestartRow, Restarts
-from ops.drivers.supervision import CLAIM_S, OUTAGE_BACKOFF_MAX_S, RUNS_MAX, STOP_GRACE_S
+from ops.drivers.restarts import ATTEMPTS_KEPT, RestartRow, Restarts
+from ops.drivers.supervision import CLAIM_S, OUTAGE_BACKOFF_MAX_S, STOP_GRACE_S
 from ops.machine.environment import settings_now
 from pipelines.host.processes import UNDER_AGENT
 from pipelines.metastore.agents import AssignmentRow
@@ -22,6 +22,7 @@ from tests.support.ops.agent_group import Rows, process_on
 from tests.support.ops.dagster_world import instance, living_driver, tick, world
 
 __all__ = ["instance", "living_driver", "world"]
+ATTEMPTS = 12
 
 
 class Watched:
@@ -68,18 +69,19 @@ def watched(world, monkeypatch):
     return Watched(world)
 
 
-def test_a_dead_driver_is_restarted_at_once_and_then_within_the_sensors_limits(world, watched, living_driver):
+def test_a_dead_driver_is_restarted_at_once_and_then_after_growing_pauses(world, watched, living_driver):
     world.dead_driver("sales")
     assert (1, 0) == (watched.launches(), watched.launches())
     watched.later(5)
     assert 1 == watched.launches()
     watched.later(5)
     assert 0 == watched.launches()
-    for _ in range(RUNS_MAX):
+    for _ in range(ATTEMPTS):
         watched.later(300)
         watched.launches()
-    assert RUNS_MAX == len(watched.launched)
+    assert 2 + ATTEMPTS == len(watched.launched)
 
+    watched.later(OUTAGE_BACKOFF_MAX_S)
     watched.change(DriverRow, state="failed", error="kafka does not answer", is_transient=True)
     assert 1 == watched.launches()
     world.driver_row("sales", living_driver)
@@ -151,21 +153,34 @@ def test_a_driver_that_ignores_a_stop_is_stopped(world, watched, living_driver):
     assert (["stop"], []) == (watched.actions, watched.causes())
 
 
-def test_an_outage_leaves_all_attempts_for_later_failures(world, watched):
+def test_a_long_crash_loop_keeps_its_count_and_its_pause_with_a_bounded_history(world, watched):
     world.dead_driver("sales", state="failed")
-    watched.change(DriverRow, is_transient=True)
-    for _ in range(2 * RUNS_MAX):
-        watched.later(OUTAGE_BACKOFF_MAX_S)
+    for _ in range(30):
+        watched.later(300)
         assert 1 == watched.launches()
-    world.dead_driver("sales", state="failed", error="the user's text says: kafka does not answer")
+    [rows] = watched.restarts.unreported().values()
+    assert [1, *range(31 - ATTEMPTS_KEPT, 31)] == [row.attempt for row in rows]
+    watched.later(OUTAGE_BACKOFF_MAX_S)
+    assert 0 == watched.launches()
+    watched.change(DriverRow, is_transient=True)
+    assert 1 == watched.launches()
+
+
+def test_a_pipeline_that_was_given_up_resumes_once_there_is_no_limit(world, watched, monkeypatch):
+    monkeypatch.setenv("ROLLFORWARD_RESTART_ATTEMPTS_MAX", "10")
+    limited = Watched(world)
+    world.dead_driver("sales", state="failed")
     with capture_logs() as lines:
-        for _ in range(2 * RUNS_MAX):
-            watched.later(300)
-            watched.launches()
+        for _ in range(ATTEMPTS):
+            limited.later(300)
+            limited.launches()
     assert 1 == sum("GivenUp" in line["event"] for line in lines)
-    assert 3 * RUNS_MAX == len(watched.launched)
+    assert 10 == len(limited.launched)
     restarted = Watched(world)
     assert (1, 0) == (restarted.launches(), restarted.launches())
+    for _ in range(2):
+        watched.later(300)
+        assert 1 == watched.launches()
 
 
 def test_the_claim_of_another_supervisor_holds_until_it_expires(world, watched, instance):
@@ -255,14 +270,14 @@ def test_the_sensor_and_the_watcher_share_one_count_of_attempts(world, watched, 
     monkeypatch.setattr(control, "launch", lambda *_, **__: 1)
     run(recover_pipeline, "recover", instance, pipeline="sales", only_if_desired=True)
     assert 0 == watched.launches()
-    for _ in range(RUNS_MAX):
+    for _ in range(ATTEMPTS):
         watched.later(300)
         watched.launches()
-    assert RUNS_MAX - 1 == len(watched.launched)
+    assert ATTEMPTS == len(watched.launched)
     watched.restarts.end(watched.launched[-1], "no Java")
 
     first = tick(instance)
     [request] = first.run_requests
     result = recover_pipeline.execute_in_process(request.run_config, instance=instance, raise_on_error=False)
     assert "could not be restarted" in failure(result).description and "no Java" in failure(result).description
-    assert f"given up after {RUNS_MAX} recoveries" in tick(instance, first.cursor).skip_reason.skip_message
+    assert f"attempts so far: {ATTEMPTS + 1}" in tick(instance, first.cursor).skip_reason.skip_message

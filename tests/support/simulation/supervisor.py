@@ -50,8 +50,7 @@ class Supervisor:
         situation = self._situation(metastore.row)
         is_expected = self.driver is None or self.driver.process.code == 0
         decision = decide(situation, Observer(seen_s=time.time() - self._wanted_at, expected_stop=is_expected))
-        if situation.ends_count or decision.is_given_up:
-            # An operator recovers a pipeline that was given up.
+        if situation.ends_count:
             self._attempts.clear()
         if decision.action is not Action.WAIT:
             self._act(decision.action, situation)

@@ -45,18 +45,23 @@ def test_the_action_follows_from_the_desired_and_observed_states(seen, observer,
 
 
 @pytest.mark.parametrize(
-    ("in_outage", "expected"),
-    [(False, [0, 5, 10, 20, 40, 80, 160, 300, 300, 300]), (True, [0, 5, 10, 20, 40, *[60] * 32])],
+    ("in_outage", "limit", "expected"),
+    [
+        (False, 0, [0, 5, 10, 20, 40, 80, 160, *[300] * 5]),
+        (True, 0, [0, 5, 10, 20, 40, *[60] * 32]),
+        (False, 3, [0, 5, 10]),
+        (True, 3, [0, 5, 10]),
+    ],
 )
-def test_attempts_back_off_and_end_unless_a_dependency_is_down(in_outage, expected):
+def test_attempts_back_off_and_end_only_at_a_configured_limit(in_outage, limit, expected):
     attempts, pauses = [], []
-    seen = situation("dead", recover="died", attempts=attempts)
+    seen = situation("dead", recover="died", attempts=attempts, attempts_max=limit)
     for now in range(1, 2001):
         if (decision := decide(replace(seen, now=now), Observer())).action == "replace":
             pauses.append(now - attempts[-1].ended_at if attempts else 0)
             attempts.append(RestartRow(attempt=len(pauses), detected_at=now - 1, ended_at=now, in_outage=in_outage))
     assert expected == pauses
-    assert in_outage != decision.reason.startswith("is given up after 10 recoveries without lasting progress: died")
+    assert bool(limit) == decision.reason.startswith("is given up after 3 recoveries without lasting progress: died")
 
 
 @pytest.mark.parametrize(
@@ -90,7 +95,7 @@ def test_uptime_ends_the_count_only_if_every_query_has_made_progress(facts, ends
 @pytest.mark.parametrize(("count", "ago_s", "action"), [(3, 19, "wait"), (3, 20, "replace"), (10, 9_999, "wait")])
 def test_an_alert_obeys_the_backoff_and_the_limit(count, ago_s, action):
     attempts = [RestartRow(attempt=count, detected_at=NOW - ago_s)] * count
-    assert action == decide(running(attempts=attempts), Observer(alert_at=NOW)).action
+    assert action == decide(running(attempts=attempts, attempts_max=10), Observer(alert_at=NOW)).action
 
 
 @pytest.mark.parametrize("facts", [{"cuts": 1}, {"timeout_s": 0}])
