@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import dagster as dg
+from dagster._core.storage.event_log import SqlEventLogStorage
 
 from ops.dagster.deployed import Deployed
 from statestore.errors import text_of
@@ -76,8 +77,6 @@ class InstanceHistory:
         return latest(self.instance, keys)
 
     def checks(self, keys: Sequence[dg.AssetCheckKey]) -> Mapping[dg.AssetCheckKey, CheckResult]:
-        # Dagster has no public call for this. Unlike the others, this one is allowed in every release of Dagster+.
-        summaries = self.instance.event_log_storage.get_asset_check_summary_records(keys)
         # A check that a run has only planned has no description.
         return {
             key: CheckResult(
@@ -86,9 +85,19 @@ class InstanceHistory:
                 getattr(record.evaluation, "passed", None),
                 record.event.timestamp if record.event else 0.0,
             )
-            for key, summary in summaries.items()
-            if (record := summary.last_check_execution_record) is not None
+            for key, record in self._latest_executions(keys).items()
+            if record is not None
         }
+
+    def _latest_executions(self, keys: Sequence[dg.AssetCheckKey]) -> dict[dg.AssetCheckKey, Any]:
+        """Dagster has no public call for this."""
+        storage = self.instance.event_log_storage
+        if isinstance(storage, SqlEventLogStorage):
+            # One query. Dagster+ rejects this call, and a database answers the other with one connection per check.
+            found = storage.get_latest_asset_check_execution_by_key(keys)
+            return {key: found.get(key) for key in keys}
+        summaries = storage.get_asset_check_summary_records(keys)
+        return {key: summary.last_check_execution_record for key, summary in summaries.items()}
 
 
 def latest(instance: dg.DagsterInstance, keys: Sequence[dg.AssetKey]) -> dict[dg.AssetKey, Reported]:
