@@ -6,7 +6,14 @@ groups:
     rules:
       - alert: RollforwardDriverDown
         # A planned stop removes the scrape target; a crash leaves it.
-        expr: up{job="rollforward"} == 0
+        # What follows `or` keeps the alert firing through the brief runs of a crash loop. `keep_firing_for` would need
+        # Prometheus 2.42, and would outlast a stop.
+        expr: |
+          up{job="rollforward"} == 0
+          or
+          min_over_time(up{job="rollforward"}[2m]) == 0
+            and on (service, pipeline, instance) ALERTS{alertname="RollforwardDriverDown", alertstate="firing"}
+            and on (service, pipeline) up{job="rollforward"}
         for: 30s
         labels: {severity: page}
         annotations:

@@ -114,6 +114,14 @@ def test_a_stalled_query_pages_even_if_its_lag_is_unknown(fetched: None) -> None
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(("minutes", "expected"), [(5, True), (6, True), (11, True), (14, False)])
+def test_a_crash_loop_pages_until_a_driver_lasts(fetched: None, minutes: int, expected: bool) -> None:
+    loop = {'up{job="rollforward",pipeline="sales"}': "0x4 1 0x4 1x9"}
+    done = firing_after(minutes, loop, {"RollforwardDriverDown"} if expected else set())
+    assert 0 == done.returncode, done.stdout + done.stderr
+
+
+@pytest.mark.full
 def test_healthy_metrics_fire_no_alert(fetched: None) -> None:
     done = firing_after(30, CALM, set())
     assert 0 == done.returncode, done.stdout + done.stderr
