@@ -15,6 +15,7 @@ from alembic.migration import MigrationContext
 from sqlalchemy import Connection, create_engine, inspect, text
 
 import ops.alerts.incidents
+import ops.dagster.reported_failures
 import ops.drivers.restarts
 import ops.mailbox.tables
 import pipelines.metastore.data_starts
@@ -61,11 +62,12 @@ def test_tables_from_before_migrations_existed_are_upgraded(url: str) -> None:
             "assignments",
             "restarts",
             "positions",
+            "reported_failures",
         ):
             connection.execute(text(f"DROP TABLE {table}"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN metrics_port"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN spark_url"))
-        for column in ("agent", "revision", "renewals", "is_transient", "progress"):
+        for column in ("agent", "revision", "renewals", "is_transient", "progress", "failure"):
             connection.execute(text(f"ALTER TABLE drivers DROP COLUMN {column}"))
         connection.execute(text("ALTER TABLE batches DROP COLUMN late_records"))
         for column in ("batches", "watermark_ms", "late_total"):
@@ -180,7 +182,9 @@ def test_an_upgrade_that_fails_changes_nothing(url: str) -> None:
 
 def revert_to_0012(connection):
     connection.execute(text("DROP TABLE positions"))
+    connection.execute(text("DROP TABLE reported_failures"))
     connection.execute(text("ALTER TABLE drivers DROP COLUMN progress"))
+    connection.execute(text("ALTER TABLE drivers DROP COLUMN failure"))
     connection.execute(text("ALTER TABLE agents DROP COLUMN capacity_bytes"))
     connection.execute(text("ALTER TABLE agents DROP COLUMN maintenance_errors"))
     connection.execute(text("ALTER TABLE assignments DROP COLUMN memory_bytes"))

@@ -63,9 +63,17 @@ def test_the_migration_counts_neither_a_backfill_nor_a_dropped_pipeline(registry
     Recomputes(registry.engine).ask("p", "q", from_ms=0, to_ms=1, dry_run=False)
     with registry.engine.begin() as connection:
         connection.execute(text("UPDATE recomputes SET batch = 1"))
-        for table in ("totals", "agents", "agent_requests", "assignments", "restarts", "positions"):
+        for table in (
+            "totals",
+            "agents",
+            "agent_requests",
+            "assignments",
+            "restarts",
+            "positions",
+            "reported_failures",
+        ):
             connection.execute(text(f"DROP TABLE {table}"))
-        for column in ("agent", "revision", "renewals", "is_transient", "progress"):
+        for column in ("agent", "revision", "renewals", "is_transient", "progress", "failure"):
             connection.execute(text(f"ALTER TABLE drivers DROP COLUMN {column}"))
         for column in ("batches", "watermark_ms", "late_total"):
             connection.execute(text(f"ALTER TABLE batches DROP COLUMN {column}"))
@@ -95,7 +103,9 @@ def test_a_query_s_late_records_add_up_through_the_migration_and_pruning_but_not
         for column in ("capacity_bytes", "maintenance_errors"):
             connection.execute(text(f"ALTER TABLE agents DROP COLUMN {column}"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN progress"))
+        connection.execute(text("ALTER TABLE drivers DROP COLUMN failure"))
         connection.execute(text("DROP TABLE positions"))
+        connection.execute(text("DROP TABLE reported_failures"))
         connection.execute(text("ALTER TABLE assignments DROP COLUMN memory_bytes"))
         connection.execute(text("UPDATE alembic_version SET version_num = '0010'"))
     monkeypatch.setattr(registry_module, "ROWS_KEPT", 1)
