@@ -20,10 +20,10 @@ from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition
-from pipelines.script_runtime.hosting.failures import summary
 from pipelines.script_runtime.queries.launcher import ScriptSpark
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.scripts.deployment.definition import Inspection
+from pipelines.spark.root_cause import summary
 from pipelines.spark.script_session import job_session
 from statestore.errors import InvalidInput
 

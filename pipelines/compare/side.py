@@ -26,7 +26,7 @@ from pipelines.compare.read_only import reject_writes
 from pipelines.config.settings import Settings
 from pipelines.delivery.lake.support import is_lake
 from pipelines.delivery.writer import Writer
-from pipelines.script_runtime.hosting.failures import failure_of, summary
+from pipelines.script_runtime.hosting.failures import failure_of
 from pipelines.script_runtime.inspection import Inspector
 from pipelines.script_runtime.queries.live import LiveQuery
 from pipelines.scripts.compiler.catalyst import jvm, kafka_sources
@@ -35,6 +35,7 @@ from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.deployment.definition import SPARK, STATE, Inspection, Packages, QueryRecord, Request
 from pipelines.scripts.spark_state.script import Importing
 from pipelines.spark.frames import cloned
+from pipelines.spark.root_cause import summary
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.kafka.admin import Admin
 

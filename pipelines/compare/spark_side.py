@@ -22,7 +22,6 @@ from pipelines.compare.row_files import read_batches
 from pipelines.compare.side import Outcome, Side, StartedQuery
 from pipelines.compare.stock import kafka_records, run_on_spark
 from pipelines.plan.stage import StageInput
-from pipelines.script_runtime.hosting.failures import summary
 from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles
 from pipelines.scripts.compiler.kafka_options import SERVERS
@@ -34,6 +33,7 @@ from pipelines.scripts.compiler.stateless import why_workers_cannot_write
 from pipelines.scripts.deployment.definition import CHECKPOINT, STATE
 from pipelines.scripts.spark_state.sources import checked_starts
 from pipelines.spark.java import matching
+from pipelines.spark.root_cause import summary
 from statestore.kafka.admin import Admin
 
 log = structlog.get_logger()

@@ -76,6 +76,12 @@ def error_text(error: BaseException, secrets: Iterable[str] = ()) -> str:
 
 def sink_failed(error: BaseException, delivery: Delivery, secrets: Iterable[str] = ()) -> SinkFailed:
     """Wrap a sink's error in the `SinkFailed` to raise, without secrets."""
+    # Most users of this module need no PySpark.
+    from pipelines.spark.root_cause import explained, record_of
+
+    secrets = tuple(secrets)
     if isinstance(error, SinkFailed):
-        return SinkFailed(error.message, hint=error.hint, **{**error.fields, "batch": delivery.batch_id})
-    return SinkFailed("the sink failed", batch=delivery.batch_id, cause=error_text(error, secrets))
+        failed = SinkFailed(error.message, hint=error.hint, **{**error.fields, "batch": delivery.batch_id})
+    else:
+        failed = SinkFailed("the sink failed", batch=delivery.batch_id, cause=error_text(error, secrets))
+    return explained(failed, record_of(error).masked(lambda text: without_secrets(text, secrets)))

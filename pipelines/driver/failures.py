@@ -20,10 +20,14 @@ from pipelines.driver.retries import BatchAttempt, Replanned
 from pipelines.driver.samples import Samples
 from pipelines.driver.stage import BatchAborted, StageDriver
 from pipelines.engine.data_errors import cause_of, data_error
+from pipelines.engine.isolation import NotIsolated
 from pipelines.engine.local import NotComputed
 from pipelines.engine.sink_runner import RetryLater
 from pipelines.engine.user_errors import NoWitness, Outage, Unconfirmed, UsesService, blameless
+from pipelines.host.error_record import ErrorRecord
+from pipelines.operators.base import UserCodeFailed
 from pipelines.operators.blame import USER_CODE
+from pipelines.spark.root_cause import explained, record_of
 from pipelines.spark.session import SparkNotStarted
 from statestore.errors import Unavailable, text_of
 from statestore.log.batch_log import count_offsets
@@ -47,6 +51,7 @@ class FailureHandler:
         self.retry_at = 0.0
         self._sink_error = ""
         self._code_error = ""
+        self._latest: ErrorRecord | None = None
         self._samples = samples
         self._outlasts_outages = False
 
@@ -54,6 +59,11 @@ class FailureHandler:
     def waiting_for(self) -> str:
         """Why a sink or user code blocks the current batch; empty if it is not blocked."""
         return self._sink_error or self._code_error
+
+    @property
+    def error(self) -> ErrorRecord | None:
+        """The root cause behind `failure` or `waiting_for`; None if both are empty."""
+        return self._latest if self.failure or self.waiting_for else None
 
     def outlast_outages(self) -> None:
         """Retry a batch for as long as its user code fails through no record's fault, and not only a few times."""
@@ -77,6 +87,7 @@ class FailureHandler:
 
     def await_sink(self, driver: StageDriver, attempt: BatchAttempt, error: RetryLater) -> BatchAttempt:
         """Report an unavailable sink until `end_sink_wait`, and pause."""
+        self._latest = _record(driver, error)
         self._sink_error = str(error)
         driver.log.warning("sink is unavailable; retrying", batch=attempt.planned.batch, error=str(error))
         self._pause(driver, attempt.sink_waits, error)
@@ -104,7 +115,7 @@ class FailureHandler:
         if is_last and attempt.job.isolates and reason is not None and reason.startswith(USER_CODE):
             unconfirmed = Unconfirmed.of(reason, "no single record makes it fail")
         if unconfirmed is not None and (isinstance(unconfirmed, Outage) or driver.writes_dead_letters(attempt.planned)):
-            return self._await_user_code(driver, attempt, unconfirmed)
+            return self._await_user_code(driver, attempt, _with_users_line(unconfirmed, _record(driver, error)))
         return self._count_failure(driver, attempt, error, reason)
 
     def _await_user_code(self, driver: StageDriver, attempt: BatchAttempt, error: Unconfirmed) -> BatchAttempt:
@@ -116,6 +127,7 @@ class FailureHandler:
             waits += 1
             if attempt.planned.recompute is not None or (waits == _UNTIL_END_TRIES and not self._outlasts_outages):
                 raise error from None
+            self._latest = _record(driver, error)
             self._code_error = f"query {driver.stage.query} is retrying: {error}"
             driver.log.warning("user code failed; retrying the batch", batch=attempt.planned.batch, **error.fields)
             with driver.tasks.unpinned():
@@ -142,16 +154,18 @@ class FailureHandler:
         driver.log.warning("batch attempt failed", batch=planned.batch, attempt=attempt.number, **fields)
         needs_spark = reason is not None or isinstance(error, NotComputed)
         if not needs_spark:
+            self._latest = _record(driver, error)
             self.failure = f"query {driver.stage.query} is retrying batch {planned.batch}: {masked(cause)}"
         if attempt.number == attempts:
-            raise Unavailable(
+            failed = Unavailable(
                 "batch failed",
                 query=driver.stage.name,
                 batch=planned.batch,
                 attempts=attempts,
                 error=reason or cause,
                 hint=driver.tasks.hint(planned),
-            ) from error
+            )
+            raise explained(failed, _record(driver, error)) from error
         if reason is not None:
             # It may be a result that was too large for its topic, whose limit may have been raised since.
             driver.batch_runner.refresh_size_limits(driver.admin)
@@ -160,6 +174,19 @@ class FailureHandler:
         # Until Spark is warm, a failure of a server or broker is no reason to wait for it.
         prefers_spark = needs_spark or driver.batch_runner.is_warm
         return attempt.after_failure(attempts=attempts, prefers_spark=prefers_spark, has_poison=has_poison)
+
+
+def _record(driver: StageDriver, error: BaseException) -> ErrorRecord:
+    while isinstance(error, NotIsolated | NotComputed | UserCodeFailed) and error.__cause__ is not None:
+        error = error.__cause__
+    return replace(record_of(error), query=driver.stage.query).masked(driver.services.masked)
+
+
+def _with_users_line(error: Unconfirmed, raised: ErrorRecord) -> Unconfirmed:
+    """Explain the error by what the user's code has `raised`, if its frames are known."""
+    if not raised.frames:
+        return error
+    return explained(error, replace(raised, hint=error.hint, details=record_of(error).details))
 
 
 def _require_retriable(driver: StageDriver, error: Exception) -> None:

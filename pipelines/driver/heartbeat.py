@@ -19,10 +19,12 @@ from sqlalchemy.exc import SQLAlchemyError
 from pipelines.config.settings import Settings
 from pipelines.driver.lease import Lease
 from pipelines.driver.reporter import ReportQueue
+from pipelines.host.error_record import ErrorRecord
 from pipelines.host.processes import own_agent, started_of
 from pipelines.metastore.progress import Trouble
 from pipelines.metastore.recomputes import Recomputes
-from pipelines.metastore.registry import Registry
+from pipelines.metastore.registry import RUNNING, Registry
+from pipelines.metastore.stored_failure import StoredFailure, inherited
 
 log = structlog.get_logger()
 _INTERVAL_S = 2.0
@@ -38,7 +40,7 @@ class Heartbeat:
     `state_and_servers` returns the driver's state and store servers. `on_beat` follows a heartbeat, in another thread.
     `deployed_at` is the pipeline's deployment time in epoch seconds. `troubles` returns what is blocking running
     queries, such as an unavailable sink, most serious first; it is shown as the driver's error. `progress` returns the
-    report on the queries.
+    report on the queries, and `blocker` the root cause of a batch that is being retried.
     """
 
     def __init__(
@@ -52,7 +54,10 @@ class Heartbeat:
         revision: int | None = None,
         troubles: Callable[[], list[tuple[Trouble, str]]] = list,
         progress: Callable[[], dict[str, Any]] = dict,
+        blocker: Callable[[], ErrorRecord | None] = lambda: None,
     ) -> None:
+        self._blocker = blocker
+        self._failure = StoredFailure(deployed_at, revision)
         self._troubles = troubles
         self._progress = progress
         self._pipeline = pipeline
@@ -82,6 +87,8 @@ class Heartbeat:
     def start(self, *, metrics_port: int | None) -> None:
         """Create the driver's row and start the heartbeat thread. Database errors from creating the row propagate."""
         self._metrics_port = metrics_port
+        earlier = self._registry.driver(self._pipeline)
+        self._failure = inherited(earlier, deployed_at=self._deployed_at, revision=self._revision, now=time.time())
         self._begin_row()
         self._log_database_errors(self._poll_requests)
         threading.Thread(target=self._beat, daemon=True, name="heartbeat").start()
@@ -112,7 +119,7 @@ class Heartbeat:
         """Whether the query had a pending backfill request at the last heartbeat."""
         return query in self._requested
 
-    def end(self, state: str, error: str, *, is_transient: bool = False) -> None:
+    def end(self, state: str, error: str, *, is_transient: bool = False, cause: ErrorRecord | None = None) -> None:
         """Flush the pending reports and write the final heartbeat. Both time out if the registry does not respond.
 
         `is_transient` says that a dependency is at fault, so the driver is restarted without a limit.
@@ -120,7 +127,7 @@ class Heartbeat:
         if self._lease is not None:
             self._lease.end()
         self._reports.close(_REPORTS_S)
-        final = (state, error, is_transient)
+        final = (state, error, is_transient, cause)
         last = threading.Thread(target=self._write_final, args=final, daemon=True, name="last-heartbeat")
         last.start()
         last.join(_REPORTS_S)
@@ -131,11 +138,11 @@ class Heartbeat:
                 state=state,
             )
 
-    def _write_final(self, state: str, error: str, is_transient: bool) -> None:
+    def _write_final(self, state: str, error: str, is_transient: bool, cause: ErrorRecord | None) -> None:
         # No regular heartbeat may overwrite the final one.
         with self._write_lock:
             self._ended.set()
-            self._log_database_errors(lambda: self._write(state, [], error, is_transient=is_transient))
+            self._log_database_errors(lambda: self._write(state, [], error, is_transient=is_transient, cause=cause))
         self._now.set()
         self._poll_due.set()
 
@@ -171,8 +178,10 @@ class Heartbeat:
         state, servers = self._state_and_servers()
         troubles = self._troubles()
         error = "; ".join(text for _, text in troubles)
+        trouble = troubles[0][0] if troubles else ""
+        cause = (self._blocker() or ErrorRecord.from_text(error)) if trouble == Trouble.RETRYING else None
         with self._write_lock:
-            if self._ended.is_set() or self._write(state, servers, error, trouble=troubles[0][0] if troubles else ""):
+            if self._ended.is_set() or self._write(state, servers, error, trouble=trouble, cause=cause):
                 return
             if self._registry.driver(self._pipeline) is None:
                 # The database was lost and recreated. Without this row, a second driver would be started.
@@ -197,8 +206,15 @@ class Heartbeat:
         *,
         is_transient: bool = False,
         trouble: str = "",
+        cause: ErrorRecord | None = None,
     ) -> bool:
         progress = {**self._progress(), "trouble": trouble, "deployed_at": self._deployed_at}
+        progressed = {facts["query"]: facts["has_progressed"] for facts in progress.get("queries", ())}
+        if cause is not None:
+            raised_by = self._process["process_started"]
+            self._failure = self._failure.with_error(cause.shortened(), raised_by=raised_by, now=time.time())
+        elif state == RUNNING and self._failure.is_over(progressed):
+            self._failure = self._failure.without_error()
         return self._registry.driver_seen(
             self._pipeline,
             **self._process,
@@ -207,6 +223,7 @@ class Heartbeat:
             servers=servers,
             is_transient=is_transient,
             progress=progress,
+            failure=self._failure.to_json(),
         )
 
     def _poll_requests(self) -> None:

@@ -26,6 +26,7 @@ from pyspark.sql import SparkSession
 
 from pipelines.backfill.requests import BackfillRequests
 from pipelines.config import names
+from pipelines.config.secrets import Secrets
 from pipelines.config.settings import AT_ONCE, Settings
 from pipelines.driver.batch_reports import BatchDone, MergedReports, batch_writer, report_window_s
 from pipelines.driver.cpu_budget import CpuBudget
@@ -42,6 +43,8 @@ from pipelines.driver.sink_wait import SinkWait
 from pipelines.driver.stage import BatchAborted
 from pipelines.driver.watchdog import Watchdog
 from pipelines.engine import jit_warmup
+from pipelines.host.error_record import ErrorRecord
+from pipelines.host.out_of_memory import OUT_OF_MEMORY
 from pipelines.host.processes import remove_left
 from pipelines.metastore.deploy import deployed_chains, deployed_stages, require_unchanged
 from pipelines.metastore.embedded import with_short_timeout
@@ -54,6 +57,7 @@ from pipelines.plan.sink import SQL_SINK
 from pipelines.spark import jvm
 from pipelines.spark.background import run_in_background, warm_up_in_background
 from pipelines.spark.cluster import Application
+from pipelines.spark.root_cause import record_of
 from pipelines.spark.session import SparkStart, start_session, start_workers
 from statestore.errors import Fault, Fenced, RollforwardError, Unavailable, fault_of, text_of
 from statestore.kafka.admin import Admin
@@ -103,6 +107,7 @@ class PipelineDriver:
         self.name = pipeline.name
         self.totals = RunTotals()
         self._row = pipeline
+        self._secrets = Secrets()
         identity = f"{settings.service}/{pipeline.name}/{pipeline.deployed_at}"
         self._application = Application(settings, identity, self._is_current)
         self._settings = self._application.settings
@@ -128,6 +133,7 @@ class PipelineDriver:
             deployed_at=pipeline.deployed_at,
             revision=pipeline.revision,
             troubles=self._troubles,
+            blocker=self._blocker,
             progress=lambda: self._progress.report(),
         )
         self._batch_rows = MergedReports(self._write_batch_row, report_window_s(settings))
@@ -420,6 +426,7 @@ class PipelineDriver:
         self._attempt(lambda: self._metrics.close(planned=failed is None))
         self._attempt(lambda: self._servers.close(_SERVERS_S[min(self._stop_requests, 3)]))
         cause = "" if failed is None else self._watchdog.describe(failed)
+        record = None if failed is None else self._record(failed, lacks_memory=cause.startswith(OUT_OF_MEMORY))
         self._attempt(jvm.end)
         self._attempt(self._traces.close)
         jvm.remove_files(self._work)
@@ -427,8 +434,16 @@ class PipelineDriver:
             self._heartbeat.end(self._final_state(), "")
         else:
             state = "fenced" if isinstance(failed, Fenced) else "failed"
-            self._heartbeat.end(state, cause, is_transient=fault_of(failed) is not None)
+            self._heartbeat.end(state, cause, is_transient=fault_of(failed) is not None, cause=record)
         return failed
+
+    def _record(self, failed: BaseException, *, lacks_memory: bool) -> ErrorRecord:
+        """The root cause of the driver's end. A Java exception can be read only while the JVM runs."""
+        record = record_of(failed)
+        query = next((driver.name for driver in list(self._drivers) if driver.error is failed), record.query)
+        if lacks_memory and not record.kind.endswith(MemoryError.__name__):
+            record = replace(record, message=f"{OUT_OF_MEMORY}: {record.message}", hint="")
+        return replace(record, query=query).masked(self._secrets.masked)
 
     def _is_unfenced(self) -> bool:
         """Whether the driver now runs a query that Kafka would not fence after a takeover. SQL has none."""
@@ -574,6 +589,10 @@ class PipelineDriver:
             Trouble.SPLIT: splits,
         }
         return [(kind, text) for kind in Trouble for text in texts[kind] if text]
+
+    def _blocker(self) -> ErrorRecord | None:
+        error = next(filter(None, (driver.failures.error for driver in list(self._drivers))), None)
+        return None if error is None or self._application.trouble else error.masked(self._secrets.masked)
 
     def _reported_state(self) -> str:
         return "stopping" if self._stop.is_set() else self._state

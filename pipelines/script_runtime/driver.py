@@ -33,7 +33,7 @@ from pipelines.metastore.validate import find_body
 from pipelines.script_runtime.earlier_versions import EarlierVersions
 from pipelines.script_runtime.hosting import program, service_environment
 from pipelines.script_runtime.hosting.context import ScriptContext
-from pipelines.script_runtime.hosting.failures import failure_of, with_ansi_hint
+from pipelines.script_runtime.hosting.failures import query_failure
 from pipelines.script_runtime.hosting.host import Host
 from pipelines.script_runtime.hosting.intercept import intercept_process, intercept_queries
 from pipelines.script_runtime.hosting.stop_handler import StopHandler
@@ -82,7 +82,7 @@ class ScriptDriver(PipelineDriver):
         super().__init__(pipeline, settings, registry, until_end=until_end)
         assert pipeline.script is not None
         self._script = Script.from_json(pipeline.script)
-        self._queries, self._secrets = Queries(), variables.Secrets()
+        self._queries = Queries()
         logs.mask_with(self._secrets.masked)
         self._folder = variables.script_folder(settings.home, self.name)
         self._host = Host(self._run_script, self._queries, self._secrets)
@@ -278,10 +278,7 @@ class ScriptDriver(PipelineDriver):
                 return error
             if patient and not script_failed and time.monotonic() < ended + _GRACE_S:
                 continue
-            failure = failure_of(error, "a query failed", self._secrets, query=name)
-            if isinstance(error, RollforwardError) and self._secrets.masked(str(error)) == str(error):
-                return with_ansi_hint(error)
-            return failure
+            return query_failure(error, name, self._secrets)
         # What the script does after we have interrupted it is no failure.
         return None if self._queries.is_closing else self._start_error or self._host.failure()
 

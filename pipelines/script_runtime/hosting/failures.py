@@ -5,23 +5,19 @@ from __future__ import annotations
 import logging
 import re
 import traceback
+from dataclasses import replace
 
 from pyspark.errors import AnalysisException
-from pyspark.errors.exceptions.captured import CapturedException
 from pyspark.logger import PySparkLogger
 
 from pipelines.scripts.deployment.definition import ScriptFailed
 from pipelines.scripts.deployment.missing_packages import missing_name, package_hint
 from pipelines.scripts.deployment.variables import Secrets
-from pipelines.spark.errors import JavaError
-from statestore.errors import RollforwardError, text_of
+from pipelines.spark.root_cause import explained, record_of, summary
+from statestore.errors import RollforwardError
 from statestore.runtime import logs
 
 _SUMMARY_MAX = 1000
-_LAST_FRAME = re.compile(r'.*^ +File "[^\n]*", line \d+[^\n]*\n(?: [^\n]*\n)*(?=\S)', re.DOTALL | re.MULTILINE)
-_LAST_CAUSE = re.compile(r".*^Caused by: ", re.DOTALL | re.MULTILINE)
-# What Spark appends to a message: a stack trace, the query's offsets, or a plan.
-_DETAILS = re.compile(r"\n\s+at \S+\(|\n+JVM stacktrace:|\n+Driver stacktrace:|\n=== Streaming Query|;\n(?=.*\n[:+]- )")
 _ANSI = "spark.sql.ansi.enabled"
 # Errors that ANSI mode raises where Spark 3 returned NULL, wrapped around, or converted a type implicitly.
 _ANSI_ERROR = re.compile(
@@ -35,7 +31,7 @@ _OUR_MODULES = ("pipelines.script_runtime.", "pipelines.scripts.", "pipelines.ba
 
 
 def failure_of(error: BaseException, message: str, secrets: Secrets, **fields: str) -> RollforwardError:
-    """Convert the error to a `RollforwardError` without secrets, and print its traceback."""
+    """Convert the error to a `RollforwardError` without secrets, and print the user's traceback, then the whole one."""
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith(_OUR_MODULES):
         frames = frames.tb_next
@@ -46,46 +42,28 @@ def failure_of(error: BaseException, message: str, secrets: Secrets, **fields: s
         lines = ["Traceback (most recent call last):\n", *traceback.format_tb(frames)]
     else:
         lines = traceback.format_exception(type(error), error, frames)
-    logs.write_text(secrets.masked("".join(lines)))
-    return with_ansi_hint(ScriptFailed(message, **fields, error=text, hint=missing and package_hint(missing)))
+    hint = missing and package_hint(missing)
+    cause = record_of(error).masked(secrets.masked)
+    cause = replace(cause, query=fields.get("query", ""), hint=hint or cause.hint)
+    # The traceback of the script's main code already begins with the user's frames.
+    logs.write_text((cause.traceback if cause.query else "") + secrets.masked("".join(lines)))
+    return with_ansi_hint(explained(ScriptFailed(message, **fields, error=text, hint=hint), cause))
+
+
+def query_failure(error: BaseException, query: str, secrets: Secrets) -> RollforwardError:
+    """The error with which a failed query ends its driver. One of Rollforward's keeps its class, unless it has a secret."""
+    failure = failure_of(error, "a query failed", secrets, query=query)
+    if isinstance(error, RollforwardError) and secrets.masked(str(error)) == str(error):
+        return explained(with_ansi_hint(error), record_of(failure))
+    return failure
 
 
 def with_ansi_hint(error: RollforwardError) -> RollforwardError:
     """The error, with a hint that names the setting if ANSI mode may have caused it."""
     if not _ANSI_ERROR.search(str(error)):
         return error
-    return type(error)(error.message, **error.fields, hint="; ".join(filter(None, (_ANSI_HINT, error.hint))))
-
-
-def summary(error: BaseException) -> str:
-    """An error's type and message. For one of Spark's, the root cause comes first, and plans and stacks are left out."""
-    if not isinstance(error, CapturedException | JavaError):
-        return f"{type(error).__name__}: {text_of(error)}".strip()
-    texts = [_message(error)]
-    while (cause := getattr(error, "_cause", None)) is not None:
-        error = cause
-        texts.append(_message(error))
-    root = _root_cause(texts[-1]) or type(error).__name__
-    # An outer message may add the file or the table. Most only repeat their cause.
-    outer = (_without_details(text).partition("\n")[0] for text in reversed(texts[1:-1]))
-    context = next((text for text in outer if root.partition("\n")[0] not in text), "")
-    return f"{root} (while: {context})" if context else root
-
-
-def _message(error: BaseException) -> str:
-    return error._desc if isinstance(error, CapturedException) else text_of(error)
-
-
-def _root_cause(text: str) -> str:
-    """The last exception in a text that may hold Python tracebacks and Java stack traces."""
-    for earlier in (_LAST_CAUSE, _LAST_FRAME):
-        if found := earlier.match(text):
-            text = text[found.end() :]
-    return _without_details(text)
-
-
-def _without_details(text: str) -> str:
-    return _DETAILS.split(text, maxsplit=1)[0].strip()
+    hinted = type(error)(error.message, **error.fields, hint="; ".join(filter(None, (_ANSI_HINT, error.hint))))
+    return explained(hinted, replace(record_of(error), hint=_ANSI_HINT))
 
 
 def log_errors_once() -> None:

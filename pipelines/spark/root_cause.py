@@ -1,0 +1,94 @@
+"""Finds the root cause of an exception, and makes its `ErrorRecord`.
+
+Spark passes on the exceptions of workers and callbacks only as text. That text is read here, in the driver.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import TypeVar
+
+from pyspark.errors.exceptions.captured import CapturedException
+
+from pipelines.host.error_record import ErrorRecord
+from pipelines.spark.errors import JavaError
+from pipelines.spark.user_frames import user_frames
+from statestore.errors import RollforwardError, text_of
+
+_LAST_FRAME = re.compile(r'.*^ +File "[^\n]*", line \d+[^\n]*\n(?: [^\n]*\n)*(?=\S)', re.DOTALL | re.MULTILINE)
+_LAST_CAUSE = re.compile(r".*^Caused by: ", re.DOTALL | re.MULTILINE)
+# What Spark appends to a message: a stack trace, the query's offsets, or a plan.
+_DETAILS = re.compile(r"\n\s+at \S+\(|\n+JVM stacktrace:|\n+Driver stacktrace:|\n=== Streaming Query|;\n(?=.*\n[:+]- )")
+# The class with which an exception's text begins. Py4J puts a line of its own before it.
+_CLASS = re.compile(r"(?:[^\n]*\n: )?((?:[\w$<>]+\.)*)(_?[A-Z][\w$]*|(?<=\.)\w+)(?:: |:?$|:?\n)")
+_RECORD = "_error_record"
+_Error = TypeVar("_Error", bound=BaseException)
+
+
+def explained(error: _Error, cause: ErrorRecord) -> _Error:
+    """Return the error, which wraps another one, marked so that `record_of` gives `cause` for it."""
+    setattr(error, _RECORD, cause)
+    return error
+
+
+def record_of(error: BaseException) -> ErrorRecord:
+    """The error's root cause. The caller masks it."""
+    if isinstance(known := getattr(error, _RECORD, None), ErrorRecord):
+        return known
+    kind = type(error).__name__
+    if isinstance(error, RollforwardError):
+        ours = ErrorRecord.from_fields(kind, error.message, error.hint, error.fields)
+        return replace(ours, frames=user_frames(error))
+    if not isinstance(error, CapturedException | JavaError):
+        return ErrorRecord(kind, text_of(error).strip(), frames=user_frames(error))
+    chain = _chain(error)
+    frames = user_frames(error, map(_message, chain))
+    root = _root_cause(_message(chain[-1]))
+    details = {"while": context} if (context := _context(chain, root)) and not frames else {}
+    named = _CLASS.match(root)
+    if named is None:
+        return ErrorRecord(type(chain[-1]).__name__, root, frames=frames, details=details)
+    message = root[named.end() :]
+    if named[1] == f"{RollforwardError.__module__}.":
+        return replace(ErrorRecord.from_text(message), kind=named[2], frames=frames)
+    return ErrorRecord(named[2], message, frames=frames, details=details)
+
+
+def summary(error: BaseException) -> str:
+    """An error's type and message. For one of Spark's, the root cause comes first, and plans and stacks are left out."""
+    if not isinstance(error, CapturedException | JavaError):
+        return f"{type(error).__name__}: {text_of(error)}".strip()
+    chain = _chain(error)
+    root = _root_cause(_message(chain[-1])) or type(chain[-1]).__name__
+    context = _context(chain, root)
+    return f"{root} (while: {context})" if context else root
+
+
+def _chain(error: BaseException) -> list[BaseException]:
+    chain = [error]
+    while (cause := getattr(chain[-1], "_cause", None)) is not None:
+        chain.append(cause)
+    return chain
+
+
+def _context(chain: list[BaseException], root: str) -> str:
+    """An outer message that adds something, such as the file or the table. Most only repeat their cause."""
+    outer = (_without_details(_message(each)).partition("\n")[0] for each in reversed(chain[1:-1]))
+    return next((text for text in outer if root.partition("\n")[0] not in text), "")
+
+
+def _message(error: BaseException) -> str:
+    return error._desc if isinstance(error, CapturedException) else text_of(error)
+
+
+def _root_cause(text: str) -> str:
+    """The last exception in a text that may hold Python tracebacks and Java stack traces."""
+    for earlier in (_LAST_CAUSE, _LAST_FRAME):
+        if found := earlier.match(text):
+            text = text[found.end() :]
+    return _without_details(text)
+
+
+def _without_details(text: str) -> str:
+    return _DETAILS.split(text, maxsplit=1)[0].strip()
