@@ -216,13 +216,17 @@ def logs(
         int, typer.Option("--lines", "-n", min=0, help="Number of most recent lines to print first.")
     ] = 50,
 ) -> None:
-    """Print the log of a pipeline's background driver."""
+    """Print the log of a pipeline's background driver. While your code is failing, its traceback comes first."""
     from ops.drivers import control
+    from pipelines.metastore.stored_failure import stored_failure
     from statestore.errors import InvalidInput
 
     settings = settings_of_here()
     with registry_of(settings) as registry:
-        registry.pipeline(pipeline)
+        failure = stored_failure(registry.driver(pipeline), registry.pipeline(pipeline).deployed_at)
+    if failure is not None and failure.error is not None and failure.error.frames:
+        # In the log, Spark's stack traces may have pushed it out of the last lines.
+        say(failure.error.traceback)
     path = control.driver_log(settings, pipeline)
     if settings.agent:
         _print_agents_log(settings, pipeline, lines=lines, follow=follow)

@@ -15,12 +15,13 @@ from ops.machine.registry import registry_of
 from ops.terminal.output import answer, counted, duration, grid, out, say, size, styled
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from ops.observability.top import PipelineView, QueryView, TaskView
+    from ops.observability.verdict import Verdict
 
 _HEADERS = ("query", "batch", "records/s", "batch s", "lag", "finished", "≈ keys", "size", "state", "snapshot")
-_STARTING = ("starting", "recovering")
+_COLOURS = {"failing": "red", "warning": "yellow", "stopped": "", "ok": "green"}
 _BLANK = Text()
 
 
@@ -45,42 +46,57 @@ def top(
     from rich.live import Live
 
     from ops.observability.top import collect, to_json
+    from ops.observability.verdict import verdicts
 
     settings = settings_of_here()
     with registry_of(settings) as registry:
-        lines = collect(registry, pipelines or ())
+
+        def read() -> tuple[list[PipelineView], dict[str, Verdict]]:
+            lines, found = collect(registry, pipelines or ()), verdicts(settings, registry, pipelines or None)
+            # A pipeline may have been dropped in between.
+            return [line for line in lines if line.pipeline in found], found
+
+        lines, found = read()
         if json:
-            answer({"pipelines": to_json(lines)})
+            answer({"pipelines": [{**each, "verdict": found[each["pipeline"]].to_json()} for each in to_json(lines)]})
             return
         if not lines:
             say("No pipelines are deployed. Deploy one with: rollforward deploy FILE --pipeline NAME")
             return
         if once or not out().is_terminal:
-            out().print(render(lines))
+            out().print(render(lines, found))
             return
-        with Live(render(lines), console=out(), screen=True, auto_refresh=False) as live:
+        with Live(render(lines, found), console=out(), screen=True, auto_refresh=False) as live:
             while True:
                 time.sleep(interval)
-                live.update(render(collect(registry, pipelines or ())), refresh=True)
+                live.update(render(*read()), refresh=True)
 
 
-def render(lines: Sequence[PipelineView]) -> Group:
+def render(lines: Sequence[PipelineView], verdicts: Mapping[str, Verdict]) -> Group:
     """A heading for each pipeline, with a table of its queries and their tasks."""
     parts: list[RenderableType] = []
     for line in lines:
         rows = [row for query in line.queries for row in _rows(query, is_running=line.pid is not None)]
-        parts += [_heading(line), grid(_HEADERS, rows) if rows else styled("  no batches yet"), styled("")]
+        parts += [
+            _heading(line, verdicts[line.pipeline]),
+            grid(_HEADERS, rows) if rows else styled("  no batches yet"),
+            styled(""),
+        ]
     return Group(*parts)
 
 
-def _heading(line: PipelineView) -> Text:
-    colour = "green" if line.state in (line.desired, "finished") else "yellow" if line.state in _STARTING else "red"
-    parts = [styled(line.pipeline, "bold"), styled(line.state, colour)]
+def _heading(line: PipelineView, verdict: Verdict) -> Text:
+    from ops.observability.report_text import cause_line
+
+    colour = _COLOURS[verdict.health]
+    parts = [styled(line.pipeline, "bold"), styled(verdict.headline.lower(), colour)]
     if line.pid is not None:
         usage = f", {size(line.memory_bytes)}, {counted(line.servers, 'store server')}" if line.memory_bytes else ""
         parts.append(styled(f"pid {line.pid}{usage}"))
-    if line.trouble:
+    if line.trouble and verdict.failure is None:
         parts.append(styled(line.trouble, "red"))
+    if verdict.health in ("failing", "warning"):
+        parts.append(styled(f"\n  {cause_line(verdict)}", colour))
     return styled("  ").join(parts)
 
 

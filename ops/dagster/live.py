@@ -91,10 +91,10 @@ def _job_events(
     pipeline: Deployed, verdict: Verdict, last: Reported, check: CheckResult | None, now: float
 ) -> Iterator[AssetEvent]:
     key = pipeline.outline.keys.job
-    event = materialization(pipeline, key, verdict.state, status.job_metadata(pipeline, verdict))
+    event = materialization(pipeline, key, verdict.state.value, status.job_metadata(pipeline, verdict))
     values = {label: entry.value for label, entry in event.metadata.items()}
     differing = {label for label in {*values, *last.values} if values.get(label) != last.values.get(label)}
-    changed = bool(differing & {status.STATUS, status.STATE, status.DETAIL, status.REVISION})
+    changed = bool(differing & {status.STATUS, status.STATE, status.DETAIL, status.ERROR, status.REVISION})
     # The seconds change at every tick, and their rounded text in `behind` less and less often.
     lag_is_due = bool(differing - {status.LAG_SECONDS}) and now - last.at >= LAG_EVERY_S
     # Dagster hides a check without a run that is stored in the same second as a run's materialization.

@@ -15,6 +15,7 @@ from ops.dagster.deployed import Deployed
 from ops.dagster.runs import PIPELINE_TAG, RECOVER_JOB, UNFINISHED
 from ops.drivers.driver_status import STOPPING, standbys_of, standbys_text
 from ops.observability.lag import QueryLag
+from ops.observability.report_text import cause_line, error_text, onset
 from ops.observability.runbooks import pointer
 from ops.observability.verdict import FAILED, Health, Verdict, verdicts
 from ops.terminal.output import counted, timestamp
@@ -22,6 +23,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, Registry
 
 CHECK = "running"
+ERROR = "error"
 STATUS, STATE, DETAIL, LAG, LAG_SECONDS = "status", "state", "detail", "lag", "lag seconds"
 REVISION, RUNNING_REVISION = "revision", "running revision"
 ICONS = {Health.FAILING: "🔴", Health.WARNING: "🟡", Health.STOPPED: "⚫", Health.OK: "🟢"}
@@ -40,7 +42,8 @@ def current_verdicts(
 
 def cause_markdown(verdict: Verdict) -> str:
     """The verdict's cause as Markdown, shortened so that Dagster shows it without a click."""
-    cause = verdict.cause if len(verdict.cause) <= _CAUSE_CHARS_MAX else f"{verdict.cause[:_CAUSE_CHARS_MAX]}…"
+    cause = cause_line(verdict)
+    cause = cause if len(cause) <= _CAUSE_CHARS_MAX else f"{cause[:_CAUSE_CHARS_MAX]}…"
     # Errors put values and commands between backticks.
     return markdown.text(cause.replace("`", '"'))
 
@@ -55,10 +58,11 @@ def job_metadata(pipeline: Deployed, verdict: Verdict) -> dict[str, Any]:
     status = f"{ICONS[verdict.health]} **{verdict.headline}.** {cause_markdown(verdict)}"
     metadata = {
         STATUS: dg.MetadataValue.md(status),
+        ERROR: _error_block(verdict),
         "behind": verdict.lag_text,
         "recovery": verdict.recovery or None,
         **{f"query {query.query}": _event_time(query) for query in lag.queries},
-        STATE: verdict.state,
+        STATE: verdict.state.value,
         DETAIL: verdict.cause,
         "fault": verdict.fault and verdict.fault.value,
         LAG: lag.offsets,
@@ -73,6 +77,14 @@ def job_metadata(pipeline: Deployed, verdict: Verdict) -> dict[str, Any]:
         "runbook": pointer("RollforwardDriverDown") if verdict.state == FAILED else None,
     }
     return {label: value for label, value in metadata.items() if value is not None}
+
+
+def _error_block(verdict: Verdict) -> dg.MarkdownMetadataValue | None:
+    if (failure := verdict.failure) is None:
+        return None
+    # The next attempt is left out, because Dagster stores an event whenever the text changes.
+    text = f"{verdict.pipeline} is {onset(failure)}.\n{error_text(failure.error, indent=2)}"
+    return dg.MetadataValue.md(markdown.block(text))
 
 
 def _event_time(query: QueryLag) -> str | None:
@@ -95,6 +107,6 @@ def running_check(verdict: Verdict) -> dict[str, Any]:
         "check_name": CHECK,
         "passed": verdict.state in (RUNNING, FINISHED) and not is_failing and not is_held_up,
         "severity": dg.AssetCheckSeverity.ERROR if is_error else dg.AssetCheckSeverity.WARN,
-        "description": markdown.text(f"{verdict.headline}. {verdict.cause}"),
-        "metadata": {STATE: dg.MetadataValue.text(verdict.state)},
+        "description": markdown.text(f"{verdict.headline}. {cause_line(verdict)}"),
+        "metadata": {STATE: dg.MetadataValue.text(verdict.state.value)},
     }

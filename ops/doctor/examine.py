@@ -14,6 +14,7 @@ from ops.drivers import control
 from ops.observability.verdict import Health, Verdict, verdicts
 from pipelines.config.home import in_home
 from pipelines.config.settings import Settings
+from pipelines.host.error_record import ErrorRecord
 from pipelines.host.library_versions import HINT, conflicts
 from pipelines.metastore.progress import Trouble
 from pipelines.metastore.registry import Registry
@@ -43,14 +44,18 @@ def examine(settings: Settings) -> Iterator[Finding]:
 def _pipeline(registry: Registry, verdict: Verdict) -> Finding:
     name = verdict.pipeline
     if verdict.health is Health.FAILING or verdict.fault is not None:
-        text, _, hint = verdict.cause.partition("; hint: ")
+        problem = verdict.problem
         report = error if verdict.health is Health.FAILING else warning
-        return report(f"pipeline {name}", text, hint or f"see `rollforward logs {name}`")
+        return report(f"pipeline {name}", _text(problem), problem.hint or f"see `rollforward logs {name}`")
     status = control.status(registry, name)
     if status.needs_recovery:
         return error(f"pipeline {name}", status.needs_recovery, "wait for the restart that is in progress")
     if status.alive and status.trouble == Trouble.UNTRIMMED:
-        text, _, hint = status.error.partition("; hint: ")
-        return warning(f"pipeline {name}", text, hint)
+        problem = ErrorRecord.from_text(status.error)
+        return warning(f"pipeline {name}", _text(problem), problem.hint)
     where = f", under {status.where}" if status.alive and status.where else ""
     return ok(f"pipeline {name}", f"{status.state}, desired {status.desired}{where}")
+
+
+def _text(problem: ErrorRecord) -> str:
+    return "; ".join(filter(None, (problem.summary, problem.place, problem.details_text)))

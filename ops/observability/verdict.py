@@ -1,4 +1,4 @@
-"""Decides how each pipeline is doing, and why, in one line. `status`, the HTTP API and Dagster all show this verdict.
+"""Decides how each pipeline is doing, and why. `status`, `top`, the HTTP API, the page and Dagster render this verdict.
 
 The state is that of the driver. The health also takes in what a running driver does not report about itself: an outage
 of Kafka, repeated restarts, stalls, dead letters and lag.
@@ -11,7 +11,7 @@ import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 from infra.stack import Stack
 from ops.drivers.driver_status import STOPPING, PipelineStatus, is_up, standbys_text, statuses
@@ -19,31 +19,50 @@ from ops.drivers.recovery_status import STALLED_S_MAX, estimate_text, estimated_
 from ops.drivers.restarts import RestartRow, Restarts
 from ops.drivers.supervision import is_steady
 from ops.mailbox.group import read_group
+from ops.observability.failure import Failure, driver_failure, restart_error
 from ops.observability.lag import PipelineLag, QueryLag, measure_lags, readable_definitions
 from ops.observability.recent_letters import recent_letters
 from ops.observability.stalls import JudgedQuery, judged_queries
 from ops.rescaling.pending import pending_change
 from ops.terminal.output import counted, duration
 from pipelines.config.settings import Settings
+from pipelines.host.error_record import ErrorRecord
 from pipelines.metastore.progress import LATE_S, Condition, Trouble, judge
 from pipelines.metastore.projection import Snapshot
-from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, PipelineDefinition, Registry
+from pipelines.metastore.registry import FINISHED, RUNNING, DriverRow, PipelineDefinition, Registry
+from pipelines.metastore.stored_failure import StoredFailure, stored_failure
 from pipelines.metastore.validate import DESIRED
 from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.deployment.differences import difference_warning
 from statestore.errors import FAULT_FIELD, Fault, fault_in
 
-STARTING = "starting"
-RECOVERING = "recovering"
-FAILED = "failed"
-NEVER_STARTED = "never started"
 _ERROR_FIELD = re.compile(r" error=`(.*?)`(?= \w+=`|; |$)", re.DOTALL)
 _KAFKA_DOWN = "Kafka does not answer."
 _REFUSALS = (Fault.AUTHENTICATION, Fault.AUTHORIZATION, Fault.TLS)
 # How long a pipeline may wait for a driver, and how long a driver may take to start, before it counts as failing.
 WAITING_S_MAX = 120.0
 STARTING_S_MAX = 600.0
-_FAILED_DRIVER = re.compile(r"^driver \d+ failed: ")
+
+
+class State(StrEnum):
+    """Where a pipeline's driver is in its life.
+
+    never started ─► starting ─► recovering ─► running ─► stopping ─► stopped, or finished if a script has ended
+
+    Any live state can lead to `failed`, from which a restart leads to `recovering`.
+    """
+
+    NEVER_STARTED = "never started"
+    STARTING = "starting"
+    RECOVERING = "recovering"
+    RUNNING = "running"
+    STOPPING = "stopping"
+    STOPPED = "stopped"
+    FINISHED = "finished"
+    FAILED = "failed"
+
+
+STARTING, RECOVERING, FAILED, NEVER_STARTED = State.STARTING, State.RECOVERING, State.FAILED, State.NEVER_STARTED
 
 
 class Health(StrEnum):
@@ -61,11 +80,12 @@ class Verdict:
 
     `dead_letters` counts those of the last 24 hours that still need action, by reason; None if they cannot be read.
     `driver` is the live driver's row. `fault` is set if the cause lies with a dependency. `recovery` says how long a
-    recovery would take, if that is known. `stalled` are the queries that are late, stalled or hung.
+    recovery would take, if that is known. `stalled` are the queries that are late, stalled or hung. `failure` is
+    set if it is failing because of its driver's error or death.
     """
 
     pipeline: str
-    state: str
+    state: State
     health: Health
     headline: str
     cause: str
@@ -75,6 +95,12 @@ class Verdict:
     fault: Fault | None = None
     recovery: str = ""
     stalled: tuple[str, ...] = ()
+    failure: Failure | None = None
+
+    @property
+    def problem(self) -> ErrorRecord:
+        """The cause as data. It can quote records and code, so it is not for the read-only token."""
+        return ErrorRecord.from_text(self.cause) if self.failure is None else self.failure.error
 
     @property
     def behind(self) -> str:
@@ -101,7 +127,7 @@ class Verdict:
     def to_json(self) -> dict[str, Any]:
         return {
             "pipeline": self.pipeline,
-            "state": self.state,
+            "state": self.state.value,
             "health": self.health.value,
             "headline": self.headline,
             "cause": self.cause,
@@ -110,6 +136,7 @@ class Verdict:
             "lag": self.lag.offsets,
             "lag_s": self.lag.seconds,
             "dead_letters": self.dead_letters,
+            "failure": self.failure and self.failure.to_json(),
         }
 
 
@@ -128,12 +155,15 @@ def verdicts(
     lags = measure_lags(settings, registry, rows)
     is_kafka_down = _is_kafka_down(settings, lags)
     letters = {} if is_kafka_down else recent_letters(settings, registry, rows)
-    restarts = Restarts(registry.engine).counted()
+    restarts = Restarts(registry.engine).recent()
     agents = read_group(registry, settings.agent)
     observed = statuses(registry, {row.name: row.deployed_at for row in rows})
     for row in (row for row in rows if row.name in observed):
         seen, driver = observed[row.name]
-        restart = _recent_restart(row, driver, restarts.get(row.name))
+        attempts = [each for each in restarts.get((row.name, row.deployed_at), ()) if each.counts]
+        latest = attempts[-1] if attempts else None
+        restart = _recent_restart(driver, latest)
+        stored = stored_failure(driver, row.deployed_at)
         pending = pending_change(row)
         state, cause = driver_state(
             seen,
@@ -147,21 +177,26 @@ def verdicts(
         live = driver if seen.alive else None
         queries = judged_queries(settings, registry, row, live, lag) if live and seen.state == RUNNING else []
         stalled = tuple(facts.query for facts, condition in queries if condition >= Condition.LATE)
-        health, headline, cause = (
+        outcome = (
             _not_wanted(seen, state, cause, kafka)
-            or _with_restore(_failure(seen, state, cause, restart, kafka), seen, live)
-            or _unproven_restart(registry, seen, restart, lag)
-            or _stuck_start(registry, row, state, seen, driver, restarts.get(row.name))
+            or _with_restore(_failure(seen, state, cause, restart, kafka, stored), seen, live)
+            or _unproven_restart(registry, seen, restart, lag, stored)
+            or _stuck_start(registry, row, state, seen, driver, latest)
             or _warning(settings, seen, state, cause, lag, reasons, queries)
             or _moved(row, state)
             or _differing(row, state)
             or (Health.OK, state.capitalize(), cause)
         )
+        health, headline, cause = outcome
+        failure = None
+        # Without its agent, no attempt follows, and that is the more urgent cause.
+        if isinstance(outcome, _DriverFails) and driver is not None and (is_up(seen) or not agents.problem(row.name)):
+            failure = driver_failure(seen, driver, stored, attempts, attempts_max=settings.restart_attempts_max)
         estimate_s = estimated_s(live)
         recovery = "" if estimate_s is None else estimate_text(estimate_s, wanted_s=settings.recovery_time_s)
         line = " ".join(FAULT_FIELD.sub("", cause).split())
         found[row.name] = Verdict(
-            row.name, state, health, headline, line, lag, reasons, live, fault_in(cause), recovery, stalled
+            row.name, state, health, headline, line, lag, reasons, live, fault_in(cause), recovery, stalled, failure
         )
     return dict(sorted(found.items()))
 
@@ -186,9 +221,9 @@ def _kafka_problem(seen: PipelineStatus, lag: PipelineLag, *, is_kafka_down: boo
     )
 
 
-def _recent_restart(row: PipelineDefinition, driver: DriverRow | None, latest: RestartRow | None) -> RestartRow | None:
+def _recent_restart(driver: DriverRow | None, latest: RestartRow | None) -> RestartRow | None:
     """The latest restart attempt, if it is in progress or has started this driver, which is not steady yet."""
-    if latest is None or driver is None or latest.deployed_at != row.deployed_at:
+    if latest is None or driver is None:
         return None
     if latest.ended_at is None and driver.started_at < latest.detected_at:
         return latest
@@ -196,43 +231,53 @@ def _recent_restart(row: PipelineDefinition, driver: DriverRow | None, latest: R
     return latest if is_its_driver and not is_steady(driver) else None
 
 
-def driver_state(seen: PipelineStatus, *, recovering: bool, agent_down: str = "", pending: str = "") -> tuple[str, str]:
+def driver_state(
+    seen: PipelineStatus, *, recovering: bool, agent_down: str = "", pending: str = ""
+) -> tuple[State, str]:
     """A pipeline's state and its cause, as far as the driver's row shows them."""
     error = f" Last error: {seen.error}" if seen.error else ""
     if seen.desired != RUNNING:
         if pending:
-            return STOPPING if seen.alive else STOPPED, pending
+            return State.STOPPING if seen.alive else State.STOPPED, pending
         if seen.alive:
-            return STOPPING, "The driver is finishing its batch."
+            return State.STOPPING, "The driver is finishing its batch."
         if seen.state == FINISHED:
-            return FINISHED, "The script has ended."
+            return State.FINISHED, "The script has ended."
         if seen.state == NEVER_STARTED:
-            return NEVER_STARTED, "It processes no records until you start it."
-        return STOPPED, f"It was stopped, and processes no records until you start it.{error}"
+            return State.NEVER_STARTED, "It processes no records until you start it."
+        return State.STOPPED, f"It was stopped, and processes no records until you start it.{error}"
     if seen.state == RUNNING and not seen.needs_recovery:
         where = f", under {seen.where}" if seen.where else ""
-        return RUNNING, _sentence(seen.error) or f"The driver has pid {seen.pid}{where}."
+        return State.RUNNING, _sentence(seen.error) or f"The driver has pid {seen.pid}{where}."
     if agent_down and (seen.needs_recovery or not seen.alive):
-        return FAILED, f"No driver can be started: {agent_down}. Start `rollforward agent`.{error}"
+        return State.FAILED, f"No driver can be started: {agent_down}. Start `rollforward agent`.{error}"
     if recovering:
-        return RECOVERING, f"The driver is being restarted.{error}"
+        return State.RECOVERING, f"The driver is being restarted.{error}"
     if seen.state == "fenced":
-        return FAILED, "Another driver took over this pipeline. Stop that driver, then start the pipeline again."
+        return State.FAILED, "Another driver took over this pipeline. Stop that driver, then start the pipeline again."
     if seen.needs_recovery:
         if seen.state == FAILED and seen.error:
-            return FAILED, _sentence(seen.error)
+            return State.FAILED, _sentence(seen.error)
         if any(judge(facts) is Condition.HUNG for facts in seen.progress):
-            return FAILED, _sentence(seen.needs_recovery)
-        return FAILED, f"The driver {'stopped sending heartbeats' if seen.alive else 'died'}.{error}"
+            return State.FAILED, _sentence(seen.needs_recovery)
+        return State.FAILED, f"The driver {'stopped sending heartbeats' if seen.alive else 'died'}.{error}"
     if seen.state == RECOVERING:
-        return RECOVERING, "The driver is restoring its stores."
+        return State.RECOVERING, "The driver is restoring its stores."
     if seen.state == STOPPING:
-        return STOPPING, "The driver is finishing its batch."
-    return STARTING, "The driver is starting." if seen.alive else "Waiting for a driver to be started."
+        return State.STOPPING, "The driver is finishing its batch."
+    return State.STARTING, "The driver is starting." if seen.alive else "Waiting for a driver to be started."
 
 
 # A health with its headline and cause, or None if the rule does not apply.
 _Outcome = tuple[Health, str, str] | None
+
+
+class _DriverFails(NamedTuple):
+    """An outcome whose cause is the error or death of this driver or its predecessor."""
+
+    health: Health = Health.FAILING
+    headline: str = "Failing"
+    cause: str = ""
 
 
 def _not_wanted(seen: PipelineStatus, state: str, cause: str, kafka: str) -> _Outcome:
@@ -254,23 +299,31 @@ def _with_restore(failure: _Outcome, seen: PipelineStatus, driver: DriverRow | N
         )
     elif failure is None:
         return Health.WARNING, "Recovering", progress
+    elif isinstance(failure, _DriverFails):
+        return _DriverFails(cause=f"{failure.cause.rstrip('.')}. {progress}")
     return Health.FAILING, "Failing", progress if failure is None else f"{failure[2].rstrip('.')}. {progress}"
 
 
-def _failure(seen: PipelineStatus, state: str, cause: str, restart: RestartRow | None, kafka: str) -> _Outcome:
+def _failure(
+    seen: PipelineStatus, state: str, cause: str, restart: RestartRow | None, kafka: str, stored: StoredFailure | None
+) -> _Outcome:
     if state == FINISHED:
         return None
     if kafka:
-        cause = kafka
-    elif state in (STARTING, RECOVERING) and restart is not None and (_may_recur(restart) or seen.state == FAILED):
+        return Health.FAILING, "Failing", kafka
+    is_between = state in (STARTING, RECOVERING)
+    if is_between and restart is not None and (_may_recur(restart) or _is_unresolved(stored) or seen.state == FAILED):
         # Between two failures, the new driver has no error yet.
-        failure = _sentence(seen.error or _FAILED_DRIVER.sub("", restart.cause))
-        cause = f"{failure} (restart {restart.attempt} is in progress)"
-    elif state != FAILED:
-        if not is_retrying(seen):
-            return None
-        cause = _sentence(seen.error)
-    return Health.FAILING, "Failing", cause
+        failure = _sentence(seen.error or restart_error(restart))
+        return _DriverFails(cause=f"{failure} (restart {restart.attempt} is in progress)")
+    if state == FAILED:
+        return _DriverFails(cause=cause) if seen.needs_recovery else (Health.FAILING, "Failing", cause)
+    return _DriverFails(cause=_sentence(seen.error)) if is_retrying(seen) else None
+
+
+def _is_unresolved(stored: StoredFailure | None) -> bool:
+    """Whether a query or the user's code has failed, and has made no progress since."""
+    return stored is not None and stored.error is not None and bool(stored.error.place)
 
 
 def _may_recur(restart: RestartRow) -> bool:
@@ -284,15 +337,19 @@ def is_retrying(seen: PipelineStatus) -> bool:
 
 
 def _unproven_restart(
-    registry: Registry, seen: PipelineStatus, restart: RestartRow | None, lag: PipelineLag
+    registry: Registry, seen: PipelineStatus, restart: RestartRow | None, lag: PipelineLag, stored: StoredFailure | None
 ) -> _Outcome:
     """A driver that runs after a failure that may recur, but has not committed any of the waiting input yet."""
-    if seen.state != RUNNING or restart is None or not _may_recur(restart) or not lag.offsets:
+    if restart is None:
         return None
-    if registry.batches_around(seen.pipeline, restart.detected_at)[1] is not None:
+    failure = _sentence(restart_error(restart))
+    outcome = _DriverFails(cause=f"{failure} (no batch has finished since restart {restart.attempt})")
+    if seen.state in (RUNNING, STOPPING) and _is_unresolved(stored):
+        # The batches of its other queries prove nothing.
+        return outcome
+    if seen.state != RUNNING or not _may_recur(restart) or not lag.offsets:
         return None
-    failure = _sentence(_FAILED_DRIVER.sub("", restart.cause))
-    return Health.FAILING, "Failing", f"{failure} (no batch has finished since restart {restart.attempt})"
+    return outcome if registry.batches_around(seen.pipeline, restart.detected_at)[1] is None else None
 
 
 def _stuck_start(
@@ -357,6 +414,10 @@ def _warning(
             "Running, no recent batch",
             f"{cause} See `rollforward runbook RollforwardCommitStalled`.",
         )
+    if overdue := ", ".join(facts.query for facts, _ in queries if facts.is_overdue):
+        cause = f"A batch of {overdue} is busy, but has run far longer than its usual ones."
+        runbook = "See `rollforward runbook RollforwardCommitStalled`."
+        return Health.WARNING, "Running, in an overdue batch", f"{cause} {runbook}"
     if is_up(seen) and seen.trouble == Trouble.THROTTLED:
         return Health.WARNING, f"{headline}, throttled", _sentence(seen.error)
     if is_up(seen) and seen.trouble == Trouble.UNTRIMMED:

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import re
-
 from ops.observability.verdict import FAILED, Health, Verdict
 from ops.terminal.output import counted, printable
 from statestore.errors import Fault
 
-_CHARS_MAX = 240
-# An error's key=`value` fields and its hint, which `rollforward status` and the job asset show.
-_DETAILS = re.compile(r" \w+=`[^`]*`|; hint: .*?(?= \((?:restart \d|no batch has)|$)|(?<=\()traceback: ")
+_CHARS_MAX = 400
 _FAULTS = {
     Fault.AUTHENTICATION: "Kafka or another dependency rejects the credentials.",
     Fault.AUTHORIZATION: "Kafka or another dependency denies access.",
@@ -24,7 +20,7 @@ def short_cause(verdict: Verdict) -> str:
     """The verdict's cause without an error's details. Empty for a healthy pipeline."""
     if verdict.health is Health.OK:
         return ""
-    cause = printable(_DETAILS.sub("", verdict.cause[: 10 * _CHARS_MAX]))
+    cause = printable(verdict.problem.summary)
     return cause if len(cause) <= _CHARS_MAX else f"{cause[:_CHARS_MAX]}…"
 
 

@@ -16,11 +16,12 @@ from starlette.responses import HTMLResponse
 
 from infra.stack import Stack
 from ops.machine.environment import settings_now
+from ops.observability.report_text import timeline
 from ops.status_page.causes import public_cause, short_cause
 from ops.status_page.history import Window
 from ops.status_page.rows import PipelineRow, read_rows
 from ops.status_page.snapshot_times import SnapshotTimes
-from ops.terminal.output import counted, duration, size, timestamp
+from ops.terminal.output import counted, duration, printable, size, timestamp
 from pipelines.config.settings import Settings, load_settings
 from pipelines.metastore.database import unavailable
 from pipelines.metastore.registry import ROWS_KEPT, Registry
@@ -56,7 +57,9 @@ _TEMPLATES = Environment(
     trim_blocks=True,
     lstrip_blocks=True,
 )
-_TEMPLATES.filters.update(compact=compact, counted=counted, duration=duration, size=size)
+_TEMPLATES.filters.update(
+    compact=compact, counted=counted, duration=duration, size=size, printable=printable, timeline=timeline
+)
 
 
 def render(
@@ -75,6 +78,7 @@ def render(
         window=window,
         rows=rows,
         counts=Counter(row.verdict.health.value for row in rows),
+        shows_errors=shows_errors,
         cause_of=short_cause if shows_errors else public_cause,
         dagster=dagster_url and dagster_url.rstrip("/"),
         alert=alert,

@@ -225,7 +225,7 @@ def test_a_table_of_another_pipeline_gives_its_reader_a_lag_checks_and_a_parent(
     assert {f"{name}/job"} == {key.to_user_string() for key in nodes["apart"].parent_keys}
     assert {"fresh", "lag", "driver"} <= {key.name for key in nodes["silver"].check_keys}
 
-    monkeypatch.setattr("ops.cli.stack.settings_of_here", lambda: stopped.settings)
+    monkeypatch.setattr("ops.cli.status.settings_of_here", lambda: stopped.settings)
     shown = " ".join(CliRunner().invoke(app, ["status", name], env={"COLUMNS": "400"}).output.split())
     assert "(320 records)" in shown and f"{name}.apart is unknown: no deployed query" in shown and "ingest" not in shown
     listed = json.loads(CliRunner().invoke(app, ["status", "ingest", "--json"]).stdout)["pipelines"]

@@ -131,7 +131,7 @@ def test_five_states_show_without_a_click_and_their_causes_with_one(stack, page,
     await_row(page, "scores", r"Failing[\s\S]*\d+ (s|min) behind\s+20 offsets[\s\S]*KeyError: 'price'")
     await_row(page, "orders", r"Running\s[\s\S]*caught up")
     page.screenshot(path=tmp_path / "overview.png")
-    click_for_cause(page, "scores", r"Failing\. .*user code failed.*KeyError: 'price'", tmp_path / "user-code.png")
+    click_for_cause(page, "scores", r"Failing\. In query .*KeyError: 'price'", tmp_path / "user-code.png")
     click_for_cause(page, "payments", r"dead letters\. 1 dead letter in the last 24 hours", tmp_path / "letters.png")
     verdicts = stack.verdicts()
     assert ["ok", "warning", "failing"] == [verdicts[name]["health"] for name in NAMES]

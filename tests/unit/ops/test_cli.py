@@ -19,7 +19,7 @@ from typer.testing import CliRunner, Result
 from infra import ports
 from infra.errors import StartFailed
 from ops import __version__
-from ops.cli import guard, lifecycle, stack
+from ops.cli import guard, lifecycle, status
 from ops.cli.help import PANELS
 from ops.cli.main import app
 from pipelines.metastore.registry import Registry
@@ -260,7 +260,7 @@ def test_ctrl_c_exits_with_130(home: Path, monkeypatch: pytest.MonkeyPatch) -> N
     def interrupted() -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(stack, "settings_of_here", interrupted)
+    monkeypatch.setattr(status, "settings_of_here", interrupted)
     result = call("status")
     assert_clean(result, 130)
     assert "interrupted\n" == result.stderr
@@ -293,7 +293,7 @@ def test_an_unexpected_error_keeps_its_traceback(home: Path, monkeypatch: pytest
     def broken() -> None:
         raise ZeroDivisionError
 
-    monkeypatch.setattr(stack, "settings_of_here", broken)
+    monkeypatch.setattr(status, "settings_of_here", broken)
     assert isinstance(call("status").exception, ZeroDivisionError)
 
 

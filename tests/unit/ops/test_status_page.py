@@ -210,10 +210,11 @@ def test_a_cause_is_one_short_line_without_fields_and_hint():
         return short_cause(Verdict("p", "running", Health.FAILING, "Failing", cause, PipelineLag(), None))
 
     error = "Code failed: KeyError: 'a' (traceback: job.py:6) because=`no witness`; hint: repair it"
-    assert "Code failed: KeyError: 'a' (job.py:6)" == shortened(error)
-    assert shortened(f"{error} (restart 2 is in progress)").endswith("(job.py:6) (restart 2 is in progress)")
+    assert "Code failed: KeyError: 'a' (traceback: job.py:6)" == shortened(error)
+    quoting = "The sink failed batch=`3` cause=`Error: `amount` is unknown. Try `total`?`"
+    assert "The sink failed: Error: `amount` is unknown. Try `total`?" == shortened(quoting)
     assert "\\u202e\\ud800" == shortened("\u202e\ud800")
-    assert "x" * 240 + "…" == shortened("x" * 100_000)
+    assert "x" * 400 + "…" == shortened("x" * 100_000)
 
 
 @pytest.mark.parametrize(

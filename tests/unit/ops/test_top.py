@@ -8,6 +8,7 @@ import re
 import socket
 import time
 from contextlib import closing
+from pathlib import Path
 
 import psutil
 import pytest
@@ -16,6 +17,8 @@ from rich.console import Console
 
 from ops.cli.top import render
 from ops.observability.top import collect
+from ops.observability.verdict import verdicts
+from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry
 from pipelines.metrics import catalogue
 from tests.support.batches import batch_row
@@ -51,7 +54,9 @@ def driver(registry):
 def rows(registry):
     """The cells of each line of the view, by its first."""
     console = Console(width=200, file=io.StringIO())
-    console.print(render(collect(registry)))
+    console.print(
+        render(collect(registry), verdicts(Settings(home=Path(registry.engine.url.database).parent), registry))
+    )
     lines = [re.split(r"\s{2,}", line.strip()) for line in console.file.getvalue().splitlines()]
     return {cells[0]: cells[1:] for cells in lines}
 

@@ -1,0 +1,88 @@
+"""What the verdict on a failing pipeline adds: the error as data, since when it fails, and the next attempt."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from ops.drivers.driver_status import PipelineStatus
+from ops.drivers.restarts import RestartRow
+from ops.drivers.supervision import NextAttempt, next_attempt
+from pipelines.host.error_record import ErrorRecord
+from pipelines.host.next_steps import next_step
+from pipelines.metastore.registry import DriverRow
+from pipelines.metastore.stored_failure import StoredFailure, own_error
+
+_FAILED_DRIVER = re.compile(r"^driver \d+ failed: ")
+
+
+@dataclass(frozen=True)
+class Failure:
+    """The error of a pipeline's driver, which always has a hint. Times are in Unix seconds, and None if unknown.
+
+    revision_at: when the error's revision began to run.
+    attempt: the number of the restart that is in progress.
+    following: the restart that a supervisor will make next.
+    is_given_up: `restart_attempts_max` allows no other.
+    """
+
+    error: ErrorRecord
+    since: float | None = None
+    revision_at: float | None = None
+    attempt: int | None = None
+    following: NextAttempt | None = None
+    is_given_up: bool = False
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            **self.error.to_json(),
+            "since": self.since,
+            "revision_at": self.revision_at,
+            "attempt": self.attempt,
+            "next_attempt": self.following and self.following.number,
+            "next_attempt_at": self.following and self.following.at,
+            "given_up": self.is_given_up,
+        }
+
+
+def restart_error(restart: RestartRow) -> str:
+    """The text of the error that has led to the restart."""
+    return _FAILED_DRIVER.sub("", restart.cause)
+
+
+def driver_failure(
+    seen: PipelineStatus,
+    driver: DriverRow,
+    stored: StoredFailure | None,
+    attempts: Sequence[RestartRow],
+    *,
+    attempts_max: int,
+) -> Failure:
+    """The failure of this driver, or of the one that it replaces. `attempts` are the restarts that count."""
+    error = _error(seen, driver, stored, attempts)
+    error = replace(error, hint=next_step(error, seen.pipeline))
+    first_seen = attempts[0].detected_at if attempts else None if seen.alive else driver.heartbeat_at
+    since = stored.since if stored and stored.since else first_seen
+    failure = Failure(error, since, stored.revision_at if stored else None)
+    if attempts and (attempts[-1].ended_at is None or not seen.needs_recovery):
+        return replace(failure, attempt=attempts[-1].attempt)
+    if not seen.needs_recovery:
+        return failure
+    following = next_attempt(attempts, driver, attempts_max=attempts_max)
+    if following is None:
+        return replace(failure, is_given_up=True)
+    return replace(failure, following=replace(following, at=max(following.at, driver.heartbeat_at)))
+
+
+def _error(
+    seen: PipelineStatus, driver: DriverRow, stored: StoredFailure | None, attempts: Sequence[RestartRow]
+) -> ErrorRecord:
+    if seen.error and (own := own_error(driver, stored)):
+        return own
+    if seen.needs_recovery:
+        return replace(ErrorRecord.from_text(_FAILED_DRIVER.sub("", seen.needs_recovery)), revision=driver.revision)
+    if stored is not None and stored.error is not None:
+        return stored.error
+    return ErrorRecord.from_text(seen.error or (restart_error(attempts[-1]) if attempts else "the driver has failed"))

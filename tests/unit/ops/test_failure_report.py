@@ -1,0 +1,157 @@
+"""A driver's error is stored as data, outlasts its restarts, and is rendered by every view."""
+
+from dataclasses import replace
+
+import pytest
+from typer.testing import CliRunner
+
+from ops.cli.main import app
+from ops.drivers.restarts import Restarts
+from ops.drivers.supervision import NextAttempt
+from ops.machine.environment import settings_now
+from ops.observability.failure import Failure
+from ops.observability.lag import PipelineLag
+from ops.observability.report_text import report_text, timeline
+from ops.observability.verdict import Health, State, Verdict, verdicts
+from pipelines.config.secrets import Secrets
+from pipelines.delivery.base import Delivery, sink_failed
+from pipelines.driver.heartbeat import Heartbeat
+from pipelines.host.error_record import ErrorRecord, Frame
+from pipelines.script_runtime.hosting.failures import query_failure
+from pipelines.spark.root_cause import record_of
+from statestore.errors import Unavailable
+from tests.support.ops.dagster_world import living_driver, world
+from tests.support.ops.status_views import page_html, views
+from tests.support.waiting import await_
+
+__all__ = ["living_driver", "world"]
+TYPO = ErrorRecord("NameError", "no `amount`", "hourly", frames=(Frame("/jobs/shop.py", 10, "save", "print(amount)"),))
+TWO_PM = 14 * 3600.0
+
+
+@pytest.fixture
+def start(world):
+    """Starts the heartbeat of a running driver. `progressed` has each query's `has_progressed`."""
+    world.deploy("shop", desired="running")
+    started = []
+
+    def start(progressed, revision=2):
+        heartbeat = Heartbeat(
+            *("shop", world.registry, lambda: ("running", []), lambda: None),
+            deployed_at=world.registry.pipeline("shop").deployed_at,
+            revision=revision,
+            progress=lambda: {"queries": [{"query": name, "has_progressed": has} for name, has in progressed.items()]},
+        )
+        started.append(heartbeat)
+        heartbeat.start(metrics_port=None)
+        heartbeat.beat_now()
+        await_("a heartbeat", lambda: world.registry.driver("shop").state == "running")
+        return heartbeat
+
+    yield start
+    for heartbeat in started:
+        heartbeat.end("stopped", "")
+
+
+def verdict_of(world):
+    return verdicts(settings_now(), world.registry)["shop"]
+
+
+def test_the_report_has_the_time_the_line_the_error_and_the_next_step():
+    error = replace(TYPO, revision=2, hint="correct it")
+    failure = Failure(error, TWO_PM + 120, TWO_PM + 90, following=NextAttempt(5, TWO_PM + 680))
+    verdict = Verdict("shop", State.FAILED, Health.FAILING, "Failing", "", PipelineLag(), None, failure=failure)
+    assert [
+        "shop is failing since 14:02 UTC, when revision 2 began. Attempt 5 follows in 80 s.",
+        "  query hourly, shop.py:10 in save",
+        "      print(amount)",
+        "  NameError: no `amount`",
+        "  Next: correct it",
+    ] == report_text(verdict, TWO_PM + 600).splitlines()
+
+
+def test_a_revision_that_ran_for_a_day_is_not_blamed():
+    failure = Failure(replace(TYPO, revision=2), TWO_PM + 86_400, TWO_PM, attempt=3)
+    expected = "failing since 14:00 UTC. Revision 2 began at 1970-01-01 14:00 UTC. Attempt 3 is in progress."
+    assert expected == timeline(failure, failure.since)
+
+
+def test_an_error_lasts_through_restarts_until_its_own_query_makes_progress(world, start):
+    driver, progressed, onsets = start({}), {"other": True, "hourly": False}, set()
+    for attempt in (1, 2):
+        driver.end("failed", "any words", cause=TYPO)
+        assert attempt == verdict_of(world).failure.following.number
+        claim = world.claim_restart("shop", "driver 7 failed: any words")
+        driver = start(progressed)
+        Restarts(world.registry.engine).end(claim)
+        failure = verdict_of(world).failure
+        assert (TYPO.frames, 2, attempt) == (failure.error.frames, failure.error.revision, failure.attempt)
+        onsets.add((failure.since, failure.revision_at))
+    assert 1 == len(onsets)
+    progressed["hourly"] = True
+    driver.beat_now()
+    await_("health", lambda: verdict_of(world).health is Health.OK)
+
+
+def test_a_new_revision_does_not_inherit_the_error(world, start):
+    start({}).end("failed", "any words", cause=TYPO)
+    world.claim_restart("shop", "driver 7 failed: any words")
+    start({"hourly": False}, revision=3)
+    assert verdict_of(world).failure is None
+
+
+def test_a_kill_for_memory_is_not_blamed_on_an_earlier_error(world, start):
+    start({}).end("failed", "any words", cause=TYPO)
+    start({"hourly": False})
+    world.registry.driver_died(world.registry.driver("shop"), "out of memory: killed by the kernel")
+    for view in views(settings_now(), world.registry, "shop"):
+        assert "killed by the kernel Next: give the pipeline more memory" in view and "NameError" not in view
+
+
+def test_the_report_says_when_no_attempt_follows(world, start, monkeypatch):
+    monkeypatch.setenv("ROLLFORWARD_RESTART_ATTEMPTS_MAX", "1")
+    Restarts(world.registry.engine).end(world.claim_restart("shop", "driver 7 died"))
+    start({}).end("failed", "any words", cause=TYPO)
+    assert "No attempt follows" in report_text(verdict_of(world))
+
+
+def test_an_error_stays_text_and_the_read_token_sees_none_of_it(world, start):
+    odd = "<script>\x1b[2J\0\ud800" + "x" * 5_000
+    frames = (Frame("<script>", 1, "<script>", odd),)
+    start({}).end("failed", "<script>", cause=ErrorRecord("<script>", odd, "<script>", odd, frames, {"topic": odd}))
+    for view in views(settings_now(), world.registry, "shop"):
+        assert "<script>\\x1b[2J" in view and "\x1b" not in view
+    assert "<script>" not in page_html(settings_now())
+    assert "script&gt;" not in page_html(settings_now(), shows_errors=False)
+
+
+@pytest.mark.parametrize("command", ["status", "top --once", "logs shop"])
+def test_the_other_commands_show_the_users_line(world, start, command):
+    start({}).end("failed", "any words", cause=TYPO)
+    (world.home / "logs").mkdir(exist_ok=True)
+    (world.home / "logs" / "shop-driver.log").write_text("\tat org.apache\n" * 100)
+    shown = CliRunner().invoke(app, command.split(), catch_exceptions=False).stdout.partition("org.apache")[0]
+    assert all(part in shown for part in ("query hourly", "shop.py", "in save", TYPO.summary))
+
+
+def test_the_secrets_of_the_sink_and_of_the_script_are_masked():
+    secrets = Secrets()
+    secrets.learn({"API_TOKEN": "of-the-script"})
+    error = sink_failed(ValueError("of-the-sink, of-the-script"), Delivery("id", 0, ()), ["of-the-sink"])
+    assert ErrorRecord("ValueError", "***, ***", "hourly") == record_of(query_failure(error, "hourly", secrets))
+
+
+@pytest.mark.parametrize(("inner", "hint"), [("", "run `this`"), ("run `that`", "run `that`")])
+def test_the_text_of_an_older_driver_is_read_whatever_it_quotes(inner, hint):
+    sink = Unavailable("the sink failed", batch=3, cause="Error: `amount` is unknown; try `total`", hint=inner)
+    text = str(Unavailable("batch failed", query="q", error=sink, hint="run `this`"))
+    message = "batch failed: the sink failed: Error: `amount` is unknown; try `total`"
+    assert ErrorRecord("", message, "q", hint, details={"batch": "3"}) == ErrorRecord.from_text(text)
+
+
+def test_a_busy_batch_that_is_overdue_has_its_own_cause(world, living_driver):
+    world.deploy("shop")
+    facts = {"query": "q", "open_s": 90_000, "usual_batch_s": 1, "line": "shop.py:7 in save"}
+    world.driver_row("shop", living_driver, progress={"queries": [facts]})
+    shown = CliRunner().invoke(app, ["status", "shop"], catch_exceptions=False).stdout
+    assert shown.startswith("shop is running, in an overdue batch.") and facts["line"] in shown
