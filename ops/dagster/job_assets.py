@@ -68,7 +68,7 @@ def job_assets(pipelines: Sequence[Deployed]) -> list[dg.AssetsDefinition]:
                     if starts:
                         metadata = status.job_metadata(pipeline, now)
                         yield dg.MaterializeResult(
-                            asset_key=key, metadata=metadata, data_version=dg.DataVersion(now.state)
+                            asset_key=key, metadata=metadata, data_version=dg.DataVersion(now.state.value)
                         )
                     if key in checked:
                         yield dg.AssetCheckResult(asset_key=key, **status.running_check(now))

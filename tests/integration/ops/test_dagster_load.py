@@ -19,7 +19,7 @@ from ops.dagster.remote import changes
 from ops.dagster.reported import InstanceHistory
 from ops.machine.environment import settings_now
 from ops.observability.lag import PipelineLag
-from ops.observability.verdict import verdicts
+from ops.observability.verdict import State, verdicts
 from tests import ROOT
 from tests.support.ops.dagster_world import instance, living_driver, world
 
@@ -119,7 +119,7 @@ def test_a_component_gets_a_new_state_at_once_and_a_new_lag_with_the_heartbeat(
     world.add_batches("sales", 1, first=1)
     assert {"cities": 1} == after(70, lag=PipelineLag(offsets=500, seconds=3))
     assert {"job": 1, "all-pipelines": 1, "cities_store": 1} == after(300)
-    assert {"job": 2, "all-pipelines": 1} == after(10, state="failed", headline="Failing", cause="Down for 1 s")
+    assert {"job": 2, "all-pipelines": 1} == after(10, state=State.FAILED, headline="Failing", cause="Down for 1 s")
     assert {} == after(10, cause="Down for 11 s")
     assert 2 == after(10, cause="The disk is full")["job"]
 
