@@ -13,6 +13,7 @@ _PIPELINES = "tests/integration/pipelines"
 _PRIVATE_API = (
     f"{_PIPELINES}/test_spark_adapters.py",
     f"{_PIPELINES}/scripts/test_catalyst.py",
+    f"{_PIPELINES}/scripts/test_spark_guard.py",
     f"{_PIPELINES}/scripts/test_outages.py::test_a_rate_limit_costs_one_refused_call_and_no_row",
     f"{_PIPELINES}/scripts/test_outages.py::test_only_a_bad_record_becomes_a_dead_letter",
 )
