@@ -27,10 +27,12 @@ from ops.dagster.deployed import opened
 from ops.dagster.instance import instance_of
 from ops.dagster.jobs import JOBS, LAUNCH_OP, RECOVER_OP, LaunchConfig, RecoverConfig
 from ops.dagster.maintenance import COLLECT_OP, SNAPSHOT_OP, WORK_JOBS, WorkConfig
+from ops.dagster.reported_failures import ReportedFailures
 from ops.dagster.runs import PIPELINE_TAG, InstanceRuns, Runs
 from ops.machine.environment import settings_now
 from ops.observability.runbooks import FOLDER, pointer
 from pipelines.config.settings import Settings
+from pipelines.metastore.registry import Registry
 from statestore.errors import Unavailable
 
 ALERT_TAG = "rollforward/alert"
@@ -61,7 +63,7 @@ def tick(settings: Settings, runs: Runs) -> dg.SensorResult:
         requests: dict[str, dg.RunRequest] = {}
         known = registry.pipeline_names()
         for incident in incidents.waiting():
-            request = _request_for(runs, settings, incidents, incident, known, requests)
+            request = _request_for(runs, settings, incidents, incident, known, requests, registry)
             if request is not None:
                 requests[incident["pipeline"]] = request
         for incident in incidents.over():
@@ -96,6 +98,7 @@ def _request_for(
     incident: Mapping[str, Any],
     known: list[str],
     asked: Container[str],
+    registry: Registry,
 ) -> dg.RunRequest | None:
     """The Dagster run request for an incident without a recorded run, or None if no run should start now.
 
@@ -118,6 +121,9 @@ def _request_for(
         return None
     route = route_of(routes_of(settings), incident["labels"])
     restart = route is not None and route.restart
+    if incident["job"] == RECOVER and not restart and _is_reported(registry, pipeline):
+        incidents.finish(incident["id"], "an earlier run has reported this failure")
+        return None
     tags = {PIPELINE_TAG: pipeline, ALERT_TAG: key, "rollforward/alertname": incident["name"]}
     return dg.RunRequest(
         run_key=key,
@@ -125,6 +131,13 @@ def _request_for(
         run_config=dg.RunConfig(ops=_config(incident, restart=restart)),
         tags=tags,
     )
+
+
+def _is_reported(registry: Registry, pipeline: str) -> bool:
+    """Whether a failed run shows that the pipeline is down. The `reconcile` sensor then follows it until it recovers."""
+    deployments = {deployed_at for name, deployed_at in ReportedFailures(registry.engine).all() if name == pipeline}
+    row = registry.find(pipeline) if deployments else None
+    return row is not None and row.deployed_at in deployments
 
 
 def _linked(runs: Runs, settings: Settings, incidents: Incidents, incident: Mapping[str, Any]) -> bool:

@@ -21,13 +21,18 @@ def as_dagster_failure() -> Iterator[None]:
     try:
         yield
     except RollforwardError as error:
-        fields = {**error.fields, **({"hint": error.hint} if error.hint else {})}
-        runbook = {"runbook": pointer(page)} if (page := page_of(error)) else {}
-        raise _failure(error, {**fields, **runbook}) from error
+        raise failure_of(error) from error
     except SQLAlchemyError as error:
         raise _failure(unavailable(error), {}) from error
     except InfraError as error:
         raise _failure(error, {**error.facts, "hint": error.hint}) from error
+
+
+def failure_of(error: RollforwardError, description: str = "") -> dg.Failure:
+    """The error as a `Failure`, with its hint and runbook. The description is the error's text by default."""
+    fields = {**error.fields, **({"hint": error.hint} if error.hint else {})}
+    runbook = {"runbook": pointer(page)} if (page := page_of(error)) else {}
+    return _failure(error, {**fields, **runbook}, description)
 
 
 class Failures:
@@ -59,6 +64,6 @@ class Failures:
             raise self._errors[0]
 
 
-def _failure(error: Exception, fields: dict[str, object]) -> dg.Failure:
+def _failure(error: Exception, fields: dict[str, object], description: str = "") -> dg.Failure:
     metadata = {name: value if isinstance(value, int | float | str) else str(value) for name, value in fields.items()}
-    return dg.Failure(description=str(error), metadata={"error": type(error).__name__, **metadata}, allow_retries=False)
+    return dg.Failure(description or str(error), {"error": type(error).__name__, **metadata}, allow_retries=False)

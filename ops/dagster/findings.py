@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -155,8 +154,3 @@ def _tail(settings: Settings, name: str) -> str:
     except Unavailable as error:
         return f"(the log cannot be read: {error.message})"
     return "" if found is None else found.text[-_LOG_LENGTH_MAX:].rstrip("\n")
-
-
-def seconds_since(moment: float) -> float:
-    """Seconds elapsed since a Unix time, never negative."""
-    return round(max(0.0, time.time() - moment), 2)

@@ -2,6 +2,9 @@
 
 An incident is one action that is due for one driver process. It gets one run, and another only if it is still due after
 that run. A restart that an agent or the watcher has made gets a run too, which only reports it.
+
+Once a run has failed, further crashes belong to the same incident. It gets a run for each hour that it lasts, and one
+when the pipeline has recovered.
 """
 
 from __future__ import annotations
@@ -9,6 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from ops.dagster.recovery_outcome import Outcome, outcome_of
+from ops.dagster.reported_failures import REMINDER_S
+from ops.drivers.claims import LAUNCHES
 from ops.drivers.restarts import Action, RestartRow
 from ops.drivers.supervision import Observer, Situation, backoff_s, decide
 from pipelines.metastore.registry import RUNNING
@@ -16,6 +22,8 @@ from pipelines.metastore.registry import RUNNING
 _KEYS = {Action.START: "launch", Action.REPLACE: "recover", Action.STOP: "stop"}
 # A run that fails before it has reported a restart, as while the service is down, is requested again after this long.
 REPORT_AGAIN_S = 300.0
+# In a crash loop, an agent or the watcher gets this long to make an attempt that is due, so that it needs no run.
+LOOP_GRACE_S = 15.0
 
 
 @dataclass(frozen=True)
@@ -39,6 +47,7 @@ class SensorState:
     `tries` counts the runs for `incident`, the key of the latest one. `requested_at` is when the last was requested.
     `stopping_since` is when a driver was first seen that should be stopped. `restarted_at` is the
     time of the latest restart by an agent or the watcher for which a run was requested, at `report_requested_at`.
+    `due_since` is when the next attempt of a crash loop was first seen to be due.
     """
 
     incident: str = ""
@@ -47,6 +56,7 @@ class SensorState:
     stopping_since: float | None = None
     restarted_at: float = 0.0
     report_requested_at: float = 0.0
+    due_since: float | None = None
 
 
 @dataclass(frozen=True)
@@ -63,23 +73,33 @@ class TickOutcome:
 
 
 def next_run(
-    situation: Situation, memory: SensorState, restarts: Sequence[RestartRow] = (), agent_down: str = ""
+    situation: Situation,
+    memory: SensorState,
+    restarts: Sequence[RestartRow] = (),
+    agent_down: str = "",
+    failed_at: float | None = None,
 ) -> TickOutcome:
     """The run that the pipeline needs now, if any.
 
     `restarts` are those that no run has reported yet. `agent_down` says why its agent cannot take requests.
+    `failed_at` is the time of its latest failed run, unless a later one has shown its recovery.
     """
     status, driver, now = situation.status, situation.driver, situation.now
     is_stopping = status.alive and status.desired != RUNNING
     memory = replace(memory, stopping_since=(memory.stopping_since or now) if is_stopping else None)
     decision = decide(situation, Observer(seen_s=now - (memory.stopping_since or now)))
+    is_loop = failed_at is not None and decision.action in LAUNCHES and bool(situation.attempts)
+    memory = replace(memory, due_since=(memory.due_since or now) if is_loop else None)
     if situation.in_progress:
         return TickOutcome(decision.reason, memory)
-    if new := [restart for restart in restarts if restart.detected_at > memory.restarted_at]:
-        return _report(new, memory, now)
-    if restarts and now >= memory.report_requested_at + REPORT_AGAIN_S:
-        again = _report(restarts, memory, now)
-        return replace(again, run_key=f"{again.run_key}-again-{now:.0f}")
+    report = _first_report(restarts, memory, now) if failed_at is None else _follow_up(situation, memory, failed_at)
+    if report is not None:
+        return report
+    if memory.due_since is not None:
+        if now < max(memory.due_since, situation.attempts[-1].detected_at) + LOOP_GRACE_S:
+            return TickOutcome(decision.reason, memory)
+        # Only a recovery run makes several attempts.
+        decision = replace(decision, action=Action.REPLACE)
     if decision.action is Action.WAIT:
         return TickOutcome(decision.reason, memory)
     if agent_down:
@@ -94,6 +114,38 @@ def next_run(
     memory = replace(memory, incident=key, tries=tries + 1, requested_at=now)
     run_key = f"{key}-try-{tries + 1}" if tries else key
     return TickOutcome(decision.reason, memory, Incident(decision.action, key, decision.reason), run_key)
+
+
+def _first_report(restarts: Sequence[RestartRow], memory: SensorState, now: float) -> TickOutcome | None:
+    if new := [restart for restart in restarts if restart.detected_at > memory.restarted_at]:
+        return _report(new, memory, now)
+    if restarts and now >= memory.report_requested_at + REPORT_AGAIN_S:
+        again = _report(restarts, memory, now)
+        return replace(again, run_key=f"{again.run_key}-again-{now:.0f}")
+    return None
+
+
+def _follow_up(situation: Situation, memory: SensorState, failed_at: float) -> TickOutcome | None:
+    """The run that ends an open incident, or that shows after an hour that it goes on. None if neither is due."""
+    status, now = situation.status, situation.now
+    outcome = outcome_of(situation, failed_at)
+    # A driver that lasts longer than the backoff is replaced at once, so no tick may see it down.
+    has_failed_again = outcome is Outcome.FAILED or any(row.detected_at > failed_at for row in situation.attempts)
+    # The first attempt after a stop gets its chance.
+    is_new_start = not situation.attempts and decide(situation, Observer()).action in LAUNCHES
+    if outcome is Outcome.RECOVERED:
+        reason = "has recovered"
+    elif has_failed_again and not is_new_start and status.desired == RUNNING and now >= failed_at + REMINDER_S:
+        reason = "is still failing"
+    else:
+        return None
+    key = run_key = f"follow-up-{status.pipeline}-{failed_at}"
+    if memory.report_requested_at > failed_at:
+        if now < memory.report_requested_at + REPORT_AGAIN_S:
+            return None
+        run_key = f"{key}-again-{now:.0f}"
+    incident = Incident(Action.REPLACE, key, f"{status.pipeline} {reason}", is_handled=True)
+    return TickOutcome(reason, replace(memory, report_requested_at=now), incident, run_key)
 
 
 def _report(restarts: Sequence[RestartRow], memory: SensorState, now: float) -> TickOutcome:

@@ -16,6 +16,7 @@ from pydantic import Field
 from ops.dagster.deployed import current
 from ops.dagster.failure import as_dagster_failure
 from ops.dagster.recovery import StartupLogger, recover, report_restarts, spark_page
+from ops.dagster.recovery_watch import RecoveryWatch
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import LAUNCH_JOB, PRIORITIES, RECOVER_JOB, STOP_JOB, tag_run
 from ops.drivers import control
@@ -28,7 +29,9 @@ from pipelines.metastore.registry import RUNNING, STOPPED, Registry
 from statestore.runtime.clock import Deadline
 
 LAUNCH_OP, STOP_OP, RECOVER_OP = "launch", "stop", "recover"
-_TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": "3600"}
+_TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0"}
+# A start may include a long restore.
+_RUNTIME_MAX_S = {LAUNCH_JOB: 86_400, RECOVER_JOB: 86_400, STOP_JOB: 3600}
 START_TIMEOUT = "Seconds to wait until the driver is running. A restore of its stores that advances extends the wait."
 _POLL_S = 2.0
 _LINKED = "The pipeline's job asset links here with the configuration filled in."
@@ -93,7 +96,8 @@ def launch(context: dg.OpExecutionContext, config: LaunchConfig) -> dict[str, An
             set_desired_state(config.pipeline, RUNNING, settings_now(), registry)
         elif (claim := _claim(context.log, registry, config, LAUNCHES)) is None:
             return {"pipeline": config.pipeline, "skipped": True}
-        with carrying_out(settings_now(), registry, claim):
+        watch = RecoveryWatch(context, settings_now(), registry, registry.pipeline(config.pipeline), config.timeout_s)
+        with watch.reporting_failure(), carrying_out(settings_now(), registry, claim):
             pid = start_driver(context.log, registry, config.pipeline, timeout_s=config.timeout_s)
         context.add_output_metadata({"driver pid": pid, **spark_page(registry, config.pipeline)})
         return {"pipeline": config.pipeline, "pid": pid}
@@ -163,7 +167,7 @@ def recover_op(context: dg.OpExecutionContext, config: RecoverConfig) -> dict[st
     tag_run(context, config.pipeline)
     with as_dagster_failure():
         if config.report_only:
-            return report_restarts(context, config.pipeline, reason=config.reason)
+            return report_restarts(context, config.pipeline, reason=config.reason, timeout_s=config.timeout_s)
         return recover(
             context,
             config.pipeline,
@@ -177,7 +181,7 @@ def recover_op(context: dg.OpExecutionContext, config: RecoverConfig) -> dict[st
 
 
 def _tags(job: str) -> dict[str, str]:
-    return {**_TAGS, "dagster/priority": str(PRIORITIES[job])}
+    return {**_TAGS, "dagster/priority": str(PRIORITIES[job]), "dagster/max_runtime": str(_RUNTIME_MAX_S[job])}
 
 
 @dg.job(

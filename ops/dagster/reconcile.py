@@ -18,6 +18,7 @@ from ops.dagster.incidents import Incident, SensorState, TickOutcome, next_run
 from ops.dagster.instance import instance_of
 from ops.dagster.jobs import JOBS, LAUNCH_OP, RECOVER_OP, STOP_OP, LaunchConfig, RecoverConfig, StopConfig
 from ops.dagster.reported import EVERY_TICK_S
+from ops.dagster.reported_failures import ReportedFailures
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import LAUNCH_JOB, PIPELINE_TAG, RECOVER_JOB, STOP_JOB, runs_in_progress
 from ops.drivers.claims import observe
@@ -59,6 +60,7 @@ def tick(settings: Settings, runs: Mapping[str, dg.DagsterRun], cursor: str | No
     with opened(settings) as registry:
         # Read the restarts before the launches, so that one that has just begun is not reported without its outcome.
         restarts = Restarts(registry.engine).unreported()
+        failures = ReportedFailures(registry.engine).all()
         agents = read_group(registry, settings.agent)
         # This comes after reading the runs, so that it includes the effects of any run that has just ended.
         situations = observe(settings, registry, {pipeline.name: pipeline.deployed_at for pipeline in pipelines})
@@ -67,7 +69,8 @@ def tick(settings: Settings, runs: Mapping[str, dg.DagsterRun], cursor: str | No
         busy = situation.busy if run is None else f"has a run in progress: {run.job_name} {run.run_id[:8]}"
         handled = restarts.get((name, situation.deployed_at), [])
         memory = memories.get(name, SensorState())
-        decisions[name] = next_run(replace(situation, busy=busy), memory, handled, agents.problem(name))
+        failed_at = failures.get((name, situation.deployed_at))
+        decisions[name] = next_run(replace(situation, busy=busy), memory, handled, agents.problem(name), failed_at)
     requests = [_request(name, d.incident, d.run_key, now) for name, d in decisions.items() if d.incident]
     cursor = json.dumps({name: asdict(decision.memory) for name, decision in decisions.items()})
     if requests:

@@ -4,19 +4,24 @@
     2 plan       estimate each task's recovery; if a task cannot be recovered, fail the run and start nothing
     3 stop       kill a hung driver, and store servers that a dead one left
     4 start      start a new detached driver, and log each task's recovery as it finishes
-    5 report     record the executed plans on the run and on every store asset
+    5 watch      wait until every query has made progress; otherwise fail the run with the pipeline's report
+    6 report     record the executed plans on the run and on every store asset
 
 The detached driver performs the recovery. So a run that is killed at any step can be repeated, and one that is killed
 after step 4 has already done its work.
 
 An agent or the local stack's watcher usually restarts a driver before a run can. A sensor's run therefore claims the
 restart before step 3 (`ops.drivers.claims`), and otherwise only reports what the other did.
+
+Where only Dagster restarts the driver, a run per attempt would fail every few minutes. So within an hour of a failed run,
+a sensor's run repeats steps 2 to 5 itself.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import dagster as dg
@@ -29,20 +34,20 @@ from ops.dagster.findings import (
     plan_text,
     plans_markdown,
     query_of,
-    seconds_since,
     summary,
 )
-from ops.dagster.restart_report import await_first_batch, reports_of, restart_tags
+from ops.dagster.recovery_watch import RecoveryWatch
+from ops.dagster.restart_report import RestartReport, await_first_batch, reports_of, restart_tags
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.drivers import control
 from ops.drivers.claims import LAUNCHES, carrying_out, claim_for_run
 from ops.drivers.restarts import DAGSTER, Restarts
-from ops.drivers.supervision import Observer
+from ops.drivers.supervision import Observer, Situation
 from ops.machine.environment import settings_now
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh, set_desired_state
 from pipelines.metastore.registry import RUNNING, Registry
-from statestore.errors import RollforwardError, Unavailable, Unrecoverable
+from statestore.errors import RollforwardError, Unrecoverable
 
 _POLL_S = 0.5
 _GAP = "seconds without output"
@@ -51,6 +56,8 @@ _GAP = "seconds without output"
 _ESTIMATE_TIMEOUT_S = 10.0
 # How long a driver that an alert reports as stuck gets to shut down cleanly.
 _END_S = 10.0
+# The restarts of a crash loop are alike, so a run logs only the last ones.
+_RESTARTS_LOGGED = 3
 
 
 class StartupLogger:
@@ -100,7 +107,7 @@ def recover(
 ) -> dict[str, Any]:
     """Recover a pipeline: diagnose it, plan each task's recovery, kill the old driver, start a new one and report.
 
-    `dry_run` stops after the plan. If this raises a `RollforwardError`, the driver may still be starting.
+    `dry_run` stops after the plan. If this fails, the driver may still be starting.
     """
     settings = settings_now()
     detected = detected_at or time.time()
@@ -119,82 +126,125 @@ def recover(
             context.log.info(f"Skipped: {pipeline} was stopped after this run was requested")
             return {"pipeline": pipeline, "skipped": True}
         require_lasting_machine(context.instance)
-        attempt = None
-        if only_if_desired:
-            observer = Observer(alert=reason, alert_at=restart_if_older_than)
-            attempt, why = claim_for_run(settings, registry, pipeline, LAUNCHES, observer, timeout_s=timeout_s)
-            if attempt is None:
-                context.log.info(f"This run starts no driver: {pipeline} {why}")
-                return _report_restarts(context, registry, pipeline, reason) or {"pipeline": pipeline, "skipped": True}
-        watcher = StartupLogger(context.log.info, registry, pipeline)
-        with carrying_out(settings, registry, attempt):
-            _require_recoverable(estimated, pipeline)
-            # Diagnose again: the estimate takes seconds, in which another driver may have started.
-            fresh = diagnose(settings, registry, pipeline)
-            if started_before(fresh, restart_if_older_than):
-                context.log.info(f"Stopping driver {fresh.status.pid}, which started before the alert fired")
-                control.end_driver(registry, pipeline, timeout_s=_END_S)
-            for pid in kill_leftover_servers(findings):
-                context.log.info(f"Killed store server {pid}, which the dead driver left behind")
-            if not only_if_desired:
-                set_desired_state(pipeline, RUNNING, settings, registry)
-            pid = control.launch(settings, registry, pipeline, timeout_s=timeout_s, on_progress=watcher)
-        watcher.poll()
-        if attempt is None and (found := _report_restarts(context, registry, pipeline, reason)):
-            return found
-        seconds = seconds_since(detected)
-        if pid == fresh.status.pid and not watcher.plans:
-            context.log.info(f"Nothing to recover: driver {pid} was already running")
-            context.add_output_metadata(metadata)
-            return {"pipeline": pipeline, "pid": pid, "seconds": seconds, "plans": []}
-        context.log.info(f"Driver {pid} is running, {seconds} s after the failure was detected")
-        output_s, gap_s = _first_output(settings, registry, pipeline, detected)
-        tags = restart_tags(cause, actor=DAGSTER, plans=watcher.plans, gap_s=gap_s)
-        context.instance.add_run_tags(context.run_id, tags)
-        metadata["summary"] = dg.MetadataValue.md(
-            summary(findings, reason, watcher.plans, seconds=seconds, output=output_s)
-        )
-        if gap_s is not None:
-            metadata[_GAP] = gap_s
-        _report(context, registry, pipeline, watcher.plans, reason=reason, seconds=seconds, metadata=metadata)
-        return {"pipeline": pipeline, "pid": pid, "seconds": seconds, "plans": watcher.plans}
+        watch = RecoveryWatch(context, settings, registry, registry.pipeline(pipeline), timeout_s)
+        observer = Observer(alert=reason, alert_at=restart_if_older_than)
+        with watch.reporting():
+            launch, situation = _restart_until_recovered(watch, observer, estimated, is_manual=not only_if_desired)
+            is_claimed = only_if_desired and launch is not None
+            if not is_claimed and (found := _report_restarts(context, registry, situation, reason)):
+                return found
+            if launch is None:
+                return {"pipeline": pipeline, "skipped": True}
+            seconds = round(max(0.0, launch.running_at - detected), 2)
+            if launch.is_new:
+                context.log.info(f"Driver {launch.pid} is running, {seconds} s after the failure was detected")
+                _log_restarts(context, registry, situation)
+                output_s, gap_s = _first_output(registry, pipeline, detected)
+                tags = restart_tags(cause, actor=DAGSTER, plans=launch.plans, gap_s=gap_s)
+                context.instance.add_run_tags(context.run_id, tags)
+                text = summary(findings, reason, launch.plans, seconds=seconds, output=output_s)
+                metadata |= {"summary": dg.MetadataValue.md(text)} | ({} if gap_s is None else {_GAP: gap_s})
+                _report(context, registry, pipeline, launch.plans, reason=reason, seconds=seconds, metadata=metadata)
+            else:
+                context.log.info(f"Nothing to recover: driver {launch.pid} was already running")
+                context.add_output_metadata(metadata)
+            return {"pipeline": pipeline, "pid": launch.pid, "seconds": seconds, "plans": launch.plans}
 
 
-def report_restarts(context: dg.OpExecutionContext, pipeline: str, *, reason: str) -> dict[str, Any]:
-    """Report the pipeline's restarts by an agent or the watcher that no run shows yet. Starts no driver.
+@dataclass(frozen=True)
+class _Launch:
+    """A driver that a run has started, or has found running."""
 
-    Raises `Unavailable` if the last of them failed.
-    """
-    with current(settings_now()) as registry:
-        found = _report_restarts(context, registry, pipeline, reason)
-    if found is None:
-        context.log.info(f"Skipped: another run has reported the restart of {pipeline}")
-    return found or {"pipeline": pipeline, "skipped": True}
+    pid: int
+    plans: list[dict[str, Any]]
+    running_at: float
+    is_new: bool
+
+
+def _restart_until_recovered(
+    watch: RecoveryWatch, observer: Observer, estimated: list[dict[str, Any]], *, is_manual: bool
+) -> tuple[_Launch | None, Situation]:
+    while True:
+        try:
+            return _restart(watch, observer, estimated, is_manual=is_manual), watch.await_recovery()
+        except RollforwardError as error:
+            if is_manual or not watch.await_next_attempt(observer):
+                raise
+            watch.context.log.warning(f"This run continues, because an earlier one has shown the failure: {error}")
+        estimated = _estimate(watch.context, watch.settings, watch.registry, watch.pipeline.name)
+
+
+def _restart(
+    watch: RecoveryWatch, observer: Observer, estimated: list[dict[str, Any]], *, is_manual: bool
+) -> _Launch | None:
+    """Steps 3 and 4. Returns None if the restart that a sensor has requested is not due."""
+    log, settings, registry, pipeline = watch.context.log, watch.settings, watch.registry, watch.pipeline.name
+    attempt = None
+    if not is_manual:
+        attempt, why = claim_for_run(settings, registry, pipeline, LAUNCHES, observer, timeout_s=watch.timeout_s)
+        if attempt is None:
+            log.info(f"This run starts no driver: {pipeline} {why}")
+            return None
+    startup = StartupLogger(log.info, registry, pipeline)
+    with carrying_out(settings, registry, attempt):
+        _require_recoverable(estimated, pipeline)
+        # Diagnose again: the estimate takes seconds, in which another driver may have started.
+        fresh = diagnose(settings, registry, pipeline)
+        if started_before(fresh, observer.alert_at):
+            log.info(f"Stopping driver {fresh.status.pid}, which started before the alert fired")
+            control.end_driver(registry, pipeline, timeout_s=_END_S)
+        for pid in kill_leftover_servers(fresh):
+            log.info(f"Killed store server {pid}, which the dead driver left behind")
+        if is_manual:
+            set_desired_state(pipeline, RUNNING, settings, registry)
+        pid = control.launch(settings, registry, pipeline, timeout_s=watch.timeout_s, on_progress=startup)
+    startup.poll()
+    return _Launch(pid, startup.plans, time.time(), is_new=pid != fresh.status.pid or bool(startup.plans))
+
+
+def report_restarts(context: dg.OpExecutionContext, pipeline: str, *, reason: str, timeout_s: float) -> dict[str, Any]:
+    """Wait for the outcome of what an agent, the watcher or an operator has done, and report it. Starts no driver."""
+    settings = settings_now()
+    with current(settings) as registry:
+        if (row := registry.find(pipeline)) is None:
+            context.log.info(f"Skipped: {pipeline} was dropped after this run was requested")
+            return {"pipeline": pipeline, "skipped": True}
+        context.instance.add_run_tags(context.run_id, restart_tags(reason))
+        watch = RecoveryWatch(context, settings, registry, row, timeout_s)
+        with watch.reporting():
+            recovered = watch.await_recovery()
+            found = _report_restarts(context, registry, recovered, reason)
+        context.log.info(f"{pipeline} has recovered, with revision {row.revision}")
+    return found or {"pipeline": pipeline, "pid": recovered.status.pid}
+
+
+def _log_restarts(context: dg.OpExecutionContext, registry: Registry, recovered: Situation) -> RestartReport | None:
+    """Log the restarts by an agent or the watcher that no successful run shows yet, and return the last one."""
+    history, pipeline = Restarts(registry.engine), recovered.status.pipeline
+    # A restart since the recovery gets its own run.
+    newest = 0 if recovered.latest is None else recovered.latest.id
+    restarts = [row for row in history.unreported().get((pipeline, recovered.deployed_at), []) if row.id <= newest]
+    if not restarts:
+        return None
+    await_first_batch(registry, pipeline)
+    reports = reports_of(registry, restarts[-_RESTARTS_LOGGED:])
+    for report in reports:
+        context.log.info(report.text())
+    history.mark_reported(restarts)
+    return reports[-1]
 
 
 def _report_restarts(
-    context: dg.OpExecutionContext, registry: Registry, pipeline: str, reason: str
+    context: dg.OpExecutionContext, registry: Registry, recovered: Situation, reason: str
 ) -> dict[str, Any] | None:
-    history, row = Restarts(registry.engine), registry.find(pipeline)
-    restarts = None if row is None else history.unreported().get((pipeline, row.deployed_at))
-    if not restarts:
+    """Report the restart by an agent or the watcher that has led to the recovery. Returns None if none has."""
+    pipeline = recovered.status.pipeline
+    last = _log_restarts(context, registry, recovered)
+    if last is None or last.restart.error:
         return None
-    if len(restarts) > 1 and restarts[-1].ended_at is None:
-        # That one began after this run was requested. It gets its own run, when its outcome is known.
-        reports = reports_of(registry, restarts)[:-1]
-    else:
-        if not restarts[-1].error:
-            await_first_batch(settings_now(), registry, pipeline)
-        reports = reports_of(registry, restarts)
-    for report in reports:
-        context.log.info(report.text())
-    history.mark_reported(report.restart for report in reports)
-    last = reports[-1]
     actor, seconds = last.restart.actor, last.seconds or 0.0
     tags = restart_tags(last.restart.cause, actor=actor, plans=last.plans, gap_s=last.gap_s)
     context.instance.add_run_tags(context.run_id, tags)
-    if last.restart.error:
-        raise Unavailable("the driver could not be restarted", pipeline=pipeline, by=actor, error=last.restart.error)
     metadata: dict[str, Any] = {"summary": dg.MetadataValue.md(last.markdown()), "restarted by": actor}
     if last.gap_s is not None:
         metadata[_GAP] = last.gap_s
@@ -233,11 +283,9 @@ def started_before(findings: Diagnosis, since: float) -> bool:
     return findings.status.alive and driver is not None and driver.started_at < since
 
 
-def _first_output(
-    settings: Settings, registry: Registry, pipeline: str, detected: float
-) -> tuple[float | None, float | None]:
+def _first_output(registry: Registry, pipeline: str, detected: float) -> tuple[float | None, float | None]:
     """Seconds until the new driver's first batch: from the detection, and from the batch before. None without a batch."""
-    await_first_batch(settings, registry, pipeline)
+    await_first_batch(registry, pipeline)
     driver = registry.driver(pipeline)
     before, after = registry.batches_around(pipeline, detected if driver is None else driver.started_at)
     if after is None:

@@ -11,14 +11,11 @@ from ops.dagster import markdown
 from ops.dagster.findings import plan_text, strategies_text
 from ops.drivers import control
 from ops.drivers.restarts import RestartRow
-from ops.observability.lag import measure_lags
-from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry
 from statestore.runtime.clock import Deadline
 
 _POLL_S = 0.5
-# How long a report waits for a new driver's first batch: without unread input, and with it.
-_IDLE_WAIT_S, _BACKLOG_WAIT_S = 5.0, 120.0
+_BATCH_WAIT_S = 5.0
 _TAG_LENGTH_MAX = 200
 # The other recovery strategies begin with the local store.
 _STATE_SOURCES = {"snapshot": "snapshot", "full replay": "changelog replay"}
@@ -85,26 +82,13 @@ def restart_tags(
     return {tag: value[:_TAG_LENGTH_MAX] for tag, value in values.items() if value}
 
 
-def await_first_batch(settings: Settings, registry: Registry, pipeline: str) -> None:
-    """Wait for the first batch of the pipeline's driver, unless it has no input or fails."""
-    first = registry.driver(pipeline)
-
-    def is_pending() -> bool:
-        status = control.status(registry, pipeline)
-        if first is None or status.pid != first.pid or not control.is_up(status):
-            return False
-        return registry.batches_around(pipeline, first.started_at)[1] is None
-
-    def wait(seconds: float) -> None:
-        deadline = Deadline(seconds)
-        while is_pending() and not deadline.has_passed:
-            time.sleep(_POLL_S)
-
-    wait(_IDLE_WAIT_S)
-    if is_pending():
-        lag = measure_lags(settings, registry, [registry.pipeline(pipeline)])[pipeline]
-        # A driver reports a batch shortly after its commit, which may just have ended the lag.
-        wait(_BACKLOG_WAIT_S if lag.offsets else 2 * _POLL_S)
+def await_first_batch(registry: Registry, pipeline: str) -> None:
+    """Wait briefly for the first batch of a driver that has recovered, so that the gap in output can be reported."""
+    driver, deadline = registry.driver(pipeline), Deadline(_BATCH_WAIT_S)
+    while driver is not None and control.is_alive(driver) and not deadline.has_passed:
+        if registry.batches_around(pipeline, driver.started_at)[1] is not None:
+            return
+        time.sleep(_POLL_S)
 
 
 def reports_of(registry: Registry, restarts: Sequence[RestartRow]) -> list[RestartReport]:

@@ -117,6 +117,7 @@ def claim_for_run(
     """Claim one of `actions` for a Dagster run, if it is still due. Returns the claim's id or None, and the reason.
 
     It first waits for another supervisor's action to end, and raises `Unavailable` if that takes over `timeout_s`.
+    The timeout does not run while a restore advances.
     """
     deadline = Deadline(timeout_s)
     while situation := observe(settings, registry, {name: registry.pipeline(name).deployed_at}).get(name):
@@ -126,6 +127,8 @@ def claim_for_run(
                 return number, decision.reason
         elif not situation.in_progress:
             return None, decision.reason
+        elif situation.is_restoring:
+            deadline.restart()
         elif deadline.has_passed:
             raise Unavailable(f"the pipeline {decision.reason}", pipeline=name, seconds=timeout_s)
         time.sleep(_POLL_S)

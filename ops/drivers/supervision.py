@@ -18,7 +18,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ops.drivers.driver_status import PipelineStatus
+from ops.drivers.driver_status import PipelineStatus, is_up
+from ops.drivers.recovery_status import running_restore
 from ops.drivers.restarts import STEADY_S, Action, RestartRow
 from pipelines.metastore.progress import Condition, judge, progress_of
 from pipelines.metastore.registry import DEAD, RUNNING, STOPPED, DriverRow
@@ -65,6 +66,12 @@ class Situation:
     def in_outage(self) -> bool:
         """Whether the driver has failed because of a dependency."""
         return self.driver is not None and self.driver.is_transient
+
+    @property
+    def is_restoring(self) -> bool:
+        """Whether a live driver is in a restore that advances."""
+        restore = running_restore(self.driver) if is_up(self.status) else None
+        return restore is not None and not restore.is_stuck
 
     @property
     def ends_count(self) -> bool:

@@ -177,7 +177,9 @@ def test_a_sensor_run_never_changes_the_desired_state(
     done: list[str] = []
     for module in (recovery, jobs, control):
         monkeypatch.setattr(module, "set_desired_state", lambda *_: done.append("set_desired_state"))
-    monkeypatch.setattr(control, "launch", lambda *_, **__: done.append("launch") or 1)
+    monkeypatch.setattr(
+        control, "launch", lambda *_, **__: done.append("launch") or world.driver_row("sales", living_driver) or 1
+    )
     monkeypatch.setattr(control, "end_driver", lambda *_, **__: done.append("stop") or True)
     monkeypatch.setattr(recovery, "_estimate", lambda *_: [])
     monkeypatch.setattr(recovery, "await_first_batch", lambda *_: None)
@@ -289,7 +291,7 @@ def test_without_kafka_a_recovery_fails_and_says_so(world: World, instance: dg.D
 def test_jobs_have_no_retries_and_a_maximum_runtime() -> None:
     for job in JOBS:
         assert job.tags["dagster/max_retries"] == "0"
-        assert float(job.tags["dagster/max_runtime"]) <= 3600
+        assert float(job.tags["dagster/max_runtime"]) <= 86_400
 
 
 @pytest.mark.parametrize(("older_than", "ended"), [(0.0, False), (1.0, False), (9e9, True)])

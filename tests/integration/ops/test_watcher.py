@@ -9,6 +9,7 @@ from structlog.testing import capture_logs
 from ops.agent import watcher as watching
 from ops.dagster import recovery
 from ops.dagster.jobs import recover_pipeline
+from ops.dagster.reported_failures import REMINDER_S, ReportedFailureRow
 from ops.drivers import control
 from ops.drivers.restarts import ATTEMPTS_KEPT, RestartRow, Restarts
 from ops.drivers.supervision import CLAIM_S, OUTAGE_BACKOFF_MAX_S, STOP_GRACE_S
@@ -198,7 +199,11 @@ def test_an_alerts_run_holds_the_claim_while_it_replaces_a_driver(world, watched
     meanwhile = []
     monkeypatch.setattr(recovery, "await_first_batch", lambda *_: None)
     monkeypatch.setattr(control, "end_driver", lambda *_, **__: world.dead_driver("sales"))
-    monkeypatch.setattr(control, "launch", lambda *_, **__: meanwhile.append(watched.launches()) or 1)
+    monkeypatch.setattr(
+        control,
+        "launch",
+        lambda *_, **__: meanwhile.append(watched.launches()) or world.driver_row("sales", living_driver) or 1,
+    )
     alert = {"only_if_desired": True, "reason": "alert Stalled", "restart_if_older_than": time.time()}
     assert run(recover_pipeline, "recover", instance, pipeline="sales", **alert).success
     latest = watched.restarts.counted()["sales"]
@@ -275,6 +280,7 @@ def test_the_sensor_and_the_watcher_share_one_count_of_attempts(world, watched, 
         watched.launches()
     assert ATTEMPTS == len(watched.launched)
     watched.restarts.end(watched.launched[-1], "no Java")
+    watched.change(ReportedFailureRow, reported_at=time.time() - REMINDER_S)
 
     first = tick(instance)
     [request] = first.run_requests

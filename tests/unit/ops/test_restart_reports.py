@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from ops.dagster import recovery
 from ops.dagster.incidents import REPORT_AGAIN_S, SensorState, next_run
 from ops.dagster.jobs import recover_pipeline
 from ops.dagster.restart_report import restart_tags
@@ -33,12 +34,11 @@ def test_a_report_whose_run_failed_is_requested_again(world, restarts):
     assert next_run(later, again.memory, unreported).incident is None
 
 
-def test_a_restart_in_progress_is_left_to_the_next_run(world, restarts, instance):
+def test_a_restart_after_the_recovery_is_left_to_the_next_run(world, restarts, instance, monkeypatch):
     first = tick(instance)
-    second = world.claim_restart("sales", "second")
+    monkeypatch.setattr(recovery, "await_first_batch", lambda *_: restarts.end(world.claim_restart("sales", "second")))
     result = recover_pipeline.execute_in_process(first.run_requests[0].run_config, instance=instance)
     assert "first" == instance.get_run_by_id(result.run_id).tags["rollforward/cause"]
-    restarts.end(second)
     (request,) = tick(instance, first.cursor).run_requests
     assert "second" == request.run_config["ops"]["recover"]["config"]["reason"]
 

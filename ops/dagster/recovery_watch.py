@@ -1,0 +1,130 @@
+"""Follows a pipeline for a recovery run, and fails the run with the pipeline's report if it does not recover."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import dagster as dg
+
+from ops.dagster.failure import failure_of
+from ops.dagster.recovery_outcome import Outcome, is_working, outcome_of
+from ops.dagster.reported_failures import REMINDER_S, ReportedFailures
+from ops.dagster.restart_report import reports_of, restart_tags
+from ops.drivers.claims import LAUNCHES, observe
+from ops.drivers.restarts import Restarts
+from ops.drivers.supervision import Observer, Situation, decide
+from ops.observability.report_text import report_text
+from ops.observability.verdict import verdicts
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
+from statestore.errors import RollforwardError
+from statestore.runtime.clock import Deadline
+
+_POLL_S = 0.5
+
+
+class NotRecovered(RollforwardError):
+    """The pipeline has not made progress since its failure."""
+
+
+@dataclass(frozen=True)
+class RecoveryWatch:
+    """One run's view of a pipeline. `timeout_s` limits a wait during which the driver is not working."""
+
+    context: dg.OpExecutionContext
+    settings: Settings
+    registry: Registry
+    pipeline: PipelineDefinition
+    timeout_s: float
+
+    def await_recovery(self) -> Situation:
+        """Wait until the pipeline has recovered, and return its situation then. Raises `NotRecovered` if it fails."""
+        deadline = Deadline(self.timeout_s)
+        first = situation = self._observe()
+        while (outcome := outcome_of(situation, self._failed_at)) is Outcome.PENDING:
+            # A failed driver may be replaced between two polls.
+            if _launch_id(situation) > _launch_id(first):
+                break
+            if situation is first:
+                self.context.log.info("Waiting for every query to make progress")
+            if is_working(situation):
+                deadline.restart()
+            elif deadline.has_passed:
+                raise NotRecovered(f"{self.pipeline.name} has not recovered within {self.timeout_s:.0f} s")
+            time.sleep(_POLL_S)
+            situation = self._observe()
+        if outcome is not Outcome.RECOVERED:
+            raise NotRecovered(f"{self.pipeline.name} has not recovered")
+        return situation
+
+    def await_next_attempt(self, observer: Observer) -> bool:
+        """Wait until a restart is due or has begun. Returns False once a failed run is due, or after a stop."""
+        while (failed_at := self._failed_at) is not None and time.time() < failed_at + REMINDER_S:
+            time.sleep(_POLL_S)
+            situation = self._observe()
+            if situation.status.desired != RUNNING:
+                return False
+            if decide(situation, observer).action in LAUNCHES or outcome_of(situation, failed_at) is not Outcome.FAILED:
+                return True
+        return False
+
+    @contextmanager
+    def reporting(self) -> Iterator[None]:
+        """Close the pipeline's incident if the block succeeds. Otherwise act as `reporting_failure`."""
+        with self.reporting_failure():
+            yield
+        ReportedFailures(self.registry.engine).close(self.pipeline.name)
+
+    @contextmanager
+    def reporting_failure(self) -> Iterator[None]:
+        """If the block fails, open the pipeline's incident, and fail the run with the pipeline's report."""
+        try:
+            yield
+        except RollforwardError as error:
+            failure = failure_of(error, self._describe(error))
+            self.context.log.error(failure.description)
+            self._log_last_restart()
+            ReportedFailures(self.registry.engine).record(self.pipeline)
+            raise failure from None
+
+    @property
+    def _failed_at(self) -> float | None:
+        return ReportedFailures(self.registry.engine).of(self.pipeline)
+
+    def _observe(self) -> Situation:
+        name = self.pipeline.name
+        situation = observe(self.settings, self.registry, {name: self.pipeline.deployed_at}).get(name)
+        if situation is None:
+            raise NotRecovered(f"{name} was dropped")
+        return situation
+
+    def _describe(self, error: RollforwardError) -> str:
+        """The pipeline's report, followed by the error of this run or of the last attempt."""
+        name = self.pipeline.name
+        verdict = verdicts(self.settings, self.registry, [name]).get(name)
+        if verdict is None:
+            return str(error)
+        situation = self._observe()
+        claim, driver = situation.latest, situation.driver
+        ending = str(error)
+        # The report has the errors of drivers, but an attempt can fail before it has one.
+        had_driver = claim is not None and driver is not None and driver.started_at >= claim.detected_at
+        if isinstance(error, NotRecovered) and claim is not None and claim.error and not had_driver:
+            ending = f"The driver could not be restarted by {claim.actor}: {claim.error}"
+        return f"{report_text(verdict)}\n\n{ending}"
+
+    def _log_last_restart(self) -> None:
+        """Log the latest restart by an agent or the watcher. It stays unreported, for the run that ends the incident."""
+        restarts = Restarts(self.registry.engine).unreported().get((self.pipeline.name, self.pipeline.deployed_at))
+        if restarts:
+            last = restarts[-1]
+            self.context.log.info(reports_of(self.registry, [last])[0].text())
+            self.context.instance.add_run_tags(self.context.run_id, restart_tags(last.cause, actor=last.actor))
+
+
+def _launch_id(situation: Situation) -> int:
+    claim = situation.latest
+    return claim.id if claim is not None and claim.action in LAUNCHES else 0

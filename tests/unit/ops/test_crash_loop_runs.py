@@ -1,0 +1,173 @@
+"""A recovery run succeeds only after progress, and a crash loop is one incident. Rows stand in for the drivers."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+from sqlalchemy import update
+
+from ops.alerts.alert import Alert
+from ops.alerts.incidents import Incidents
+from ops.alerts.routes import ROUTES
+from ops.dagster import alerts, incidents, recovery, recovery_watch, restart_report
+from ops.dagster.jobs import JOBS
+from ops.dagster.recovery_outcome import outcome_of
+from ops.dagster.reported_failures import REMINDER_S, ReportedFailureRow
+from ops.dagster.runs import InstanceRuns
+from ops.drivers import control, supervision
+from ops.drivers.restarts import STEADY_S, Restarts
+from ops.machine.environment import settings_now
+from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow
+from statestore.errors import Unavailable
+from tests.support.ops.component_project import failure
+from tests.support.ops.dagster_world import instance, living_driver, tick, world
+
+__all__ = ["instance", "living_driver", "world"]
+DONE, OPEN = {"has_progressed": True}, {"open_s": 9_000}
+
+
+def restoring(stalled_s):
+    task = {"task": "cities-0", "percent": 4, "left_s": None, "stalled_s": stalled_s}
+    return {"state": "recovering", "servers": [{"restoring": [task]}]}
+
+
+class Loop:
+    """A pipeline and its sensor. Each time that a run waits, the next of `steps` happens."""
+
+    def __init__(self, world, instance, process):
+        self.world, self.instance, self.process = world, instance, process
+        self.cursor, self.steps, self.keys = None, [], set()
+
+    def driver(self, *queries, **fields):
+        progress = {"queries": [{"query": f"q{number}", **each} for number, each in enumerate(queries)]}
+        self.world.driver_row("sales", self.process, progress=progress, **fields)
+
+    def crash(self):
+        self.driver(state="failed", error="no such column")
+        self.change(DriverRow, process_started=0)
+
+    def restart(self):
+        self.crash()
+        Restarts(self.world.registry.engine).end(self.world.claim_restart("sales", "it failed"))
+        self.driver(DONE, {})
+
+    def steady(self):
+        self.driver(DONE, age_s=STEADY_S)
+
+    def change(self, table, **fields):
+        with self.world.registry.engine.begin() as connection:
+            connection.execute(update(table).values(**fields))
+
+    def an_hour_later(self):
+        self.change(ReportedFailureRow, reported_at=ReportedFailureRow.reported_at - REMINDER_S)
+        self.cursor = None
+
+    def runs(self, *steps, **config):
+        """Execute the runs of one tick, and return the text of each failure, or None for a success."""
+        self.steps[:] = steps
+        result, found = tick(self.instance, self.cursor), []
+        self.cursor = result.cursor
+        for request in result.run_requests or ():
+            assert request.run_key not in self.keys
+            self.keys.add(request.run_key)
+            [job] = (job for job in JOBS if job.name == request.job_name)
+            [op] = request.run_config["ops"].values()
+            op["config"].update(config)
+            found.append(failure(job.execute_in_process(request.run_config, raise_on_error=False)))
+        assert not self.steps
+        return found
+
+
+@pytest.fixture
+def loop(world, instance, living_driver, monkeypatch):
+    world.deploy("sales", desired=RUNNING)
+    made = Loop(world, instance, living_driver)
+    monkeypatch.setattr(recovery_watch, "time", SimpleNamespace(time=time.time, sleep=lambda _: made.steps.pop(0)()))
+    monkeypatch.setattr(restart_report, "_BATCH_WAIT_S", 0)
+    monkeypatch.setattr(supervision, "BACKOFF_MAX_S", 0)
+    monkeypatch.setattr(recovery, "_estimate", lambda *_: [])
+    return made
+
+
+def test_a_crash_loop_fails_one_run_an_hour_and_ends_with_a_successful_one(loop):
+    loop.restart()
+    [text] = loop.runs(loop.crash)
+    assert "no such column" in text.lower()
+    for _ in range(2):
+        for step in (loop.restart, lambda: loop.driver(DONE), loop.crash) * 3:
+            step()
+            assert [] == loop.runs()
+        loop.an_hour_later()
+        [text] = loop.runs()
+        assert "no such column" in text.lower()
+    loop.steady()
+    assert ([None], []) == (loop.runs(), loop.runs())
+
+    loop.restart()
+    assert [True] == [*map(bool, loop.runs(loop.restart))]
+
+
+def test_an_incident_is_silent_while_its_pipeline_is_stopped_and_ends_after_the_fix(loop, world):
+    loop.restart()
+    loop.runs(loop.crash)
+    world.log.desire("sales", STOPPED)
+    loop.an_hour_later()
+    assert [] == loop.runs()
+    loop.driver({})
+    assert [] == loop.runs()
+    loop.steady()
+    assert [None] == loop.runs()
+
+
+def test_the_timeout_spares_a_long_restore_and_a_long_batch(loop):
+    loop.restart()
+    loop.driver(**restoring(0))
+    assert [None] == loop.runs(lambda: loop.driver(DONE, OPEN), lambda: loop.driver(DONE, DONE), timeout_s=0.0)
+    loop.restart()
+    assert "has not recovered within 0 s" in loop.runs(timeout_s=0.0)[0]
+
+
+def test_without_an_agent_one_run_makes_the_attempts_of_an_hour(loop, world, monkeypatch):
+    def refuse(*_, **__):
+        raise Unavailable("no Java was found")
+
+    def install():
+        monkeypatch.setattr(control, "launch", lambda *_, **__: loop.driver(DONE) or loop.process.pid)
+
+    monkeypatch.setattr(incidents, "LOOP_GRACE_S", 0)
+    monkeypatch.setattr(control, "launch", refuse)
+    assert "no Java was found" in loop.runs()[0]
+    assert "no Java was found" in loop.runs(*[lambda: None] * 11, loop.an_hour_later)[0]
+    assert 14 == Restarts(world.registry.engine).counted()["sales"].attempt
+    # `an_hour_later` has discarded the cursor, which numbers the run keys.
+    loop.keys.clear()
+    assert ([None], []) == (loop.runs(install, loop.steady), loop.runs())
+
+
+def test_an_alert_about_a_reported_failure_starts_no_run(loop, world, instance):
+    loop.restart()
+    loop.runs(loop.crash)
+    stored = Incidents(world.registry.engine, ROUTES)
+    labels = {"alertname": "RollforwardDriverDown", "pipeline": "sales"}
+    stored.record_alerts([Alert("f", labels, {}, starts_at=time.time())], complete=False)
+    assert not alerts.tick(settings_now(), InstanceRuns(instance)).run_requests
+    assert ["an earlier run has reported this failure"] == [row["outcome"] for row in stored.newest()]
+
+
+def test_the_outcome_follows_from_the_drivers_report(loop, world):
+    cases = [
+        ([DONE, DONE], {}, RUNNING, "recovered"),
+        ([DONE, OPEN], {}, RUNNING, "pending"),
+        ([], {"state": "starting"}, RUNNING, "pending"),
+        ([], restoring(0), RUNNING, "pending"),
+        ([], restoring(999), RUNNING, "failed"),
+        ([DONE, {**OPEN, "is_retrying": True}], {}, RUNNING, "failed"),
+        ([DONE], {"state": "fenced"}, RUNNING, "failed"),
+        ([], {"state": "finished"}, STOPPED, "recovered"),
+        ([DONE], {"state": "stopped"}, STOPPED, "recovered"),
+        ([], {"state": "stopped"}, STOPPED, "failed"),
+    ]
+    for queries, fields, desired, expected in cases:
+        loop.driver(*queries, **fields)
+        world.log.desire("sales", desired)
+        assert expected == outcome_of(world.situation("sales"), None), (queries, fields)
