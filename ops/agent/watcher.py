@@ -180,7 +180,8 @@ class Watcher:
         if is_inherited:
             decision = replace(decision, reason=f"{decision.reason}; {self._name} was restarted")
         actor = f"{self._name} on {socket.gethostname()}"
-        if (number := claims.claim(self._registry, situation, decision, actor, self._log_of(driver))) is not None:
+        tail = driver_logs.with_traceback(self._log_of(driver), driver, row.deployed_at)
+        if (number := claims.claim(self._registry, situation, decision, actor, tail)) is not None:
             log.warning("acting on the driver", pipeline=name, action=decision.action.value, cause=decision.reason)
             self._errors.pop(name, None)
             self._act(decision.action, situation, number)

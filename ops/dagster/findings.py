@@ -81,7 +81,7 @@ def diagnose(settings: Settings, registry: Registry, name: str) -> Diagnosis:
         driver=control.relevant_driver(driver, row.deployed_at),
         remains=tuple(leftover_servers(driver)) if driver is not None and has_remains else (),
         batches=tuple(registry.newest_batches(name)),
-        log=_tail(settings, name),
+        log=driver_logs.with_traceback(_tail(settings, name), driver, row.deployed_at),
     )
 
 

@@ -12,6 +12,7 @@ import dagster as dg
 
 from ops.dagster import markdown
 from ops.dagster.deployed import Deployed
+from ops.dagster.reported_failures import ReportedFailures
 from ops.dagster.runs import PIPELINE_TAG, RECOVER_JOB, UNFINISHED
 from ops.drivers.driver_status import STOPPING, standbys_of, standbys_text
 from ops.observability.lag import QueryLag
@@ -37,7 +38,11 @@ def current_verdicts(
     """The verdict on each of these pipelines that is still deployed, or on all, given Dagster's recovery runs."""
     recoveries = instance.get_runs(dg.RunsFilter(job_name=RECOVER_JOB, statuses=UNFINISHED))
     names = None if pipelines is None else [pipeline.name for pipeline in pipelines]
-    return verdicts(settings, registry, names, recovering={run.tags.get(PIPELINE_TAG, "") for run in recoveries})
+    recovering = {run.tags.get(PIPELINE_TAG, "") for run in recoveries}
+    if recovering:
+        # A run that follows a crash loop may be open for an hour, in which the pipeline is still failing.
+        recovering -= {name for name, _ in ReportedFailures(registry.engine).all()}
+    return verdicts(settings, registry, names, recovering=recovering)
 
 
 def cause_markdown(verdict: Verdict) -> str:

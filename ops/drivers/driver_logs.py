@@ -12,6 +12,8 @@ from pathlib import Path
 from ops.mailbox import client
 from ops.mailbox.tables import LOG
 from pipelines.config.settings import Settings
+from pipelines.metastore.registry import DriverRow
+from pipelines.metastore.stored_failure import own_error, stored_failure
 
 FOLDER = "logs"
 # The limit per read. With an agent, the text passes through the database.
@@ -53,6 +55,12 @@ def read(settings: Settings, name: str, *, lines: int = 0, offset: int | None = 
             return Excerpt(file.read(_BYTES_MAX).decode(errors="replace"), file.tell())
     except FileNotFoundError:
         return None
+
+
+def with_traceback(tail: str, driver: DriverRow | None, deployed_at: float) -> str:
+    """Put the traceback of the user's code before the end of the driver's log, which is often too short to have it."""
+    error = None if driver is None else own_error(driver, stored_failure(driver, deployed_at))
+    return f"{error.traceback}...\n{tail}" if error is not None and error.traceback else tail
 
 
 def rotated_tail(log: Path, lines: int) -> str:

@@ -10,14 +10,18 @@ from ops.alerts.alert import Alert
 from ops.alerts.incidents import Incidents
 from ops.alerts.routes import ROUTES
 from ops.dagster import alerts, incidents, recovery, recovery_watch, restart_report
-from ops.dagster.jobs import JOBS
+from ops.dagster.findings import diagnose
+from ops.dagster.jobs import JOBS, recover_pipeline
 from ops.dagster.recovery_outcome import outcome_of
 from ops.dagster.reported_failures import REMINDER_S, ReportedFailureRow
-from ops.dagster.runs import InstanceRuns
+from ops.dagster.runs import PIPELINE_TAG, InstanceRuns
+from ops.dagster.status import current_verdicts
 from ops.drivers import control, supervision
 from ops.drivers.restarts import STEADY_S, Restarts
 from ops.machine.environment import settings_now
+from pipelines.host.error_record import ErrorRecord, Frame
 from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow
+from pipelines.metastore.stored_failure import StoredFailure
 from statestore.errors import Unavailable
 from tests.support.ops.component_project import failure
 from tests.support.ops.dagster_world import instance, living_driver, tick, world
@@ -152,6 +156,24 @@ def test_an_alert_about_a_reported_failure_starts_no_run(loop, world, instance):
     stored.record_alerts([Alert("f", labels, {}, starts_at=time.time())], complete=False)
     assert not alerts.tick(settings_now(), InstanceRuns(instance)).run_requests
     assert ["an earlier run has reported this failure"] == [row["outcome"] for row in stored.newest()]
+
+
+def test_an_open_run_does_not_hide_a_reported_failure(loop, world, instance):
+    loop.restart()
+    loop.runs(loop.crash)
+    config = {"ops": {"recover": {"config": {"pipeline": "sales"}}}}
+    instance.create_run_for_job(recover_pipeline, run_config=config, tags={PIPELINE_TAG: "sales"})
+    assert "failed" == current_verdicts(settings_now(), world.registry, instance)["sales"].state
+
+
+def test_a_run_shows_the_users_traceback_first(loop, world):
+    loop.restart()
+    loop.crash()
+    error = ErrorRecord(kind="KeyError", message="'amount'", frames=(Frame("shop.py", 7, "save", "row['amount']"),))
+    stored = StoredFailure(world.registry.pipeline("sales").deployed_at, None, error=error, raised_by=0)
+    loop.change(DriverRow, failure=stored.to_json())
+    assert diagnose(settings_now(), world.registry, "sales").log.startswith(error.traceback)
+    assert ["  shop.py:7 in save", "      row['amount']", "  KeyError: 'amount'"] == loop.runs()[0].splitlines()[1:4]
 
 
 def test_the_outcome_follows_from_the_drivers_report(loop, world):
