@@ -61,9 +61,9 @@ def test_hung_functions_are_named_and_replaced_beside_healthy_queries(kafka, uni
             await_(what, condition, 180, tail=lambda: f"{facts()}\n{log.read_text()[-5000:]}")
 
         wait("two hangs", lambda: {judge(facts()[name]) for name in ("polls", "sleeps")} == {Condition.HUNG})
-        wait("a long batch", lambda: facts()["works"].open_s > 30)
+        wait("an overdue batch", lambda: judge(facts()["works"]) is Condition.STALLED)
         verdict = verdicts(settings, registry)[unique]
-        assert ("failing", ("polls", "sleeps")) == (verdict.health, verdict.stalled)
+        assert ("failing", ("polls", "sleeps", "works")) == (verdict.health, verdict.stalled)
         assert 3600 == facts()["hourly"].interval_s
         stacks = (log.parent / f"{unique}-stacks.txt").read_text()
         assert "job.py:15 in sleep" in stacks and "MicroBatchExecution" in stacks

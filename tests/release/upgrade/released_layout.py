@@ -60,9 +60,6 @@ class ReleasedLayout(Layout):
                     self._units[name].start()
             case ["systemctl", "daemon-reload"]:
                 pass
-            case ["runuser", "-u", "rollforward", "--", *command]:
-                # The units run as the current user too.
-                return super().run(" ".join(command), folder, check)
             case _:
                 return super().run(line, folder, check)
         return None
