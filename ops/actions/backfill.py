@@ -30,6 +30,11 @@ from statestore.runtime.clock import Deadline
 _POLL_S = 0.2
 SHOWN_COUNTS = ("keys", "equal", "changed", "added", "removed", "expired", "state", "records", "slices")
 _SENT_COUNTS = ("sent", "state", "records", "slices")
+# By their counts: what a backfill with a declared key does not send.
+_LEFT_OUT = {
+    "ambiguous": ("key", "whose last row is ambiguous (see the driver's log)"),
+    "null_keys": ("row", "with a null in the key"),
+}
 _LEFT_OLDER = "the sink may now hold older rows than before; the query's next backfill repairs them"
 
 
@@ -66,11 +71,23 @@ class BackfillResult:
     @property
     def shown_counts(self) -> dict[str, int]:
         """The counts that the command's table and a Dagster run's log show, in their order."""
-        return {name: self.counts.get(name, 0) for name in (_SENT_COUNTS if "sent" in self.counts else SHOWN_COUNTS)}
+        names = (*_SENT_COUNTS, *self.left_out) if "sent" in self.counts else SHOWN_COUNTS
+        return {name: self.counts.get(name, 0) for name in names}
+
+    @property
+    def left_out(self) -> dict[str, str]:
+        """What the query's function was not sent, in words, by the name of its count."""
+        return {
+            name: f"{count:,} {noun}{'' if count == 1 else 's'} {which}"
+            for name, (noun, which) in _LEFT_OUT.items()
+            if (count := self.counts.get(name))
+        }
 
     @property
     def warning(self) -> str:
-        """Says how many rows are removed from a sink without replacement; empty if there are none."""
+        """Says what is left out, or removed from a sink without replacement; empty if nothing is."""
+        if left_out := " and ".join(self.left_out.values()):
+            return f"The backfill of {self.query} {'would leave' if self.dry_run else 'left'} out {left_out}."
         if not (rows := self.counts.get("unreplaced")):
             return ""
         return (

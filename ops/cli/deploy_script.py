@@ -79,8 +79,9 @@ Deterministic = Annotated[
 Idempotent = Annotated[
     list[str] | None,
     typer.Option(
-        metavar="QUERY",
-        help="Declare that the query's foreachBatch function may get the same rows again, so that backfills call it.",
+        metavar="QUERY[=KEY,...]",
+        help="Declare that the query's foreachBatch function upserts, so that backfills call it. "
+        "With the columns of its key, it gets only each key's last row.",
     ),
 ]
 BackfillInto = Annotated[
@@ -204,7 +205,7 @@ def deploy(
     for notice in done.notices if verbose else merged(done.notices):
         say(f"Notice: {notice}.")
     if not verbose and (names := ", ".join(name for name, plan in plans.items() if "--idempotent" in plan.hint)):
-        say(f"If the function of {names} upserts, --idempotent lets backfills call it.")
+        say(f"If the function of {names} upserts, --idempotent QUERY=KEY lets backfills call it.")
     schedule.show_schedule(scheduled, warnings)
     if dagster:
         say(f"Dagster {dagster}")
@@ -219,10 +220,14 @@ def _show_queries(queries: Sequence[QueryRecord], plans: Mapping[str, BackfillPl
         "starts from": [start.get(query.name, "") for query in queries],
         "sink": [query.locations[0] if query.locations else query.sink for query in queries],
         "guarantee": [query.guarantee for query in queries],
-        "backfill": [plans[query.name].summary for query in queries],
+        "backfill": [_backfill_cell(plans[query.name]) for query in queries],
     }
     shown = {header: cells for header, cells in columns.items() if any(cells)}
     table(list(shown), zip(*shown.values(), strict=True))
+
+
+def _backfill_cell(plan: BackfillPlan) -> str:
+    return f"{plan.action}, by {plan.time_column}" if plan.is_schedulable and plan.time_column else plan.action
 
 
 def _show_dry_run(

@@ -20,7 +20,7 @@ from ops.machine.environment import settings_now
 from pipelines.metastore.data_starts import DataStarts
 from pipelines.metastore.registry import Registry
 from pipelines.plan import Query
-from pipelines.plan.backfills import RANGE, BackfillOptions, BackfillPlan
+from pipelines.plan.backfills import FUNCTION, RANGE, BackfillOptions, BackfillPlan
 
 if TYPE_CHECKING:
     from ops.actions.backfill import BackfillResult
@@ -79,6 +79,8 @@ def _spec(result: Result, live: Outlined) -> dg.AssetSpec:
     joins_tables = plan.reads.tables or plan.needs_current_tables
     details = {
         "table": plan.name,
+        "a backfill": plan.action,
+        "upsert key": ", ".join(plan.key),
         "source topic": ", ".join(topics),
         "result topic": live.topic,
         "sink": live.sink,
@@ -95,7 +97,8 @@ def _spec(result: Result, live: Outlined) -> dg.AssetSpec:
             f"Backfills of {markdown.text(plan.name)}. Materializing partitions recomputes them from "
             f"{', '.join(map(markdown.text, topics))} while the pipeline runs, and {effect}. "
             "A filled partition has been backfilled; the live result does not depend on that.\n\n"
-            "Write a range as `[2026-03-01...2026-03-07]`. Set `dry_run` under *Config* to compare only."
+            "Write a range as `[2026-03-01...2026-03-07]`. Set `dry_run` under *Config* to "
+            + ("count the rows only." if plan.method == FUNCTION else "compare only.")
             + (" Set `current_tables` to join with today's rows of a table." if joins_tables else "")
         ),
         metadata={
@@ -164,9 +167,11 @@ def metadata_of(done: "BackfillResult") -> dict[str, Any]:
 def check_fields(done: "BackfillResult") -> dict[str, Any]:
     """The result fields of the asset check `equals_stream`, which passes if the backfill corrected no result and no state.
 
-    A correction is the purpose of a backfill, so it is only a warning.
+    A correction is the purpose of a backfill, so it is only a warning. So is a key that was left out.
     """
     counts = {**done.counts, "corrected": done.corrected}
-    passed = not (done.corrected or done.counts.get("state"))
-    about = {"description": "Only open state was compared. The rows were sent."} if "sent" in counts else {}
+    passed = not (done.corrected or done.counts.get("state") or done.left_out)
+    about = (
+        {"description": done.warning or "Only open state was compared. The rows were sent."} if "sent" in counts else {}
+    )
     return {"passed": passed, "severity": dg.AssetCheckSeverity.WARN, "metadata": counts, **about}

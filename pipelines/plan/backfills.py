@@ -24,7 +24,7 @@ FUNCTION = "function"
 _EFFECTS = {
     KEYS: "corrects the keys that differ",
     RANGE: "replaces the range's rows",
-    FUNCTION: "sends the rows to its function",
+    FUNCTION: "calls the function",
 }
 _RESET = "`rollforward reset` recomputes the whole result"
 
@@ -62,6 +62,8 @@ class BackfillPlan:
     is_plain: the query aggregates one stream in one stage. This is never stored either.
     destination: where a backfill writes unless it names another destination.
     by_timestamps: a range applies to the timestamps of the source records, and not to a column.
+    key: the columns by which the query's function is declared to upsert.
+    sends_groups: the function gets an aggregate's groups.
     """
 
     name: str
@@ -76,6 +78,8 @@ class BackfillPlan:
     is_plain: bool = field(default=False, compare=False)
     destination: str = ""
     by_timestamps: bool = False
+    key: Sequence[str] = field(default=(), hash=False)
+    sends_groups: bool = False
 
     @property
     def is_in_place(self) -> bool:
@@ -90,7 +94,16 @@ class BackfillPlan:
     @property
     def effect(self) -> str:
         """What a scheduled backfill does, in words."""
+        if self.key:
+            return f"{_EFFECTS[FUNCTION]} with the last row of each key ({', '.join(self.key)})"
         return f"writes the rows to {self.destination}" if self.destination else _EFFECTS[self.method]
+
+    @property
+    def action(self) -> str:
+        """What a backfill does, for a table's cell."""
+        if self.method == DESTINATION:
+            return f"writes to {self.destination or 'a named destination'}"
+        return {NONE: "not possible", FUNCTION: _EFFECTS[FUNCTION]}.get(self.method, "corrects the sink")
 
     @property
     def unit(self) -> str:
@@ -99,7 +112,7 @@ class BackfillPlan:
 
     @property
     def summary(self) -> str:
-        """How the query can be backfilled, for a table's cell."""
+        """What a range applies to, or else what a backfill needs."""
         if not self.is_schedulable:
             return "with --into" if self.method == DESTINATION else "no"
         if self.method == FUNCTION and not self.time_column:
@@ -118,8 +131,9 @@ class BackfillPlan:
         """The plan for `--json` and HTTP. What does not apply is null."""
         unit = None if self.method == NONE else self.unit
         texts = {"time_column": self.time_column, "reason": self.reason, "hint": self.hint}
-        given = {name: text or None for name, text in texts.items()}
+        given: dict[str, Any] = {name: text or None for name, text in texts.items()}
         given |= {"destination": self.destination} if self.destination else {}
+        given |= {"key": list(self.key)} if self.key else {}
         return {"method": self.method, "in_place": self.is_in_place, "unit": unit, **given}
 
     def require(self, options: BackfillOptions) -> None:

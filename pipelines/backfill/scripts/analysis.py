@@ -11,8 +11,10 @@ from pyspark.sql import DataFrame
 
 from pipelines.backfill.scripts import lineage
 from pipelines.backfill.scripts.appends import Append, append_of, only_appends
+from pipelines.backfill.scripts.declarations import upsert_keys
 from pipelines.backfill.scripts.function import NotIdempotent, require_idempotent
 from pipelines.backfill.scripts.keyed import Keyed, group_columns, keyed_of
+from pipelines.backfill.scripts.origins import with_origins
 from pipelines.backfill.scripts.time_choice import inferred_time, named_time, sink_columns, traced_time
 from pipelines.backfill.scripts.time_column import TimeColumn
 from pipelines.backfill.scripts.trace import NotInPlace, Trace, require_repeatable
@@ -36,7 +38,7 @@ INTO = "name a destination with --into, or store one with `deploy --backfill-int
 _NAME_IT = "name it with `deploy --time-column`"
 _ANEW = "to recompute all results, run the query under a new name with a new sink"
 _STORED = ("method", "unit_ms", "reason", "hint", "time_column", "needs_time_column", "needs_current_tables")
-_STORED_IF_SET = ("destination", "by_timestamps")
+_STORED_IF_SET = ("destination", "by_timestamps", "key", "sends_groups")
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,7 @@ class Analysis:
     volatile: the positions of the result's columns that differ from run to run.
     trace: where the time comes from, if that is known. `traced` describes the values of the traced expression.
     groups: for an aggregate's function, the positions of the columns that identify a group.
+    key: the positions of the columns by which the function is declared to upsert.
     """
 
     plan: BackfillPlan
@@ -57,6 +60,7 @@ class Analysis:
     append: Append | None = None
     traced: TimeColumn | None = None
     groups: tuple[int, ...] | None = None
+    key: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -74,13 +78,23 @@ class ScriptQuery:
         """The query's name in the pipeline."""
         return self.planned.record.name
 
+    @property
+    def upsert_key(self) -> tuple[str, ...] | None:
+        """The columns that `--idempotent` names for the query; None if it does not name the query."""
+        return upsert_keys(self.script.idempotent).get(self.name)
+
     def with_rows(self, *, uses_arrow: bool = True) -> CompiledQuery:
         """The query, compiled so that its last stage gives the rows of its DataFrame. Raises `NoBackfill`."""
-        live, settings = self.planned.compiled, self.settings
+        live = self.planned.compiled
         if live is not None and live.delivered is not None:
             return live
+        return self.compile(self.frame, uses_arrow=uses_arrow)
+
+    def compile(self, frame: DataFrame, *, uses_arrow: bool = True) -> CompiledQuery:
+        """Compile a variant of the query's DataFrame, so that the last stage gives its rows. Raises `NoBackfill`."""
+        live, settings = self.planned.compiled, self.settings
         request = QueryRequest(
-            *(self.pipeline, self.name, self.frame, self.planned.writer, self.script.code),
+            *(self.pipeline, self.name, frame, self.planned.writer, self.script.code),
             tasks=planned_tasks(self.planned.stages, self.script.tasks),
             partitions=lambda _topic: 1,
             is_service_kafka=settings.is_service_kafka,
@@ -136,7 +150,7 @@ def _analysed(query: ScriptQuery, compiled: CompiledQuery, own: str, shared: lis
     notes = ["it joins a static table, so it needs --current-tables"] * reads_tables
     found = Analysis(BackfillPlan(query.name, DESTINATION, hint=INTO), None, volatile, reads_tables)
     try:
-        if query.name in query.script.idempotent:
+        if query.upsert_key is not None:
             return _through_function(query, compiled, found, named_time(query.frame.schema, own, shared), notes)
         if compiled.delivered is None and query.planned.writer.output_mode == "update":
             analysed_plan = jvm.analyzed(query.frame)
@@ -151,8 +165,8 @@ def _analysed(query: ScriptQuery, compiled: CompiledQuery, own: str, shared: lis
         found = replace(found, append=append_of(query.frame, query.planned.writer))
         _require_one_position(query, compiled)
     except InvalidInput as error:
-        may_declare = is_callback(query.planned.writer) and query.name not in query.script.idempotent
-        upserts = f"if the function upserts, deploy with --idempotent {query.name}" if may_declare else ""
+        may_declare = is_callback(query.planned.writer) and query.upsert_key is None
+        upserts = f"if the function upserts, deploy with --idempotent {query.name}=KEY" if may_declare else ""
         hint = "; or ".join(filter(None, (error.hint, upserts, INTO)))
         found = replace(found, plan=replace(found.plan, reason=error.message, hint=hint), append=None)
     return _with_time(query, compiled, found, own, shared, "; ".join(notes))
@@ -196,12 +210,19 @@ def _through_function(
     require_idempotent(writer.function, query.planned.record)
     _require_one_position(query, compiled)
 
-    groups = group_columns(sink) if sink.stateful_upstream() else None
+    key = _key_positions(query, found)
+    groups = group_columns(sink, key) if sink.stateful_upstream() else None
+    if key and groups is None and with_origins(query.frame) is None:
+        raise NotInPlace(
+            "a step such as mapInPandas hides which record gave a row, so a key's last row is not known; "
+            "move that step into the function"
+        )
     if time is None and groups is not None:
         others = set(range(len(query.frame.columns))) - set(groups)
         time = inferred_time(query.frame, compiled, others)
         time = None if time is None or query.frame.columns.index(time.path[0]) in others else time
-    plan = BackfillPlan(query.name, FUNCTION, reason="; ".join(notes))
+    names = tuple(query.frame.columns[at] for at in key)
+    plan = BackfillPlan(query.name, FUNCTION, reason="; ".join(notes), key=names, sends_groups=groups is not None)
     if time is not None:
         _require_event_time(query, found, time)
         trace, _ = traced_time(query.frame, compiled, time)
@@ -213,7 +234,18 @@ def _through_function(
     else:
         # With a constant as its time, all state belongs to the range.
         trace = Trace().of_input(sink.feeds[0].fragments[0], jvm.literal(None, sink.feeds[0].columns[0].dataType()))
-    return replace(found, plan=plan, time=time, trace=trace, traced=time, groups=groups)
+    return replace(found, plan=plan, time=time, trace=trace, traced=time, groups=groups, key=key)
+
+
+def _key_positions(query: ScriptQuery, found: Analysis) -> tuple[int, ...]:
+    columns, key = query.frame.columns, query.upsert_key or ()
+    positions = {name.lower(): at for at, name in enumerate(columns)}
+    for name in key:
+        if name.lower() not in positions:
+            raise NotInPlace(f"the function gets no key column {name[:100]}, but only {', '.join(columns)}")
+        if positions[name.lower()] in found.volatile:
+            raise NotInPlace(f"the key column {name} differs from run to run, so each row would be added again")
+    return tuple(dict.fromkeys(positions[name.lower()] for name in key))
 
 
 def _with_destination(query: ScriptQuery, found: Analysis) -> BackfillPlan:

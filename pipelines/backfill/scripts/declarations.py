@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 from pipelines.plan.backfills import FUNCTION
 from pipelines.plan.destinations import parse_destination
@@ -11,10 +12,26 @@ from pipelines.scripts.deployment.definition import QueryRecord, Request, Script
 from statestore.errors import InvalidInput
 
 
+def upsert_keys(idempotent: Sequence[str]) -> dict[str, tuple[str, ...]]:
+    """From the values of `--idempotent`: each query's key, which may be empty. Raises `InvalidInput`."""
+    keys: dict[str, tuple[str, ...]] = {}
+    for given in filter(None, idempotent):
+        query, has_key, columns = given.partition("=")
+        query = query.strip().lower()
+        key = tuple(map(str.strip, columns.split(","))) if has_key else ()
+        if has_key and not all((query, *key)):
+            raise InvalidInput("--idempotent takes QUERY or QUERY=KEY[,KEY]", given=given[:100])
+        if keys.setdefault(query, key) != key:
+            hint = "name all columns of its key at once, with commas between them"
+            raise InvalidInput("--idempotent names a query with two different keys", query=query[:100], hint=hint)
+    return keys
+
+
 def with_declarations(request: Request, idempotent: Sequence[str] | None, into: Sequence[str] | None) -> Request:
     """The request with the values of both options; None for one that was not given. Raises `InvalidInput`."""
     if idempotent is not None:
-        request = replace(request, idempotent=tuple(sorted({name.lower() for name in idempotent if name})))
+        keys = sorted(upsert_keys(idempotent).items())
+        request = replace(request, idempotent=tuple(f"{name}={','.join(key)}" if key else name for name, key in keys))
     destinations = {}
     for query, has_destination, destination in (each.partition("=") for each in into or () if each):
         if not has_destination:
@@ -25,10 +42,11 @@ def with_declarations(request: Request, idempotent: Sequence[str] | None, into: 
 
 
 def require_declared(script: Script, queries: Sequence[QueryRecord]) -> list[str]:
-    """Raise `InvalidInput` if a query cannot be backfilled as declared. Returns notices about queries not seen yet."""
+    """Raise `InvalidInput` if a query cannot be backfilled as declared. Returns notices about the declarations."""
     _require_distinct(script.destinations, queries)
     plans = {query.name: query.backfill for query in queries}
-    for name in plans.keys() & set(script.idempotent):
+    keys = upsert_keys(script.idempotent)
+    for name in plans.keys() & keys.keys():
         if name in script.destinations:
             raise InvalidInput("a query takes --idempotent or --backfill-into, not both", query=name)
         if plans[name]["method"] != FUNCTION:
@@ -36,11 +54,27 @@ def require_declared(script: Script, queries: Sequence[QueryRecord]) -> list[str
     for name in plans.keys() & script.destinations.keys():
         if not plans[name].get("destination"):
             raise _rejected("--backfill-into", name, plans[name]["reason"])
-    return [
+    unseen = [
         f"the backfill of {name[:100]} is declared, but the script has started only {', '.join(plans)}"
-        for name in (*script.idempotent, *script.destinations)
+        for name in (*keys, *script.destinations)
         if name not in plans
     ]
+    return [*(_what_is_sent(name, plans[name]) for name in keys if name in plans), *unseen]
+
+
+def _what_is_sent(query: str, plan: Mapping[str, Any]) -> str:
+    if key := ", ".join(plan.get("key", ())):
+        return f"a backfill of {query} sends its function only the last row of each key ({key}), and no earlier rows"
+    if plan.get("sends_groups"):
+        return (
+            f"a backfill of {query} sends its function each group's current row, so it must upsert by all grouping "
+            f"columns, also where one is null. To have that checked, declare its key with --idempotent {query}=KEY"
+        )
+    return (
+        f"a backfill of {query} sends its function old rows again, with many rows of a key in one call. The function "
+        "must pick the newest of them, which dropDuplicates does not, and must not replace a stored row by an older one. "
+        f"It is safer to declare its key with --idempotent {query}=KEY"
+    )
 
 
 def _require_distinct(destinations: Mapping[str, str], queries: Sequence[QueryRecord]) -> None:

@@ -19,13 +19,14 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.backfill.scripts.appends import APPENDING, is_append
+from pipelines.backfill.scripts.write_targets import Withheld, WriteTargets
 from pipelines.delivery.base import error_text, secret_values, without_secrets
 from pipelines.delivery.guarantees import AT_LEAST_ONCE, IDEMPOTENT
 from pipelines.delivery.writes import capture, delta
 from pipelines.delivery.writes.base import Write
 from pipelines.host.activity import working_for
 from pipelines.scripts.compiler.catalyst import jvm
-from pipelines.scripts.deployment.definition import QueryRecord
+from pipelines.scripts.deployment.definition import HARMLESS_SINKS, QueryRecord
 from pipelines.scripts.deployment.libraries import is_installed
 from pipelines.spark.arrow_frames import frame_of
 from pipelines.spark.frames import cloned
@@ -37,6 +38,8 @@ _OWN_VERSION = "sets Delta's txnVersion, with which Delta would skip either the 
 _FIRST_ID_S = 1_577_836_800
 # Less than a restart takes, so that the next driver repeats no id.
 _AHEAD_S = 3
+# Between the ids of calls with the same rows. It is large and prime, so that their quotients and remainders differ too.
+_ID_STEP = 1_000_000_007
 _last_ids: dict[str, int] = {}
 
 
@@ -50,11 +53,15 @@ class NotIdempotent(InvalidInput):
         return cls(f"the {record.sink.replace(' ', ' function ', 1)} {reason}", query=record.name, hint=hint)
 
 
+class ChangingTarget(NotIdempotent):
+    """The function has named two targets for the same rows. Neither write was made."""
+
+
 def require_idempotent(function: object, record: QueryRecord) -> None:
     """Raise `NotIdempotent` if the function's source, or a write of its live calls, rules out a backfill."""
-    for kind, target, guarantee, reason in record.writes:
-        only_creates = guarantee == AT_LEAST_ONCE and "does not append" in reason
-        if kind in APPENDING and guarantee != IDEMPOTENT and not only_creates:
+    for kind, target, guarantee, _ in record.writes:
+        appends = target in record.plain_appends if guarantee == AT_LEAST_ONCE else guarantee != IDEMPOTENT
+        if kind in APPENDING and appends:
             raise NotIdempotent.of(record, f"appends to {target}")
     for position, (each, tree) in enumerate(_definitions(function, set())):
         if "txnversion" in ast.unparse(tree).lower():
@@ -105,17 +112,31 @@ class BatchFunction:
         self._session = cloned(frame.sparkSession)
         self._secrets: set[str] = set()
         self._rejected: NotIdempotent | None = None
+        self._targets = WriteTargets()
 
     def send(self, rows: pa.Table) -> None:
-        """Call it once. The live query must stand still. Raises `NotIdempotent`, or `Unavailable` if the call fails."""
+        """Deliver rows. The live query must stand still. Raises `NotIdempotent`, or `Unavailable` if the call fails."""
         # One partition keeps the order also for a function that writes partitions in parallel.
         frame = frame_of(self._session, rows, self._schema).coalesce(1)
         batch_id = self._next_id()
+        self._targets.begin_call(has_same_rows=False)
+        self._call(frame, batch_id)
+        while withheld := self._targets.withheld:
+            if self._targets.have_changed:
+                reason = f"writes to a target that changes with the batch id or the call: {min(withheld.values())}"
+                raise ChangingTarget.of(self._record, reason)
+            batch_id = (batch_id - _ID_STEP) % 2**31 - 2**31
+            self._targets.begin_call(has_same_rows=True)
+            self._call(frame, batch_id)
+        reach("reload.sent")
+
+    def _call(self, frame: DataFrame, batch_id: int) -> None:
         self._require_accepted()
         self._fence()
         try:
             # The batch that waits for this call is hung only if the call is.
             with (
+                suppress(Withheld),
                 working_for(self._record.name),
                 jvm.active(self._session),
                 capture.capturing(self._session, self._write),
@@ -123,9 +144,9 @@ class BatchFunction:
                 self._function(frame, batch_id)
         except Exception as error:
             self._require_accepted()
-            raise Unavailable("the query's function failed", cause=error_text(error, self._secrets)) from None
+            if not self._targets.withheld:
+                raise Unavailable("the query's function failed", cause=error_text(error, self._secrets)) from None
         self._require_accepted()
-        reach("reload.sent")
 
     def _next_id(self) -> int:
         now_s = int(time.time()) - _FIRST_ID_S
@@ -148,4 +169,6 @@ class BatchFunction:
         elif kind == "delta" and delta.has_own_transaction(write):
             self._rejected = NotIdempotent.of(self._record, _OWN_VERSION)
         self._require_accepted()
+        if write.format not in HARMLESS_SINKS:
+            self._targets.require_stable(write, without_secrets(target, self._secrets))
         write.plain()

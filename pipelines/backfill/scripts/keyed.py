@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -96,8 +97,11 @@ def keyed_of(plan: Plan, sink: Node, columns: list[str], names: list[str]) -> Ke
     return Keyed(node, groups, position, time, key, shown, Trace().of_input(fragment, group))
 
 
-def group_columns(sink: Node) -> tuple[int, ...]:
-    """The positions of the result's columns that identify a group of its last aggregate. Raises `NotInPlace`."""
+def group_columns(sink: Node, key: Sequence[int] = ()) -> tuple[int, ...]:
+    """The positions of the result's columns that identify a group of its last aggregate.
+
+    Raises `NotInPlace` if there are none, or if the columns at the positions `key` are not enough.
+    """
     fragment, *others = sink.feeds[0].fragments
     node = fragment.origin
     if others or not isinstance(node, Node) or not isinstance(operator := node.steps[0], RestoreBuffers):
@@ -112,6 +116,8 @@ def group_columns(sink: Node) -> tuple[int, ...]:
     }
     if set().union(*shown.values()) != wanted or not set(fragment.steps) <= {"Project", "Filter"}:
         raise NotInPlace("the rows do not identify their groups, so an older group could overwrite a newer one")
+    if key and set().union(*(shown.get(at, ()) for at in key)) != wanted:
+        raise NotInPlace("the key lacks a grouping column, so an older group could overwrite a newer one")
     return tuple(at for at, identified in shown.items() if identified)
 
 

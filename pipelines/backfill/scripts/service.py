@@ -156,8 +156,10 @@ class ScriptBackfills:
             identities = [*identities, *query_ids(Folder(session, location))]
         # The stored record has the writes that the query's function was seen to make.
         script, rows = self._declared(), Recomputes(self._registry.engine)
-        writes = next((each.writes for each in script.queries if each.name == query.name), ())
-        planned = replace(query.planned, record=replace(query.planned.record, writes=writes))
+        record = query.planned.record
+        stored = next((each for each in script.queries if each.name == query.name), record)
+        record = replace(record, writes=stored.writes, plain_appends=stored.plain_appends)
+        planned = replace(query.planned, record=record)
         around = Surroundings(
             script.time_columns,
             identities,

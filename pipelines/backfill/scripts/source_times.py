@@ -42,6 +42,14 @@ def record_times(
     return column.seconds(evaluated(session, or_null(time), columns, values), lambda: session)
 
 
+def starts_at(live: LiveQuery, from_ms: int) -> Offsets:
+    """Offsets before which no record has this timestamp or a later one. Raises `InvalidInput` if one may be gone."""
+    starts = Offsets()
+    for number in range(len(live.stages[0].inputs)):
+        starts |= live.topics.stream_starts(number, from_ms if from_ms > 0 else None)
+    return starts
+
+
 class SourceTimes:
     """Where the records of a range begin. `trace` leads to a value that `column` describes; without one, all are read.
 
@@ -69,10 +77,26 @@ class SourceTimes:
         known = self.index.starts(wanted) if uses_index else {}
         starts = Offsets()
         for number, topic in enumerate(self._topics):
-            slack_ms = self._trace.slack_ms.get(topic)
-            from_ms = None if slack_ms is None else (seconds.start - _MARGIN_S) * 1000 - slack_ms
-            starts |= self._live.topics.stream_starts(number, from_ms, known)
+            starts |= self._live.topics.stream_starts(number, self._from_ms(topic, seconds), known)
         return starts
+
+    def _from_ms(self, topic: str, seconds: range) -> int | None:
+        slack_ms = self._trace.slack_ms.get(topic)
+        return None if slack_ms is None else (seconds.start - _MARGIN_S) * 1000 - slack_ms
+
+    def first_merge_ms(self, seconds: range) -> int | None:
+        """A merge time (`backfill/merge.py`) before which no record reaches these times; None if none does at all."""
+        starts, ends = self.starts(seconds), self._live.positions()
+        found = []
+        for slot in ends:
+            if (from_ms := self._from_ms(self._topics[split_slot(slot)[0]], seconds)) is not None:
+                found.append(from_ms)
+                continue
+            for parts in self._live.topics.chunks({slot: starts.get(slot, 0)}, ends, readers=len(ends)):
+                if blocks := [block for each in parts for block in each.part.records() if len(block)]:
+                    found.append(blocks[0].times[0].as_py())
+                    break
+        return min(found, default=None)
 
     def extend_index(self) -> Iterator[None]:
         """Add the records that the live query has read since the last backfill, in steps. Call `starts` first."""

@@ -21,7 +21,7 @@ class Surroundings:
     on_earliest: gets the time of the earliest result that was recomputed, in epoch seconds, also outside the range.
     appenders: lists the database tables that deployed queries write.
     earlier_owners: "pipeline/query" of each removed query whose checkpoint this one continues.
-    on_sending: as in `Resend`.
+    on_sending: gets the number of rows sent before a call with older rows, and returns whether no attempt got so far.
     unfinished_ms: the start of the earliest backfill that failed while it sent a stateless query's rows to the function.
     forget_unfinished: called once those need no repair, or cannot get one.
     """

@@ -3,23 +3,29 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 
 import pyarrow as pa
 
 from pipelines.backfill.live import LiveQuery, Offsets, Request, SentCounts, Steps
 from pipelines.backfill.results import Counted
 from pipelines.backfill.scripts.analysis import Analysis, ScriptQuery
+from pipelines.backfill.scripts.cut_rows import CutRows, Output
 from pipelines.backfill.scripts.function import BatchFunction
+from pipelines.backfill.scripts.last_rows import LastRows, has_key
+from pipelines.backfill.scripts.origins import with_origins
 from pipelines.backfill.scripts.recompute import FailingRows, Recomputation
 from pipelines.backfill.scripts.resend import Resend
-from pipelines.backfill.scripts.source_times import SourceTimes
+from pipelines.backfill.scripts.resend_keys import ResendKeys
+from pipelines.backfill.scripts.source_times import SourceTimes, starts_at
 from pipelines.backfill.scripts.spool import GroupSpool
 from pipelines.backfill.scripts.state import OpenState
 from pipelines.backfill.scripts.surroundings import Surroundings
 from pipelines.backfill.scripts.time_column import NEVER
 from pipelines.config.names import dead_letter_topic
+from pipelines.scripts.compiler.query import CompiledQuery
 from statestore.errors import InvalidInput
 from statestore.rocks.database import Database
 
@@ -45,8 +51,11 @@ class FunctionBackfill:
 
     def run(self) -> Steps:
         """Send the rows. Raises `InvalidInput`, or `Unavailable` if the function fails."""
+        # This rejects a topic that lacks records, before they are read.
+        self._times.starts(self._seconds)
+        yield from self._times.extend_index()
         groups = self._found.groups
-        counts = yield from (self._in_source_order() if groups is None else self._groups(groups))
+        counts = yield from (self._without_state() if groups is None else self._groups(groups))
         return SentCounts(self._live.stages[0].tasks, **{"slices": 0, **counts})
 
     def _groups(self, keys: Sequence[int]) -> Counted:
@@ -54,49 +63,65 @@ class FunctionBackfill:
         live, found = self._live, self._found
         assert found.trace is not None
         spool = GroupSpool(self._database, keys, found.time, self._seconds, live.session())
-        scratch = self._recomputation((yield from self._starts(self._seconds)), spool.add)
+        scratch = self._recomputation(self._query.with_rows(), self._times.starts(self._seconds), spool.add)
         yield from scratch.shadow.begin()
         counts = Counter[str]()
         counts["state"] = yield from OpenState(live, scratch, found.time, self._seconds).reconcile(found.trace.states)
         # The query is on the engine, so it stands still from a slice's catching up to the next `yield`.
         for rows in filter(len, spool.slices(live.page, scratch.shadow.catch_up)):
-            if not self._request.dry_run:
-                self._function.send(rows)
-            counts.update(sent=len(rows), slices=1)
+            kept = rows.filter(has_key(rows, found.key)) if found.key else rows
+            counts["null_keys"] += len(rows) - len(kept)
+            if len(kept):
+                self._send(kept)
+                counts.update(sent=len(kept), slices=1)
             yield None
         counts["records"] = scratch.shadow.records
         return counts
 
-    def _in_source_order(self) -> Counted:
-        around = self._around
-        starts = yield from self._starts(self._seconds)
+    def _without_state(self) -> Counted:
+        live, around, found = self._live, self._around, self._found
         if self._request.dry_run:
-            counting = Resend(self._live, lambda _rows: None, nullcontext, lambda _rows: False)
-            return (yield from counting.run(self._recomputation(starts, counting.add).run, starts))
+            around = replace(around, held=nullcontext, on_sending=lambda _rows: False, unfinished_ms=None)
+        if around.unfinished_ms is None:
+            from_ms = self._times.first_merge_ms(self._seconds)
+        else:
+            from_ms = self._start_of_repair(min(around.unfinished_ms // 1000, self._seconds.start))
+        if from_ms is None:
+            return Counter()
+        if found.key:
+            last = LastRows(self._database, found.key, found.volatile)
+            counts = yield from ResendKeys(live, around, self._cut_rows(), last, self._send).run(from_ms)
+        else:
+            counts = yield from Resend(live, around, self._cut_rows(), self._send).run(from_ms)
         if around.unfinished_ms is not None:
-            starts = self._starts_of_repair(min(around.unfinished_ms // 1000, self._seconds.start))
-        resend = Resend(self._live, self._function.send, around.held, around.on_sending)
-        counts = yield from resend.run(self._recomputation(starts, resend.add).run, starts)
-        around.forget_unfinished()
+            around.forget_unfinished()
         return counts
 
-    def _starts(self, seconds: range) -> Generator[None, None, Offsets]:
-        # The first call rejects a topic that lacks records, before they are read.
-        self._times.starts(seconds)
-        yield from self._times.extend_index()
-        return self._times.starts(seconds)
+    def _send(self, rows: pa.Table) -> None:
+        if not self._request.dry_run:
+            self._function.send(rows)
 
-    def _starts_of_repair(self, from_s: int) -> Offsets:
+    def _cut_rows(self) -> CutRows:
+        frame = with_origins(self._query.frame)
+        compiled = self._query.with_rows() if frame is None else self._query.compile(frame)
+        return CutRows(
+            self._live, lambda output: self._recomputation(compiled, {}, output).run, has_origins=frame is not None
+        )
+
+    def _start_of_repair(self, from_s: int) -> int | None:
         try:
-            return self._times.starts(range(from_s, NEVER))
+            from_ms = self._times.first_merge_ms(range(from_s, NEVER))
+            if from_ms is not None:
+                starts_at(self._live, from_ms)
         except InvalidInput:
             self._around.forget_unfinished()
             raise InvalidInput(
                 "a failed backfill may have left older rows in the sink, and the records that would repair them are gone",
                 hint="check the sink; the next backfill takes only its own range",
             ) from None
+        return from_ms
 
-    def _recomputation(self, starts: Offsets, output: Callable[[pa.RecordBatch], None]) -> Recomputation:
-        programs = [program for _, program in self._query.with_rows().stages]
+    def _recomputation(self, compiled: CompiledQuery, starts: Offsets, output: Output) -> Recomputation:
+        programs = [program for _, program in compiled.stages]
         failing = FailingRows(self._live, programs, dead_letter_topic(self._query.pipeline), self._around.masked)
         return Recomputation(self._live, programs, starts, self._database, failing, output)

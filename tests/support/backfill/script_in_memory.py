@@ -15,7 +15,7 @@ from pipelines.backfill.scripts.analysis import ScriptQuery, analysed
 from pipelines.config.settings import Settings
 from pipelines.delivery.guarantees import describe_sink
 from pipelines.delivery.writer import Writer
-from pipelines.scripts.compiler.catalyst import compile_query
+from pipelines.scripts.compiler.catalyst import compile_query, kafka_sources
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.scripts.compiler.query import CompiledQuery, QueryRequest
 from pipelines.scripts.deployment.definition import QueryRecord, Script
@@ -43,7 +43,8 @@ def script_query(frame, writer, **declared):
     """The query as the driver would plan it."""
     compiled = compile_query(QueryRequest("p", "q", frame, writer, "code", 2, lambda _: 2, lambda _: True))
     compiled = compiled if isinstance(compiled, CompiledQuery) else None
-    record = QueryRecord("q", "", "", "", describe_sink(writer), "", "", topics=("orders",))
+    topics = {topic for options in kafka_sources(frame) for topic in options.get("subscribe", "orders").split(",")}
+    record = QueryRecord("q", "", "", "", describe_sink(writer), "", "", topics=tuple(sorted(topics)))
     planned = PlannedQuery(record, writer, compiled, (), is_new=True)
     return ScriptQuery("p", Script("job.py", "code", tasks=2, **declared), SETTINGS, frame, planned)
 

@@ -55,6 +55,13 @@ def test_an_append_of_a_live_call_rules_out_the_function():
         require_idempotent(print, replace(RECORD, writes=(*writes, ("jdbc", "audit", "exactly-once", ""))))
 
 
+def test_a_plain_append_is_told_from_a_write_that_creates_its_target_whatever_their_reasons_say():
+    record = replace(RECORD, writes=(("delta", "/t", "at-least-once", "any words"),))
+    require_idempotent(print, record)
+    with pytest.raises(InvalidInput, match="appends to /t"):
+        require_idempotent(print, replace(record, plain_appends=("/t",)))
+
+
 def test_a_query_is_scheduled_or_says_why_not():
     plans = {
         "called": {"method": "function"},

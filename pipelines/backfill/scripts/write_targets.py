@@ -1,0 +1,75 @@
+"""Finds out whether the target of a function's write depends on the batch id, before the write is made.
+
+A write to a new target is withheld, and the call is interrupted. The function is then called with the same rows and another
+id. A target that it names again is stable.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Hashable
+
+from pipelines.backfill.scripts.appends import APPENDING
+from pipelines.backfill.scripts.time_column import quoted
+from pipelines.delivery.base import secret_values
+from pipelines.delivery.writes.base import Write
+from pipelines.scripts.compiler.catalyst import jvm
+
+
+class Withheld(BaseException):
+    """Interrupts a call at a write. A function that handles errors must not go on as if the write had been made."""
+
+
+class WriteTargets:
+    """The targets of one function. `withheld` has those of the current call that are not known to be stable, with names."""
+
+    def __init__(self) -> None:
+        self.withheld: dict[Hashable, str] = {}
+        self._stable: set[Hashable] = set()
+        self._named_before: set[Hashable] = set()
+        self._has_confirmed = False
+        self._lock = threading.Lock()
+
+    def begin_call(self, *, has_same_rows: bool) -> None:
+        """Note that the function is called with a new id."""
+        self._named_before = self._named_before | set(self.withheld) if has_same_rows else set()
+        self.withheld, self._has_confirmed = {}, False
+
+    @property
+    def have_changed(self) -> bool:
+        """Whether this call has named new targets in place of those that the same rows gave before."""
+        return bool(self.withheld and self._named_before and not self._has_confirmed)
+
+    def require_stable(self, write: Write, name: str) -> None:
+        """Raise `Withheld` unless calls with two ids have named the write's target."""
+        target = _target_of(write)
+        with self._lock:
+            if target in self._stable:
+                return
+            if target not in self._named_before:
+                self.withheld[target] = name
+                raise Withheld
+            self._stable.add(target)
+            self._has_confirmed = True
+
+
+def _target_of(write: Write) -> Hashable:
+    """All that decides which stored rows a write replaces."""
+    destination = write.destination({})
+    if destination[0] in APPENDING:
+        return destination, write.option("replacewhere"), _partitions(write)
+    # Any option of another connector may name its table.
+    secrets = secret_values(write.options)
+    return destination, frozenset(each for each in write.options.items() if each[1] not in secrets)
+
+
+def _partitions(write: Write) -> frozenset[str]:
+    frame, catalog = write.frame, write.frame.sparkSession.catalog
+    names = [name for method, given in write.layout if method == "partitionBy" for name in jvm.items(given[0])]
+    if not names and write.table is not None and catalog.tableExists(write.table):
+        stored = catalog.listColumns(write.table)
+        # `insertInto` matches columns by position.
+        own = frame.columns if write.is_insert else [each.name for each in stored]
+        names = [name for name, column in zip(own, stored, strict=False) if column.isPartition]
+    present = [name for name in frame.columns if name.lower() in map(str.lower, names)]
+    return frozenset(map(repr, frame.select(*map(quoted, present)).distinct().collect() if present else ()))
