@@ -16,6 +16,7 @@ from typing import Any
 import structlog
 from sqlalchemy.exc import SQLAlchemyError
 
+from pipelines.config.secrets import Secrets
 from pipelines.config.settings import Settings
 from pipelines.driver.lease import Lease
 from pipelines.driver.reporter import ReportQueue
@@ -212,7 +213,7 @@ class Heartbeat:
         progressed = {facts["query"]: facts["has_progressed"] for facts in progress.get("queries", ())}
         if cause is not None:
             raised_by = self._process["process_started"]
-            self._failure = self._failure.with_error(cause.shortened(), raised_by=raised_by, now=time.time())
+            self._failure = self._failure.with_error(_storable(cause), raised_by=raised_by, now=time.time())
         elif state == RUNNING and self._failure.is_over(progressed):
             self._failure = self._failure.without_error()
         return self._registry.driver_seen(
@@ -239,6 +240,13 @@ class Heartbeat:
             step()
         except SQLAlchemyError as error:
             log.warning("database is unreachable", pipeline=self._pipeline, error=str(error).splitlines()[0])
+
+
+def _storable(cause: ErrorRecord) -> ErrorRecord:
+    """A root cause has bypassed the masking of the errors that wrap it, and users' code can read any variable."""
+    secrets = Secrets()
+    secrets.learn_environment()
+    return cause.masked(secrets.masked).shortened()
 
 
 Heart = Heartbeat  # the name in release 0.1.0, as `pipelines.heart.Heart`

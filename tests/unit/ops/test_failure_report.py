@@ -141,6 +141,12 @@ def test_the_secrets_of_the_sink_and_of_the_script_are_masked():
     assert ErrorRecord("ValueError", "***, ***", "hourly") == record_of(query_failure(error, "hourly", secrets))
 
 
+def test_a_secret_of_the_environment_is_masked_before_the_message_is_cut(world, start, monkeypatch):
+    monkeypatch.setenv("SHOP_TOKEN", "of-the-agent")
+    start({}).end("failed", "any words", cause=ErrorRecord("ValueError", "x" * 992 + "of-the-agent"))
+    assert "x" * 992 + "***" == verdict_of(world).failure.error.message
+
+
 @pytest.mark.parametrize(("inner", "hint"), [("", "run `this`"), ("run `that`", "run `that`")])
 def test_the_text_of_an_older_driver_is_read_whatever_it_quotes(inner, hint):
     sink = Unavailable("the sink failed", batch=3, cause="Error: `amount` is unknown; try `total`", hint=inner)

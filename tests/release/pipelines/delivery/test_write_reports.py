@@ -59,8 +59,7 @@ def test_status_and_dagster_count_repeats_across_drivers(settings, unique, tmp_p
         driver("/a", "/b")
         driver("/a")
         assert 3 == in_status()
-        *_, header, _, row = (line for line in world.command("status").stdout.splitlines() if line.strip())
-        assert header.strip().lower().endswith("repeated writes") and "3" == row.split()[-1]
+        assert "repeated writes  3" in world.command("status", unique).stdout.splitlines()
     assets = [each.metadata for each in pipeline_assets(read_deployed(settings)[0]) if "target" in each.metadata]
     assert {"/a": 2, "/b": 1, "/c": 0} == {each["target"]: each["repeated writes"] for each in assets}
     assert {"exactly-once"} == {each["guarantee"] for each in assets}
