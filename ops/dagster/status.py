@@ -102,12 +102,12 @@ def _event_time(query: QueryLag) -> str | None:
 def running_check(verdict: Verdict) -> dict[str, Any]:
     """The result fields of the asset check `running`, which passes while the pipeline is running or finished.
 
-    Dagster draws a materialized asset green unless a check has an error, so a stopped pipeline is one too. Throttling and
-    a stall are warnings.
+    Dagster draws a materialized asset green unless a check has an error, so a stopped pipeline is one too. Throttling,
+    a stall and a failing write are warnings.
     """
     is_failing = verdict.health is Health.FAILING
     is_error = is_failing or verdict.state in (STOPPING, STOPPED)
-    is_held_up = verdict.fault is not None or bool(verdict.stalled)
+    is_held_up = verdict.fault is not None or bool(verdict.stalled) or verdict.has_failed_write
     return {
         "check_name": CHECK,
         "passed": verdict.state in (RUNNING, FINISHED) and not is_failing and not is_held_up,

@@ -103,6 +103,11 @@ class Verdict:
         return ErrorRecord.from_text(self.cause) if self.failure is None else self.failure.error
 
     @property
+    def has_failed_write(self) -> bool:
+        """Whether the live driver reports a write whose error a `foreachBatch` function has caught."""
+        return self.driver is not None and (self.driver.progress or {}).get("trouble") == Trouble.FAILED_WRITE
+
+    @property
     def behind(self) -> str:
         """The lag for display: `caught up`, `3 min (1,204 offsets) behind`, `stalled` or `lag unknown`."""
         if self.lag.offsets:
@@ -418,6 +423,8 @@ def _warning(
         cause = f"A batch of {overdue} is busy, but has run far longer than its usual ones."
         runbook = "See `rollforward runbook RollforwardCommitStalled`."
         return Health.WARNING, "Running, in an overdue batch", f"{cause} {runbook}"
+    if is_up(seen) and seen.trouble == Trouble.FAILED_WRITE:
+        return Health.WARNING, f"{headline}, a write fails", _sentence(seen.error)
     if is_up(seen) and seen.trouble == Trouble.THROTTLED:
         return Health.WARNING, f"{headline}, throttled", _sentence(seen.error)
     if is_up(seen) and seen.trouble == Trouble.UNTRIMMED:

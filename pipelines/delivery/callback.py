@@ -18,7 +18,7 @@ from typing import Any
 import structlog
 from pyspark.sql import DataFrame
 
-from pipelines.delivery.base import SinkFailed, error_text, secret_values, without_secrets
+from pipelines.delivery.base import secret_values, without_secrets
 from pipelines.delivery.guarantees import AT_LEAST_ONCE, IDEMPOTENT, Guarantee, SeenWrite
 from pipelines.delivery.stage import identity_of
 from pipelines.delivery.writes import capture, delta, files, iceberg, jdbc, kafka
@@ -28,6 +28,7 @@ from pipelines.delivery.writes.replay import Appends
 from pipelines.delivery.writes.stamps import Stamps, random_generators, stamps_of_batch
 from pipelines.operators.declared_errors import BAD_RECORD, NO_DEAD_LETTER_HINT, declaration_of
 from pipelines.spark.frames import plain_writer
+from pipelines.spark.root_cause import record_of
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken
 from statestore.failpoints import reach
@@ -136,10 +137,10 @@ class GuardedCallback:
                 with capture.capturing(frame.sparkSession, batch.write):
                     self._function(frame, call.batch_id)
             except Exception as error:
-                if declaration_of(error) != BAD_RECORD:
-                    raise
-                cause = error_text(error, self.secrets)
-                raise SinkFailed("the sink failed", cause=cause, hint=NO_DEAD_LETTER_HINT) from error
+                if declaration_of(error) == BAD_RECORD:
+                    # Spark passes on only the traceback's text, which does not show a base class.
+                    error.add_note(NO_DEAD_LETTER_HINT)
+                raise
             finally:
                 _this_thread.batch = None
             return batch, batch.appends.undone()
@@ -218,7 +219,8 @@ class RunningBatch:
         try:
             yield
         except Exception as error:
-            self.outcomes[without_secrets(target)] = error_text(error, self.callback.secrets.copy())
+            cause = record_of(error).masked(partial(without_secrets, secrets=self.callback.secrets.copy()))
+            self.outcomes[without_secrets(target)] = f"{cause.kind}: {cause.message}"
             raise
         self.outcomes[without_secrets(target)] = ""
 

@@ -583,6 +583,7 @@ class PipelineDriver:
         untrimmed = [text for driver in list(self._drivers) for text in list(driver.lockstep.untrimmed.values())]
         texts = {
             Trouble.RETRYING: [self._application.trouble, *failures, *sinks],
+            Trouble.FAILED_WRITE: self._failed_writes(),
             Trouble.THROTTLED: [throttling],
             Trouble.WAITING: upstreams,
             Trouble.UNTRIMMED: untrimmed,
@@ -593,6 +594,10 @@ class PipelineDriver:
     def _blocker(self) -> ErrorRecord | None:
         error = next(filter(None, (driver.failures.error for driver in list(self._drivers))), None)
         return None if error is None or self._application.trouble else error.masked(self._secrets.masked)
+
+    def _failed_writes(self) -> list[str]:
+        """The warnings about writes whose errors a script has caught."""
+        return []
 
     def _reported_state(self) -> str:
         return "stopping" if self._stop.is_set() else self._state

@@ -21,6 +21,7 @@ class Trouble(StrEnum):
     """The kind of error that a live driver reports, most serious first."""
 
     RETRYING = "retrying"
+    FAILED_WRITE = "failed-write"
     THROTTLED = "throttled"
     WAITING = "waiting"
     UNTRIMMED = "untrimmed"

@@ -335,6 +335,9 @@ class ScriptDriver(PipelineDriver):
         queries = self._queries.all().values()
         return [query.activity for query in queries if query.isActive or query.failure or query.activity.trigger]
 
+    def _failed_writes(self) -> list[str]:
+        return [each.warning for each in list(self._launcher.failed_writes.values())]
+
     def _is_unfenced(self) -> bool:
         return self._launcher.is_unfenced()
 

@@ -10,11 +10,13 @@ from dataclasses import replace
 from pyspark.errors import AnalysisException
 from pyspark.logger import PySparkLogger
 
+from pipelines.engine.user_errors import declared_in_worker, is_declared_bad
+from pipelines.operators.declared_errors import NO_DEAD_LETTER_HINT
 from pipelines.scripts.deployment.definition import ScriptFailed
 from pipelines.scripts.deployment.missing_packages import missing_name, package_hint
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.spark.root_cause import explained, record_of, summary
-from statestore.errors import RollforwardError
+from statestore.errors import RollforwardError, text_of
 from statestore.runtime import logs
 
 _SUMMARY_MAX = 1000
@@ -42,12 +44,21 @@ def failure_of(error: BaseException, message: str, secrets: Secrets, **fields: s
         lines = ["Traceback (most recent call last):\n", *traceback.format_tb(frames)]
     else:
         lines = traceback.format_exception(type(error), error, frames)
-    hint = missing and package_hint(missing)
+    hint = package_hint(missing) if missing else _bad_record_hint(error)
     cause = record_of(error).masked(secrets.masked)
     cause = replace(cause, query=fields.get("query", ""), hint=hint or cause.hint)
     # The traceback of the script's main code already begins with the user's frames.
     logs.write_text((cause.traceback if cause.query else "") + secrets.masked("".join(lines)))
     return with_ansi_hint(explained(ScriptFailed(message, **fields, error=text, hint=hint), cause))
+
+
+def _bad_record_hint(error: BaseException) -> str:
+    """The hint for a `BadRecord` that was raised outside the engine's stages; empty for any other error."""
+    if is_declared_bad(declared_in_worker(text_of(error)) or ""):
+        return NO_DEAD_LETTER_HINT
+    while error.__cause__ is not None and isinstance(error, RollforwardError):
+        error = error.__cause__
+    return NO_DEAD_LETTER_HINT if NO_DEAD_LETTER_HINT in getattr(error, "__notes__", ()) else ""
 
 
 def query_failure(error: BaseException, query: str, secrets: Secrets) -> RollforwardError:

@@ -23,6 +23,7 @@ from ops.drivers.restarts import STEADY_S, Restarts
 from ops.machine.environment import settings_now
 from ops.observability import lag, recent_letters
 from ops.observability.verdict import verdicts
+from ops.status_page.causes import public_cause
 from pipelines.metastore.command import put
 from pipelines.metastore.pipeline_body import empty_body
 from pipelines.metastore.registry import STOPPED, DriverRow
@@ -58,6 +59,7 @@ def page(instance, key=overview.KEY):
         ("waiting", "any words", "Waiting for input", "Any words"),
         ("untrimmed", "any words", "Running, cannot trim a topic", "Any words"),
         ("split", "any words", "Running, with split triggers", "Any words"),
+        ("failed-write", "any words", "Running, a write fails", "Any words"),
         ("throttled", "any words", "Running, throttled", "Any words"),
         (None, "any words", "Failing", "Any words"),
     ],
@@ -325,3 +327,12 @@ def test_status_and_dagster_show_the_recovery_time_of_the_slowest_server(
     run = build_definitions(settings_now()).resolve_job_def("check_health").execute_in_process(instance=instance)
     [check] = [each for each in run.get_asset_check_evaluations() if each.check_name == "recovery_time"]
     assert (False, 41.5) == (check.passed, check.metadata["figure"].value)
+
+
+def test_the_read_token_sees_that_a_write_fails_but_not_its_error(world, living_driver):
+    world.deploy("sales")
+    world.driver_row("sales", living_driver, error="no row for alice", progress={"trouble": "failed-write"})
+    verdict = verdicts(settings_now(), world.registry)["sales"]
+    assert ("warning", True) == (verdict.health, "alice" in verdict.cause)
+    assert "alice" not in verdict.headline + public_cause(verdict)
+    assert not running_check(verdict)["passed"]

@@ -162,9 +162,7 @@ def declaring(fetch, ready):
     return lookup
 
 
-@pytest.mark.parametrize(
-    "kind", [each if each in ("udf", "processor") else pytest.param(each, marks=full) for each in KINDS]
-)
+@pytest.mark.parametrize("kind", [each if each == "udf" else pytest.param(each, marks=full) for each in KINDS])
 def test_the_code_decides_what_is_a_bad_record(world, countries, one_try, tmp_path, kind):
     world.services = replace(world.services, settings=world.settings.model_copy(update={"similar_failures_max": 1}))
     world.start(KINDS[kind](world.words.select("word"), declaring(countries.client(), tmp_path / "ready")))

@@ -6,10 +6,13 @@ from types import SimpleNamespace
 import pytest
 from rollforward import BadRecord
 
-from pipelines.delivery.base import SinkFailed
+from pipelines.config.secrets import Secrets
+from pipelines.delivery.base import Delivery, sink_failed
 from pipelines.delivery.callback import GuardedCallback, running_batch
 from pipelines.delivery.writes.base import Write
 from pipelines.delivery.writes.failed import FailedWrites
+from pipelines.script_runtime.hosting.failures import query_failure
+from pipelines.spark.root_cause import record_of
 
 FRAME = SimpleNamespace(sparkSession=object())
 
@@ -53,5 +56,9 @@ def test_a_bad_record_fails_the_batch_and_says_why():
     def save(frame, batch_id):
         raise BadRecord("no price")
 
-    with pytest.raises(SinkFailed, match=r"no price.*makes no dead letter"):
+    with pytest.raises(BadRecord, match="makes no dead letter") as raised:
         GuardedCallback(save, owner="p/q").run(FRAME, 0, "identity")
+    failed = sink_failed(raised.value, Delivery("identity", 0, ()))
+    failed.__cause__ = raised.value
+    shown = record_of(query_failure(failed, "q", Secrets()))
+    assert ("BadRecord: no price", True) == (shown.summary, "makes no dead letter" in shown.hint)
