@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 import traceback
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -33,8 +34,10 @@ from pipelines.reads.plain_values import plain
 from pipelines.script_runtime.hosting.intercept import intercept_queries
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.scripts.compiler.catalyst import compile_query
+from pipelines.scripts.compiler.catalyst.differences import known_differences
 from pipelines.scripts.compiler.query import CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.deployment.definition import ROLLFORWARD, QueryRecord
+from pipelines.scripts.deployment.differences import reasons
 from pipelines.scripts.deployment.libraries import is_installed
 from pipelines.testing.memory import MemoryQuery, Message
 from pipelines.testing.records import Number, Record
@@ -82,6 +85,9 @@ class ScriptUnderTest:
         compiled = compile_query(request, stateless_too=True)
         if isinstance(compiled, RunsOnSpark):
             raise InvalidInput("a query cannot be tested without Kafka", query=name, reason=compiled.reason)
+        if because := reasons(known_differences(frame.sparkSession, compiled)):
+            text = f"{name} would be deployed on Spark, which can give other results than this test, because {because}"
+            warnings.warn(text, stacklevel=1)
         steps = [step for stage, _ in compiled.stages for step in stage.definition["steps"]]  # type: ignore[index]
         is_sorted = "gather" in steps or not any(step.startswith("aggregate") for step in steps)
         self._queries.append(_Query(name, compiled, MemoryQuery(compiled.stages, lambda: self._session), is_sorted))

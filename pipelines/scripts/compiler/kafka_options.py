@@ -21,28 +21,28 @@ _OF_SOURCE = {ISOLATION: ("read_committed",)}
 
 def java_sink_options(options: Options) -> str:
     """The names of the sink's options that need Spark's Kafka sink; empty if there are none."""
-    return _differing([options], _OF_SINK)
+    return ", ".join(_differing([options], _OF_SINK))
 
 
 def java_source_options(sources: Iterable[Options]) -> str:
     """The names of the sources' options that need Spark's Kafka source; empty if there are none."""
-    return _differing(sources, _OF_SOURCE)
+    return ", ".join(_differing(sources, _OF_SOURCE))
 
 
-def _differing(given: Iterable[Options], engine: Mapping[str, tuple[str, ...]]) -> str:
+def java_options(sources: Iterable[Options], sink: Options) -> list[str]:
+    """The names of the options that would change the results of these sources and this sink, and that the engine ignores."""
+    return [*_differing(sources, _OF_SOURCE), *_differing([sink], _OF_SINK)]
+
+
+def _differing(given: Iterable[Options], engine: Mapping[str, tuple[str, ...]]) -> list[str]:
     found = {name for each in given for name in each.keys() & engine if each[name].strip().lower() not in engine[name]}
-    return ", ".join(sorted(found))
+    return sorted(found)
 
 
-def ignored_notices(query: str, sources: Iterable[Options], sink: Options, *, is_new: bool) -> list[str]:
-    """Notices about the options of a query's sources and sink on the engine. They name no value.
-
-    Only a query that `is_new` is told about options that do not change its results.
-    """
-    sources, notices = list(sources), list[str]()
-    if needed := ", ".join(filter(None, (java_source_options(sources), java_sink_options(sink)))):
-        notices.append(f"{query} was deployed on the engine, which ignores {needed}; a new queryName applies that")
-    names = {name for each in (*sources, sink) for name in each if name.startswith("kafka.")} if is_new else set()
+def ignored_notices(query: str, sources: Iterable[Options], sink: Options) -> list[str]:
+    """Notices about the ignored options that do not change the results of a query on the engine. They name no value."""
+    notices: list[str] = []
+    names = {name for each in (*sources, sink) for name in each if name.startswith("kafka.")}
     if any(name.startswith(_SECURITY) for name in names):
         text = "to Kafka with the service's credentials, not the script's"
         notices.append(Notice(f"{query} connects {text}", f"these queries connect {text}", query))

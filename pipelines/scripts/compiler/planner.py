@@ -25,6 +25,7 @@ from pipelines.delivery.writer import Writer
 from pipelines.plan.migration import stage_slots
 from pipelines.plan.stage import FIRST_TRIGGER, Stage
 from pipelines.scripts.compiler.catalyst import compile_query, kafka_sources, reads_socket
+from pipelines.scripts.compiler.deployed_differences import replacement_differences, running_differences
 from pipelines.scripts.compiler.kafka_options import SERVERS, ignored_notices, java_sink_options, java_source_options
 from pipelines.scripts.compiler.lake import engine_steps, keeps_checkpoint, stays_on_engine
 from pipelines.scripts.compiler.latest import LatestOffsets
@@ -44,6 +45,7 @@ from pipelines.scripts.deployment.definition import (
     QueryRecord,
     Script,
 )
+from pipelines.scripts.deployment.differences import difference_warning
 from pipelines.scripts.deployment.missing_packages import package_hint
 from pipelines.scripts.deployment.notices import Notice
 from pipelines.scripts.deployment.variables import Secrets
@@ -162,15 +164,25 @@ class Planner:
             compiled = compile_query(request, stateless_too=True)
         if known is not None and not self._replaces:
             compiled = _require_same(name, compiled, stored)
-            notices = (*self._kept_state(request, compiled), *_notices(request, compiled, is_new=False))
-            return PlannedQuery(known, writer, compiled, stored, False, notices)
+            record = replace(known, differences=self._differences(request, compiled))
+            notices = (*self._kept_state(request, compiled), *_notices(request, compiled, record, is_new=False))
+            return PlannedQuery(record, writer, compiled, stored, False, notices)
         if isinstance(compiled, RunsOnSpark):
             start = () if known or stored else self._start_report(request, is_restart=is_restart).on_spark()
             return PlannedQuery(self._record(request, compiled, ()), writer, None, (), True, start)
         stages, start = self._new_stages(request, compiled, is_restart=is_restart)
         start = self._kept_state(request, compiled) if known or stored else start
-        notices = (*start, *_notices(request, compiled, is_new=known is None))
-        return PlannedQuery(self._record(request, compiled, stages), writer, compiled, stages, True, notices)
+        record = replace(self._record(request, compiled, stages), differences=self._differences(request, compiled))
+        notices = (*start, *_notices(request, compiled, record, is_new=known is None))
+        return PlannedQuery(record, writer, compiled, stages, True, notices)
+
+    def _differences(self, request: QueryRequest, compiled: CompiledQuery) -> tuple[str, ...] | None:
+        """How a query on the engine differs from Spark. A new one does not, or Spark would run it."""
+        if not request.deployed:
+            return ()
+        known = self._records.get(request.name)
+        find = replacement_differences if self._replaces else running_differences
+        return find(request, compiled, None if known is None else known.differences)
 
     def _name(self, session: SparkSession, writer: Writer, queries: StartedQueries) -> tuple[str, bool]:
         """The query's name, and whether the script has run such a query before, perhaps with another checkpoint."""
@@ -341,10 +353,12 @@ def _java_sink_options(request: QueryRequest) -> str:
     return java_sink_options(request.writer.options) if request.writer.format.lower() == "kafka" else ""
 
 
-def _notices(request: QueryRequest, compiled: CompiledQuery, *, is_new: bool) -> tuple[str, ...]:
+def _notices(request: QueryRequest, compiled: CompiledQuery, record: QueryRecord, *, is_new: bool) -> tuple[str, ...]:
     is_delivered = compiled.delivered is not None
     sink = {} if is_delivered else request.writer.options
-    notices = ignored_notices(request.name, compiled.source_options, sink, is_new=is_new)
+    notices = ignored_notices(request.name, compiled.source_options, sink) if is_new else []
+    if warning := difference_warning(request.name, record.differences):
+        notices.append(warning)
     if is_new and is_delivered and (needed := _java_sink_options(request)):
         text = f"{request.name} sets {needed}, so Spark's Kafka sink writes its results, at least once"
         notices.append(Notice(text, f"with {needed}, Spark's Kafka sink writes these at least once", request.name))

@@ -27,7 +27,7 @@ from pipelines.scripts.compiler.query import CompiledQuery
 from pipelines.scripts.spark_state.buffers import constant_groups, groups_of, require_buffers
 from pipelines.scripts.spark_state.joins import stored_columns
 from pipelines.scripts.spark_state.optimized import Path, keyed_nodes, operator_path
-from pipelines.scripts.spark_state.pushed_filters import PushedFilter, aliases_of, pushed_filters, with_markers
+from pipelines.scripts.spark_state.pushed_filters import PushedFilter, pushed_filters, with_markers
 from pipelines.scripts.spark_state.stored import NotCovered
 
 # The only stateful operators through which the optimizer pushes filters.
@@ -137,7 +137,7 @@ def _require_side(side: str, ours: Plan, theirs: Plan) -> None:
 def _definitions(plan: Plan, columns: Sequence[Expression]) -> str:
     """A fingerprint of the expressions that compute these columns of a plan."""
     projects = (node for node in streaming_nodes(plan) if jvm.kind(node) == "Project")
-    computed = {identity: each for node in projects for identity, each in aliases_of(node).items()}
+    computed = {identity: each for node in projects for identity, each in jvm.aliases_of(node).items()}
     return sql_fingerprint(computed.get(jvm.identity(each), each) for each in columns)
 
 

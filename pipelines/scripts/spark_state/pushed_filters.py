@@ -68,7 +68,7 @@ def _conditions(node: Plan, columns: Sequence[Attribute]) -> list[Expression]:
         if kind == "Filter":
             conditions.append(node.condition())
         elif kind == "Project":
-            conditions = [jvm.substituted(each, aliases_of(node)) for each in conditions]
+            conditions = [jvm.substituted(each, jvm.aliases_of(node)) for each in conditions]
         elif kind not in _KEEPS_ROWS:
             raise NotCovered(_NOT_REPEATABLE)
         node = node.child()
@@ -79,11 +79,6 @@ def _conditions(node: Plan, columns: Sequence[Attribute]) -> list[Expression]:
     pairs = zip(jvm.items(node.partitionExpressions()), columns, strict=True)
     ours = {jvm.identity(column): own for theirs, own in pairs for column in jvm.items(theirs.references())}
     return [jvm.substituted(each, ours) for each in conditions]
-
-
-def aliases_of(project: Plan) -> dict[int, Expression]:
-    """The expressions that a `Project` computes, by the id of their column."""
-    return {jvm.identity(each): each.child() for each in jvm.items(project.projectList()) if jvm.kind(each) == "Alias"}
 
 
 def with_computed(rows: DataFrame, columns: Mapping[int, Attribute], expressions: Sequence[Expression]) -> DataFrame:

@@ -3,6 +3,7 @@
     prepare     runs Spark's checks, and its rules for filter push-down and column pruning
     cutter      cuts the plan into fragments of stateless operators and the nodes between them (`nodes`)
     stages      arranges those into stages; `segments` runs a chain on batch DataFrames
+    differences finds what would differ from Spark; `watermarks` compares those with Spark's optimized plan
     observe     computes the metrics of `observe`
     lowering    gives those chains, and aggregates, equivalents in Arrow
 
@@ -26,13 +27,14 @@ from pipelines.scripts.compiler.catalyst import (  # noqa: F401
     single_task,
 )
 from pipelines.scripts.compiler.catalyst.cutter import Cutter
-from pipelines.scripts.compiler.catalyst.differences import known_difference
+from pipelines.scripts.compiler.catalyst.differences import known_differences
 from pipelines.scripts.compiler.catalyst.kafka import kafka_sources, reads_socket, with_source_option
 from pipelines.scripts.compiler.catalyst.labels import with_labels
 from pipelines.scripts.compiler.catalyst.stages import Layout
 from pipelines.scripts.compiler.catalyst.stored_aggregate import evaluate_buffers
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.query import STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
+from pipelines.scripts.deployment.differences import reasons
 
 __all__ = ["SCRIPT", "compile_query", "evaluate_buffers", "kafka_sources", "reads_socket", "with_source_option"]
 
@@ -68,11 +70,13 @@ def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> Comp
             return RunsOnSpark(str(missing))
         stages = layout.stages(StageOutput(writer.options.get("topic", "").strip()) if to_kafka else None)
         stages = tuple((with_labels(stage, cutter.origins, analyzed), program) for stage, program in stages)
-        # A deployed query stays where its state is. Tests and backfills have no other engine.
-        may_move = not (request.deployed or stateless_too)
-        if may_move and (reason := known_difference(request.frame, plan, cutter.nodes, stages)):
-            return RunsOnSpark(reason)
     options = tuple(source.options for _, source in layout.inputs)
     observations = tuple(cutter.observations.values())
     delivered = None if to_kafka else request.frame.schema
-    return CompiledQuery(stages, options, delivered, plan, tuple(cutter.nodes), cutter.origins, observations, analyzed)
+    nodes = tuple(cutter.nodes)
+    compiled = CompiledQuery(stages, options, delivered, plan, nodes, cutter.origins, observations, analyzed)
+    # A deployed query stays where its state is (`deployed_differences.py`). Tests and backfills have no other engine.
+    may_move = not (request.deployed or stateless_too)
+    if may_move and (differences := known_differences(request.frame.sparkSession, compiled)):
+        return RunsOnSpark(reasons(differences))
+    return compiled

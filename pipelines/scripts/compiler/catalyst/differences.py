@@ -3,65 +3,44 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from typing import Any
 
 import pyarrow as pa
-from pyspark.sql import DataFrame
+from pyspark.sql import SparkSession
 
-from pipelines.engine.program import Program, SparkSegment
+from pipelines.engine.program import SparkSegment
 from pipelines.formats.arrow_types import all_nullable
-from pipelines.plan.stage import Stage
-from pipelines.scripts.compiler.catalyst import jvm
-from pipelines.scripts.compiler.catalyst.join import conjuncts
-from pipelines.scripts.compiler.catalyst.jvm import Plan
-from pipelines.scripts.compiler.catalyst.keys import keys_of, sql_fingerprint, streaming_nodes
+from pipelines.scripts.compiler.catalyst.keys import keys_of, streaming_nodes
 from pipelines.scripts.compiler.catalyst.nodes import Node
-from pipelines.scripts.compiler.catalyst.prepare import optimized, optimizer_session
+from pipelines.scripts.compiler.catalyst.watermarks import watermark_differences, watermarks_of
+from pipelines.scripts.compiler.query import CompiledQuery
 from pipelines.scripts.compiler.watermark_clock import WatermarkClock
+from pipelines.scripts.deployment.differences import Difference
 
 
-def known_difference(
-    frame: DataFrame, plan: Plan, operators: Sequence[Node], stages: Sequence[tuple[Stage, Program]]
-) -> str:
-    """Why a compiled plan should run on Spark, as the end of "it runs on Spark because ..."; empty if it need not."""
-    nodes = list(streaming_nodes(plan))
-    watermarks = len(_watermarks(plan))
-    for clock in (program.clock for _, program in stages):
-        # In Spark every watermark holds back every operator. A stage knows only those up to its own.
-        if isinstance(clock, WatermarkClock) and clock.operators and len(clock.delays_ms) < watermarks:
-            return "one of its watermarks holds back a stateful operator that it does not precede"
+def known_differences(session: SparkSession, compiled: CompiledQuery) -> list[Difference]:
+    """Every reason for which a compiled query should run on Spark. `session` is the script's."""
+    found = []
+    watermarks = len(watermarks_of(compiled.plan))
+    clocks = (program.clock for _, program in compiled.stages)
+    # In Spark every watermark holds back every operator. A stage knows only those up to its own.
+    if any(isinstance(each, WatermarkClock) and each.operators and len(each.delays_ms) < watermarks for each in clocks):
+        found.append(Difference.LATER_WATERMARK)
+    keys = (key for node in streaming_nodes(compiled.plan) for key in keys_of(node))
     # Spark does not normalize those, so it keeps 0.0 and -0.0 apart. Our stores have one key for both.
-    if any(_has_float_in_udt(json.loads(key.dataType().json())) for node in nodes for key in keys_of(node)):
-        return "a key has floating-point numbers in a user-defined type, such as an ML vector"
+    if any(_has_float_in_udt(json.loads(key.dataType().json())) for key in keys):
+        found.append(Difference.FLOAT_KEY)
     # Arrow gives such a field the wrong length when it casts or views the column.
-    if any(map(_has_nested_void, operators)):
-        return "a column has the null type inside an array, a map or a struct"
-    if watermarks and any(each.watermarks for each in operators) and _has_other_filters(frame, plan):
-        return "Spark's optimizer filters the input of a watermark differently, which changes the rows that are late"
-    return ""
+    if any(map(_has_nested_void, compiled.nodes)):
+        found.append(Difference.NESTED_VOID)
+    if any(map(_uses_watermark, compiled.nodes)):
+        found += watermark_differences(session, analyzed=compiled.analyzed, ours=compiled.plan)
+    return found
 
 
-def _watermarks(plan: Plan) -> list[Plan]:
-    return [node for node in streaming_nodes(plan) if jvm.kind(node) == "EventTimeWatermark"]
-
-
-def _has_other_filters(frame: DataFrame, plan: Plan) -> bool:
-    """Whether more or fewer conditions precede a watermark in Spark's plan than in ours, once both are simplified."""
-    with jvm.active(optimizer_session(frame.sparkSession)):
-        theirs = _watermarks(optimized(jvm.analyzed(frame)))
-        ours = map(optimized, _watermarks(plan))
-        return [len(_conditions(each)) for each in ours] != [len(_conditions(each)) for each in theirs]
-
-
-def _conditions(plan: Plan) -> set[str]:
-    """The fingerprints of the conjuncts of all filters and joins in a plan, except for null checks."""
-    kind, own = jvm.kind(plan), []
-    if kind in ("Filter", "Join"):
-        own = conjuncts(plan.condition() if kind == "Join" else jvm.option(plan.condition()))
-    # Each run of the optimizer infers further null checks, which are redundant.
-    found = {sql_fingerprint([each]) for each in own if jvm.kind(each) != "IsNotNull"}
-    return found.union(*map(_conditions, jvm.items(plan.children())))
+def _uses_watermark(node: Node) -> bool:
+    """Whether a watermark can change what an operator does. An aggregate in complete mode, for one, ignores it."""
+    return any(feed.watermarks and (node.evicts or node.runs_user_code or feed.late is not None) for feed in node.feeds)
 
 
 def _has_nested_void(node: Node) -> bool:

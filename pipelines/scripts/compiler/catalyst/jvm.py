@@ -141,6 +141,11 @@ def project(columns: Iterable[Expression], child: Plan) -> Plan:
     return logical("Project", seq(columns), child)
 
 
+def aliases_of(project: Plan) -> dict[int, Expression]:
+    """The expressions that a `Project` computes, by the id of their column."""
+    return {identity(each): each.child() for each in items(project.projectList()) if kind(each) == "Alias"}
+
+
 def substituted(expression: Expression, given: Mapping[int, Expression]) -> Expression:
     """Replace the attributes with these ids."""
     read = (each for each in items(expression.collectLeaves()) if kind(each) == "AttributeReference")

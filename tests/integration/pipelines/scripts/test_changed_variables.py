@@ -8,6 +8,9 @@ import pytest
 from pyspark.errors import StreamingQueryException
 from pyspark.sql import functions as F
 
+from pipelines.metastore.embedded import execute
+from pipelines.metastore.pipeline_body import stages_of
+from pipelines.metastore.statement import Job, deploy_job
 from pipelines.scripts.compiler.catalyst.fingerprint import query_fingerprint
 from tests.support.script_driver import ScriptPipeline
 
@@ -41,6 +44,29 @@ def test_each_change_reaches_the_undelivered_row(settings, unique, script_spark,
             with pytest.raises(StreamingQueryException, match="the sink fails") if mask == "##" else nullcontext():
                 run("masked(id)", fails=mask == "##")
             assert (1, [f"{mask}56"]) == seen[-1]
+
+
+def test_a_replacement_that_changes_nothing_repeats_no_append(settings, unique, script_spark, tmp_path):
+    def run(*, fails):
+        def save(frame, _batch_id):
+            frame.write.mode("append").parquet(str(tmp_path / "rows"))
+            if fails:
+                raise ValueError("the function fails after its append")
+
+        with pipeline.driver():
+            rows = pipeline.read(script_spark).dropDuplicates().withColumn("loaded", F.lit(datetime.now(UTC)))
+            query = rows.writeStream.foreachBatch(save).trigger(availableNow=True).start(queryName="rows")
+            assert query.awaitTermination(120)
+
+    with closing(ScriptPipeline(settings, unique)) as pipeline:
+        pipeline.send(*"abcde")
+        with pytest.raises(StreamingQueryException, match="after its append"):
+            run(fails=True)
+        row = pipeline.registry.pipeline(unique)
+        job = Job(row.script, tuple(stages_of(row.queries)), is_changed=True)
+        assert execute(deploy_job(unique, job, replaces=True), settings).changed
+        run(fails=False)
+    assert 5 == script_spark.read.parquet(str(tmp_path / "rows")).count()
 
 
 def test_a_literal_is_a_change_but_ids_seeds_and_the_order_of_a_set_are_not(script_spark):

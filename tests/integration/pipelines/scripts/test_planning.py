@@ -2,6 +2,7 @@
 
 import json
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import reduce
 
 import pytest
@@ -26,8 +27,8 @@ from tests.support.waiting import await_
 class Run:
     """One run of a script whose queries read nothing."""
 
-    def __init__(self, world, earlier=(), *, expects_checkpoints=False, replaces=False, **options):
-        script = Script("job.py", "code", queries=tuple(each.record for each in earlier), **options)
+    def __init__(self, world, earlier=(), *, expects_checkpoints=False, replaces=False, code="code", **options):
+        script = Script("job.py", code, queries=tuple(each.record for each in earlier), **options)
         stored = {each.record.name: each.stages for each in earlier}
         modes = {"expects_checkpoints": expects_checkpoints, "replaces": replaces}
         self.planner, self.queries = Planner(world.name, script, stored, world.settings, Secrets(), **modes), Queries()
@@ -248,6 +249,34 @@ def test_kafka_options_that_need_the_java_client_get_it(world):
     world.write_to(world.read()).queryName("tuned").start(**partitioner)
     assert (again[0].stages, again[0].compiled.delivered) == (planned[3].stages, None)
     assert "ignores kafka.partitioner.class" in again[0].notices[0]
+    world.run([planned[3]], replaces=True)
+    with pytest.raises(InvalidInput, match=r"ignores kafka\.partitioner\.class.*new queryName"):
+        world.write_to(world.read()).queryName("tuned").start(**partitioner)
+    with pytest.raises(InvalidInput, match=r"ignores kafka\.isolation\.level"):
+        world.write_to(world.read(**{"kafka.isolation.level": "read_uncommitted"})).queryName("tuned").start()
+
+
+def test_a_replacement_may_keep_or_remove_a_difference_from_spark_but_not_add_one(world):
+    def plan(condition, *deployed, code="new code"):
+        planned = world.run(deployed, replaces=True, code=code)
+        rows = world.read().selectExpr("string(value) AS user", "timestamp(string(value)) AS ts")
+        counts = rows.withWatermark("ts", "1 minute").groupBy("user", "ts").count()
+        counts.where(condition).writeStream.start(format="noop", queryName="q")
+        return planned[0]
+
+    alike, differing = "count < 1000", "NOT (user = 'bot' OR count > 1000)"
+    first = plan(alike, code="code")
+    with pytest.raises(InvalidInput, match=r"other results than on Spark.*input of a watermark.*new queryName"):
+        plan(differing, first, code="code")
+
+    # Earlier releases recorded no differences.
+    unchecked = replace(first, record=replace(first.record, differences=None))
+    with pytest.raises(InvalidInput, match="deploy that once more first"):
+        plan(differing, unchecked)
+    kept = plan(differing, plan(differing, unchecked, code="code"))
+    assert ("rollforward", ("watermark-input",)) == (kept.record.engine, kept.record.differences)
+    assert "q can give other results than on Spark" in kept.notices[0]
+    assert () == plan(alike, kept).record.differences
 
 
 def test_queries_keep_their_names_when_their_order_changes(world, script_spark):
