@@ -22,6 +22,8 @@ _LAST_CAUSE = re.compile(r".*^Caused by: ", re.DOTALL | re.MULTILINE)
 _DETAILS = re.compile(r"\n\s+at \S+\(|\n+JVM stacktrace:|\n+Driver stacktrace:|\n=== Streaming Query|;\n(?=.*\n[:+]- )")
 # The class with which an exception's text begins. Py4J puts a line of its own before it.
 _CLASS = re.compile(r"(?:[^\n]*\n: )?((?:[\w$<>]+\.)*)(_?[A-Z][\w$]*|(?<=\.)\w+)(?:: |:?$|:?\n)")
+# Spark ends a message with its code, and may underline a piece of the query below that.
+_SQL_STATE = re.compile(r"\s+SQLSTATE: \w{5}(\n== .*)?$", re.DOTALL)
 _RECORD = "_error_record"
 _Error = TypeVar("_Error", bound=BaseException)
 
@@ -44,7 +46,7 @@ def record_of(error: BaseException) -> ErrorRecord:
         return ErrorRecord(kind, text_of(error).strip(), frames=user_frames(error))
     chain = _chain(error)
     frames = user_frames(error, map(_message, chain))
-    root = _root_cause(_message(chain[-1]))
+    root = _SQL_STATE.sub("", _root_cause(_message(chain[-1])))
     details = {"while": context} if (context := _context(chain, root)) and not frames else {}
     named = _CLASS.match(root)
     if named is None:
