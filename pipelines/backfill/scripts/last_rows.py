@@ -119,7 +119,8 @@ class LastRows:
         assert stored is not None
         columns = self._decoded([key], self._key).columns
         values = (each.chunk(0).to_string(skip_new_lines=True)[:100] for each in columns)
-        records = (f"{topic}/{partition}@{row.offset}" for (topic, partition), row in pickle.loads(stored).items())
+        rows = sorted(pickle.loads(stored).items())
+        records = (f"{topic}/{partition}@{row.offset}" for (topic, partition), row in rows)
         return f"{' '.join(values)} in {', '.join(records)}"
 
     def _decoded(self, encoded: Sequence[bytes], positions: Sequence[int]) -> pa.Table:
