@@ -17,7 +17,7 @@ from ops.drivers.claims import LAUNCHES, observe
 from ops.drivers.restarts import Restarts
 from ops.drivers.supervision import Observer, Situation, decide
 from ops.observability.report_text import report_text
-from ops.observability.verdict import verdicts
+from ops.observability.verdict import Verdict, verdicts
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from statestore.errors import RollforwardError
@@ -84,9 +84,14 @@ class RecoveryWatch:
         try:
             yield
         except RollforwardError as error:
-            failure = failure_of(error, self._describe(error))
+            verdict = verdicts(self.settings, self.registry, [self.pipeline.name]).get(self.pipeline.name)
+            if verdict is None:
+                raise
+            failure = failure_of(error, self._describe(verdict, error))
             self.context.log.error(failure.description)
             self._log_last_restart()
+            if verdict.failure is not None and verdict.failure.error.frames:
+                self.context.instance.add_run_tags(self.context.run_id, restart_tags(verdict.failure.error.summary))
             ReportedFailures(self.registry.engine).record(self.pipeline)
             raise failure from None
 
@@ -101,12 +106,8 @@ class RecoveryWatch:
             raise NotRecovered(f"{name} was dropped")
         return situation
 
-    def _describe(self, error: RollforwardError) -> str:
+    def _describe(self, verdict: Verdict, error: RollforwardError) -> str:
         """The pipeline's report, followed by the error of this run or of the last attempt."""
-        name = self.pipeline.name
-        verdict = verdicts(self.settings, self.registry, [name]).get(name)
-        if verdict is None:
-            return str(error)
         situation = self._observe()
         claim, driver = situation.latest, situation.driver
         ending = str(error)

@@ -38,8 +38,8 @@ counts.writeStream.outputMode("update").foreachBatch(save).queryName("hourly").s
 """
 # It connects before it starts Spark, which keeps the failed attempts short.
 INSERTS = """\
-import os, psycopg2
-connection = psycopg2.connect(os.environ["DATABASE"])
+import psycopg2
+connection = psycopg2.connect(host="127.0.0.1", port={port}, user="postgres")
 from pyspark.sql import SparkSession
 
 def save(batch, batch_id):
@@ -47,8 +47,8 @@ def save(batch, batch_id):
         cursor.executemany("INSERT INTO words VALUES (%s)", [tuple(row) for row in batch.collect()])
 
 spark = SparkSession.builder.getOrCreate()
-words = (spark.readStream.format("kafka").option("kafka.bootstrap.servers", os.environ["BROKERS"])
-    .load(subscribe=os.environ["TOPIC"], startingOffsets="earliest").selectExpr("string(value)"))
+words = (spark.readStream.format("kafka").option("kafka.bootstrap.servers", "{kafka}")
+    .load(subscribe="{topic}", startingOffsets="earliest").selectExpr("string(value)"))
 words.writeStream.foreachBatch(save).queryName("words").start().awaitTermination()
 """
 
@@ -108,8 +108,8 @@ def test_a_sink_outage_of_twenty_attempts_heals_unattended_and_is_one_incident(s
         agent.start()
         script = stack.enter_context(closing(ScriptWorld(agent.settings, unique, tmp_path / "project")))
         sink.sql("CREATE TABLE words (word text)")
-        script.variables["DATABASE"] = sink.url
-        script.write("job.py", INSERTS)
+        script.variables.clear()
+        script.write("job.py", INSERTS.format(port=sink.port, kafka=settings.bootstrap_servers, topic=unique))
         script.deploy()
         script.send("before")
         script.command("start", unique)

@@ -3,6 +3,7 @@
 import time
 from types import SimpleNamespace
 
+import dagster as dg
 import pytest
 from sqlalchemy import update
 
@@ -77,7 +78,9 @@ class Loop:
             [job] = (job for job in JOBS if job.name == request.job_name)
             [op] = request.run_config["ops"].values()
             op["config"].update(config)
-            found.append(failure(job.execute_in_process(request.run_config, raise_on_error=False)))
+            with dg.DagsterInstance.ephemeral() as instance:
+                found.append(failure(job.execute_in_process(request.run_config, instance, raise_on_error=False)))
+                self.tags = instance.get_runs()[0].tags
         assert not self.steps
         return found
 
@@ -174,6 +177,7 @@ def test_a_run_shows_the_users_traceback_first(loop, world):
     loop.change(DriverRow, failure=stored.to_json())
     assert diagnose(settings_now(), world.registry, "sales").log.startswith(error.traceback)
     assert ["  shop.py:7 in save", "      row['amount']", "  KeyError: 'amount'"] == loop.runs()[0].splitlines()[1:4]
+    assert "KeyError: 'amount'" == loop.tags["rollforward/cause"]
 
 
 def test_the_outcome_follows_from_the_drivers_report(loop, world):
