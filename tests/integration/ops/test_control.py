@@ -579,7 +579,7 @@ def test_status_names_a_full_disk_that_stops_the_drivers_first_write(world, monk
     with pytest.raises(Unavailable, match="disk is full"):
         driver.run()
     assert "failed" == control.status(world.registry, "sales").state
-    assert "Disk is full" in " ".join(CliRunner().invoke(app, ["status"]).output.split())
+    assert "Unavailable: disk is full" in " ".join(CliRunner().invoke(app, ["status"]).output.split())
 
 
 def test_a_launch_fails_when_its_driver_hangs_while_it_starts(world, living_driver, monkeypatch):
