@@ -24,7 +24,6 @@ def drop(pipeline: PipelineName, json: Json = False) -> None:
     from ops.drivers import control
     from pipelines.metastore.embedded import execute
     from pipelines.metastore.statement import drop_pipeline
-    from pipelines.scripts.deployment.code_keys import CodeKeys
     from statestore.errors import InvalidInput
 
     settings = settings_of_here()
@@ -39,8 +38,6 @@ def drop(pipeline: PipelineName, json: Json = False) -> None:
         remote = remote_tasks(settings, registry, row)
     outcome = execute(drop_pipeline(pipeline), settings)
     left = delete_files(settings, pipeline, remote)
-    if row.script is not None:
-        CodeKeys(settings, pipeline).delete()
     if json:
         answer({"pipeline": pipeline, **outcome.to_json(), "stores_left": left})
     else:

@@ -9,6 +9,7 @@ import typer
 
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json
+from ops.machine.registry import registry_of
 from ops.terminal.output import answer, confirm, counted, note, say, table, timestamp
 from statestore.errors import Unavailable
 
@@ -185,10 +186,12 @@ def restore(
     --accept-loss` there.
     """
     from pipelines.metastore.embedded import metastore
+    from pipelines.scripts.deployment.stored_code import without_shared_key
 
     if (file is None) == (not from_here):
         raise typer.BadParameter("specify either FILE or --from-here")
-    with metastore(settings_of_here()) as opened:
+    settings = settings_of_here()
+    with metastore(settings) as opened:
         effect = None if file is None else opened.preview_restore(file)
         if effect is not None:
             _warn(effect)
@@ -199,6 +202,9 @@ def restore(
         else:
             opened.restore_backup(file)
         position = opened.projection.position()
+    with registry_of(settings, refreshes=False) as registry:
+        for name in without_shared_key(settings, registry):
+            note(f"Warning: the key of {name}'s code is missing. Use its deploy's variables_key, or repeat the deploy.")
     if json:
         effects = {} if effect is None else {"ended": effect.ends, "to_run_again": list(effect.begins)}
         answer({"sequence": position.head.sequence, **effects})

@@ -16,6 +16,7 @@ from infra.jars import default_cache
 from infra.java import find_java
 from infra.s3 import BUCKET
 from infra.stack import Stack
+from ops.machine.registry import registry_of
 from pipelines.config.settings import SCALED_DEFAULTS, Settings, load_settings
 from pipelines.formats import schemas
 from pipelines.host.child_environment import child_environment
@@ -124,12 +125,29 @@ def script_jars(
 def with_jars(
     settings: Settings, row: PipelineDefinition, on_progress: Progress = lambda _step, _detail: None
 ) -> Settings:
-    """Settings with the jars that the pipeline's driver needs. Only a script needs any. Raises `InfraError`."""
+    """Settings with the jars that the pipeline's driver needs. Only a script needs any.
+
+    Raises `InfraError`, and as `stored_code.load` does.
+    """
     if row.script is None:
         return settings
     on_progress("jars", "resolving the script's packages")
-    named = script_jars(**row.script["packages"], folder=settings.package_dir)
+    named = script_jars(**_packages(settings, row), folder=settings.package_dir)
     return settings.model_copy(update={"spark_jars": [*named, *settings.spark_jars]})
+
+
+def _packages(settings: Settings, row: PipelineDefinition) -> dict[str, list[str]]:
+    """The fields of a script's `Packages`, with the whole URLs of its repositories."""
+    # Imported late, because most commands start no driver.
+    from pipelines.scripts.deployment import repositories, stored_code
+
+    assert row.script is not None
+    named = dict(row.script["packages"])
+    if any(map(repositories.is_label, named.get("repositories", ()))):
+        with registry_of(settings, refreshes=False) as registry:
+            bundle = stored_code.load(settings, registry, row.name, row.script["code"])
+        named["repositories"] = repositories.urls_of(named["repositories"], bundle.repositories)
+    return named
 
 
 def cache_folder() -> Path:

@@ -31,8 +31,10 @@ def command_topic(service: str) -> str:
 
 
 def code_key_topics(service: str, pipeline: str) -> tuple[str, str]:
-    """The two names that the topic with the keys of a script's stored code can have, the preferred one first."""
-    return f"{METASTORE_PREFIX}{service}_keys-{pipeline}", f"{pipeline}-code-keys"
+    """The two names that the topic with the keys of a script's stored code can have: the service's, and the pipeline's."""
+    # A script's pattern often has its pipeline's name in it, as in `.*-orders`.
+    digest = hashlib.sha256(pipeline.encode()).hexdigest()[:16]
+    return f"{METASTORE_PREFIX}{service}_{digest}_keys", f"{pipeline}-code-keys"
 
 
 def batches_topic(pipeline: str, query: str, generation: int = 0) -> str:

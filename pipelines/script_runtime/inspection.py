@@ -54,6 +54,7 @@ from pipelines.scripts.deployment.libraries import is_installed
 from pipelines.scripts.deployment.missing_packages import require_delta
 from pipelines.scripts.deployment.other_brokers import unreachable_notices
 from pipelines.scripts.deployment.project_files import ProjectFiles
+from pipelines.scripts.deployment.repositories import labelled_urls, with_labels
 from pipelines.scripts.deployment.spark_options import without_included
 from pipelines.scripts.deployment.submit_line import JAVA_OPTIONS
 from pipelines.scripts.deployment.time_zone import TZ, local_zone, use_zone
@@ -313,13 +314,14 @@ class Inspector:
 
         This runs when the script starts its first query, once its imports and Spark session are set up.
         """
-        request, bundle = self._request, self._collect()
+        request = self._request
+        bundle = replace(self._collect(), repositories=labelled_urls(self._context.packages))
         script = Script(
             file=request.script.name,
             code=bundle.fingerprint,
             files=bundle.names,
             variables=tuple(sorted(self._variables(bundle))),
-            packages=self._context.packages,
+            packages=with_labels(self._context.packages),
             tasks=self._settings.tasks,
             require=request.require,
             start_from=request.start_from,
@@ -327,6 +329,9 @@ class Inspector:
             time_zone=self._time_zone(),
         )
         if (deployed := self._deployed) is not None and request.replaces:
+            # An earlier release has stored the repositories' URLs, which alone makes no new revision.
+            if (deployed.code, with_labels(deployed.packages)) == (script.code, script.packages):
+                script = replace(script, packages=deployed.packages)
             script = replace(
                 script,
                 tasks=deployed.tasks,
@@ -338,7 +343,7 @@ class Inspector:
                 deterministic=request.deterministic or deployed.deterministic,
             )
         elif deployed is not None:
-            if without_included(deployed.packages) == script.packages:
+            if with_labels(without_included(deployed.packages)) == script.packages:
                 script = replace(script, packages=deployed.packages)
             require_same_code(request.pipeline, deployed.to_json(), script.to_json())
             script = replace(deployed, variables=script.variables, require=request.require or deployed.require)

@@ -6,14 +6,33 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import confluent_kafka as ck
 import structlog
-from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic, OffsetSpec
+from confluent_kafka.admin import (
+    AclBindingFilter,
+    AclOperation,
+    AclPermissionType,
+    AlterConfigOpType,
+    ConfigEntry,
+    ConfigResource,
+    NewPartitions,
+    NewTopic,
+    OffsetSpec,
+    ResourcePatternType,
+    ResourceType,
+)
 
 from statestore.errors import InvalidConfig, InvalidInput, RollforwardError
 from statestore.kafka import topic_settings
-from statestore.kafka.connection import AdminRequester, attempt_timeout_s, request_with_retries, unavailable
+from statestore.kafka.connection import (
+    AdminRequester,
+    attempt_timeout_s,
+    is_transient,
+    request_with_retries,
+    unavailable,
+)
 from statestore.kafka.faults import REJECTED, UNSUPPORTED
 from statestore.kafka.leaders import require_leaders
 from statestore.kafka.offsets import list_offsets
@@ -138,6 +157,22 @@ class Admin(AdminRequester):
                 return set()
 
         return request_with_retries(self._admin, self._config, "describe_consumer_groups", question, group=group)
+
+    def has_topic_acls(self, *, prefix: str) -> bool:
+        """Whether an ACL grants anything on exactly this prefix of topics. False if the brokers do not tell this user."""
+        anyone: Any = None
+        resource = (ResourceType.TOPIC, prefix, ResourcePatternType.PREFIXED)
+        wanted = AclBindingFilter(*resource, anyone, anyone, AclOperation.ANY, AclPermissionType.ALLOW)
+
+        def question() -> bool:
+            try:
+                return bool(self._admin.describe_acls(wanted, request_timeout=attempt_timeout_s(self._config)).result())
+            except ck.KafkaException as raised:
+                if is_transient(raised):
+                    raise
+                return False
+
+        return request_with_retries(self._admin, self._config, "describe_acls", question, prefix=prefix)
 
     def create(self, name: str, *, partitions: int, settings: Mapping[str, str], replication: int = -1) -> Topic:
         """Create the topic unless it exists. Raises `InvalidConfig` if it exists with another partition count."""

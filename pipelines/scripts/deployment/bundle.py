@@ -46,6 +46,7 @@ class Bundle:
     options: the Spark properties of the launch line.
     roots: the entries of the PYTHONPATH that it was deployed with.
     nested_files: the stored names of those `--files` that are single files in a subfolder of the script's.
+    repositories: the URLs for which the definition has only labels (`repositories.py`).
     """
 
     contents: Mapping[str, bytes] = field(repr=False)
@@ -59,6 +60,7 @@ class Bundle:
     options: Mapping[str, str] = field(default_factory=dict, repr=False)
     roots: tuple[str, ...] = ()
     nested_files: tuple[str, ...] = ()
+    repositories: tuple[str, ...] = field(default=(), repr=False)
 
     @property
     def fingerprint(self) -> str:
@@ -69,8 +71,9 @@ class Bundle:
 
     @property
     def has_launch_line(self) -> bool:
-        """Whether it has arguments, Spark properties or `--files`, which include properties files."""
-        return bool(self.arguments or self.options) or any(name.startswith(FILES) for name in self.contents)
+        """Whether it has arguments, Spark properties, repositories or `--files`, which include properties files."""
+        has_files = any(name.startswith(FILES) for name in self.contents)
+        return has_files or bool(self.arguments or self.options or self.repositories)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -93,7 +96,7 @@ class Bundle:
     def packed(self) -> bytes:
         """Serialize the script's files and arguments as a ZIP archive. Raises `InvalidInput` if it is too large."""
         manifest = {name: getattr(self, name) for name in ("arguments", "script", "directory", "origins")}
-        optional = ("libraries", "sources", "entry", "options", "roots", "nested_files")
+        optional = ("libraries", "sources", "entry", "options", "roots", "nested_files", "repositories")
         manifest |= {name: value for name in optional if (value := getattr(self, name))}
         # Without an entry for a folder, Python finds no namespace package in an archive.
         folders = {f"{parent}/": b"" for name in self.contents for parent in Path(name).parents[:-1]}

@@ -4,8 +4,9 @@ With the setting `variables_key`, the key is derived from it. Otherwise it is ra
 is all that the machines of such an installation are sure to share. A record's key is the key's id. Concurrent first deploys may
 each add one.
 
-The topic has the metastore's prefix, which keeps it out of a subscription to a pattern such as `orders-.*`. Where the ACLs do
-not allow that, it has the pipeline's prefix.
+The topic has the metastore's prefix, which keeps it out of a subscription to a pattern such as `orders-.*`. Where the ACLs
+grant the pipeline's prefix, it has that one, since a driver may have fewer rights than whoever deploys. It outlives the
+pipeline, which a backup can bring back.
 
 A machine keeps a private copy of each key that it has used. So it can still read the code after the metastore was restored
 into an empty Kafka, or after `variables_key` has changed.
@@ -16,6 +17,8 @@ from __future__ import annotations
 import hashlib
 import hmac
 import os
+import re
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -38,6 +41,14 @@ def id_of(key: bytes) -> bytes:
     return hashlib.sha256(key).digest()[:ID_BYTES]
 
 
+def _may_match(pattern: str, topic: str) -> bool:
+    try:
+        return re.fullmatch(pattern, topic) is not None
+    except re.error:
+        # Only Java knows the syntax.
+        return True
+
+
 class CodeKeys:
     """The keys of one pipeline. Its methods raise Kafka's errors."""
 
@@ -46,12 +57,12 @@ class CodeKeys:
         self._pipeline = pipeline
         self._topics = code_key_topics(settings.service, pipeline)
 
-    def current(self, *, reads_pattern: bool) -> bytes:
+    def current(self, patterns: Sequence[str] = ()) -> bytes:
         """The key to encrypt with. Other machines can find it once this returns.
 
-        reads_pattern: the script subscribes to a pattern, so no topic with the pipeline's prefix may be created.
+        patterns: those to which the script subscribes. It must not get the key as a record.
         """
-        keys = self._derived() or self._published(waits=False) or [self._publish(self._create(reads_pattern))]
+        keys = self._derived() or self._published(waits=False) or [self._publish(self._create(patterns))]
         write_private(self._copy(id_of(keys[0])), keys[0])
         return keys[0]
 
@@ -60,17 +71,17 @@ class CodeKeys:
         copy = self._copy(key_id)
         if copy.exists() and id_of(key := copy.read_bytes()) == key_id:
             return key
+        if (shared := self.find_shared(key_id)) is not None:
+            write_private(copy, shared)
+        return shared
+
+    def find_shared(self, key_id: bytes) -> bytes | None:
+        """Like `find`, but ignores this machine's copies."""
         for source in (self._derived, self._published):
             for key in source():
                 if id_of(key) == key_id:
-                    write_private(copy, key)
                     return key
         return None
-
-    def delete(self) -> None:
-        """Delete the topic, if there is one."""
-        admin = Admin(self._settings.kafka_config())
-        admin.delete(self._existing(admin))
 
     def _existing(self, admin: Admin) -> list[str]:
         # Asking for a topic by name fails if the ACLs do not cover it.
@@ -93,9 +104,16 @@ class CodeKeys:
             values += (record.value for chunk in reader.read(topic, 0, start=start, end=end) for record in chunk)
         return [value for value in values if value is not None and len(value) == _KEY_BYTES]
 
-    def _create(self, reads_pattern: bool) -> str:
+    def _create(self, patterns: Sequence[str]) -> str:
         admin = Admin(self._settings.kafka_config())
-        for topic in self._topics[:1] if reads_pattern else self._topics:
+        of_service, of_pipeline = self._topics
+        if any(_may_match(pattern, of_pipeline) for pattern in patterns):
+            topics = [of_service]
+        elif admin.has_topic_acls(prefix=f"{self._pipeline}-"):
+            topics = [of_pipeline, of_service]
+        else:
+            topics = [of_service, of_pipeline]
+        for topic in topics:
             try:
                 admin.create(topic, partitions=1, settings=_SETTINGS, replication=self._settings.replication_factor)
                 return topic
@@ -104,7 +122,7 @@ class CodeKeys:
                     raise
         raise InvalidConfig(
             "Kafka's ACLs allow no topic for the key that encrypts the launch line",
-            topic=self._topics[0],
+            topic=of_service,
             hint="set variables_key everywhere, or grant on this topic what the command topic has",
         )
 

@@ -16,6 +16,7 @@ from contextlib import suppress
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from pipelines.config.names import code_key_topics
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.jobs import stored_archive
@@ -36,8 +37,8 @@ def encode(settings: Settings, pipeline: str, script: Script, packed: bytes) -> 
     """The text to store for the script's packed bundle. Raises `InvalidConfig` and Kafka's errors."""
     if not Bundle.read(packed).has_launch_line:
         return base64.b64encode(packed).decode()
-    reads_pattern = any(kind == SourceKind.PATTERN for query in script.queries for kind, _ in query.sources)
-    key = CodeKeys(settings, pipeline).current(reads_pattern=reads_pattern)
+    patterns = [value for query in script.queries for kind, value in query.sources if kind == SourceKind.PATTERN]
+    key = CodeKeys(settings, pipeline).current(patterns)
     header, nonce = _FORMAT + id_of(key), os.urandom(_NONCE_BYTES)
     return base64.b64encode(header + nonce + AESGCM(key).encrypt(nonce, packed, header)).decode()
 
@@ -58,7 +59,9 @@ def decode(settings: Settings, pipeline: str, text: str) -> bytes:
         raise InvalidConfig(
             "the script's code and launch line cannot be decrypted",
             pipeline=pipeline,
-            hint="use the variables_key of the deploy; if the key is lost, repeat the deploy",
+            key_topics=", ".join(code_key_topics(settings.service, pipeline)),
+            hint="use the variables_key of the deploy, or without one allow Read on the key's topic; "
+            "if the key is lost, repeat the deploy",
         )
     try:
         return AESGCM(key).decrypt(body[:_NONCE_BYTES], body[_NONCE_BYTES:], header)
@@ -69,6 +72,17 @@ def decode(settings: Settings, pipeline: str, text: str) -> bytes:
 def load(settings: Settings, registry: Registry, pipeline: str, code: str) -> Bundle:
     """The version of a pipeline's script with this fingerprint. Raises as `decode` and `stored_archive` do."""
     return Bundle.unpacked(decode(settings, pipeline, _stored(registry, pipeline, code)), code)
+
+
+def without_shared_key(settings: Settings, registry: Registry) -> list[str]:
+    """The pipelines whose code a new machine with these settings could not decrypt. Raises Kafka's errors."""
+    found = []
+    for row in registry.pipelines():
+        stored = base64.b64decode(_stored(registry, row.name, row.script["code"])) if row.script else b""
+        key_id = stored[len(_FORMAT) : _HEADER_BYTES]
+        if stored.startswith(_FORMAT) and CodeKeys(settings, row.name).find_shared(key_id) is None:
+            found.append(row.name)
+    return found
 
 
 def renew_key(settings: Settings, registry: Registry, pipeline: str, script: Script, encoded: str) -> None:

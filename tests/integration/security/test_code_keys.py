@@ -19,6 +19,17 @@ def test_the_topic_gets_the_pipelines_prefix_unless_the_script_might_read_it(gua
         for name in ("here", "there")
     )
     with pytest.raises(InvalidConfig, match="set variables_key"):
-        here.current(reads_pattern=True)
-    key = here.current(reads_pattern=False)
+        here.current([f"{unique}-.*"])
+    key = here.current(["clicks-.*"])
     assert there.find(id_of(key)) == key
+
+
+def test_a_driver_with_the_usual_acls_finds_the_key_of_an_administrators_deploy(guarded, unique, tmp_path):
+    admin = AdminClient({"bootstrap.servers": guarded, **ADMIN})
+    grant(admin, accesses(unique, [unique], []), unique)
+    of_deploy, of_driver = (
+        CodeKeys(Settings(home=tmp_path / name, bootstrap_servers=guarded, kafka=login, service=unique), unique)
+        for name, login in (("deploy", ADMIN), ("driver", set_password(admin, unique, "made-up")))
+    )
+    key = of_deploy.current()
+    assert of_driver.find(id_of(key)) == key

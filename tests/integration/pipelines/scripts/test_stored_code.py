@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ops.machine.environment import driver_environment
+from ops.machine.environment import driver_environment, with_jars
 from ops.scripts.deploy import _register
 from pipelines.admin.clone_script import ScriptClone, ScriptOptions
 from pipelines.config.names import code_key_topics
@@ -24,9 +24,11 @@ from pipelines.metastore.statement import Job, deploy_job
 from pipelines.scripts.deployment import stored_code
 from pipelines.scripts.deployment.bundle import FILES, MAIN, Bundle
 from pipelines.scripts.deployment.code_keys import CodeKeys, id_of
-from pipelines.scripts.deployment.definition import Inspection, Request, Script
+from pipelines.scripts.deployment.definition import Inspection, Packages, Request, Script
+from pipelines.scripts.deployment.repositories import labelled_urls, with_labels
 from statestore import failpoints
 from statestore.errors import DataCorrupted, InvalidConfig
+from statestore.kafka.admin import Admin
 from tests.support.scripts import ScriptWorld
 
 SECRET = "made-up-7Qx"
@@ -34,6 +36,7 @@ PLAIN = Bundle({MAIN: b"pass"}, (), "/shop/job.py", "/shop", {})
 ARGUMENT = replace(PLAIN, arguments=(f"postgresql://shop:{SECRET}@db/shop",))
 PROPERTY = replace(PLAIN, options={"spark.shop.colour": SECRET})
 FILE = replace(PLAIN, contents={**PLAIN.contents, f"{FILES}job.conf": SECRET.encode()})
+REPOSITORIES = (f"http://localhost/{SECRET}/maven", f"http://{SECRET}@localhost", f"http://localhost?k={SECRET}")
 JOB = """
 import os, sys
 from pydantic_settings import BaseSettings
@@ -65,8 +68,8 @@ def registry(settings):
         yield opened
 
 
-def deploy(settings, registry, name, bundle, *, replaces=False):
-    found = Inspection(Script("job.py", bundle.fingerprint), (), bundle.packed(), {}, ())
+def deploy(settings, registry, name, bundle, *, replaces=False, **fields):
+    found = Inspection(Script("job.py", bundle.fingerprint, **fields), (), bundle.packed(), {}, ())
     request = Request(name, Path(bundle.script), replaces=replaces)
     return _register(request, found, registry.find(name), settings, registry, None)
 
@@ -75,6 +78,13 @@ def elsewhere(settings, **changes):
     """The settings of a new machine, which shares no folder."""
     shutil.rmtree(settings.home / "other", ignore_errors=True)
     return settings.model_copy(update={"home": settings.home / "other", **changes})
+
+
+def lose_key(settings, name):
+    admin = Admin(settings.kafka_config())
+    topic, _ = code_key_topics(settings.service, name)
+    admin.delete([topic])
+    admin.await_gone(topic)
 
 
 def readable(settings):
@@ -98,7 +108,7 @@ def test_another_machine_reads_each_version_and_clone_but_a_backup_shows_none(se
 
     clone = f"{unique}_copy"
     ScriptClone(registry.pipeline(unique), clone, settings, registry, {}, ScriptOptions()).deploy(())
-    CodeKeys(settings, unique).delete()
+    lose_key(settings, unique)
     assert stored_code.load(elsewhere(settings), registry, clone, FILE.fingerprint) == FILE
     assert SECRET not in readable(settings)
 
@@ -111,7 +121,7 @@ def test_repeating_a_deploy_encrypts_an_old_line_and_replaces_a_lost_or_changed_
     assert stored_code.load(elsewhere(settings), registry, unique, code) == ARGUMENT
 
     assert not deploy(settings, registry, unique, replace(ARGUMENT, directory="/another")).changed
-    CodeKeys(settings, unique).delete()
+    lose_key(settings, unique)
     assert stored_code.load(settings, registry, unique, code) == ARGUMENT
     with pytest.raises(InvalidConfig, match="repeat the deploy"):
         stored_code.load(elsewhere(settings), registry, unique, code)
@@ -125,6 +135,39 @@ def test_repeating_a_deploy_encrypts_an_old_line_and_replaces_a_lost_or_changed_
         stored_code.load(elsewhere(settings), registry, unique, code)
 
 
+def test_a_pattern_with_the_pipelines_name_does_not_match_the_keys_topic(settings, unique):
+    name = f"orders_{unique}"
+    CodeKeys(settings, name).current([f".*-{name}"])
+    assert [topic for topic in Admin(settings.kafka_config()).topics() if name in topic] == []
+
+
+def test_maven_gets_the_urls_of_repositories_and_a_backup_does_not(settings, registry, unique, monkeypatch):
+    packages = Packages(repositories=("http://localhost/", *REPOSITORIES))
+    bundle = replace(PLAIN, repositories=labelled_urls(packages))
+    row = deploy(settings, registry, unique, bundle, packages=with_labels(packages)).row
+    assert SECRET not in readable(settings)
+
+    asked = []
+    monkeypatch.setattr("ops.machine.environment.script_jars", lambda **given: asked.append(given) or [])
+    with_jars(settings, row)
+    with_jars(settings, replace(row, script=Script("job.py", "of 0.6.0", packages=packages).to_json()))
+    assert [tuple(each["repositories"]) for each in asked] == [packages.repositories] * 2
+
+
+def test_a_restore_brings_back_a_dropped_script_and_names_one_without_its_key(settings, unique, tmp_path):
+    world = ScriptWorld(settings, unique, tmp_path / "project")
+    with closing(world.registry) as registry:
+        for name in ("dropped", "lost"):
+            deploy(settings, registry, f"{unique}_{name}", ARGUMENT)
+        assert SECRET not in readable(settings)
+        world.command("drop", f"{unique}_dropped")
+        lose_key(settings, f"{unique}_lost")
+
+        warnings = world.command("metastore", "restore", "backup", "--yes").stderr
+        assert re.findall(r"the key of (\w+)", warnings) == [f"{unique}_lost"]
+        assert stored_code.load(elsewhere(settings), registry, f"{unique}_dropped", ARGUMENT.fingerprint) == ARGUMENT
+
+
 def test_damaged_code_is_reported(settings, unique):
     text = stored_code.encode(settings, unique, Script("job.py", ""), FILE.packed())
     with pytest.raises(DataCorrupted):
@@ -135,12 +178,12 @@ def test_a_deploy_that_is_killed_before_it_commits_its_key_can_be_repeated(setti
     program = f"""
 from pipelines.config.settings import load_settings
 from pipelines.scripts.deployment.code_keys import CodeKeys
-CodeKeys(load_settings(), {unique!r}).current(reads_pattern=False)
+CodeKeys(load_settings(), {unique!r}).current()
 """
     failpoints.arm(points, *failpoints.CODE_KEY_POINTS)
     environment = {**driver_environment(settings), "ROLLFORWARD_FAILPOINTS": str(points)}
     assert subprocess.run([sys.executable, "-c", program], env=environment, check=False).returncode == -signal.SIGKILL
-    key = CodeKeys(settings, unique).current(reads_pattern=False)
+    key = CodeKeys(settings, unique).current()
     assert CodeKeys(elsewhere(settings), unique).find(id_of(key)) == key
 
 
@@ -150,7 +193,11 @@ def test_a_driver_has_the_line_and_variables_of_the_deploy_and_its_workers_keep_
         world.write("job.py", JOB)
         world.send("a")
         world.variables["AWS_BUCKET"] = "prod-lake"
-        world.deploy("--conf", f"spark.shop.colour={SECRET}", "--", SECRET)
+        line = ("--repositories", REPOSITORIES[0], "--conf", f"spark.shop.colour={SECRET}", "--", SECRET)
+        world.deploy(*line)
+        world.deploy(*line)
+        code = world.registry.pipeline(unique).script["code"]
+        assert stored_code.load(settings, world.registry, unique, code).repositories == REPOSITORIES[:1]
         (copy,) = (settings.home / "scripts" / unique).glob("code-key-*")
         copy.unlink()
 
@@ -158,5 +205,3 @@ def test_a_driver_has_the_line_and_variables_of_the_deploy_and_its_workers_keep_
         (record,) = world.records(f"{unique}-out")
         assert record.value.decode().split() == ["prod-lake", SECRET, SECRET, "of-script", "of-service", "unset"]
         assert SECRET not in readable(settings)
-        world.command("drop", unique)
-        world.admin.await_gone(code_key_topics(settings.service, unique)[0])
