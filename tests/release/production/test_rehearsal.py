@@ -68,7 +68,7 @@ def require_named_everywhere(site, words):
     # Concurrently, because each waits for Kafka's timeouts.
     with ThreadPoolExecutor() as threads:
         for output in threads.map(partial(site.run, check=False), ("rollforward status", "rollforward doctor")):
-            assert words.lower() in output.lower()
+            assert words.lower() in " ".join(output.lower().split())
 
 
 def recoveries(site, pipeline):
