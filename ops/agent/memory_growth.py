@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -10,6 +11,8 @@ from dataclasses import dataclass, field
 _SETTLED_S = 300.0
 # Kills of one pipeline that are at most this far apart are one series.
 _SERIES_S = 3600.0
+# For this long after a shortage, free memory may only be that of a pipeline that is restarting.
+_RELIEF_S = 3600.0
 
 
 @dataclass(frozen=True)
@@ -48,17 +51,21 @@ class Growth:
         self._clock = clock
         self._drivers: dict[str, _Driver] = {}
         self._series = _Series()
+        self._short_at = -math.inf
 
     def observe(self, usages: Sequence[Usage], *, is_ample: bool) -> None:
         """Take a measurement. A size is steady while memory `is_ample`, and at the moment at which a driver settles."""
         now = self._clock()
+        if not is_ample:
+            self._short_at = now
+        is_relieved = now - self._short_at > _RELIEF_S
         for usage in usages:
             driver = self._drivers.setdefault(usage.pipeline, _Driver(usage.pid, now))
             if driver.pid != usage.pid:
                 steady_bytes = driver.baseline_bytes if driver.is_settled else driver.previous_bytes
                 driver = self._drivers[usage.pipeline] = _Driver(usage.pid, now, steady_bytes)
             settles = not driver.is_settled and now - driver.seen_at >= _SETTLED_S
-            if is_ample or settles:
+            if is_relieved or settles or (is_ample and not driver.is_settled):
                 driver.baseline_bytes = usage.size_bytes
             driver.is_settled |= settles
 
