@@ -24,6 +24,8 @@ _SECRET_IN_TEXT = re.compile(
 _LOGIN_IN_URL = re.compile(r"(://)[^/@\s]*:[^/@\s]*@")
 # Shorter values would mask ordinary words.
 _SECRET_LENGTH_MIN = 6
+# The engine recognizes these names in masked errors. A gap in one would only give the secret away.
+_PUBLIC_NAMES = ("rollforward.BadRecord", "rollforward.RetryLater")
 
 
 class Secrets:
@@ -48,5 +50,13 @@ class Secrets:
     def masked(self, text: str) -> str:
         """The text without known secrets, and without what looks like a password."""
         for value in sorted(self._values, key=len, reverse=True):
-            text = text.replace(value, "***")
+            text = _without(value, text)
         return _LOGIN_IN_URL.sub(r"\1***@", _SECRET_IN_TEXT.sub(r"\1***", text))
+
+
+def _without(secret: str, text: str) -> str:
+    kept = [name for name in _PUBLIC_NAMES if secret in name]
+    if not kept:
+        return text.replace(secret, "***")
+    pattern = "|".join(map(re.escape, (*kept, secret)))
+    return re.sub(pattern, lambda found: found[0] if found[0] in kept else "***", text)

@@ -6,6 +6,7 @@ import sys
 import pytest
 from rollforward import BadRecord, RetryLater
 
+from pipelines.config.secrets import Secrets
 from pipelines.engine.data_errors import data_error
 from pipelines.engine.user_errors import Outage, blameless, declared_summary, is_declared_bad
 from pipelines.operators.base import UserCodeFailed
@@ -66,3 +67,10 @@ def test_the_exceptions_need_no_library_and_can_be_pickled():
     code = "import pickle, rollforward; print(repr(pickle.loads(pickle.dumps(rollforward.BadRecord('a')))))"
     shown = subprocess.check_output([sys.executable, "-S", "-c", code], env={"PYTHONPATH": ROOT / "client"}, text=True)
     assert "BadRecord('a')\n" == shown
+
+
+def test_a_password_that_is_part_of_the_class_name_does_not_hide_the_declaration():
+    secrets = Secrets()
+    secrets.learn({"PGPASSWORD": "rollforward"})
+    reason = data_error(from_processor(BadRecord("rollforward is wrong")), secrets.masked)
+    assert "user code failed: rollforward.BadRecord: *** is wrong" == reason
