@@ -9,8 +9,8 @@ from __future__ import annotations
 import threading
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -24,11 +24,11 @@ from pipelines.delivery.stage import identity_of
 from pipelines.delivery.writes import capture, delta, files, iceberg, jdbc, kafka
 from pipelines.delivery.writes.base import Call, FrameTarget, InDoubt, Refused, Target, Write
 from pipelines.delivery.writes.failed import FailedWrites
+from pipelines.delivery.writes.outcomes import WriteOutcomes
 from pipelines.delivery.writes.replay import Appends
 from pipelines.delivery.writes.stamps import Stamps, random_generators, stamps_of_batch
 from pipelines.operators.declared_errors import BAD_RECORD, NO_DEAD_LETTER_HINT, declaration_of
 from pipelines.spark.frames import plain_writer
-from pipelines.spark.root_cause import record_of
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken
 from statestore.failpoints import reach
@@ -126,8 +126,7 @@ class GuardedCallback:
             )
             batch, _ = self._call(frame, replace(call, token=_token(), may_be_replay=True))
         self._finished = (identity, batch_id)
-        # A thread that the function has started may still be writing.
-        self._failed_writes.add_batch(batch_id, batch.outcomes.copy())
+        self._failed_writes.add_batch(batch_id, batch.outcomes.by_target())
         return batch
 
     def _call(self, frame: DataFrame, call: Call) -> tuple[RunningBatch, list[str]]:
@@ -179,14 +178,13 @@ class GuardedCallback:
 class RunningBatch:
     """One call of a user's `foreachBatch` function, whose writes are intercepted so that a replay can skip them.
 
-    `skipped` is true if it skipped a write that an earlier attempt at the same batch had made. `outcomes` has the
-    error of the last write to each target, or "" if it succeeded.
+    `skipped` is true if it skipped a write that an earlier attempt at the same batch had made.
     """
 
     def __init__(self, callback: GuardedCallback, call: Call) -> None:
         self.callback, self.call, self.skipped = callback, call, False
         self.appends = Appends(call, partial(callback.report_repeat, call.batch_id))
-        self.outcomes: dict[str, str] = {}
+        self.outcomes = WriteOutcomes(callback.secrets)
         self._thread = threading.get_ident()
         self._overwritten: set[str] = set()
         self._weaker: set[str] = set()
@@ -197,7 +195,7 @@ class RunningBatch:
 
         Returns whether it was skipped. Closes `target`.
         """
-        with self._noting_outcome(shown), ExitStack() as stack:
+        with ExitStack() as stack:
             stack.callback(target.close)
             try:
                 skipped, guarantee = self.appends.make(kind, name, shown, target), target.guarantee
@@ -213,16 +211,6 @@ class RunningBatch:
         self.report(kind, shown, guarantee)
         reach("write.done")
         return skipped
-
-    @contextmanager
-    def _noting_outcome(self, target: str) -> Iterator[None]:
-        try:
-            yield
-        except Exception as error:
-            cause = record_of(error).masked(partial(without_secrets, secrets=self.callback.secrets.copy()))
-            self.outcomes[without_secrets(target)] = f"{cause.kind}: {cause.message}"
-            raise
-        self.outcomes[without_secrets(target)] = ""
 
     def close(self) -> None:
         """Clean up after the `foreachBatch` function has returned."""
@@ -242,9 +230,8 @@ class RunningBatch:
         if write.format in ("console", "noop"):
             write.plain()
             return
-        kind, name, target = write.destination(self.callback.kept)
-        with self._noting_outcome(target):
-            self._write_to(write, kind, name, target)
+        with self.outcomes.noting_write(write):
+            self._write_to(write, *write.destination(self.callback.kept))
 
     def _write_to(self, write: Write, kind: str, name: str, target: str) -> None:
         guarantee = self._left_to_spark(write, kind, target)

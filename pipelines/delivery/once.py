@@ -40,11 +40,12 @@ def run_once(engine: Engine, work: Work, *, name: str = "transaction", restore_d
     url = engine.url
     shown = f"{url.get_backend_name()}://{url.host or ''}/{url.database or ''} {name}"
     transaction = _Transaction(engine, work, batch.call, restore_deleted=restore_deleted)
-    if not batch.callback.exactly_once:
-        transaction.write_plainly()
-        batch.report(_KIND, shown, Guarantee(AT_LEAST_ONCE, "exactly_once_writes is off"))
-        return True
-    return not batch.once(_KIND, name, shown, transaction)
+    with batch.outcomes.noting(shown, lambda: transaction.fingerprint):
+        if not batch.callback.exactly_once:
+            transaction.write_plainly()
+            batch.report(_KIND, shown, Guarantee(AT_LEAST_ONCE, "exactly_once_writes is off"))
+            return True
+        return not batch.once(_KIND, name, shown, transaction)
 
 
 class _Transaction(Target):

@@ -25,7 +25,7 @@ class FailedWrites:
         self._clean_batches = 0
 
     def add_batch(self, batch_id: int, outcomes: Mapping[str, str]) -> None:
-        """Record a batch whose function has returned. `outcomes` has the error of each target's last write, or ""."""
+        """Record a batch whose function has returned. `outcomes` has each target's error, or ""."""
         if not outcomes:
             return
         for target, error in outcomes.items():

@@ -5,10 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 from rollforward import BadRecord
+from sqlalchemy import create_engine
+from sqlalchemy.exc import OperationalError
 
 from pipelines.config.secrets import Secrets
 from pipelines.delivery.base import Delivery, sink_failed
 from pipelines.delivery.callback import GuardedCallback, running_batch
+from pipelines.delivery.once import run_once
 from pipelines.delivery.writes.base import Write
 from pipelines.delivery.writes.failed import FailedWrites
 from pipelines.script_runtime.hosting.failures import query_failure
@@ -50,6 +53,21 @@ def test_a_caught_error_is_a_warning_without_secrets_unless_a_retry_succeeds(is_
     failed = FailedWrites("q")
     GuardedCallback(save, owner="p/q", failed_writes=failed).run(FRAME, 0, "identity")
     assert ("" if is_retried else "PermissionError: *** is wrong") == failed.warning.partition("retried: ")[2]
+
+
+@pytest.mark.parametrize("exactly_once", [True, False])
+def test_another_transaction_in_the_same_database_does_not_hide_a_caught_error(tmp_path, exactly_once):
+    engine = create_engine(f"sqlite:///{tmp_path}/db")
+
+    def save(frame, batch_id):
+        with suppress(OperationalError):
+            run_once(engine, lambda db: db.exec_driver_sql("SELECT * FROM missing"))
+        run_once(engine, lambda db: db.exec_driver_sql("SELECT 1"))
+
+    failed = FailedWrites("q")
+    GuardedCallback(save, owner="p/q", exactly_once=exactly_once, failed_writes=failed).run(FRAME, 0, "identity")
+    engine.dispose()
+    assert "no such table: missing" in failed.warning
 
 
 def test_a_bad_record_fails_the_batch_and_says_why():
