@@ -52,13 +52,14 @@ def test_a_leak_that_keeps_a_new_pipeline_from_starting_is_found():
 
 def test_the_memory_that_a_restart_frees_does_not_excuse_a_leak():
     growth = Growth(lambda: now)
-    for now, leaky, pid, healthy in [
+    for at, leaky, pid, healthy in [
         (0, 4000, 2, 2000),
         (300, 4000, 2, 2000),
         (9000, 5350, 2, 2000),
         (9005, 5350, 3, 100),
         (9060, 5351, 3, 2050),
-    ]:  # noqa: B007
+    ]:
+        now = at
         usages = [Usage("leaky", 1, leaky), Usage("healthy", pid, healthy)]
         growth.observe(usages, is_ample=7900 - leaky - healthy >= 1536)
     assert "leaky" == growth.choose_victim(usages, noise_bytes=256).pipeline
