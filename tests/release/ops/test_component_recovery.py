@@ -96,10 +96,13 @@ def test_an_agents_restart_is_a_run_and_two_projects_restart_once_for_an_alert(s
     assert service.server.http.post(f"{service.url}/alerts", json={"alerts": [alert]}).ok
     requests = [request for each in projects for request in each.requests("alerts")]
     assert 2 == len(requests)
+    workers = psutil.Process(service.server.process.pid).children
+    # The worker of the report may still be exiting.
+    earlier = set(workers())
     with ThreadPoolExecutor() as threads:
         runs = [threads.submit(first.launch, requests[0])]
         # Dagster can hang if two threads create the SQLite files of runs at once.
-        await_("the first run's worker", psutil.Process(service.server.process.pid).children)
+        await_("the first run's worker", lambda: set(workers()) - earlier)
         runs.append(threads.submit(second.launch, requests[1]))
         await_("both runs", lambda: produce() or all(run.done() for run in runs), every_s=1)
     (tags,) = (run.result() for run in runs if "restarted_by" in run.result())
