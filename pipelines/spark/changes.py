@@ -43,6 +43,7 @@ class Change:
     table, database: names as in SQL. With a table, `path` is where it would be created.
     format: in lower case; empty for the session's default.
     options: those of a writer, which may configure its file system.
+    attaches_folder: it gives the table or a partition a location, which may have existing files.
     """
 
     effect: Effect
@@ -51,6 +52,7 @@ class Change:
     database: str = ""
     format: str = ""
     options: Mapping[str, str] = field(default_factory=dict, repr=False)
+    attaches_folder: bool = False
 
 
 def quoted_name(parts: Iterable[str]) -> str:

@@ -23,7 +23,7 @@ _EFFECTS = {
     **dict.fromkeys(("DropTable", "DropNamespace"), Effect.DROP),
     **dict.fromkeys(("TruncateTable", "TruncatePartition", "DropPartitions", "RenamePartitions"), Effect.MODIFY),
     **dict.fromkeys(("DeleteFromTable", "UpdateTable", "MergeIntoTable"), Effect.MODIFY),
-    **dict.fromkeys(("DropColumns", "ReplaceColumns", "SetTableLocation"), Effect.MODIFY),
+    **dict.fromkeys(("DropColumns", "ReplaceColumns"), Effect.MODIFY),
     "CreateTableLike": Effect.CREATE,
 }
 _DEFINITIONS = {
@@ -128,10 +128,15 @@ class _Reader:
             case "InsertIntoDir":
                 path = self._java.org.apache.hadoop.fs.Path(plan.storage().locationUri().get())
                 return Change(Effect.REPLACE, path=path.toString())
+            case "LoadData" if plan.isLocal():
+                return self._on(plan.child(), Effect.MODIFY if plan.isOverwrite() else Effect.ADD)
             case "LoadData":
-                # Without LOCAL, it moves the files out of their folder.
-                is_copy = plan.isLocal() and not plan.isOverwrite()
-                return self._on(plan.child(), Effect.ADD if is_copy else Effect.MODIFY)
+                # It moves the files out of their folders, even into a new table.
+                return _UNKNOWN
+            case "AddPartitions" if any(each.location().isDefined() for each in items(plan.parts())):
+                return replace(self._on(plan.table(), Effect.ADD), attaches_folder=True)
+            case "SetTableLocation":
+                return replace(self._on(plan.table(), Effect.MODIFY), attaches_folder=True)
             case "RestoreTableStatement":
                 return self._on(plan.table().relation(), Effect.MODIFY)
             case "VacuumTableCommand" if not plan.dryRun():

@@ -41,9 +41,10 @@ def guard_jvm(deletions: Deletions) -> None:
 class _SparkGuard:
     def __init__(self, deletions: Deletions) -> None:
         self._deletions = deletions
-        # Both hold the keys of targets.
+        # All hold the keys of targets.
         self._created: set[str] = set()
         self._kept: set[str] = set()
+        self._with_other_folders: set[str] = set()
 
     def skips_write(self, write: Write) -> bool:
         """Whether to leave out a call of `DataFrame.write` or `writeTo`."""
@@ -81,18 +82,21 @@ class _SparkGuard:
         for change, target in changes:
             if change.effect.creates and not target.exists:
                 self._created.update(target.keys[:1])
+            if change.attaches_folder:
+                self._with_other_folders.update(target.keys)
         return False
 
     def _keeps(self, change: Change, target: Target) -> bool:
-        if not target.exists or any(map(self._is_new, target.keys)):
+        if not target.exists or self._is_new(target):
             return False
         if change.effect is Effect.CREATE and target.undeclared_url:
             return False
         was_kept = any(is_within(key, *self._kept, *self._deletions.skipped) for key in target.keys)
         return was_kept or _destroys(change, target)
 
-    def _is_new(self, key: str) -> bool:
-        return is_within(key, *self._created, *self._deletions.created)
+    def _is_new(self, target: Target) -> bool:
+        is_created = any(is_within(key, *self._created, *self._deletions.created) for key in target.keys)
+        return is_created and self._with_other_folders.isdisjoint(target.keys)
 
 
 def _destroys(change: Change, target: Target) -> bool:

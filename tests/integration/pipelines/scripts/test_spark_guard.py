@@ -126,6 +126,25 @@ def test_a_call_keeps_existing_files(session, lake, guard, name):
     assert files(lake) == before
 
 
+@pytest.mark.parametrize(
+    "statements",
+    [
+        "ALTER TABLE {new} ADD PARTITION (part = 2) LOCATION '{old}'; DROP TABLE {new}",
+        "ALTER TABLE {new} PARTITION (part = 1) SET LOCATION '{old}'; TRUNCATE TABLE {new}",
+        "LOAD DATA INPATH '{old}' INTO TABLE {new} PARTITION (part = 1)",
+    ],
+)
+def test_a_new_table_does_not_destroy_an_existing_folder(session, guard, tmp_path, unique, statements):
+    (tmp_path / "rows").write_text("1")
+    deletions = guard()
+    session.sql(f"CREATE TABLE {unique} (id INT, part INT) USING csv PARTITIONED BY (part)")
+    session.sql(f"ALTER TABLE {unique} ADD PARTITION (part = 1)")
+    for sql in statements.format(new=unique, old=tmp_path).split("; "):
+        session.sql(sql)
+    assert skipped(deletions) == ["an unknown target" if statements.startswith("LOAD") else f"table {unique}"]
+    assert files(tmp_path) == {tmp_path / "rows": b"1"}
+
+
 def test_the_catalog_s_methods_keep_an_existing_table(session, guard):
     if not hasattr(session.catalog, "dropTable"):
         pytest.skip("these methods are new in Spark 4.2")
