@@ -8,9 +8,12 @@ import sys
 import threading
 import time
 import traceback
+import weakref
 from collections.abc import Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import takewhile
 from pathlib import Path
 from types import CodeType, FrameType
 
@@ -21,29 +24,22 @@ _BUSY_SHARE = 0.01
 _OURS = [f"{Path(__file__).parents[2] / package}/" for package in ("ops", "pipelines", "statestore")]
 _LIBRARIES = (*_OURS, f"{Path(os.__file__).parent}/", "<frozen", "<string>")
 _THREAD_WAITS = ("Future.result", "as_completed", "wait", "Thread.join", "Queue.join", "ApplyResult.wait")
+_THREAD_MODULES = (threading.__file__, f"{Path(os.__file__).parent}/concurrent/")
 # By thread identifier.
 _queries: dict[int, str] = {}
 
 
 @dataclass
 class Sample:
-    """Readings of one query's work: `positions` change when it advances, and `cpu_s` are by thread or process.
-
-    `threads` are the native ids of the threads that work for it, and `all_threads` those of the whole process.
-    """
+    """Readings of one query's work: `positions` change when it advances, and `cpu_s` are by thread or process."""
 
     positions: dict[object, object] = field(default_factory=dict)
     cpu_s: dict[object, float] = field(default_factory=dict)
     line: str = ""
     at: float = field(default_factory=time.monotonic)
-    threads: set[int] = field(default_factory=set)
-    all_threads: set[int] = field(default_factory=set)
 
     def shows_progress(self, before: Sample) -> bool:
-        """Whether a reading that both samples have, or a new thread, shows work between them."""
-        # A thread that lives for less than the time between two samples is never in both.
-        if before.all_threads and self.threads - before.all_threads:
-            return True
+        """Whether a reading that both samples have shows work between them."""
         if any(before.positions.get(key, value) != value for key, value in self.positions.items()):
             return True
         busy_s = _BUSY_SHARE * (self.at - before.at)
@@ -74,11 +70,11 @@ def sample_threads(query: str) -> Sample:
     sample = Sample()
     cpu_s = {thread.id: thread.user_time + thread.system_time for thread in psutil.Process().threads()}
     native_ids = {thread.ident: thread.native_id or 0 for thread in threading.enumerate()}
-    stacks = _stacks_of(query)
-    sample.all_threads = set(native_ids.values())
-    sample.threads = {native_ids[thread] for thread in stacks.keys() & native_ids.keys()}
-    for thread, stack in stacks.items():
+    for thread, stack in _stacks_of(query).items():
         sample.cpu_s[thread] = cpu_s.get(native_ids.get(thread, 0), 0.0)
+        # A thread that lives for less than the time between two samples is never in both, but the wait for it moves on.
+        if _queries.get(thread) == query and (awaited := _awaited(stack)):
+            sample.positions[thread, "awaited"] = awaited
         for depth, frame in enumerate(filter(_is_users, stack)):
             code = frame.f_code
             # A function that is called once per row advances by its arguments.
@@ -124,6 +120,19 @@ def _stacks_of(query: str) -> dict[int, list[FrameType]]:
 
 def _waits_for_threads(stack: list[FrameType]) -> bool:
     return any(map(_is_users, stack)) and any(frame.f_code.co_qualname in _THREAD_WAITS for frame in stack)
+
+
+def _awaited(stack: list[FrameType]) -> set[weakref.ref[object]]:
+    """The threads or futures that the user's code itself waits for. Unlike an `id`, a weak reference is never reused."""
+    called = list(takewhile(lambda frame: frame.f_code.co_filename.startswith(_THREAD_MODULES), reversed(stack)))
+    if len(called) == len(stack) or not _is_users(stack[-len(called) - 1]):
+        return set()
+    for frame in called:
+        if frame.f_code.co_qualname in _THREAD_WAITS:
+            found = frame.f_locals.get("self") or frame.f_locals.get("fs")
+            items = list(found) if isinstance(found, set) else [found]
+            return {weakref.ref(item) for item in items if isinstance(item, threading.Thread | Future)}
+    return set()
 
 
 def _is_users(frame: FrameType) -> bool:

@@ -3,7 +3,7 @@
 import math
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import replace
 from unittest.mock import Mock
@@ -210,3 +210,16 @@ def test_a_function_that_waits_is_none_even_beside_busy_queries(function):
         await_("the others' work", lambda: time.process_time() > until)
         assert not replace(sample_threads("q"), at=before.at + 10).shows_progress(before)
         assert f"in {function.__name__}" in python_stacks()
+
+
+def awaits_a_future(end):
+    future = Future()
+    while not end.is_set():
+        wait([future], timeout=0.05)
+
+
+def test_another_querys_new_threads_are_no_sign_for_one_that_waits():
+    with running("q", awaits_a_future):
+        before = sample_threads("q")
+        with running("a", starts_threads):
+            assert not replace(sample_threads("q"), cpu_s={}).shows_progress(before)
