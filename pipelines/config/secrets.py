@@ -22,6 +22,13 @@ _SECRET_IN_TEXT = re.compile(
     r"""((?:password|secret|token)\w*["']?\s*[=:,]\s*\\?["']|password=|[?&]sig=)[^"'\s&;]+""", re.I
 )
 _LOGIN_IN_URL = re.compile(r"(://)[^/@\s]*:[^/@\s]*@")
+# A string literal that a line of code passes under a secret's name, or as the second half of `auth=(user, password)`.
+_SECRET_LITERAL = re.compile(
+    r"""((?:passw(?:or)?d|pwd|secret|token|authorization|(?:access|account|api|private|secret)[._-]?key)["']?\]? *[=:,]"""
+    r"""|auth *=? *\([^,()\n]*,)( *[bfr]?)(["'])(?:\\.|(?!\3)[^\\\n])+\3""",
+    re.I,
+)
+_SECRET_PARAMETER = re.compile(r"""([?&;](?:pwd|(?:access_)?token|(?:account|api)_?key)=)[^"'`\s&;]+""", re.I)
 # Shorter values would mask ordinary words.
 _SECRET_LENGTH_MIN = 6
 # The engine recognizes these names in masked errors. A gap in one would only give the secret away.
@@ -52,6 +59,17 @@ class Secrets:
         for value in sorted(self._values, key=len, reverse=True):
             text = _without(value, text)
         return _LOGIN_IN_URL.sub(r"\1***@", _SECRET_IN_TEXT.sub(r"\1***", text))
+
+    def masked_error(self, text: str) -> str:
+        """Mask an error or a log's text, which can quote code, and any variable that the process has by now.
+
+        Stored definitions use `masked`, whose result must be the same in a deploy and in a driver.
+        """
+        known = Secrets()
+        known._values = self._values
+        # A script's thread may delete a variable meanwhile.
+        known.learn_environment({name: os.environ.get(name, "") for name in os.environ})
+        return _SECRET_PARAMETER.sub(r"\1***", _SECRET_LITERAL.sub(r"\1\2\3***\3", known.masked(text)))
 
 
 def _without(secret: str, text: str) -> str:

@@ -20,7 +20,7 @@ from pipelines.config.secrets import Secrets
 from pipelines.config.settings import Settings
 from pipelines.driver.lease import Lease
 from pipelines.driver.reporter import ReportQueue
-from pipelines.host.error_record import ErrorRecord
+from pipelines.host.error_record import ErrorRecord, storable_text
 from pipelines.host.processes import own_agent, started_of
 from pipelines.metastore.progress import Trouble
 from pipelines.metastore.recomputes import Recomputes
@@ -123,7 +123,7 @@ class Heartbeat:
     def end(self, state: str, error: str, *, is_transient: bool = False, cause: ErrorRecord | None = None) -> None:
         """Flush the pending reports and write the final heartbeat. Both time out if the registry does not respond.
 
-        `is_transient` says that a dependency is at fault, so the driver is restarted without a limit.
+        `is_transient` says that a dependency is at fault, so the driver is restarted sooner.
         """
         if self._lease is not None:
             self._lease.end()
@@ -220,7 +220,7 @@ class Heartbeat:
             self._pipeline,
             **self._process,
             state=state,
-            error=error,
+            error=error and storable_text(Secrets().masked_error(error)),
             servers=servers,
             is_transient=is_transient,
             progress=progress,
@@ -244,9 +244,7 @@ class Heartbeat:
 
 def _storable(cause: ErrorRecord) -> ErrorRecord:
     """A root cause has bypassed the masking of the errors that wrap it, and users' code can read any variable."""
-    secrets = Secrets()
-    secrets.learn_environment()
-    return cause.masked(secrets.masked).shortened()
+    return cause.masked(Secrets().masked_error).shortened()
 
 
 Heart = Heartbeat  # the name in release 0.1.0, as `pipelines.heart.Heart`

@@ -16,6 +16,11 @@ _CAUSE = re.compile(rf" (?:{'|'.join(_CAUSE_FIELDS)})=`(.*)`(?= \w+=`|[;.] | \(|
 _FIELD = re.compile(rf" (?!(?:{'|'.join(_CAUSE_FIELDS)})=)(\w+)=`([^`]*)`(?=[ ;:.`]|$)")
 
 
+def storable_text(text: str) -> str:
+    """The text without the characters that a database rejects: NUL and lone surrogates."""
+    return text.encode(errors="backslashreplace").decode().replace("\0", "")
+
+
 @dataclass(frozen=True)
 class Frame:
     """A line of the user's code in a traceback. `source` is its text, if that is known."""
@@ -90,7 +95,7 @@ class ErrorRecord:
 
     def shortened(self) -> Self:
         """The record at a size for every heartbeat. Mask it first: half a secret would not be recognized."""
-        cut = self.masked(lambda text: text[:_CHARS_MAX].encode(errors="backslashreplace").decode().replace("\0", ""))
+        cut = self.masked(lambda text: storable_text(text[:_CHARS_MAX]))
         return replace(cut, frames=cut.frames[-_FRAMES_MAX:])
 
     def to_json(self) -> dict[str, Any]:

@@ -37,7 +37,7 @@ def failure_of(error: BaseException, message: str, secrets: Secrets, **fields: s
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith(_OUR_MODULES):
         frames = frames.tb_next
-    text = secrets.masked(summary(error))[:_SUMMARY_MAX]
+    text = secrets.masked_error(summary(error))[:_SUMMARY_MAX]
     missing = missing_name(text)
     if isinstance(error, AnalysisException) or missing:
         # The summary has all that matters. The rest is a plan, or Java's stack.
@@ -45,10 +45,10 @@ def failure_of(error: BaseException, message: str, secrets: Secrets, **fields: s
     else:
         lines = traceback.format_exception(type(error), error, frames)
     hint = package_hint(missing) if missing else _bad_record_hint(error)
-    cause = record_of(error).masked(secrets.masked)
+    cause = record_of(error).masked(secrets.masked_error)
     cause = replace(cause, query=fields.get("query", ""), hint=hint or cause.hint)
     # The traceback of the script's main code already begins with the user's frames.
-    logs.write_text((cause.traceback if cause.query else "") + secrets.masked("".join(lines)))
+    logs.write_text((cause.traceback if cause.query else "") + secrets.masked_error("".join(lines)))
     return with_ansi_hint(explained(ScriptFailed(message, **fields, error=text, hint=hint), cause))
 
 
@@ -64,7 +64,7 @@ def _bad_record_hint(error: BaseException) -> str:
 def query_failure(error: BaseException, query: str, secrets: Secrets) -> RollforwardError:
     """The error with which a failed query ends its driver. One of Rollforward's keeps its class, unless it has a secret."""
     failure = failure_of(error, "a query failed", secrets, query=query)
-    if isinstance(error, RollforwardError) and secrets.masked(str(error)) == str(error):
+    if isinstance(error, RollforwardError) and secrets.masked_error(str(error)) == str(error):
         return explained(with_ansi_hint(error), record_of(failure))
     return failure
 
