@@ -8,7 +8,7 @@ from ops.drivers.driver_status import HEARTBEAT_STALE_S, STOPPING, is_up
 from ops.drivers.recovery_status import running_restore
 from ops.drivers.restarts import Action
 from ops.drivers.supervision import Situation, has_progressed, is_steady
-from pipelines.metastore.progress import Condition, judge, progress_of
+from pipelines.metastore.progress import Condition, Trouble, judge, progress_of
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow
 
 # From this attempt on, the restarts are a crash loop even if each driver has finished a batch.
@@ -42,6 +42,8 @@ def outcome_of(situation: Situation, failed_at: float | None) -> Outcome:
         return Outcome.FAILED if restore.is_stuck else Outcome.PENDING
     if any(judge(facts) >= Condition.STALLED for facts in status.progress):
         return Outcome.FAILED
+    if status.trouble == Trouble.RETRYING:
+        return Outcome.PENDING
     is_loop = failed_at is not None or any(row.attempt >= _LOOP_ATTEMPTS for row in attempts)
     is_proven = is_steady(driver) if is_loop else has_progressed(driver)
     return Outcome.RECOVERED if status.state == RUNNING and is_proven else Outcome.PENDING

@@ -197,3 +197,12 @@ def test_the_outcome_follows_from_the_drivers_report(loop, world):
         loop.driver(*queries, **fields)
         world.log.desire("sales", desired)
         assert expected == outcome_of(world.situation("sales"), None), (queries, fields)
+
+
+def test_no_run_succeeds_while_the_status_says_that_the_driver_is_retrying(loop):
+    loop.restart()
+    loop.runs(loop.crash)
+    loop.driver({**DONE, "is_retrying": True, "open_s": 50}, age_s=STEADY_S, error="the sink is down")
+    assert [] == loop.runs()
+    loop.steady()
+    assert [None] == loop.runs()
