@@ -18,6 +18,7 @@ from pyspark.sql.streaming import StatefulProcessor
 from rollforward import BadRecord, RetryLater
 
 from pipelines.config.names import dead_letter_topic
+from pipelines.config.secrets import Secrets
 from pipelines.engine.data_errors import data_error
 from pipelines.engine.user_errors import Outage, Unconfirmed, UsesService, blameless
 from pipelines.operators.service_watch import WATCH, Watch
@@ -176,6 +177,18 @@ def test_the_code_decides_what_is_a_bad_record(world, countries, one_try, tmp_pa
     reason = r"user code failed: InvalidTimeout \(rollforward.BadRecord\): bad\d has token='\*\*\*' \(traceback: test_"
     for letter in world.records(dead_letter_topic(world.name)):
         assert re.match(reason, dict(letter.headers)["reason"].decode())
+
+
+@full
+def test_a_password_that_is_part_of_their_names_changes_neither_exception(world, one_try, tmp_path):
+    secrets = Secrets()
+    secrets.learn({"PGPASSWORD": "rollforward"})
+    world.services = replace(world.services, masked=secrets.masked)
+    world.start(with_udf(world.words, declaring(str, tmp_path / "ready")))
+    world.run_on("bad")
+    with pytest.raises(Outage, match="asked for a retry"):
+        world.run_on("a early")
+    assert ("", "bad") == world.outcome()
 
 
 @full
