@@ -103,9 +103,10 @@ class QueryEnded(Exception):
 
 
 class Execution:
-    """The JVM's side of a running Structured Streaming query."""
+    """The JVM's side of a running Structured Streaming query. `held_at` is the monotonic start of a hold, or None."""
 
     def __init__(self, query: StreamingQuery) -> None:
+        self.held_at: float | None = None
         self._query, self._execution = query._jsq, query._jsq.streamingQuery()
 
     @property
@@ -126,6 +127,7 @@ class Execution:
         """
         lock, logs = self._execution.awaitProgressLock(), (self._execution.offsetLog(), self._execution.commitLog())
         is_over = False
+        outer_held_at = self.held_at
         lock.lock()
         try:
             while True:
@@ -139,6 +141,7 @@ class Execution:
                 lock.unlock()
                 time.sleep(0 if committed.isDefined() else _POLL_S)
                 lock.lock()
+            self.held_at = outer_held_at or time.monotonic()
             reach("reload.held")
             yield
         except Fenced:
@@ -146,5 +149,6 @@ class Execution:
             is_over = True
             raise
         finally:
+            self.held_at = outer_held_at
             if not is_over and lock.isHeldByCurrentThread():
                 lock.unlock()

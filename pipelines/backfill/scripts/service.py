@@ -12,7 +12,6 @@ from functools import partial
 
 import structlog
 from pyspark.sql import DataFrame
-from pyspark.sql.streaming import StreamingQuery
 
 from pipelines.backfill.live import Backfill, LiveQuery, Request, Steps
 from pipelines.backfill.requests import BackfillRequests
@@ -93,11 +92,16 @@ class ScriptBackfills:
         return partial(self._backfill, self._query(frame, planned), [_sink_identity(last)], nullcontext, fence)
 
     def on_spark(
-        self, frame: DataFrame, planned: PlannedQuery, started: StreamingQuery, is_active: Callable[[], bool]
+        self,
+        frame: DataFrame,
+        planned: PlannedQuery,
+        query_id: str,
+        execution: Execution,
+        is_active: Callable[[], bool],
     ) -> None:
         """Take the requests of a query that Spark runs, in the background."""
-        query, execution = self._query(frame, planned), Execution(started)
-        identities = [identity_of(f"{query.pipeline}/{query.name}", started.id), started.id]
+        query = self._query(frame, planned)
+        identities = [identity_of(f"{query.pipeline}/{query.name}", query_id), query_id]
         backfill = partial(self._backfill, query, identities, execution.held, self._require_newest)
         backfills = SparkBackfills(
             query, execution, self.requests(query.name), backfill, self._require_newest, self._secrets.masked

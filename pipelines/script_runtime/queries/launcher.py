@@ -352,7 +352,7 @@ class Launcher:
             arrow.ended()
 
         query.run(self._on_batch, close)
-        self.backfills.on_spark(frame, planned, started, lambda: query.isActive)
+        self.backfills.on_spark(frame, planned, started.id, query.execution, lambda: query.isActive)
         return query
 
     def _record_checkpoint(self, query: str, location: str | None) -> None:

@@ -193,11 +193,17 @@ class SparkQuery(LiveQuery):
         self._context, self._reported = context, -1
         self._is_continuous = is_continuous
         self._initial = initial
+        self.execution = streams.Execution(native)
         self._activity = Activity(record.name, native.runId, interval_s)
 
     @property
     def activity(self) -> Activity:
-        return self._activity if self.isActive else replace(self._activity, step=None)
+        if not self.isActive:
+            return replace(self._activity, step=None)
+        # A backfill can hold the query between two triggers, where Spark reports it as idle.
+        if (held_at := self.execution.held_at) is not None:
+            return replace(self._activity, step=held_at, is_backfilling=True)
+        return self._activity
 
     def _observe(self) -> None:
         # An idle query reports too, so one that keeps listing an unchanged folder is not in one long step.
