@@ -34,6 +34,7 @@ from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
 
 _OWN_VERSION = "sets Delta's txnVersion, with which Delta would skip either the backfill or the live batches"
+_HALF_DONE = "what it did before that write is not undone, so check the sink if it deletes rows first"
 # Batch ids count the seconds since 2020, so that they fit an INT column until 2088.
 _FIRST_ID_S = 1_577_836_800
 # Less than a restart takes, so that the next driver repeats no id.
@@ -124,7 +125,7 @@ class BatchFunction:
         while withheld := self._targets.withheld:
             if self._targets.have_changed:
                 reason = f"writes to a target that changes with the batch id or the call: {min(withheld.values())}"
-                raise ChangingTarget.of(self._record, reason)
+                raise ChangingTarget.of(self._record, f"{reason}; {_HALF_DONE}")
             batch_id = (batch_id - _ID_STEP) % 2**31 - 2**31
             self._targets.begin_call(has_same_rows=True)
             self._call(frame, batch_id)
@@ -165,9 +166,9 @@ class BatchFunction:
         self._secrets.update(secret_values(write.options))
         kind, _, target = write.destination({})
         if is_append(write):
-            self._rejected = NotIdempotent.of(self._record, f"appends to {without_secrets(target)}")
+            self._rejected = NotIdempotent.of(self._record, f"appends to {without_secrets(target)}; {_HALF_DONE}")
         elif kind == "delta" and delta.has_own_transaction(write):
-            self._rejected = NotIdempotent.of(self._record, _OWN_VERSION)
+            self._rejected = NotIdempotent.of(self._record, f"{_OWN_VERSION}; {_HALF_DONE}")
         self._require_accepted()
         if write.format not in HARMLESS_SINKS:
             self._targets.require_stable(write, without_secrets(target, self._secrets))

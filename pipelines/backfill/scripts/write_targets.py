@@ -20,6 +20,10 @@ class Withheld(BaseException):
     """Interrupts a call at a write. A function that handles errors must not go on as if the write had been made."""
 
 
+class WithheldInThread(Withheld, Exception):
+    """The same in a function's other threads. A pool's worker may die of a `BaseException`, and the call would never end."""
+
+
 class WriteTargets:
     """The targets of one function. `withheld` has those of the current call that are not known to be stable, with names."""
 
@@ -28,12 +32,15 @@ class WriteTargets:
         self._stable: set[Hashable] = set()
         self._named_before: set[Hashable] = set()
         self._has_confirmed = False
+        self._caller = threading.current_thread()
+        self._interrupted: set[threading.Thread] = set()
         self._lock = threading.Lock()
 
     def begin_call(self, *, has_same_rows: bool) -> None:
-        """Note that the function is called with a new id."""
+        """Note that the function is called with a new id, in this thread."""
         self._named_before = self._named_before | set(self.withheld) if has_same_rows else set()
         self.withheld, self._has_confirmed = {}, False
+        self._caller, self._interrupted = threading.current_thread(), set()
 
     @property
     def have_changed(self) -> bool:
@@ -41,16 +48,18 @@ class WriteTargets:
         return bool(self.withheld and self._named_before and not self._has_confirmed)
 
     def require_stable(self, write: Write, name: str) -> None:
-        """Raise `Withheld` unless calls with two ids have named the write's target."""
-        target = _target_of(write)
+        """Raise `Withheld` unless calls with two ids have named the write's target, and it follows no withheld write."""
+        target, thread = _target_of(write), threading.current_thread()
         with self._lock:
-            if target in self._stable:
-                return
-            if target not in self._named_before:
+            if target in self._named_before and target not in self._stable:
+                self._stable.add(target)
+                self._has_confirmed = True
+            if target not in self._stable:
                 self.withheld[target] = name
-                raise Withheld
-            self._stable.add(target)
-            self._has_confirmed = True
+                self._interrupted |= {thread, self._caller}
+            # A function that catches the interruption may fall back on creating its table anew.
+            if thread in self._interrupted:
+                raise Withheld if thread is self._caller else WithheldInThread
 
 
 def _target_of(write: Write) -> Hashable:

@@ -5,6 +5,7 @@ import random
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from multiprocessing.pool import ThreadPool
 
 import pytest
 from pyspark.sql import functions as F
@@ -298,7 +299,7 @@ def test_a_target_that_depends_on_the_batch_id_is_not_written_and_the_table_stay
     table = Table(orders(session), "q", "each row", page=1)
     table.run([record(1, 1, 1), record(1, 2, 2)])
     table.then = lambda batch, number: write(batch, number, str(tmp_path))
-    with pytest.raises(InvalidInput, match="changes with the batch id"):
+    with pytest.raises(InvalidInput, match=r"changes with the batch id.*is not undone"):
         table.backfill_hour()
     assert ([], [(1, 2)]) == (list(tmp_path.iterdir()), table.stored())
 
@@ -316,3 +317,36 @@ def test_targets_that_depend_on_the_rows_are_written(session, tmp_path):
     table.backfill_hour()
     found = session.read.parquet(f"{tmp_path}/out/*").where("batch < 0").select("id", "qty").collect()
     assert [(1, 1), (2, 2)] == sorted(found)
+
+
+def test_a_function_may_write_from_a_thread_pool(session, tmp_path):
+    def write(batch, _number):
+        with ThreadPool(2) as pool:
+            pool.map(lambda name: batch.write.json(f"{tmp_path}/{name}", "overwrite"), "ab")
+
+    table = Table(orders(session), "q=id")
+    table.run([record(1, 5, 1)])
+    table.then = write
+    table.backfill_hour()
+    assert [(1, 5), (1, 5)] == session.read.json(f"{tmp_path}/*", "id long, qty long").collect()
+
+
+def test_a_function_that_catches_the_interruption_does_not_create_its_table_anew(session, tmp_path):
+    def stored():
+        return session.read.json(f"{tmp_path}/table", "id long, qty long").collect()
+
+    def write(batch, _number):
+        try:
+            values = ", ".join(map(str, dict(stored() + batch.collect()).items()))
+            merged = session.sql(f"VALUES {values} AS t(id, qty)")
+            merged.write.json(f"{tmp_path}/table", "overwrite")
+            merged.write.json(f"{tmp_path}/copy", "overwrite")
+        except BaseException:
+            batch.write.json(f"{tmp_path}/table", "overwrite")
+
+    session.sql("VALUES (1, 0), (2, 7) AS t(id, qty)").write.json(f"{tmp_path}/table")
+    table = Table(orders(session).select("id", "qty"), "q=id")
+    table.run([record(1, 5, 1)])
+    table.then = write
+    table.backfill_hour()
+    assert [(1, 5), (2, 7)] == sorted(stored())
