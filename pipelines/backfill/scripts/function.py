@@ -10,7 +10,7 @@ import inspect
 import textwrap
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from types import FunctionType
@@ -24,6 +24,7 @@ from pipelines.delivery.base import error_text, secret_values, without_secrets
 from pipelines.delivery.guarantees import AT_LEAST_ONCE, IDEMPOTENT
 from pipelines.delivery.writes import capture, delta
 from pipelines.delivery.writes.base import Write
+from pipelines.delivery.writes.outcomes import WriteOutcomes, only_creates
 from pipelines.host.activity import working_for
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.deployment.definition import HARMLESS_SINKS, QueryRecord
@@ -134,13 +135,14 @@ class BatchFunction:
     def _call(self, frame: DataFrame, batch_id: int) -> None:
         self._require_accepted()
         self._fence()
+        outcomes = WriteOutcomes(self._secrets)
         try:
             # The batch that waits for this call is hung only if the call is.
             with (
                 suppress(Withheld),
                 working_for(self._record.name),
                 jvm.active(self._session),
-                capture.capturing(self._session, self._write),
+                capture.capturing(self._session, partial(self._write, outcomes)),
             ):
                 self._function(frame, batch_id)
         except Exception as error:
@@ -148,6 +150,10 @@ class BatchFunction:
             if not self._targets.withheld:
                 raise Unavailable("the query's function failed", cause=error_text(error, self._secrets)) from None
         self._require_accepted()
+        for target, cause in outcomes.by_target().items():
+            if cause and not self._targets.withheld:
+                shown = without_secrets(target, self._secrets)
+                raise Unavailable("the query's function caught a failed write", target=shown, cause=cause)
 
     def _next_id(self) -> int:
         now_s = int(time.time()) - _FIRST_ID_S
@@ -162,8 +168,12 @@ class BatchFunction:
         if any(map(delta.has_session_transaction, (self._session, SparkSession.active()))):
             raise NotIdempotent.of(self._record, _OWN_VERSION)
 
-    def _write(self, write: Write) -> None:
+    def _write(self, outcomes: WriteOutcomes, write: Write) -> None:
         self._secrets.update(secret_values(write.options))
+        with nullcontext() if only_creates(write) else outcomes.noting_write(write):
+            self._write_if_accepted(write)
+
+    def _write_if_accepted(self, write: Write) -> None:
         kind, _, target = write.destination({})
         if is_append(write):
             self._rejected = NotIdempotent.of(self._record, f"appends to {without_secrets(target)}; {_HALF_DONE}")
