@@ -38,6 +38,7 @@ from statestore.errors import FAULT_FIELD, Fault, fault_in
 
 _ERROR_FIELD = re.compile(r" error=`(.*?)`(?= \w+=`|; |$)", re.DOTALL)
 _KAFKA_DOWN = "Kafka does not answer."
+_FINISHED_WITH_FAILED_WRITE = "Finished, a write failed"
 _REFUSALS = (Fault.AUTHENTICATION, Fault.AUTHORIZATION, Fault.TLS)
 # How long a pipeline may wait for a driver, and how long a driver may take to start, before it counts as failing.
 WAITING_S_MAX = 120.0
@@ -104,7 +105,9 @@ class Verdict:
 
     @property
     def has_failed_write(self) -> bool:
-        """Whether the live driver reports a write whose error a `foreachBatch` function has caught."""
+        """Whether the live or finished driver reports a write whose error a `foreachBatch` function has caught."""
+        if self.state is State.FINISHED:
+            return self.headline == _FINISHED_WITH_FAILED_WRITE
         return self.driver is not None and (self.driver.progress or {}).get("trouble") == Trouble.FAILED_WRITE
 
     @property
@@ -423,6 +426,8 @@ def _warning(
         cause = f"A batch of {overdue} is busy, but has run far longer than its usual ones."
         runbook = "See `rollforward runbook RollforwardCommitStalled`."
         return Health.WARNING, "Running, in an overdue batch", f"{cause} {runbook}"
+    if state == FINISHED and seen.error:
+        return Health.WARNING, _FINISHED_WITH_FAILED_WRITE, _sentence(seen.error)
     if is_up(seen) and seen.trouble == Trouble.FAILED_WRITE:
         return Health.WARNING, f"{headline}, a write fails", _sentence(seen.error)
     if is_up(seen) and seen.trouble == Trouble.THROTTLED:

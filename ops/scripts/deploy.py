@@ -25,6 +25,7 @@ from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.jobs import awaiting_state, require_same_code
 from pipelines.metastore.pipeline_body import all_entries
+from pipelines.metastore.progress import Trouble, report_of
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages, stage_changes
 from pipelines.metastore.schedules import BackfillSchedule
@@ -137,7 +138,10 @@ def _require_recomputable(request: Request, settings: Settings, registry: Regist
 def _is_healthy(registry: Registry, pipeline: str) -> bool:
     """A driver that reports a fault may be retrying its sink, however long it lives."""
     driver = registry.driver(pipeline)
-    return driver is not None and is_alive(driver) and not driver.error
+    if driver is None or not is_alive(driver):
+        return False
+    # A function that catches its write's error finishes its batches.
+    return not driver.error or report_of(driver).get("trouble") == Trouble.FAILED_WRITE
 
 
 def _environment_notices(found: Inspection, settings: Settings) -> Iterator[str]:

@@ -431,7 +431,7 @@ class PipelineDriver:
         self._attempt(self._traces.close)
         jvm.remove_files(self._work)
         if failed is None:
-            self._heartbeat.end(self._final_state(), "")
+            self._heartbeat.end(self._final_state(), self._final_warning())
         else:
             state = "fenced" if isinstance(failed, Fenced) else "failed"
             self._heartbeat.end(state, cause, is_transient=fault_of(failed) is not None, cause=record)
@@ -594,6 +594,10 @@ class PipelineDriver:
     def _blocker(self) -> ErrorRecord | None:
         error = next(filter(None, (driver.failures.error for driver in list(self._drivers))), None)
         return None if error is None or self._application.trouble else error.masked(self._secrets.masked)
+
+    def _final_warning(self) -> str:
+        """What the status still shows after an end without an error."""
+        return ""
 
     def _failed_writes(self) -> list[str]:
         """The warnings about writes whose errors a script has caught."""

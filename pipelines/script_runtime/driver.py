@@ -24,9 +24,11 @@ from pipelines.delivery.writer import Writer
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.driver.progress import Activity
 from pipelines.driver.services import Services
+from pipelines.host.error_record import ErrorRecord
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.pipeline_body import revision_of
+from pipelines.metastore.progress import Trouble
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, STOPPED, PipelineDefinition, Registry
 from pipelines.metastore.validate import find_body
@@ -42,6 +44,7 @@ from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import check_batch_writes
 from pipelines.script_runtime.queries.old_rows import discard_old_rows
 from pipelines.script_runtime.queries.redirects import redirect_writes
+from pipelines.script_runtime.queries.restarted import RestartedQueries
 from pipelines.scripts.deployment import shared_variables, stored_code, variables
 from pipelines.scripts.deployment.definition import Packages, Script, ScriptFailed
 from pipelines.scripts.deployment.lake_packages import is_lake_package
@@ -83,7 +86,8 @@ class ScriptDriver(PipelineDriver):
         assert pipeline.script is not None
         self._script = Script.from_json(pipeline.script)
         self._queries = Queries()
-        logs.mask_with(self._secrets.masked)
+        self._restarted = RestartedQueries(self._secrets)
+        logs.mask_with(self._secrets.masked_error)
         self._folder = variables.script_folder(settings.home, self.name)
         self._host = Host(self._run_script, self._queries, self._secrets)
         self._handler = StopHandler()
@@ -213,6 +217,7 @@ class ScriptDriver(PipelineDriver):
             self._start_error = error
             raise
         earlier = before.get(query.record.name)
+        self._restarted.add(query, earlier)
         if self._until_end and earlier is not None and (self._was_cut_short or not earlier.records):
             # The script starts this query over and over.
             self._was_cut_short = self._is_at_end = True
@@ -334,6 +339,16 @@ class ScriptDriver(PipelineDriver):
         # One that the script has stopped before its first trigger owes no progress.
         queries = self._queries.all().values()
         return [query.activity for query in queries if query.isActive or query.failure or query.activity.trigger]
+
+    def _troubles(self) -> list[tuple[Trouble, str]]:
+        texts = [f"the script restarts query {error.query} after {error.summary}" for error in self._restarted.errors()]
+        return [(Trouble.RETRYING, text) for text in texts] + super()._troubles()
+
+    def _blocker(self) -> ErrorRecord | None:
+        return super()._blocker() or next(iter(self._restarted.errors()), None)
+
+    def _final_warning(self) -> str:
+        return "; ".join(filter(None, self._failed_writes())) if self._has_finished else ""
 
     def _failed_writes(self) -> list[str]:
         return [each.warning for each in list(self._launcher.failed_writes.values())]

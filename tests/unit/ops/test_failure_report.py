@@ -6,6 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from ops.cli.main import app
+from ops.dagster.status import running_check
 from ops.drivers.restarts import Restarts
 from ops.drivers.supervision import NextAttempt
 from ops.machine.environment import settings_now
@@ -13,6 +14,7 @@ from ops.observability.failure import Failure
 from ops.observability.lag import PipelineLag
 from ops.observability.report_text import report_text, timeline
 from ops.observability.verdict import Health, State, Verdict, verdicts
+from ops.scripts.deploy import _is_healthy
 from pipelines.config.secrets import Secrets
 from pipelines.delivery.base import Delivery, sink_failed
 from pipelines.driver.heartbeat import Heartbeat
@@ -161,3 +163,50 @@ def test_a_busy_batch_that_is_overdue_has_its_own_cause(world, living_driver):
     world.driver_row("shop", living_driver, progress={"queries": [facts]})
     shown = CliRunner().invoke(app, ["status", "shop"], catch_exceptions=False).stdout
     assert shown.startswith("shop is running, in an overdue batch.") and facts["line"] in shown
+
+
+def test_a_secret_that_the_script_has_loaded_is_in_neither_the_log_nor_the_cause(world, start, monkeypatch, capsys):
+    monkeypatch.setenv("SHOP_TOKEN", "from-a-file")
+    query_failure(ValueError("401 for from-a-file"), "hourly", Secrets())
+    assert "ValueError: 401 for ***\n" in capsys.readouterr().err
+    start({}).end("failed", "401 for from-a-file")
+    assert "401 for ***" == verdict_of(world).cause
+
+
+def test_a_literal_secret_on_the_failing_line_is_masked(world, start):
+    lines = [
+        'Client(api_key="***", region="eu")',
+        "connect(user='shop', passwd='***')",
+        'connect(password="***")',
+        'post(url, headers={"Authorization": "***", "X-Api-Key": "***"})',
+        'post(url, auth=("shop", "***"))',
+        'conf.set("fs.s3a.secret.key", "***")',
+        'batch.select("passengers", "authorization_id", "amount")',
+    ]
+    frames = tuple(Frame("shop.py", 1, "save", line.replace("***", "one&two three")) for line in lines)
+    start({}).end("failed", "any words", cause=replace(TYPO, frames=frames, message="UID=shop;PWD=one;APP=x"))
+    error = verdict_of(world).failure.error
+    assert (lines, "UID=shop;PWD=***;APP=x") == ([frame.source for frame in error.frames], error.message)
+
+
+def test_an_error_that_quotes_binary_data_does_not_cost_the_heartbeat(world, start):
+    start({}).end("failed", "bad value a\0b\udcff")
+    assert "bad value ab\\udcff" == world.registry.driver("shop").error
+
+
+def test_a_script_that_has_finished_after_a_failed_write_keeps_the_warning(world, living_driver):
+    world.deploy("shop")
+    world.driver_row("shop", living_driver, state="finished", error="query hourly cannot write")
+    living_driver.kill()
+    living_driver.wait()
+    world.log.desire("shop", "stopped")
+    verdict = verdict_of(world)
+    assert "shop is finished, a write failed.\n  Query hourly cannot write" == report_text(verdict)
+    assert (Health.WARNING, False) == (verdict.health, running_check(verdict)["passed"])
+
+
+@pytest.mark.parametrize(("trouble", "delivers"), [("failed-write", True), ("retrying", False)])
+def test_a_replacement_knows_that_a_caught_error_holds_no_rows_back(world, living_driver, trouble, delivers):
+    world.deploy("shop")
+    world.driver_row("shop", living_driver, error="any words", progress={"trouble": trouble})
+    assert delivers == _is_healthy(world.registry, "shop")
