@@ -9,3 +9,8 @@ JavaError = Py4JJavaError
 SPARK_ERRORS = (PySparkException, JavaError)
 # Also a missing method, or a lost connection to the JVM.
 CALL_ERRORS = (PySparkException, Py4JError)
+
+
+def java_stack(error: BaseException) -> str:
+    """The JVM's message and stack trace for an error that PySpark has converted; empty for any other."""
+    return getattr(error, "_stackTrace", None) or ""

@@ -60,6 +60,7 @@ from pipelines.scripts.deployment.variables import Secrets, script_folder
 from pipelines.spark.java import trigger_interval_s
 from pipelines.spark.script_session import job_session
 from pipelines.spark.session import SparkStart
+from pipelines.spark.task_log import hide_task_failures
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 from statestore.log.batch_log import QueryBuild
@@ -326,6 +327,7 @@ class Launcher:
             native.foreachBatch(working_for(name)(arrow.checked(callback)))
         if self._ignores_intervals and "processingTime" in writer.trigger:
             native.trigger(processingTime="0 seconds")
+        hide_task_failures()
         with arrow.starting(location or f"file:{script_folder(self._settings.home, self._row.name).absolute()}"):
             if writer.table is None:
                 started = native.start()

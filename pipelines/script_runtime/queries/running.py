@@ -30,8 +30,10 @@ from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.spark import streams
 from pipelines.spark.background import run_in_background
+from pipelines.spark.errors import java_stack
 from statestore.errors import text_of
 from statestore.log.batch_log import slot_label, slot_of
+from statestore.runtime import logs
 
 _POLL_S = 0.1
 _REPORT_S = 1.0
@@ -232,6 +234,8 @@ class SparkQuery(LiveQuery):
                 self._report(on_batch)
                 self._observe()
         except Exception as error:
+            if stack := java_stack(error):
+                logs.write_text(self._secrets.masked_error(f"Query {self.record.name} has failed in Spark: {stack}"))
             self._mark_terminated(error, self._secrets.masked(text_of(error)))
         else:
             self._mark_terminated(None, "")

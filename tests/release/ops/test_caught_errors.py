@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 
+from ops.drivers.control import driver_log
 from ops.observability.verdict import Health, verdicts
 from tests.support.ops.status_views import views
 from tests.support.scripts import ScriptWorld
@@ -74,3 +75,6 @@ def test_a_script_that_restarts_its_queries_and_ends_after_a_failed_write(settin
         await_("the end", lambda: verdict().state == "finished", 120)
         assert "Finished, a write failed" == verdict().headline
         assert "job.py/out" in verdict().cause
+        log = driver_log(settings, unique).read_text()
+        assert "Query plain has failed in Spark" in log
+        assert [] == [line for line in log.splitlines() if "hidden-" in line]
