@@ -70,7 +70,7 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
         raise InvalidInput("another pipeline already has this name", pipeline=pipeline, hint="choose another name")
     if body is not None:
         require_same_code(pipeline, body.get("script"), job.script)
-        if job.archive and statement.kind != DEPLOY_JOB:
+        if job.rewrites_code:
             name = _archive_name(snapshot, pipeline, job.script["code"])
             return Accepted((put(CODE, name, {"archive": job.archive}),))
     elif statement.kind != DEPLOY_JOB:

@@ -10,7 +10,7 @@ the text to users, but the kind and the names determine the effect.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from pipelines.metastore.command import NAME_LENGTH_MAX
@@ -52,6 +52,7 @@ class Job:
     keep: when replacing a script, the code fingerprints of earlier versions that may still have a batch to finish.
     imports: the stages that must not run until they have their state from a Spark checkpoint.
     is_changed: a replacement is a new revision even if its code and plans are the deployed ones.
+    rewrites_code: only the `archive` of the deployed version is stored again.
     keeps_undelivered: the sink may get those undelivered rows that the replacement cannot compute again.
     """
 
@@ -62,6 +63,7 @@ class Job:
     imports: frozenset[str] = frozenset()
     is_changed: bool = False
     keeps_undelivered: bool = False
+    rewrites_code: bool = False
 
 
 @dataclass(frozen=True)
@@ -135,7 +137,8 @@ def add_query(pipeline: str, job: Job) -> Statement:
 
 def rewrite_code(pipeline: str, job: Job) -> Statement:
     """A statement that stores the deployed version of a script's code again, as the `archive` of `job`."""
-    return Statement(ADD_QUERY, pipeline, f"-- encrypt the code of {pipeline} with its current key", job=job)
+    text = f"-- encrypt the code of {pipeline} with its current key"
+    return Statement(ADD_QUERY, pipeline, text, job=replace(job, rewrites_code=True))
 
 
 def schedule_backfill(pipeline: str, backfill: BackfillSchedule | None) -> Statement:

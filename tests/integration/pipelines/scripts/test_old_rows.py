@@ -229,7 +229,7 @@ def test_a_query_with_undelivered_rows_is_not_exported(world):
 def test_a_live_driver_that_reports_a_fault_is_not_expected_to_deliver_them(world, monkeypatch):
     world.fail_second_trigger("a b")
     world.admin.trim(world.sources[0], 0, before=2)
-    driver = SimpleNamespace(error="")
+    driver = SimpleNamespace(error="", progress=None)
     monkeypatch.setattr(world.registry, "driver", lambda _: driver)
     monkeypatch.setattr(deploy, "is_alive", lambda _: True)
     request = SimpleNamespace(pipeline=world.name, keeps_undelivered=False)
