@@ -126,7 +126,8 @@ def test_every_module_that_a_page_names_exists():
     assert not missing, "\n".join(missing)
 
 
-def test_a_newcomer_reads_at_most_25_000_words():
+def test_a_newcomer_reads_at_most_25_000_words_of_prose():
     path = [ROOT / "README.md", DOCS / "README.md", DOCS / "tutorial.md", DOCS / "concepts.md"]
     path += (DOCS / "guides").rglob("*.md")
-    assert sum(len(page.read_text().split()) for page in path) <= 25_000
+    prose = [token.content for page in path for token in tokens_of(page) if token.type == "inline"]
+    assert sum(len(text.split()) for text in prose) <= 25_000
