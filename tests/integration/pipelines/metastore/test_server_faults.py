@@ -153,6 +153,7 @@ def test_a_full_disk_is_reported_and_loses_no_committed_statement(
 # The log.
 
 
+@pytest.mark.full
 def test_a_truncated_log_degrades_old_and_new_servers_until_it_is_restored(
     serve: Serve, opened: Open, topic: str, tmp_path: Path
 ) -> None:
