@@ -110,7 +110,7 @@ def periods_of(
     registry: Registry, pipeline: str, query: str | None, options: BackfillOptions | None = None, *, every: bool = False
 ) -> list[BackfillPlan]:
     """The queries to backfill: the named one, or else those that `chosen_backfills` selects. Raises `InvalidInput`."""
-    names = () if query is None else (query.lower(),)
+    names = () if query is None else (query,)
     return chosen_backfills(plans_of(registry.pipeline(pipeline)), names, options, every=every)
 
 

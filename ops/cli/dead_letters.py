@@ -63,6 +63,7 @@ def dead_letters(
     from ops.actions.handled_letters import handled_letters
     from pipelines.metastore.deploy import deployed_stages
     from pipelines.operators.dead_letters import LATE
+    from pipelines.plan.query_lookup import find_query, script_names
     from pipelines.reads.dead_letters import read_letters
 
     if replay is not None and (export is not None or every):
@@ -72,12 +73,13 @@ def dead_letters(
         row = registry.pipeline(pipeline)
         is_handled = handled_letters(row, registry)
     known = sorted({each.stage.query for each in deployed_stages(row)})
-    if query is not None and query.lower() not in known:
+    query = query and find_query(query, script_names(row.script))
+    if query is not None and query not in known:
         raise InvalidInput("pipeline has no such query", query=query, queries=", ".join(known))
 
     def is_wanted(letter: dict[str, Any]) -> bool:
         has_reason = (reason or "").lower() in letter["reason"].lower()
-        is_of_query = query is None or letter["query"] == query.lower()
+        is_of_query = query is None or letter["query"] == query
         return has_reason and is_of_query and (not late or letter["reason"].startswith(LATE))
 
     if replay is not None:

@@ -26,7 +26,7 @@ def show_late_rows(row: PipelineDefinition, letters: Iterable[Letter], query: st
 
     backfills = late_backfills(row, noted())
     on_spark = [each["name"] for each in (row.script or {}).get("queries", ()) if each["engine"] == SPARK]
-    on_spark = [name for name in on_spark if query is None or name == query.lower()]
+    on_spark = [name for name in on_spark if query is None or name == query]
     if as_json:
         answer({"newest": list(newest), "backfills": [each.to_json() for each in backfills], "not_kept": on_spark})
         return

@@ -22,6 +22,7 @@ from pipelines.config.settings import Settings
 from pipelines.delivery.base import without_secrets
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.plan.query_lookup import find_query, script_names
 from pipelines.reads.dead_letters import COUNTED_OFFSETS, kind_of, read_letters
 from pipelines.scripts.deployment.definition import Script
 from pipelines.scripts.deployment.spark_change import require_continuable
@@ -72,6 +73,7 @@ def _chosen(row: PipelineDefinition, query: str | None) -> str:
     if script.cloning is not None:
         reason = "on Spark, the script would write to the destinations of the original"
         raise InvalidInput("a clone cannot be exported to Spark", pipeline=row.name, reason=reason)
+    query = query and find_query(query, script_names(row.script))
     if query is None:
         stateful = [name for name, chain in chains.items() if any(each.stage.state_schema for each in chain)]
         if len(stateful or chains) == 1:

@@ -34,6 +34,7 @@ from pipelines.engine.flow.table import ResultRecord, StoredFlowTable, stored_ta
 from pipelines.metastore.deploy import DeployedStage, deployed_chains, require_unchanged
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan import ON_COMMIT, Query
+from pipelines.plan.query_lookup import find_query, script_names
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_point_in_time_reads
@@ -84,6 +85,7 @@ def chosen(row: PipelineDefinition, query: str | None, batch: int | None) -> lis
     Raises `InvalidInput` if there is none. Batch numbers are per query, so with a `batch` exactly one query must be
     selected.
     """
+    query = query and find_query(query, script_names(row.script))
     chains = deployed_chains(row)
     if not chains:
         raise InvalidInput(

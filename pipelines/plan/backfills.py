@@ -12,6 +12,7 @@ from pipelines.plan.flow_periods import NoBackfill, flow_time
 from pipelines.plan.names import WINDOW_BOUNDS
 from pipelines.plan.periods import DAY_MS, HOUR_MS, TimeGroup, require_time_group
 from pipelines.plan.query import Query
+from pipelines.plan.query_lookup import find_query
 from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.stage import Stage
 from statestore.errors import InvalidInput
@@ -64,6 +65,7 @@ class BackfillPlan:
     by_timestamps: a range applies to the timestamps of the source records, and not to a column.
     key: the columns by which the query's function is declared to upsert.
     sends_groups: the function gets an aggregate's groups.
+    query_name: the script's name for the query. It is stored with the query, and not with this plan.
     """
 
     name: str
@@ -80,6 +82,7 @@ class BackfillPlan:
     by_timestamps: bool = False
     key: Sequence[str] = field(default=(), hash=False)
     sends_groups: bool = False
+    query_name: str = field(default="", compare=False)
 
     @property
     def is_in_place(self) -> bool:
@@ -191,7 +194,7 @@ def _script_plan(record: Mapping[str, Any]) -> BackfillPlan:
     if not record.get("backfill"):
         reason = "query is from an earlier release, and must be deployed again before it can be backfilled"
         return BackfillPlan(record["name"], NONE, reason=reason, hint="deploy the script again with --replace")
-    plan = BackfillPlan(record["name"], **dict(record["backfill"]))
+    plan = BackfillPlan(record["name"], **dict(record["backfill"]), query_name=record.get("query_name", ""))
     return replace(plan, reads=BackfillReads(dict.fromkeys(record["topics"], 0 if plan.by_timestamps else None)))
 
 
@@ -210,6 +213,8 @@ def chosen_backfills(
     Raises `InvalidInput` for an unknown name, for a named query that cannot be backfilled, and if none can.
     """
     options = options or BackfillOptions()
+    known = {name: plan.query_name for name, plan in plans.items()}
+    names = list(dict.fromkeys(find_query(name, known) for name in names))
     for name in names:
         if name not in plans:
             raise InvalidInput("pipeline has no such table", query=name[:100], hint=f"choose from: {', '.join(plans)}")

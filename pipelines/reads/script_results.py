@@ -16,6 +16,7 @@ import pyarrow.parquet as pq
 from pipelines.formats.records import Records
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition
+from pipelines.plan.query_lookup import find_query, script_names
 from pipelines.reads.result_table import between_batches, partitions_of
 from pipelines.scripts.deployment.definition import QueryRecord, Script
 from statestore.config import KafkaConfig
@@ -56,7 +57,7 @@ def read_result(row: PipelineDefinition, name: str, kafka: KafkaConfig, *, timeo
     For a Delta table, the number is its version. Raises `InvalidInput` for an unknown query or a sink that cannot be read.
     """
     queries = {query.name: query for query in _queries(row)}
-    if (query := queries.get(name.lower())) is None:
+    if (query := queries.get(find_query(name, script_names(row.script)))) is None:
         raise InvalidInput("script has no such query", pipeline=row.name, query=name, queries=", ".join(queries))
     if query.topic:
         return _from_topic(row, query, kafka, timeout_s)

@@ -9,6 +9,7 @@ import structlog
 
 from pipelines.metastore.deploy import DeployedStage, deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.plan.query_lookup import find_query, script_names
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.sql_plan import result_query
 from pipelines.plan.stage import SCRIPT
@@ -48,11 +49,15 @@ def stores_of(row: PipelineDefinition) -> dict[str, DeployedStage]:
 
 def find_any_store(registry: Registry, store: str) -> DeployedStage:
     """Find the store named `store` or `pipeline.store`. Raises `InvalidInput` if it is unknown or ambiguous."""
-    pipeline, _, name = store.rpartition(".")
     rows = registry.pipelines()
+    pipeline, _, name = store.partition(".")
+    # A script's name for a query may have a dot.
+    if not name or pipeline not in ("", *(row.name for row in rows)):
+        pipeline, name = "", store
     known = {f"{row.name}.{own}": each for row in rows for own, each in stores_of(row).items()}
     asked = [row for row in rows if pipeline in ("", row.name)]
-    found = {full: known[full] for row in asked if (full := f"{row.name}.{name}") in known}
+    meant = (f"{row.name}.{_store_name(row, name)}" for row in asked)
+    found = {full: known[full] for full in meant if full in known}
     # Earlier releases read only aggregations, so a name that they found must keep its meaning.
     older = {full: each for full, each in found.items() if each.sql is not None or aggregate_of(each)}
     if len(found) > len(older) == 1:
@@ -68,9 +73,14 @@ def find_any_store(registry: Registry, store: str) -> DeployedStage:
     return next(iter(found.values()))
 
 
-def instead_of_store(rows: Iterable[PipelineDefinition], name: str) -> str:
+def _store_name(row: PipelineDefinition, given: str) -> str:
+    return given if given in stores_of(row) else find_query(given, script_names(row.script))
+
+
+def instead_of_store(rows: Iterable[PipelineDefinition], given: str) -> str:
     """What to do about a name that is no store of these pipelines."""
     for row in rows:
+        name = _store_name(row, given)
         stages = deployed_chains(row).get(name)
         if stages is not None and stages[0].stage.kind == SQL_SINK:
             return f"{name} writes a sink; read its table in the sink, or the SQL table that it copies"

@@ -300,6 +300,7 @@ class Planner:
             is_bounded=bool(writer.trigger.keys() & {"once", "availableNow"}),
             latest_offsets=latest,
             steps=masked(steps),
+            query_name="" if self.names.is_later_location(request.name) else masked(writer.query_name or ""),
         )
         return with_lineage(record, request.frame, writer, self._settings, masked)
 

@@ -9,12 +9,11 @@ a temporary folder. Once it has had two, each location has its own state.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 
+from pipelines.plan.query_lookup import plain_name
 from pipelines.scripts.deployment.definition import QueryRecord
 
-_NAME_LENGTH_MAX = 60
 _HASH_LENGTH = 8
 
 
@@ -55,7 +54,7 @@ class QueryNames:
 
     def _named(self, query_name: str, checkpoint: str) -> str:
         if query_name not in self._plain:
-            word = re.sub(r"[^a-z0-9_]+", "_", query_name.lower()).strip("_")[:_NAME_LENGTH_MAX] or "query"
+            word = plain_name(query_name)
             candidates = [word, *(f"{word}_{number}" for number in range(2, len(self._taken) + 3))]
             self._plain[query_name] = next(name for name in candidates if name not in self._taken)
         plain = self._plain[query_name]

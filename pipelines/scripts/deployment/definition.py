@@ -80,6 +80,7 @@ class QueryRecord:
     in_use: the same as a driver found them. Empty until one finds others.
     differences: how it differs from Spark on the engine (`differences.py`). None for a query on Spark, and for one of
         an earlier release until a driver has checked it.
+    query_name: the script's name for it. Empty if it has none, for a later checkpoint location, and before 0.7.0.
     """
 
     name: str
@@ -107,6 +108,7 @@ class QueryRecord:
     in_use: tuple[str, ...] = ()
     plain_appends: tuple[str, ...] = ()
     differences: tuple[str, ...] | None = None
+    query_name: str = ""
 
     @property
     def current(self) -> tuple[str, ...]:
@@ -243,7 +245,7 @@ class Script:
             if not plain[optional]:
                 del plain[optional]
         for query in plain["queries"]:
-            for optional in ("sources", "outputs", "locations", "in_use", "plain_appends"):
+            for optional in ("sources", "outputs", "locations", "in_use", "plain_appends", "query_name"):
                 if not query[optional]:
                     del query[optional]
             if query["differences"] is None:
@@ -268,7 +270,8 @@ class Request:
 
     `directory` is the script's working directory; None for this process's. `entry` and `options` are as in a `Bundle`,
     and `notices` are those about the launch line. `idempotent` and `destinations` are as in a `Script`; None keeps the
-    deployed ones.
+    deployed ones. `remote` has the URL of each path that is still to be downloaded, and `renamed` the files that were
+    given as `FILE#NAME`, by that name.
     """
 
     pipeline: str
@@ -289,6 +292,8 @@ class Request:
     notices: tuple[str, ...] = ()
     idempotent: tuple[str, ...] | None = None
     destinations: Mapping[str, str] | None = None
+    remote: Mapping[Path, str] = field(default_factory=dict, repr=False)
+    renamed: Mapping[str, Path] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
