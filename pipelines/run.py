@@ -23,6 +23,7 @@ def run_pipeline(name: str, settings: Settings, *, until_end: bool) -> dict[str,
     registry = Registry(settings.metastore)
     refresh(settings)
     row, kind = registry.pipeline(name), PipelineDriver
+    row.require_no_rewind()
     require_continuable(row)
     if row.script is not None:
         # A subclass, with imports that a SQL pipeline does not need.

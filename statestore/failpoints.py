@@ -197,6 +197,16 @@ GENERATION_POINTS = (
     "generation.before-rename",
     "generation.renamed",
 )
+# In the rewind of a whole pipeline. Those of a sink and a query are reached after each one.
+PIPELINE_REWIND_POINTS = (
+    "rewind.begun",
+    "rewind.stopped",
+    "rewind.planned",
+    "rewind.reverted",
+    "rewind.sink-restored",
+    "rewind.query-restored",
+    "rewind.ended",
+)
 RESCALE_POINTS = ("rescale.stopped", "rescale.before-start")
 # In a deploy that imports state from Spark, before `GENERATION_POINTS`. The first is in the process that runs the script.
 IMPORT_POINTS = ("import.in-read", "import.registered", "import.delivery-moved")
@@ -305,6 +315,7 @@ ALL_POINTS = (
     *CLONE_POINTS,
     *GENERATION_POINTS,
     *RESCALE_POINTS,
+    *PIPELINE_REWIND_POINTS,
     *ROLLBACK_POINTS,
     *METASTORE_POINTS,
     *CHECKPOINT_POINTS,

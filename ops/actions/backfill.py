@@ -162,6 +162,7 @@ def backfill(
         with registry.engine.connect() as connection:
             require_writable(options.destination, Snapshot(connection))
     if not await_driver:
+        deployed.require_no_rewind()
         _require_running(registry, pipeline)
     rows = Recomputes(registry.engine)
     request = rows.ask(

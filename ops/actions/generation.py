@@ -39,12 +39,12 @@ def next_generation(
 def resume(settings: Settings, registry: Registry, name: str, on_progress: Progress) -> int | None:
     """Delete what earlier generations have left, and start the pipeline if a rescale or an import has stopped it.
 
-    It stays stopped while another of those is under way.
+    It stays stopped while another of those, or a rewind, is under way.
     """
     require_current(settings)
     row = registry.pipeline(name)
     remove_leftovers(row, settings)
-    if row.next_queries or not (row.resumes or row.desired == RUNNING):
+    if row.next_queries or row.rewind or not (row.resumes or row.desired == RUNNING):
         return None
     on_progress(name, "starting")
     return control.start(settings, registry, name, on_progress=on_progress)

@@ -54,6 +54,7 @@ def require_stopped(settings: Settings, registry: Registry, pipeline: str, *, hi
     if that fails.
     """
     require_current(settings)
+    registry.pipeline(pipeline).require_no_rewind()
     if control.is_running(settings, registry, pipeline) or registry.pipeline(pipeline).desired != STOPPED:
         hint = hint or f"run `rollforward stop {pipeline}` first"
         raise InvalidInput("pipeline is not stopped", pipeline=pipeline, hint=hint)

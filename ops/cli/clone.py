@@ -78,6 +78,7 @@ def clone(
     settings = settings_of_here()
     with registry_of(settings) as registry, progress(f"Cloning {pipeline}") as on_progress:
         row = registry.pipeline(pipeline)
+        row.require_no_rewind()
         if registry.find(name) is not None:
             hint = f"choose another name; if that pipeline is this copy, `rollforward start {name}` resumes it"
             require_stopped(settings, registry, name, hint=hint)

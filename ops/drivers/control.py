@@ -149,7 +149,7 @@ def launch(
     to exit. Raises `Unavailable` with the cause if the driver does not start, if one is alive on another machine, or if
     the agent is down.
     """
-    registry.pipeline(name)
+    registry.pipeline(name).require_no_rewind()
     accept_loss = accept_loss or settings.accept_loss
     if settings.agent:
         how = {"timeout_s": timeout_s, "accept_loss": accept_loss}
@@ -292,6 +292,7 @@ def start(
     Returns the pid once it runs. Raises the errors of `launch`, and of `ops.mailbox.group.move`.
     """
     if agent:
+        registry.pipeline(name).require_no_rewind()
         if not settings.agent:
             raise InvalidConfig("no agents are configured", hint="set `agent` as for `rollforward agent`")
         group.move(registry, settings.agent, registry.pipeline(name).name, agent)

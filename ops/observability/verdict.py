@@ -43,6 +43,8 @@ _REFUSALS = (Fault.AUTHENTICATION, Fault.AUTHORIZATION, Fault.TLS)
 # How long a pipeline may wait for a driver, and how long a driver may take to start, before it counts as failing.
 WAITING_S_MAX = 120.0
 STARTING_S_MAX = 600.0
+# After this long, the command of an unfinished rewind has probably been killed.
+REWINDING_S_MAX = 1800.0
 
 
 class State(StrEnum):
@@ -186,7 +188,8 @@ def verdicts(
         queries = judged_queries(settings, registry, row, live, lag) if live and seen.state == RUNNING else []
         stalled = tuple(facts.query for facts, condition in queries if condition >= Condition.LATE)
         outcome = (
-            _not_wanted(seen, state, cause, kafka)
+            _rewinding(row, cause, kafka)
+            or _not_wanted(seen, state, cause, kafka)
             or _with_restore(_failure(seen, state, cause, restart, kafka, stored), seen, live)
             or _unproven_restart(registry, seen, restart, lag, stored)
             or _stuck_start(registry, row, state, seen, driver, latest)
@@ -286,6 +289,13 @@ class _DriverFails(NamedTuple):
     health: Health = Health.FAILING
     headline: str = "Failing"
     cause: str = ""
+
+
+def _rewinding(row: PipelineDefinition, cause: str, kafka: str) -> _Outcome:
+    if row.rewind is None:
+        return None
+    is_stuck = row.rewind["has_failed"] or time.time() - row.rewind["began_at"] > REWINDING_S_MAX
+    return Health.FAILING if is_stuck else Health.WARNING, "Rewind unfinished", f"{cause} {kafka}"
 
 
 def _not_wanted(seen: PipelineStatus, state: str, cause: str, kafka: str) -> _Outcome:

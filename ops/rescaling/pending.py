@@ -1,4 +1,4 @@
-"""Describes a rescale or an import that has begun and not ended.
+"""Describes a rescale, an import or a rewind that has begun and not ended.
 
 The metastore does not know whether its command still runs, so the description covers both cases.
 """
@@ -11,14 +11,14 @@ from typing import Any
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan.stage import stage_from_json
 
-RESCALE, IMPORT = "rescale", "import"
+RESCALE, IMPORT, REWIND = "rescale", "import", "rewind"
 
 
 @dataclass(frozen=True)
 class PendingChange:
-    """An unfinished `operation`, "rescale" or "import". `tasks` is the new number, until a rescale has switched to it.
+    """An unfinished `operation`: "rescale", "import" or "rewind".
 
-    `text` says what the user can do.
+    `tasks` is the new number, until a rescale has switched to it. `text` says what the user can do.
     """
 
     operation: str
@@ -30,8 +30,12 @@ class PendingChange:
 
 
 def pending_change(row: PipelineDefinition) -> PendingChange | None:
-    """The rescale or import of the pipeline that is under way or was interrupted; None if there is none."""
+    """The rescale, import or rewind of the pipeline that is under way or was interrupted; None if there is none."""
     start, unless = f"`rollforward start {row.name}`", "is under way or was interrupted. If its command has ended,"
+    if row.rewind is not None:
+        fate = "has failed. Fix the cause, then" if row.rewind["has_failed"] else unless
+        text = f"A rewind {fate} finish it with `rollforward rewind {row.name}`. Until then the pipeline cannot start."
+        return PendingChange(REWIND, None, text)
     if not row.next_queries:
         text = f"A rescale has stopped the pipeline and not started it again. If its command has ended, run {start}."
         return PendingChange(RESCALE, None, text) if row.resumes else None

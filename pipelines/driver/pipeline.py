@@ -224,6 +224,8 @@ class PipelineDriver:
             raise Unavailable("driver was stopped before the end of its input", pipeline=self.name, hint=hint)
 
     def _prepare(self) -> None:
+        # A rewind that began before this driver had a row does not wait for it.
+        (self._registry.find(self.name) or self._row).require_no_rewind()
         self._servers.launch(expects_tasks=bool(self._row.queries))
         warm_up_in_background("JIT compilation", jit_warmup.ready)
         self._admin.check()

@@ -19,6 +19,7 @@ from pipelines.metastore.jobs import decide_job
 from pipelines.metastore.pipeline_body import empty_body
 from pipelines.metastore.relations import RELATION, TYPE, SnapshotCatalogue, put_relation
 from pipelines.metastore.replacement import stored_editions
+from pipelines.metastore.rewinds import REWIND, decide_rewind, require_allowed
 from pipelines.metastore.schedules import schedule_of, with_schedule
 from pipelines.metastore.statement import DEPLOY_JOB, DROP, SQL, START, Job, Statement, deploy_script
 from pipelines.metastore.validate import (
@@ -64,6 +65,15 @@ from pipelines.sql.type_names import named_type
 
 def decide(statement: Statement, snapshot: Definitions, resources: ExternalResources) -> Accepted:
     """Validate a statement of any kind and return its changes. Raises `SqlError`, `InvalidInput` or `InvalidConfig`."""
+    require_allowed(statement, snapshot)
+    accepted = _by_kind(statement, snapshot, resources)
+    require_allowed(statement, snapshot, accepted)
+    return accepted
+
+
+def _by_kind(statement: Statement, snapshot: Definitions, resources: ExternalResources) -> Accepted:
+    if statement.rewind is not None:
+        return decide_rewind(statement.pipeline, statement.rewind, snapshot)
     if statement.job is not None:
         return _job(statement, statement.job, snapshot, resources)
     if statement.attributes is not None:
@@ -109,8 +119,8 @@ def _described(pipeline: str, attributes: dict[str, Any], snapshot: Definitions)
     body = deployed_body(snapshot, pipeline)
     now = snapshot.get(DESIRED, pipeline) or {}
     wanted = {**now, **attributes, **({"state": now["state"]} if "owners" in now else {})}
-    if wanted.get("state") != now.get("state") and NEXT in body:
-        # A driver would fence the rescale that is under way, so that starts the pipeline at its end instead.
+    if wanted.get("state") != now.get("state") and (NEXT in body or REWIND in now):
+        # A driver would fence the rescale or rewind that is under way, so that starts the pipeline at its end instead.
         wanted |= {"state": STOPPED, RESUMES: True}
     elif wanted.get("state") != STOPPED:
         wanted.pop(RESUMES, None)

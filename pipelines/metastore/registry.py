@@ -45,6 +45,7 @@ from pipelines.metastore.pipeline_body import (
     revision_of,
 )
 from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.rewinds import REWIND, UnfinishedRewind, unfinished_error
 from pipelines.metastore.validate import (
     DESIRED,
     PIPELINE,
@@ -72,7 +73,8 @@ class PipelineDefinition:
     If it is a clone, `origin` names the original. For a PySpark pipeline, `script` is set and `sql` is empty.
     `revision` counts the versions of its code. `owners` and `start_schedule` come from a project's `pipelines.toml`.
     `generation` counts the steps of rescales and imports (`generations.py`). While one is under way, or after it was
-    killed, `next_queries` has its entries, and `resumes` says that it has stopped the pipeline.
+    killed, `next_queries` has its entries, and `resumes` says that it has stopped the pipeline. So it does for an
+    unfinished `rewind` (`rewinds.py`).
     """
 
     name: str
@@ -89,10 +91,16 @@ class PipelineDefinition:
     generation: int = 0
     next_queries: tuple[StageEntry, ...] = ()
     resumes: bool = False
+    rewind: UnfinishedRewind | None = None
+
+    def require_no_rewind(self) -> None:
+        """Raise `InvalidInput` if a rewind is unfinished, so that state, offsets and sinks may not match."""
+        if self.rewind is not None:
+            raise unfinished_error(self.name)
 
     @property
     def is_wanted(self) -> bool:
-        """Whether the pipeline is marked as running, or will be again at the end of a rescale."""
+        """Whether the pipeline is marked as running, or will be again at the end of a rescale or a rewind."""
         return self.desired == RUNNING or self.resumes
 
 
@@ -548,4 +556,5 @@ def _definition(name: str, body: PipelineBody, desired: dict[str, Any] | None) -
         generation=generation_of(body),
         next_queries=tuple(pending_entries(body)),
         resumes=RESUMES in desired,
+        rewind=desired.get(REWIND),
     )

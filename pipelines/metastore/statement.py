@@ -3,13 +3,14 @@
 The kinds are `deploy` (deploy a SQL script as a pipeline), `start` and `stop` (RESUME and PAUSE, which set the desired
 state), `drop` (DROP PIPELINE), `sql` (one statement that defines or drops a stream, table or query), `schedule` (set or
 remove a backfill schedule), `describe` (set owners and a start schedule), `deploy-job` and `add-query` (for a
-PySpark script; see `jobs.py`), and `generation` (a step of a rescale or an import; see `generations.py`). The log shows
-the text to users, but the kind and the names determine the effect.
+PySpark script; see `jobs.py`), `generation` (a step of a rescale or an import; see `generations.py`), and `rewind` (see
+`rewinds.py`). The log shows the text to users, but the kind and the names determine the effect.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -35,9 +36,10 @@ DEPLOY, START, STOP, DROP, SQL = "deploy", "start", "stop", "drop", "sql"
 SCHEDULE = "schedule"
 DEPLOY_JOB, ADD_QUERY = "deploy-job", "add-query"
 DESCRIBE = "describe"
-GENERATION = "generation"
-KINDS = (DEPLOY, START, STOP, DROP, SQL, SCHEDULE, DEPLOY_JOB, ADD_QUERY, DESCRIBE, GENERATION)
+GENERATION, REWIND = "generation", "rewind"
+KINDS = (DEPLOY, START, STOP, DROP, SQL, SCHEDULE, DEPLOY_JOB, ADD_QUERY, DESCRIBE, GENERATION, REWIND)
 BEGIN, SWITCH, CANCEL = "begin", "switch", "cancel"
+PLAN, FAIL, END = "plan", "fail", "end"
 # The origin of a stage that waits for its state from Spark. No pipeline can have this name.
 SPARK_CHECKPOINT = "a Spark checkpoint"
 _CONTROL = re.compile(r"\s*(?P<verb>RESUME|PAUSE|DROP\s+PIPELINE)\s+(?P<name>[A-Za-z0-9_]+)\s*;?\s*", re.IGNORECASE)
@@ -83,6 +85,23 @@ class GenerationStep:
 
 
 @dataclass(frozen=True)
+class RewindStep:
+    """A step of one `attempt` at a rewind: `BEGIN`, `PLAN` with the `plan`, `FAIL` or `END`.
+
+    A begin has the `request`, and what it was checked against: the pipeline's `revision`, and the unfinished rewind
+    that it `follows`, if any.
+    """
+
+    action: str
+    attempt: str
+    request_id: str
+    request: dict[str, Any] = field(default_factory=dict)
+    revision: int = 0
+    follows: Mapping[str, Any] | None = None
+    plan: dict[str, Any] | None = None
+
+
+@dataclass(frozen=True)
 class Statement:
     """A request to the metastore, such as to deploy, start or drop a pipeline.
 
@@ -102,6 +121,7 @@ class Statement:
     replaces: bool = False
     attributes: dict[str, Any] | None = None
     generation: GenerationStep | None = None
+    rewind: RewindStep | None = None
 
     @property
     def logged(self) -> str:
@@ -167,6 +187,11 @@ def change_generation(pipeline: str, step: GenerationStep) -> Statement:
     }
     text = texts.get(step.action, f"cancel generation {step.number} of {pipeline}")
     return Statement(GENERATION, pipeline, f"-- {text}", generation=step)
+
+
+def rewind_step(pipeline: str, step: RewindStep) -> Statement:
+    """A statement that takes one step of a rewind."""
+    return Statement(REWIND, pipeline, f"-- rewind {pipeline}: {step.action}", rewind=step)
 
 
 def start_pipeline(pipeline: str) -> Statement:

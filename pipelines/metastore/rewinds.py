@@ -1,0 +1,110 @@
+"""The record of an unfinished rewind, which is stored with the pipeline's desired state, and the statements about it.
+
+    begin   stops the pipeline, or takes the rewind over from an earlier attempt
+    plan    stores the plan. Nothing has been changed before this step
+    fail    notes that the attempt has ended with an error
+    end     removes the record, and marks the pipeline as running if it was
+
+Only the newest attempt can take a step. While the record exists the pipeline cannot be marked as running, so no
+supervisor starts it, and its definition cannot change.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any, TypedDict
+
+from pipelines.metastore.command import put
+from pipelines.metastore.pipeline_body import revision_of
+from pipelines.metastore.statement import BEGIN, FAIL, GENERATION, PLAN, START, RewindStep, Statement
+from pipelines.metastore.validate import (
+    DESIRED,
+    NEXT,
+    PIPELINE,
+    RESUMES,
+    RUNNING,
+    STOPPED,
+    Accepted,
+    Definitions,
+    deployed_body,
+)
+from statestore.errors import Fenced, InvalidInput, Unavailable
+
+# The fields of the desired state that hold the unfinished rewind, and the id of the last request that ended one.
+REWIND, _ENDED_BY = "rewind", "rewind_ended_by"
+
+
+class UnfinishedRewind(TypedDict):
+    """What was requested, and the plan once it is stored. The other fields describe the newest attempt."""
+
+    request: dict[str, Any]
+    plan: dict[str, Any] | None
+    attempt: str
+    began_at: float
+    has_failed: bool
+
+
+def unfinished_error(pipeline: str) -> InvalidInput:
+    """The error for anything that has to wait for the end of the pipeline's rewind."""
+    hint = f"wait for it; if it was interrupted, finish it with `rollforward rewind {pipeline}`"
+    return InvalidInput("a rewind of the pipeline is unfinished", pipeline=pipeline, hint=hint)
+
+
+def require_attempt(pipeline: str, rewind: UnfinishedRewind | None, attempt: str) -> None:
+    """Raise `Fenced` unless this is the newest attempt at the rewind."""
+    if rewind is None or rewind["attempt"] != attempt:
+        hint = f"see `rollforward status {pipeline}`"
+        raise Fenced("another command has taken over the rewind", pipeline=pipeline, hint=hint)
+
+
+def decide_rewind(pipeline: str, step: RewindStep, snapshot: Definitions) -> Accepted:
+    """Validate a step of a rewind, and return its changes. Raises `InvalidInput`, `Unavailable` or `Fenced`."""
+    desired = dict(snapshot.get(DESIRED, pipeline) or {"state": STOPPED})
+    if step.action == BEGIN:
+        return Accepted((put(DESIRED, pipeline, _begun(pipeline, step, desired, snapshot)),))
+    rewind = desired.pop(REWIND, None)
+    require_attempt(pipeline, rewind, step.attempt)
+    if step.action == PLAN:
+        desired[REWIND] = {**rewind, "plan": step.plan}
+    elif step.action == FAIL:
+        desired[REWIND] = {**rewind, "has_failed": True}
+    else:
+        desired["state"] = RUNNING if desired.pop(RESUMES, False) else STOPPED
+        desired[_ENDED_BY] = step.request_id
+    return Accepted((put(DESIRED, pipeline, desired),))
+
+
+def _begun(pipeline: str, step: RewindStep, desired: dict[str, Any], snapshot: Definitions) -> dict[str, Any]:
+    body, earlier = deployed_body(snapshot, pipeline), desired.get(REWIND)
+    if desired.get(_ENDED_BY) == step.request_id:
+        # An agent repeats a request whose answer it could not store.
+        hint = f"see `rollforward status {pipeline}`"
+        raise InvalidInput("this rewind has already ended", pipeline=pipeline, hint=hint)
+    if NEXT in body or revision_of(body) != step.revision or earlier != step.follows:
+        hint = "repeat the command"
+        raise Unavailable("the pipeline was changed while its rewind was planned", pipeline=pipeline, hint=hint)
+    rewind = UnfinishedRewind(
+        request=step.request,
+        plan=None if earlier is None else earlier["plan"],
+        attempt=step.attempt,
+        began_at=time.time(),
+        has_failed=False,
+    )
+    resumes = {RESUMES: True} if desired.get("state") == RUNNING else {}
+    return {**desired, **resumes, "state": STOPPED, REWIND: rewind}
+
+
+def require_allowed(statement: Statement, snapshot: Definitions, accepted: Accepted | None = None) -> None:
+    """Raise `InvalidInput` if the statement starts or redefines a pipeline whose rewind is unfinished.
+
+    Call it before validation, which may create topics, and again with the `accepted` changes, which show what a deploy
+    or a SQL statement affects. A rewind's own revert is allowed.
+    """
+    if accepted is None:
+        affected = [statement.pipeline] if statement.kind in (START, GENERATION) else []
+    else:
+        affected = [change.name for change in accepted.changes if change.op == "put" and change.kind == PIPELINE]
+    for pipeline in affected:
+        rewind = (snapshot.get(DESIRED, pipeline) or {}).get(REWIND)
+        if rewind is not None:
+            raise unfinished_error(pipeline)
