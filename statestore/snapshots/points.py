@@ -1,0 +1,163 @@
+"""Restore points: the consistent versions of a query that a rewind can return to. They are kept in object storage.
+
+    <pipeline>/restore.points/<query>/<incarnation>/point_<batch>_<time in ms>_<revision>_<reason>.json
+                                                    undone_<batch>_<batch>
+
+A point is written after all the snapshots that it names, and deleted before them. Its key has all that choosing a point
+needs, so that takes one listing. An empty `undone` object says that a rewind has discarded the batches after the first
+number, up to the second. Batch numbers are not reused, so it also covers a point that is written late.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from statestore.errors import DataCorrupted, FormatUnsupported
+from statestore.log.batch_log import RollbackPoint, TaskPoint
+from statestore.objects.base import ObjectMissing, ObjectStore
+from statestore.snapshots.layout import pipeline_prefix, topic_folder
+
+FORMAT = 1
+# Why a point was taken.
+START, INTERVAL, STOP, REPLACEMENT = "start", "interval", "stop", "replacement"
+_POINT = re.compile(r"point_(?P<batch>-?\d+)_(?P<at_ms>\d+)_(?P<revision>\d+)_(?P<reason>[a-z]+)\.json")
+_UNDONE = re.compile(r"undone_(?P<after>-?\d+)_(?P<until>-?\d+)")
+_STORE = re.compile(r"(?P<query>[^/]+)/id_(?P<incarnation>[^/]+)/[^/]+")
+
+
+@dataclass(frozen=True)
+class RestorePoint:
+    """A query between two triggers, as it was at the time `at_ms`.
+
+    batch: the last finished batch; -1 before the first.
+    revision: no later revision of the pipeline has computed any of this version.
+    stages, plans: on the engine, each stage's position and the hash of its plan.
+    position: on Spark, the query's place in its checkpoint, as JSON.
+    sink: what the sink held, as JSON. None if the sink cannot be restored.
+    """
+
+    query: str
+    at_ms: int
+    batch: int
+    revision: int
+    reason: str
+    stages: tuple[RollbackPoint, ...] = ()
+    plans: tuple[str, ...] = ()
+    position: Any = None
+    sink: Any = None
+
+    def to_json(self) -> dict[str, Any]:
+        return {"format": FORMAT, **asdict(self)}
+
+    @classmethod
+    def from_json(cls, stored: dict[str, Any]) -> RestorePoint:
+        """Raises `FormatUnsupported` for a point of a later release."""
+        fields = dict(stored)
+        if (found := fields.pop("format")) != FORMAT:
+            raise FormatUnsupported("restore point has an unsupported format version", found=found, supported=FORMAT)
+        fields["stages"] = tuple(
+            RollbackPoint(**{**stage, "tasks": tuple(TaskPoint(**task) for task in stage["tasks"])})
+            for stage in fields["stages"]
+        )
+        fields["plans"] = tuple(fields["plans"])
+        return cls(**fields)
+
+
+@dataclass(frozen=True)
+class PointEntry:
+    """What a listing says about a point. `is_undone` is true if a rewind has discarded its batch."""
+
+    key: str
+    batch: int
+    at_ms: int
+    revision: int
+    reason: str
+    is_undone: bool = False
+
+
+class PointStore:
+    """The restore points of one query. `incarnation` is an id that changes whenever the query begins a new history."""
+
+    def __init__(self, objects: ObjectStore, pipeline: str, query: str, incarnation: str) -> None:
+        self.objects = objects
+        self.query = query
+        self.prefix = f"{_points_prefix(pipeline)}{query}/{topic_folder(incarnation)}/"
+
+    def put(self, point: RestorePoint) -> None:
+        """Store a point. Its snapshots must be complete."""
+        key = f"{self.prefix}point_{point.batch}_{point.at_ms}_{point.revision}_{point.reason}.json"
+        self.objects.put(key, json.dumps(point.to_json(), separators=(",", ":")).encode())
+
+    def undo(self, *, after: int, until: int) -> None:
+        """Record that a rewind discards the batches after `after`, up to and including `until`."""
+        if after < until:
+            self.objects.put(f"{self.prefix}undone_{after}_{until}", b"")
+
+    def entries(self) -> list[PointEntry]:
+        """List the points, oldest first, including the undone ones."""
+        names = self._names()
+        undone = _undone_batches(names).values()
+        entries = []
+        for match in filter(None, map(_POINT.fullmatch, names)):
+            batch, at_ms, revision = int(match["batch"]), int(match["at_ms"]), int(match["revision"])
+            is_undone = any(batch in batches for batches in undone)
+            entries.append(PointEntry(self.prefix + match[0], batch, at_ms, revision, match["reason"], is_undone))
+        return sorted(entries, key=lambda entry: (entry.batch, entry.at_ms))
+
+    def undone(self) -> dict[str, range]:
+        """The batches that each rewind has discarded, by the key of its record."""
+        return {self.prefix + name: batches for name, batches in _undone_batches(self._names()).items()}
+
+    def _names(self) -> list[str]:
+        return [info.key.removeprefix(self.prefix) for info in self.objects.list(self.prefix)]
+
+    def newest(self, *, at_ms: int | None = None, before_revision: int | None = None) -> RestorePoint | None:
+        """The newest point that is not undone, at or before a time, and from before a revision computed anything."""
+        for entry in reversed(self.entries()):
+            is_in_time = at_ms is None or entry.at_ms <= at_ms
+            is_before = before_revision is None or entry.revision < before_revision
+            if is_in_time and is_before and not entry.is_undone and (point := self._try_read(entry)):
+                return point
+        return None
+
+    def read(self, entry: PointEntry) -> RestorePoint:
+        """Raises `ObjectMissing`, `DataCorrupted` or `FormatUnsupported`."""
+        body = self.objects.get(entry.key)
+        try:
+            return RestorePoint.from_json(json.loads(body))
+        except (ValueError, TypeError, KeyError) as error:
+            hint = "delete the object; the other restore points do not depend on it"
+            raise DataCorrupted("restore point is unreadable", key=entry.key, error=error, hint=hint) from error
+
+    def read_all(self, entries: Sequence[PointEntry]) -> list[RestorePoint]:
+        """Read points concurrently. Skips those that were deleted since they were listed."""
+        with ThreadPoolExecutor(self.objects.parallel, thread_name_prefix="points") as workers:
+            return list(filter(None, workers.map(self._try_read, entries)))
+
+    def _try_read(self, entry: PointEntry) -> RestorePoint | None:
+        try:
+            return self.read(entry)
+        except ObjectMissing:
+            return None
+
+
+def point_stores(objects: ObjectStore, pipeline: str) -> list[PointStore]:
+    """The stores of all queries and incarnations that have objects under this pipeline's name."""
+    prefix = _points_prefix(pipeline)
+    matches = (_STORE.fullmatch(info.key.removeprefix(prefix)) for info in objects.list(prefix))
+    found = dict.fromkeys((match["query"], match["incarnation"]) for match in matches if match)
+    return [PointStore(objects, pipeline, query, incarnation) for query, incarnation in found]
+
+
+def _points_prefix(pipeline: str) -> str:
+    return f"{pipeline_prefix(pipeline)}restore.points/"
+
+
+def _undone_batches(names: Iterable[str]) -> dict[str, range]:
+    matches = filter(None, map(_UNDONE.fullmatch, names))
+    return {match[0]: range(int(match["after"]) + 1, int(match["until"]) + 1) for match in matches}

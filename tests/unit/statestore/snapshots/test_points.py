@@ -1,0 +1,54 @@
+"""Storing and choosing restore points."""
+
+import pytest
+
+from statestore.config import ObjectsConfig
+from statestore.errors import DataCorrupted, FormatUnsupported
+from statestore.log.batch_log import RollbackPoint, TaskPoint
+from statestore.objects.open import open_objects
+from statestore.snapshots.points import INTERVAL, PointStore, RestorePoint, point_stores
+
+
+@pytest.fixture
+def store(tmp_path):
+    return PointStore(open_objects(ObjectsConfig(tmp_path.as_uri())), "orders", "totals", "a+b/c")
+
+
+def point(batch, revision=1):
+    stage = RollbackPoint(batch, {"watermark": 5}, {"0": 7}, (TaskPoint(batch, 9, "00ff", 3, 0, {"n": 2**70}),))
+    return RestorePoint("totals", 1000 + batch, batch, revision, INTERVAL, (stage,), ("plan",), sink={"version": 4})
+
+
+def test_the_newest_point_is_chosen_by_time_or_revision(store):
+    for each in (point(-1), point(9), point(10, revision=3)):
+        store.put(each)
+    assert point(10, revision=3) == store.newest()
+    assert point(9) == store.newest(at_ms=1009) == store.newest(before_revision=2) == store.newest(before_revision=3)
+    assert point(-1) == store.newest(at_ms=1008)
+    assert store.newest(at_ms=998) is None
+
+
+def test_a_point_of_an_undone_history_is_never_chosen_even_if_it_is_written_late(store):
+    store.put(point(1))
+    store.put(point(2))
+    store.undo(after=1, until=3)
+    store.put(point(3))
+    store.put(point(4))
+    assert point(1) == store.newest(at_ms=1003)
+    assert point(4) == store.newest()
+    assert [point(2), point(3)] == store.read_all([entry for entry in store.entries() if entry.is_undone])
+
+
+def test_another_incarnation_has_its_own_points(store):
+    store.put(point(1))
+    assert PointStore(store.objects, "orders", "totals", "other").newest() is None
+    assert [store.prefix] == [each.prefix for each in point_stores(store.objects, "orders")]
+
+
+@pytest.mark.parametrize(("body", "error"), [(b"{", DataCorrupted), (b'{"format": 2}', FormatUnsupported)])
+def test_an_unreadable_point_is_not_silently_passed_over(store, body, error):
+    store.put(point(1))
+    store.put(point(2))
+    store.objects.put(store.entries()[-1].key, body)
+    with pytest.raises(error):
+        store.newest()
