@@ -20,6 +20,8 @@ SQL_QUERY = "sql-query"
 SCRIPT = "script"
 # The entry of a script stage's definition that has the end offsets, by slot, of the batch that Spark left uncommitted.
 FIRST_TRIGGER = "first_trigger"
+# The entry that it has once a replacement has changed its topics (`subscriptions.py`).
+SUBSCRIPTIONS = "subscriptions"
 
 
 @dataclass(frozen=True)
@@ -95,6 +97,12 @@ class Stage:
     def stateless(self) -> bool:
         """Whether the stage stores nothing."""
         return not self.state_schema and not self.stores
+
+    @property
+    def read_inputs(self) -> dict[int, StageInput]:
+        """The inputs by number, without those that a replacement has removed. Their topics may no longer exist."""
+        changed = self.definition.get(SUBSCRIPTIONS, {}) if isinstance(self.definition, dict) else {}
+        return {n: each for n, each in enumerate(self.inputs) if str(n) not in changed.get("removed", ())}
 
     @property
     def has_triggers(self) -> bool:
