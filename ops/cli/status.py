@@ -88,6 +88,7 @@ def _read(settings: Settings, registry: Registry, only: str | None) -> list[Pipe
             recovery=recovery_json(registry, found[row.name].driver, wanted_s=settings.recovery_time_s),
             pending_change=pending_change(row),
             suggested_rescale=suggest_rescale(settings, registry, row),
+            revisions=row.revisions,
         )
         for row, seen in zip(rows, statuses, strict=True)
         # A pipeline may have been dropped in between.

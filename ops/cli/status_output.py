@@ -33,7 +33,7 @@ def show_all(pipelines: Sequence[PipelineDetails]) -> None:
 
 
 def show_one(pipeline: PipelineDetails) -> None:
-    """Print the pipeline's report, the facts about its driver and each query, and notes."""
+    """Print the pipeline's report, the facts about its driver and each query, its revisions, and notes."""
     seen = pipeline.status
     say(f"{report_text(pipeline.verdict)}\n")
     _show_facts({**_driver(pipeline), "standbys": standbys_text(seen.standbys), "Spark": seen.spark_url})
@@ -47,6 +47,8 @@ def show_one(pipeline: PipelineDetails) -> None:
     for query in queries.values():
         say()
         _show_facts(query)
+    say()
+    _show_facts(_revisions(pipeline))
     for note in _notes(pipeline):
         say("\n" + "\n".join(map(wrapped, note.splitlines())))
 
@@ -73,6 +75,10 @@ def _driver(pipeline: PipelineDetails) -> _Facts:
         "lag": verdict.lag_text,
         "newest batches": ", ".join(f"{query} {batch}" for query, batch in seen.newest_batches.items()),
     }
+
+
+def _revisions(pipeline: PipelineDetails) -> _Facts:
+    return {f"revision {each.number}": f"{each.time_text}  {each.summary}" for each in reversed(pipeline.revisions)}
 
 
 def _remark(pipeline: PipelineDetails) -> str | None:

@@ -18,6 +18,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import refresh
 from pipelines.metastore.pipeline_body import generation_of, has_changelog
 from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
+from pipelines.metastore.revisions import Revision
 from pipelines.plan import Query
 from pipelines.plan.backfills import BackfillPlan, backfill_plans
 from pipelines.plan.sql_plan import single_queries
@@ -46,6 +47,7 @@ class Deployed:
     generations: Mapping[str, int] = field(default_factory=dict)
     pending: PendingChange | None = None
     without_changelog: frozenset[str] = frozenset()
+    revisions: tuple[Revision, ...] = ()
 
     @cached_property
     def outline(self) -> Outline:
@@ -155,6 +157,7 @@ def deployed(row: PipelineDefinition) -> Deployed:
         stages=stages,
         owners=row.owners,
         revision=row.revision,
+        revisions=row.revisions,
         generations={stage.name: generation_of(each) for stage, each in zip(stages, row.queries, strict=True)},
         pending=pending_change(row),
         without_changelog=frozenset(

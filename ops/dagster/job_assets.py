@@ -12,7 +12,7 @@ from urllib.parse import quote
 import dagster as dg
 from pydantic import Field
 
-from ops.dagster import status
+from ops.dagster import markdown, status
 from ops.dagster.catalogue import program_metadata
 from ops.dagster.deployed import Deployed, current, deployed
 from ops.dagster.failure import Failures, as_dagster_failure
@@ -102,6 +102,7 @@ def _spec(pipeline: Deployed) -> dg.AssetSpec:
         "rescale": f"[Rescale]({rescale}) it: enter another number of `tasks`.",
         "replace": f"[Replace]({replace}) its code by the project's, or [Preview]({preview}) what that would do.",
     }
+    revisions = [(each.number, each.time_text, each.summary) for each in reversed(pipeline.revisions)]
     return dg.AssetSpec(
         pipeline.outline.keys.job,
         # The catalog shows a description as plain text, and on the asset's page it would push the status down.
@@ -113,6 +114,7 @@ def _spec(pipeline: Deployed) -> dg.AssetSpec:
             **{label: dg.MetadataValue.md(text) for label, text in operations.items()},
             "code": program_metadata(pipeline.outline.program),
             status.REVISION: pipeline.revision,
+            "revisions": dg.MetadataValue.md(markdown.table(("revision", "deployed at", "code"), revisions)),
             "deployed at": dg.MetadataValue.timestamp(pipeline.deployed_at),
         },
     )

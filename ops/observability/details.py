@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,6 +10,7 @@ from ops.drivers.driver_status import PipelineStatus
 from ops.observability.verdict import Verdict
 from ops.rescaling.advice import Suggestion
 from ops.rescaling.pending import PendingChange
+from pipelines.metastore.revisions import Revision
 
 
 @dataclass(frozen=True)
@@ -22,6 +23,7 @@ class PipelineDetails:
     recovery: Mapping[str, Any]
     pending_change: PendingChange | None
     suggested_rescale: Suggestion | None
+    revisions: Sequence[Revision] = ()
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -33,4 +35,5 @@ class PipelineDetails:
             **self.verdict.lag.to_json(),
             "verdict": self.verdict.to_json(),
             "recovery": self.recovery,
+            "revisions": [each.to_json() for each in self.revisions],
         }

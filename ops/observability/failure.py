@@ -12,10 +12,13 @@ from ops.drivers.restarts import RestartRow
 from ops.drivers.supervision import NextAttempt, next_attempt
 from pipelines.host.error_record import ErrorRecord
 from pipelines.host.next_steps import next_step
-from pipelines.metastore.registry import DriverRow
+from pipelines.metastore.registry import DriverRow, PipelineDefinition
+from pipelines.metastore.revisions import way_back
 from pipelines.metastore.stored_failure import StoredFailure, own_error
 
 _FAILED_DRIVER = re.compile(r"^driver \d+ failed: ")
+# A failure this soon after the start of a revision is said to have begun with it.
+_WITH_REVISION_S = 300.0
 
 
 @dataclass(frozen=True)
@@ -34,6 +37,13 @@ class Failure:
     attempt: int | None = None
     following: NextAttempt | None = None
     is_given_up: bool = False
+
+    @property
+    def began_with_revision(self) -> bool:
+        """Whether it began soon after the first start of the error's revision."""
+        if self.since is None or self.revision_at is None:
+            return False
+        return 0 <= self.since - self.revision_at <= _WITH_REVISION_S
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -74,6 +84,15 @@ def driver_failure(
     if following is None:
         return replace(failure, is_given_up=True)
     return replace(failure, following=replace(following, at=max(following.at, driver.heartbeat_at)))
+
+
+def with_way_back(failure: Failure, row: PipelineDefinition) -> Failure:
+    """The failure with a revert as a further next step, if it began with the deployed code."""
+    error, previous = failure.error, way_back(row.revisions)
+    if previous is None or not failure.began_with_revision or error.revision != row.revisions[-1].number:
+        return failure
+    step = f"go back to revision {previous.number} with `rollforward revert {row.name}`"
+    return replace(failure, error=replace(error, hint=f"{error.hint.removesuffix('.')}; or {step}"))
 
 
 def _error(

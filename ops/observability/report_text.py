@@ -14,8 +14,6 @@ from ops.terminal.output import printable
 from pipelines.host.error_record import ErrorRecord
 
 COLUMNS = 100
-# A failure this soon after the start of a revision is said to have begun with it.
-_WITH_REVISION_S = 300.0
 
 
 def report_text(verdict: Verdict, now: float | None = None) -> str:
@@ -58,7 +56,7 @@ def onset(failure: Failure, now: float | None = None) -> str:
         return text
     if since is None or began is None:
         return f"{text}, in revision {revision}"
-    if 0 <= since - began <= _WITH_REVISION_S:
+    if failure.began_with_revision:
         return f"{text}, when revision {revision} began"
     return f"{text}. Revision {revision} began at {_clock(began, now)}"
 

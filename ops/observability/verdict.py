@@ -19,7 +19,7 @@ from ops.drivers.recovery_status import STALLED_S_MAX, estimate_text, estimated_
 from ops.drivers.restarts import RestartRow, Restarts
 from ops.drivers.supervision import is_steady
 from ops.mailbox.group import read_group
-from ops.observability.failure import Failure, driver_failure, restart_error
+from ops.observability.failure import Failure, driver_failure, restart_error, with_way_back
 from ops.observability.lag import PipelineLag, QueryLag, measure_lags, readable_definitions
 from ops.observability.recent_letters import recent_letters
 from ops.observability.stalls import JudgedQuery, judged_queries
@@ -203,6 +203,7 @@ def verdicts(
         # Without its agent, no attempt follows, and that is the more urgent cause.
         if isinstance(outcome, _DriverFails) and driver is not None and (is_up(seen) or not agents.problem(row.name)):
             failure = driver_failure(seen, driver, stored, attempts, attempts_max=settings.restart_attempts_max)
+            failure = with_way_back(failure, row)
         estimate_s = estimated_s(live)
         recovery = "" if estimate_s is None else estimate_text(estimate_s, wanted_s=settings.recovery_time_s)
         line = " ".join(FAULT_FIELD.sub("", cause).split())

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
 from ops.actions.earliest import check_start
-from ops.actions.replace import is_switching, sql_file_changes, switch_driver
+from ops.actions.replace import current_body, is_switching, sql_file_changes, switch_driver
 from ops.machine.environment import Progress
 from ops.project.manifest import Entry
 from ops.scripts.deploy import deploy_script, script_changes
@@ -15,7 +16,8 @@ from pipelines.config.settings import Settings
 from pipelines.config.textfiles import read_text
 from pipelines.metastore.embedded import deploy, execute
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.metastore.source_schemas import pipeline_warnings
+from pipelines.metastore.revisions import require_not_reverted, sql_fingerprint
+from pipelines.metastore.source_schemas import completed, pipeline_warnings
 from pipelines.metastore.statement import describe_pipeline, schedule_backfill
 from pipelines.metastore.timing_warnings import deploy_warnings
 from pipelines.plan.replacement import QueryChange
@@ -39,16 +41,21 @@ def apply_entry(
 ) -> str:
     """Bring the pipeline in line with its manifest entry. Returns `DEPLOYED`, `REPLACED`, `UPDATED` or `UNCHANGED`.
 
-    Raises the errors of `rollforward deploy`.
+    Raises the errors of `rollforward deploy`. It rejects the code that a revert has taken back, because a project is
+    applied whenever any of its pipelines changes.
     """
     before, backfill = registry.find(name), entry.backfill_schedule()
     if entry.is_script:
-        done = deploy_script(_request(folder, name, entry, replace), settings, registry, on_progress, backfill=backfill)
+        request = dataclasses.replace(_request(folder, name, entry, replace), keeps_revert=True)
+        done = deploy_script(request, settings, registry, on_progress, backfill=backfill)
         row, changed = done.row, done.changed
         for notice in done.notices:
             on_progress(name, notice)
     else:
         sql = read_text(folder / entry.file)
+        if before is not None and before.revisions[-1].reverts_to is not None:
+            text = completed(sql, settings, current_body(settings, registry, name), replaces=True)
+            require_not_reverted(name, before.revisions, sql_fingerprint(text))
         row, changed = deploy(sql, name, settings, registry, backfill=backfill, replaces=replace)
         for warning in _sql_warnings(sql, row, settings, registry) if changed else ():
             on_progress(name, warning)

@@ -28,6 +28,7 @@ from pipelines.metastore.pipeline_body import all_entries
 from pipelines.metastore.progress import Trouble, report_of
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages, stage_changes
+from pipelines.metastore.revisions import require_not_reverted
 from pipelines.metastore.schedules import BackfillSchedule
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.replacement import QueryChange
@@ -83,14 +84,14 @@ def deploy_script(
     # Not in the temporary folder, which may be in memory.
     with tempfile.TemporaryFile(dir=settings.home) as spool:
         found = _inspect(request, with_spark(settings, on_progress), registry, spool)
-        done = _register(request, found, before, settings, registry, backfill)
+        done = register_script(request, found, before, settings, registry, backfill)
         if not found.imports and done.script.start_from != STATE:
             return done
         imported = tuple(import_state(settings, registry, done.row, found, spool, on_progress))
     return replace(done, row=registry.pipeline(pipeline), changed=done.changed or bool(imported), imported=imported)
 
 
-def _register(
+def register_script(
     request: Request,
     found: Inspection,
     before: PipelineDefinition | None,
@@ -98,10 +99,13 @@ def _register(
     registry: Registry,
     backfill: BackfillSchedule | None,
 ) -> Deployment:
+    """Store what the inspection has `found`. `before` is the pipeline's definition, if it is deployed."""
     pipeline = require_name(request.pipeline, "pipeline")
     changes: tuple[QueryChange, ...] = ()
     keep: frozenset[str] = frozenset()
     is_changed = False
+    if before is not None and request.keeps_revert:
+        require_not_reverted(pipeline, before.revisions, found.script.code)
     if before is not None and request.replaces:
         body = current_body(settings, registry, pipeline)
         _require_recomputable(request, settings, registry)
@@ -118,8 +122,10 @@ def _register(
     archive = stored_code.encode(settings, pipeline, found.script, found.archive)
     job = Job(found.script.to_json(), found.stages, archive, keep, imports)
     job = replace(job, is_changed=is_changed, keeps_undelivered=request.keeps_undelivered)
-    outcome = execute(deploy_job(pipeline, job, replaces=request.replaces, backfill=backfill), settings)
+    statement = deploy_job(pipeline, job, replaces=request.replaces, backfill=backfill)
+    outcome = execute(replace(statement, reverts_to=request.reverts_to), settings)
     stored_code.renew_key(settings, registry, pipeline, found.script, archive)
+    stored_code.renew_revisions(settings, registry, pipeline, found.script, archive)
     row = registry.pipeline(pipeline)
     assert row.script is not None
     notices = dict.fromkeys((*found.notices, *_environment_notices(found, settings)))

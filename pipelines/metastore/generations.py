@@ -20,6 +20,7 @@ from pipelines.metastore.pipeline_body import (
     state_topics,
 )
 from pipelines.metastore.replacement import next_revision
+from pipelines.metastore.revisions import history_of
 from pipelines.metastore.statement import BEGIN, SPARK_CHECKPOINT, SWITCH, GenerationStep
 from pipelines.metastore.validate import (
     DESIRED,
@@ -117,6 +118,7 @@ def _switched(
     fresh = {_name_in(entry): entry for entry in following["fresh"]}
     changed = fresh | {_name_in(entry): entry for entry in following["kept"]}
     after = _ended(body)
+    after["history"] = history_of(body)
     after["queries"] = [changed.get(_name_in(entry), entry) for entry in body["queries"]]
     if following["script"]:
         after["script"] = {**body["script"], **following["script"]}

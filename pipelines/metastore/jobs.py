@@ -4,8 +4,8 @@ A script is a `pipeline` definition with empty `sql`, its stages in `queries`, a
 `pipelines.scripts.deployment.definition`). Its files and arguments may hold secrets, so they are a separate `code` definition that
 no route or page shows. Only `rollforward deploy` and the pipeline's driver make these statements.
 
-A replacement lists in `earlier` the versions that may have a batch to finish, and keeps their `code` definitions. The
-first deploy's is named after the pipeline, and later ones `<pipeline>/<fingerprint>`.
+A replacement lists in `earlier` the versions that may have a batch to finish, and keeps their `code` definitions and
+those of its `revisions.py`. The first deploy's is named after the pipeline, and later ones `<pipeline>/<fingerprint>`.
 
 A new stage that is to get its state from Spark has `SPARK_CHECKPOINT` as its `origin`. Like an incomplete clone it cannot
 run, and only the switch to a generation with that state clears the mark (`generations.py`).
@@ -30,6 +30,7 @@ from pipelines.metastore.pipeline_body import (
     stages_of,
 )
 from pipelines.metastore.replacement import next_revision, stage_changes, with_changes
+from pipelines.metastore.revisions import code_name, revisions_of, with_history
 from pipelines.metastore.statement import DEPLOY_JOB, SPARK_CHECKPOINT, Job, Statement
 from pipelines.metastore.validate import (
     DESIRED,
@@ -65,14 +66,14 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
     body = find_body(snapshot, pipeline)
     changes: list[Change] = []
     if body is not None and "script" in body and statement.replaces:
-        return _replaced(pipeline, body, job, snapshot, resources)
+        return _replaced(statement, body, job, snapshot, resources)
     if body is not None and statement.origin:
         raise InvalidInput("another pipeline already has this name", pipeline=pipeline, hint="choose another name")
+    if body is not None and job.rewrites_code and job.script["code"] in _kept_codes(body):
+        name = _archive_name(snapshot, pipeline, job.script["code"])
+        return Accepted((put(CODE, name, {"archive": job.archive}),))
     if body is not None:
         require_same_code(pipeline, body.get("script"), job.script)
-        if job.rewrites_code:
-            name = _archive_name(snapshot, pipeline, job.script["code"])
-            return Accepted((put(CODE, name, {"archive": job.archive}),))
     elif statement.kind != DEPLOY_JOB:
         raise unknown_pipeline(pipeline, snapshot.names(PIPELINE))
     else:
@@ -179,13 +180,14 @@ def _with_learned(script: dict[str, Any], other: dict[str, Any]) -> dict[str, An
 
 
 def _replaced(
-    pipeline: str, old: PipelineBody, job: Job, snapshot: Definitions, resources: ExternalResources
+    statement: Statement, old: PipelineBody, job: Job, snapshot: Definitions, resources: ExternalResources
 ) -> Accepted:
     """Validate the replacement of a deployed PySpark script, and return its changes to the metastore.
 
     A deployed query is retired if the new code has not started it when it first waits for its queries, as with
     `awaitTermination`. Queries that run on Spark's own engine are kept.
     """
+    pipeline = statement.pipeline
     records, before = job.script["queries"], {query["name"]: query for query in old["script"]["queries"]}
     names = tuple(query["name"] for query in records)
     for query in records:
@@ -218,12 +220,18 @@ def _replaced(
     has_same_stages = all(entry in all_entries(body) for entry in all_entries(old))
     if has_same_stages and all(script.get(each) == old["script"].get(each) for each in _COMPUTATION):
         body["replacement"]["code_revision"] = code_revision_of(old)
-    kept = {_archive_name(snapshot, pipeline, each["script"]["code"]) for each in earlier}
-    new = f"{pipeline}/{script['code']}"
+    body = with_history(old=old, new=body, reverts_to=statement.reverts_to)
+    kept = {_archive_name(snapshot, pipeline, code) for code in _kept_codes(body) - {script["code"]}}
+    new = code_name(pipeline, script["code"])
     unused = [name for name in snapshot.names(CODE) if is_code_of(pipeline, name) and name not in (*kept, new)]
     changes = [put(PIPELINE, pipeline, body), put(CODE, new, {"archive": job.archive})]
     changes += [drop(CODE, name) for name in unused]
     return Accepted((*changes, *kept_topics([*read, *written], snapshot)), names)
+
+
+def _kept_codes(body: PipelineBody) -> set[str]:
+    """The fingerprints of the versions whose files stay stored."""
+    return {each.code for each in revisions_of(body)} | {each["script"]["code"] for each in body.get("earlier", ())}
 
 
 def stored_archive(snapshot: Definitions, pipeline: str, code: str) -> str:
@@ -235,7 +243,8 @@ def stored_archive(snapshot: Definitions, pipeline: str, code: str) -> str:
 
 
 def _archive_name(snapshot: Definitions, pipeline: str, code: str) -> str:
-    return f"{pipeline}/{code}" if f"{pipeline}/{code}" in snapshot.names(CODE) else pipeline
+    name = code_name(pipeline, code)
+    return name if name in snapshot.names(CODE) else pipeline
 
 
 def require_same_code(pipeline: str, deployed: dict[str, Any] | None, script: dict[str, Any]) -> None:

@@ -76,6 +76,17 @@ class Replacement(TypedDict):
     code_revision: NotRequired[int]
 
 
+class HistoryEntry(TypedDict):
+    """A kept revision of the pipeline's code. `revisions.Revision` explains the fields."""
+
+    revision: int
+    at: float | None
+    code: str
+    file: NotRequired[str]
+    reverts_to: NotRequired[int]
+    declared: NotRequired[dict[str, Any]]
+
+
 class PipelineBody(TypedDict):
     """A deployed pipeline. `queries` has the stages of all its queries, and `retired` those that a replacement removed.
 
@@ -89,6 +100,7 @@ class PipelineBody(TypedDict):
     script: NotRequired[dict[str, Any]]
     origin: NotRequired[str]
     revision: NotRequired[int]
+    history: NotRequired[list[HistoryEntry]]
     retired: NotRequired[list[StageEntry]]
     earlier: NotRequired[list[EarlierVersion]]
     replacement: NotRequired[Replacement]

@@ -45,6 +45,7 @@ from pipelines.metastore.pipeline_body import (
     revision_of,
 )
 from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.revisions import Revision, revisions_of
 from pipelines.metastore.rewinds import REWIND, UnfinishedRewind, unfinished_error
 from pipelines.metastore.validate import (
     DESIRED,
@@ -71,7 +72,8 @@ class PipelineDefinition:
     """A deployed pipeline. It has the fields of a `PipelineBody` with their defaults; `desired` is running or stopped.
 
     If it is a clone, `origin` names the original. For a PySpark pipeline, `script` is set and `sql` is empty.
-    `revision` counts the versions of its code. `owners` and `start_schedule` come from a project's `pipelines.toml`.
+    `revision` counts the versions of its code, and `revisions` are those that are kept, oldest first.
+    `owners` and `start_schedule` come from a project's `pipelines.toml`.
     `generation` counts the steps of rescales and imports (`generations.py`). While one is under way, or after it was
     killed, `next_queries` has its entries, and `resumes` says that it has stopped the pipeline. So it does for an
     unfinished `rewind` (`rewinds.py`).
@@ -91,6 +93,7 @@ class PipelineDefinition:
     generation: int = 0
     next_queries: tuple[StageEntry, ...] = ()
     resumes: bool = False
+    revisions: tuple[Revision, ...] = ()
     rewind: UnfinishedRewind | None = None
 
     def require_no_rewind(self) -> None:
@@ -551,6 +554,7 @@ def _definition(name: str, body: PipelineBody, desired: dict[str, Any] | None) -
         origin=body.get("origin", ""),
         script=body.get("script"),
         revision=revision_of(body),
+        revisions=revisions_of(body),
         owners=tuple(desired.get("owners", ())),
         start_schedule=desired.get("start_schedule"),
         generation=generation_of(body),

@@ -54,7 +54,7 @@ class Job:
     keep: when replacing a script, the code fingerprints of earlier versions that may still have a batch to finish.
     imports: the stages that must not run until they have their state from a Spark checkpoint.
     is_changed: a replacement is a new revision even if its code and plans are the deployed ones.
-    rewrites_code: only the `archive` of the deployed version is stored again.
+    rewrites_code: only the `archive` of a kept version is stored again.
     keeps_undelivered: the sink may get those undelivered rows that the replacement cannot compute again.
     """
 
@@ -109,6 +109,7 @@ class Statement:
     `origin` is the pipeline that a clone is copied from, and otherwise empty. `backfill` is the schedule to set: a
     deploy without one keeps the current schedule, and a `schedule` statement without one removes it. A deploy with
     `replaces` may change the code of a deployed pipeline. `attributes` are the values that a `describe` statement sets.
+    `reverts_to` is the revision whose code a replacement deploys again.
     """
 
     kind: str
@@ -121,6 +122,7 @@ class Statement:
     replaces: bool = False
     attributes: dict[str, Any] | None = None
     generation: GenerationStep | None = None
+    reverts_to: int | None = None
     rewind: RewindStep | None = None
 
     @property
@@ -156,7 +158,7 @@ def add_query(pipeline: str, job: Job) -> Statement:
 
 
 def rewrite_code(pipeline: str, job: Job) -> Statement:
-    """A statement that stores the deployed version of a script's code again, as the `archive` of `job`."""
+    """A statement that stores a kept version of a script's code again, as the `archive` of `job`."""
     text = f"-- encrypt the code of {pipeline} with its current key"
     return Statement(ADD_QUERY, pipeline, text, job=replace(job, rewrites_code=True))
 

@@ -10,7 +10,7 @@ Definitions by kind:
                          "deployed_at"}. `queries` has an entry per stage, with `internal_topic_id` if another follows.
                          A clone also has "origin", and a replaced pipeline "revision" and "retired" (`replacement.py`).
                          A rescale or an import adds "generation" and, while it lasts, "next" (`generations.py`).
-    code       <name>    {"archive"}: the files of a PySpark script (`jobs.py`)
+    code       <name>    {"archive"}: the files of a PySpark script (`jobs.py`); or {"sql"}: replaced SQL (`revisions.py`)
     desired    <name>    {"state": "running" or "stopped"}, and "backfill" if it has a schedule (`schedules.py`)
     result     <topic>   {"pipeline"}: the topic's only writer, apart from INSERT INTO queries
     relation   <NAME>    a stream or table created by a single statement (`relations.py`)
@@ -46,6 +46,7 @@ from pipelines.metastore.replacement import (
     with_changes,
 )
 from pipelines.metastore.results import ResultTopics, plans_to_deploy
+from pipelines.metastore.revisions import kept_sql, with_history
 from pipelines.metastore.schedules import schedule_of, with_schedule
 from pipelines.metastore.statement import DEPLOY, KINDS, SCHEDULE, SQL, START, STOP, Statement
 from pipelines.plan import Query
@@ -283,7 +284,8 @@ def _replaced(statement: Statement, old: PipelineBody, snapshot: Definitions, re
     )
     if body != old:
         body = next_revision({**body, "sql": statement.text, "sources": _sources(parsed)})
-        found.append(put(PIPELINE, pipeline, body))
+        body = with_history(old=old, new=body, reverts_to=statement.reverts_to)
+        found += [put(PIPELINE, pipeline, body), *kept_sql(pipeline, old["sql"], body, snapshot.names(CODE))]
         found += [put(RESULT, topic, {"pipeline": pipeline}) for topic in dict.fromkeys(results)]
         found += kept_topics([*read, *results], snapshot)
     return Accepted(tuple(found), tuple(change.query for change in changes))

@@ -350,7 +350,7 @@ class Inspector:
         before = deployed or script
         script = replace(
             script,
-            time_columns=request.time_columns or before.time_columns,
+            time_columns=request.time_columns if request.time_columns or request.stored else before.time_columns,
             idempotent=before.idempotent if request.idempotent is None else request.idempotent,
             destinations=before.destinations if request.destinations is None else request.destinations,
         )

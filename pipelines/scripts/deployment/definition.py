@@ -13,6 +13,7 @@ from pipelines.plan.stage import Stage
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
+    from pipelines.scripts.deployment.bundle import Bundle
     from pipelines.scripts.spark_state.spool import SpooledQuery
 
 ROLLFORWARD, SPARK = "rollforward", "spark"
@@ -268,6 +269,9 @@ class Script:
 class Request:
     """What `rollforward deploy` was given. Paths are absolute. `variables` are those named with `--env`.
 
+    A revert deploys the `stored` code of the revision `reverts_to`, and reads no files. `keeps_revert` rejects the code
+    that a revert has taken back.
+
     `directory` is the script's working directory; None for this process's. `entry` and `options` are as in a `Bundle`,
     and `notices` are those about the launch line. `idempotent` and `destinations` are as in a `Script`; None keeps the
     deployed ones. `remote` has the URL of each path that is still to be downloaded, and `renamed` the files that were
@@ -292,6 +296,9 @@ class Request:
     notices: tuple[str, ...] = ()
     idempotent: tuple[str, ...] | None = None
     destinations: Mapping[str, str] | None = None
+    stored: Bundle | None = None
+    reverts_to: int | None = None
+    keeps_revert: bool = False
     remote: Mapping[Path, str] = field(default_factory=dict, repr=False)
     renamed: Mapping[str, Path] = field(default_factory=dict)
 

@@ -40,6 +40,9 @@ class ProjectFiles:
         Raises `InvalidConfig` if one shadows a library that we cannot do without.
         """
         request = self._request
+        if request.stored is not None:
+            # It brings its own import path, as in a driver.
+            return []
         # This process is in the request's directory.
         self._roots = import_roots(replace(request, directory=None))
         libraries.add_to_path(self._roots)
@@ -77,6 +80,8 @@ class ProjectFiles:
     def collect(self, properties_files: Sequence[Path]) -> Bundle:
         """The bundle to store, as far as the script has run. Raises `InvalidInput`."""
         request, deployed = self._request, self._deployed
+        if request.stored is not None:
+            return request.stored
         search_path = [entry for entry in sys.path if not Path(entry).is_relative_to(self._work)]
         collected = partial(
             collect,

@@ -12,6 +12,7 @@ from __future__ import annotations
 import base64
 import os
 from contextlib import suppress
+from dataclasses import replace
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -100,6 +101,19 @@ def renew_key(settings: Settings, registry: Registry, pipeline: str, script: Scr
     with suppress(InvalidConfig):
         encoded = encode(settings, pipeline, script, decode(settings, pipeline, stored))
     execute(rewrite_code(pipeline, Job(script.to_json(), (), encoded)), settings)
+
+
+def renew_revisions(settings: Settings, registry: Registry, pipeline: str, script: Script, encoded: str) -> None:
+    """Do as `renew_key` for the code of the earlier revisions, as far as this machine can read it."""
+    header = base64.b64decode(encoded)[:_HEADER_BYTES]
+    for code in {each.code for each in registry.pipeline(pipeline).revisions} - {script.code}:
+        stored = _stored(registry, pipeline, code)
+        if header.startswith(_FORMAT) and base64.b64decode(stored).startswith(header):
+            continue
+        # Only a revert needs this code, and reports why it cannot be read.
+        with suppress(InvalidConfig, DataCorrupted, FormatUnsupported):
+            renewed = encode(settings, pipeline, script, decode(settings, pipeline, stored))
+            renew_key(settings, registry, pipeline, replace(script, code=code), renewed)
 
 
 def _stored(registry: Registry, pipeline: str, code: str) -> str:

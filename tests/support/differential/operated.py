@@ -22,7 +22,7 @@ from pyspark.errors import StreamingQueryException
 
 from ops.actions.drop import delete_folders
 from ops.actions.replace import current_body
-from ops.scripts.deploy import _register
+from ops.scripts.deploy import register_script
 from ops.scripts.spark_state import import_state
 from pipelines.admin.export_point import export_point
 from pipelines.admin.replay import replay
@@ -226,7 +226,7 @@ class OnRollforward(OnSpark):
             found = Inspection(
                 script, planned.stages, archive, self.variables, (), imports=importer.run(script_sets_tz=True)
             )
-            row = _register(request, found, before, self.settings, self.registry, None).row
+            row = register_script(request, found, before, self.settings, self.registry, None).row
             if imports:
                 import_state(self.settings, self.registry, row, found, spool, print)
         self.version = version

@@ -10,7 +10,7 @@ from ops.dagster.status import running_check
 from ops.drivers.restarts import Restarts
 from ops.drivers.supervision import NextAttempt
 from ops.machine.environment import settings_now
-from ops.observability.failure import Failure
+from ops.observability.failure import Failure, with_way_back
 from ops.observability.lag import PipelineLag
 from ops.observability.report_text import report_text, timeline
 from ops.observability.verdict import Health, State, Verdict, verdicts
@@ -19,6 +19,10 @@ from pipelines.config.secrets import Secrets
 from pipelines.delivery.base import Delivery, sink_failed
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.host.error_record import ErrorRecord, Frame
+from pipelines.metastore.command import put
+from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.revisions import with_history
+from pipelines.metastore.validate import PIPELINE
 from pipelines.script_runtime.hosting.failures import query_failure
 from pipelines.spark.root_cause import record_of
 from statestore.errors import Unavailable
@@ -93,6 +97,22 @@ def test_an_error_lasts_through_restarts_until_its_own_query_makes_progress(worl
     progressed["hourly"] = True
     driver.beat_now()
     await_("health", lambda: verdict_of(world).health is Health.OK)
+
+
+def test_a_failure_that_began_with_a_revision_names_the_revert(world, start):
+    with world.registry.engine.connect() as connection:
+        old = Snapshot(connection).get(PIPELINE, "shop")
+    new = with_history(old=old, new={**old, "sql": f"{old['sql']} ", "revision": 2}, reverts_to=None)
+    world.log.change(put(PIPELINE, "shop", new))
+    start({}).end("failed", "any words", cause=TYPO)
+    for view in views(settings_now(), world.registry, "shop"):
+        assert "go back to revision 1 with rollforward revert shop" in view.replace("`", "")
+
+    row = world.registry.pipeline("shop")
+    listed = CliRunner().invoke(app, ["status", "shop"]).stdout
+    assert all(f"revision {each.number}       {each.time_text}  SQL" in listed for each in row.revisions)
+    later = Failure(replace(TYPO, revision=2), TWO_PM + 86_400, TWO_PM)
+    assert later == with_way_back(later, row)
 
 
 def test_a_new_revision_does_not_inherit_the_error(world, start):

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from ops.machine.environment import driver_environment, with_jars
-from ops.scripts.deploy import _register
+from ops.scripts.deploy import register_script
 from pipelines.admin.clone_script import ScriptClone, ScriptOptions
 from pipelines.config.names import code_key_topics
 from pipelines.metastore import backup
@@ -71,7 +71,7 @@ def registry(settings):
 def deploy(settings, registry, name, bundle, *, replaces=False, **fields):
     found = Inspection(Script("job.py", bundle.fingerprint, **fields), (), bundle.packed(), {}, ())
     request = Request(name, Path(bundle.script), replaces=replaces)
-    return _register(request, found, registry.find(name), settings, registry, None)
+    return register_script(request, found, registry.find(name), settings, registry, None)
 
 
 def elsewhere(settings, **changes):
@@ -92,7 +92,7 @@ def readable(settings):
     log = CommandLog(settings.kafka_config(), settings.service)
     records = backup.save(log, settings.service, settings.home / "backup").records
     text = b"".join(record.value for record in records)
-    archives = [base64.b64decode(each) for each in re.findall(rb'"archive": ?"([^"]+)"', text)]
+    archives = [base64.b64decode(each) for each in re.findall(rb'"archive\\?": ?\\?"([^"\\]+)', text)]
     assert archives
     return repr([text, *(vars(Bundle.read(each)) if each[:2] == b"PK" else each for each in archives)])
 

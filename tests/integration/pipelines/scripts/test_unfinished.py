@@ -54,7 +54,9 @@ def test_an_earlier_version_runs_only_the_stages_that_need_it(states, differs, e
     assert (found and (found.code, found.stages)) == expected
 
 
-def test_an_earlier_versions_code_is_stored_while_a_batch_may_need_it(settings):
+def test_an_earlier_versions_code_is_stored_while_a_batch_may_need_it(settings, monkeypatch):
+    monkeypatch.setattr("pipelines.metastore.revisions.REVISIONS_KEPT", 1)
+
     def deploy(code, *keep):
         job = Job(Script("job.py", code).to_json(), (), f"files of {code}", frozenset(keep))
         execute(deploy_job("p", job, replaces=True), settings)

@@ -7,6 +7,7 @@ import pytest
 from pipelines.metastore.command import put
 from pipelines.metastore.decide import decide
 from pipelines.metastore.generations import unused_topics
+from pipelines.metastore.revisions import revisions_of
 from pipelines.metastore.statement import (
     BEGIN,
     CANCEL,
@@ -57,6 +58,12 @@ def log():
     log.run(deploy_script(SQL, "p"))
     log.run(start_pipeline("p"))
     return log
+
+
+def test_a_rescale_leaves_the_list_of_revisions_as_it_is(log):
+    listed = revisions_of(log.get(PIPELINE, "p"))
+    log.step(SWITCH, log.begin(3))
+    assert (2, listed) == (log.get(PIPELINE, "p")["revision"], revisions_of(log.get(PIPELINE, "p")))
 
 
 def test_only_the_switch_changes_the_tasks_and_lists_the_old_topics(log):

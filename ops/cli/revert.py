@@ -1,0 +1,60 @@
+"""`revert`: deploy an earlier revision's code again."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from ops.cli import deploy_changes, schedule
+from ops.cli.context import settings_of_here
+from ops.cli.options import Json
+from ops.machine.registry import registry_of
+from ops.terminal.output import answer, say
+from statestore.runtime.logs import only_warnings
+
+
+def register(app: typer.Typer) -> None:
+    """Add the `revert` command to the CLI."""
+    app.command(epilog="[bold]rollforward revert orders[/]\n\n[bold]rollforward revert orders --to 7[/]")(revert)
+
+
+def revert(
+    pipeline: Annotated[str, typer.Argument(metavar="PIPELINE", help="Name of a deployed pipeline.")],
+    to: Annotated[
+        int | None, typer.Option(metavar="REVISION", help="A revision that `status PIPELINE` lists.", min=1)
+    ] = None,
+    keep_undelivered: deploy_changes.KeepUndelivered = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Check the revert and show it. Change nothing.")] = False,
+    json: Json = False,
+) -> None:
+    """Give a pipeline the code and launch line of its previous revision.
+
+    This is a replacement: it makes a new revision, and keeps today's offsets, state, results and variables.
+    """
+    from ops.undo.revert import plan_revert, store_revert
+
+    settings = settings_of_here()
+    with registry_of(settings) as registry, only_warnings():
+        plan = plan_revert(settings, registry, pipeline, to=to, keeps_undelivered=keep_undelivered)
+        if not json:
+            say("\n".join(plan.lines()))
+        row = plan.row
+        if not dry_run:
+            row = store_revert(settings, registry, plan)
+            deploy_changes.switch(settings, registry, plan.row)
+
+    changed = row.revision != plan.row.revision
+    dagster = schedule.reload_dagster(settings) if changed else ""
+    if json:
+        outcome = {"dry_run": dry_run, "changed": changed, "revision": row.revision, "dagster": dagster or None}
+        answer(plan.to_json() | outcome)
+        return
+    if not changed:
+        say("Nothing was changed.")
+        return
+    say(f"Pipeline {pipeline} is replaced by revision {row.revision}. Its state and results stay as they are.")
+    if dagster:
+        say(f"Dagster {dagster}")
+    if row.desired != "running":
+        say(f"Next: rollforward start {pipeline}")

@@ -1,0 +1,55 @@
+"""The request that deploys a kept revision of a script again. It needs none of the project's files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.revisions import Revision
+from pipelines.scripts.deployment import shared_variables, stored_code, variables
+from pipelines.scripts.deployment.bundle import Bundle
+from pipelines.scripts.deployment.definition import Request, Script
+from pipelines.scripts.deployment.time_zone import TZ
+
+
+def stored_request(settings: Settings, registry: Registry, row: PipelineDefinition, revision: Revision) -> Request:
+    """A replacement with the revision's code, launch line and declarations, and the deployed script's variables.
+
+    Raises `InvalidConfig` if this machine lacks one of those variables, or the key of the code.
+    """
+    assert row.script is not None
+    bundle = stored_code.load(settings, registry, row.name, revision.code)
+    return Request(
+        row.name,
+        Path(bundle.script),
+        variables=_deployed_variables(settings, row.name, Script.from_json(row.script)),
+        replaces=True,
+        options=bundle.options,
+        notices=tuple(_changed_files(bundle, revision)),
+        time_columns=tuple(revision.declared.get("time_columns", ())),
+        idempotent=tuple(revision.declared.get("idempotent", ())),
+        destinations=revision.declared.get("destinations", {}),
+        stored=bundle,
+        reverts_to=revision.number,
+    )
+
+
+def _deployed_variables(settings: Settings, pipeline: str, script: Script) -> dict[str, str]:
+    """The values that a driver would get here. They outrank those of the shell in which someone reverts."""
+    # The definition has the time zone.
+    names = [name for name in script.variables if name != TZ]
+    shared = shared_variables.load(settings, pipeline, script.code) if names else None
+    values = shared or variables.load(settings.home, pipeline, script.code, names)
+    return {name: value for name, value in values.items() if name != TZ}
+
+
+def _changed_files(bundle: Bundle, revision: Revision) -> Iterator[str]:
+    """A script reads a data file's stored copy only where the file itself is missing."""
+    for name, path in bundle.data_files.items():
+        if path.is_file() and path.read_bytes() != bundle.contents[name]:
+            yield (
+                f"{path} has changed since revision {revision.number} and is not reverted; "
+                "restore it, or move it away so that the script reads the stored copy"
+            )

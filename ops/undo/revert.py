@@ -1,0 +1,203 @@
+"""Deploys a kept revision's code again, as a replacement and so as a new revision.
+
+`plan_revert` makes the checks and changes nothing. `store_revert` is one command of the metastore, which makes them
+again. The driver is then switched as after any replacement (`ops.actions.replace`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from ops.actions.replace import sql_file_changes, switch_driver
+from ops.machine.environment import Progress
+from ops.scripts.deploy import dry_run_script, register_script
+from ops.scripts.stored_request import stored_request
+from pipelines.config.settings import Settings
+from pipelines.metastore.command import CODE
+from pipelines.metastore.decide import decide
+from pipelines.metastore.deploy import KafkaResources
+from pipelines.metastore.embedded import execute, require_current
+from pipelines.metastore.pipeline_body import StageEntry, StateTopicIds
+from pipelines.metastore.projection import Snapshot
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.relations import SnapshotCatalogue
+from pipelines.metastore.revisions import Revision, code_name
+from pipelines.metastore.statement import Job, Statement, deploy_job, deploy_script
+from pipelines.plan import Query
+from pipelines.plan.replacement import QueryChange
+from pipelines.plan.stage import Stage, stage_of
+from pipelines.scripts.deployment.definition import Inspection, Request
+from pipelines.scripts.deployment.notices import merged
+from statestore.errors import InvalidInput
+
+
+@dataclass(frozen=True)
+class RevertPlan:
+    """A checked revert of the pipeline `row` to the code of `target`. It deploys either `sql` or `script`."""
+
+    row: PipelineDefinition
+    target: Revision
+    changes: tuple[QueryChange, ...] = ()
+    notices: tuple[str, ...] = ()
+    sql: str = field(default="", repr=False)
+    script: tuple[Request, Inspection] | None = field(default=None, repr=False)
+
+    @property
+    def is_needed(self) -> bool:
+        """False if the target's code is the deployed one."""
+        return self.target.code != self.row.revisions[-1].code
+
+    def lines(self) -> list[str]:
+        """The plan in sentences."""
+        name, target = self.row.name, self.target
+        if not self.is_needed:
+            return [f"{name} already has the code of revision {target.number}."]
+        lines = [f"{name} gets the code of revision {target.number} ({target.time_text}, {target.summary})."]
+        for each in self.changes:
+            stores = (f"store {store} is {fate}" for store, fate in each.stores.items())
+            lines.append("; ".join([f"Query {each.query} is {each.change}", *stores, *each.notes]) + ".")
+        return [*lines, *(f"Notice: {notice}." for notice in self.notices)]
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "pipeline": self.row.name,
+            "to": self.target.to_json(),
+            "changes": [each.to_json() for each in self.changes],
+            "warnings": list(self.notices),
+        }
+
+
+def plan_revert(
+    settings: Settings,
+    registry: Registry,
+    pipeline: str,
+    *,
+    to: int | None = None,
+    before: int | None = None,
+    keeps_undelivered: bool = False,
+) -> RevertPlan:
+    """Check a revert to the revision `to`, or to the one that `before` has replaced; by default, to the previous one.
+
+    This runs a script's stored code up to its first wait. Raises the errors of a replacement.
+    """
+    require_current(settings)
+    row = registry.pipeline(pipeline)
+    plan = RevertPlan(row, _replaced_by(row, before) if to is None else _numbered(row, to))
+    if not plan.is_needed:
+        return plan
+
+    if row.script is None:
+        sql = _stored_sql(registry, pipeline, plan.target)
+        plan = replace(plan, sql=sql, changes=tuple(sql_file_changes(settings, registry, pipeline, sql)))
+    else:
+        request = replace(stored_request(settings, registry, row, plan.target), keeps_undelivered=keeps_undelivered)
+        found, changes = dry_run_script(request, settings, registry)
+        notices = tuple(map(str, merged(tuple(dict.fromkeys(found.notices)))))
+        plan = replace(plan, script=(request, found), changes=tuple(changes), notices=notices)
+    with registry.engine.connect() as connection:
+        decide(_statement(plan), Snapshot(connection), _ReadOnlyResources(settings))
+    return plan
+
+
+def store_revert(settings: Settings, registry: Registry, plan: RevertPlan) -> PipelineDefinition:
+    """Deploy the plan's code, and start no driver. Raises `InvalidInput` if the pipeline has changed since the plan."""
+    require_current(settings)
+    row = registry.pipeline(plan.row.name)
+    if (row.deployed_at, row.revision) != (plan.row.deployed_at, plan.row.revision):
+        raise InvalidInput(
+            "the pipeline was changed while its revert was checked",
+            pipeline=row.name,
+            revision=row.revision,
+            hint=f"see `rollforward status {row.name}` before you try again",
+        )
+    if plan.script is not None:
+        register_script(*plan.script, row, settings, registry, None)
+    elif plan.is_needed:
+        execute(_statement(plan), settings)
+    return registry.pipeline(row.name)
+
+
+def revert(
+    settings: Settings, registry: Registry, plan: RevertPlan, on_progress: Progress = lambda _step, _detail: None
+) -> PipelineDefinition:
+    """Deploy the plan's code, and restart the driver with it if the pipeline is marked as running."""
+    row = store_revert(settings, registry, plan)
+    switch_driver(settings, registry, plan.row, on_progress)
+    return row
+
+
+def _numbered(row: PipelineDefinition, number: int) -> Revision:
+    """The listed revision whose code the revision `number` had. They differ after a rescale."""
+    if not row.revisions[0].number <= number <= row.revision:
+        raise InvalidInput(
+            "this revision is no longer kept" if 0 < number < row.revision else "the pipeline has no such revision",
+            pipeline=row.name,
+            revision=number,
+            kept=", ".join(str(each.number) for each in row.revisions),
+            hint="choose a kept revision, or deploy the code with --replace",
+        )
+    return next(each for each in reversed(row.revisions) if each.number <= number)
+
+
+def _replaced_by(row: PipelineDefinition, number: int | None) -> Revision:
+    """The revision before `number`, or before the deployed code. Raises `InvalidInput` unless its code differs."""
+    if number is None:
+        number, reverts_to = row.revisions[-1].number, row.revisions[-1].reverts_to
+        # A command that is repeated must not bring the bad code back.
+        if reverts_to is not None:
+            raise InvalidInput(
+                f"revision {number} is already a revert, to revision {reverts_to}",
+                pipeline=row.name,
+                hint=f"name a revision with --to; `rollforward status {row.name}` lists them",
+            )
+    if number == 1:
+        raise InvalidInput("the first revision has no code before it", pipeline=row.name)
+    undone, target = _numbered(row, number), _numbered(row, number - 1)
+    if undone.code == target.code:
+        raise InvalidInput(
+            f"revision {number} has the same code and launch line as the one before it",
+            pipeline=row.name,
+            hint="a revert keeps today's variables and tasks, so set those back yourself; or name a revision with --to",
+        )
+    return target
+
+
+def _stored_sql(registry: Registry, pipeline: str, target: Revision) -> str:
+    with registry.engine.connect() as connection:
+        snapshot = Snapshot(connection)
+        # Other queries are planned with the columns of that stream or table, which only a statement changes.
+        if any(relation.query == pipeline.upper() for relation in SnapshotCatalogue(snapshot).all()):
+            hint = "run the earlier statement with CREATE OR REPLACE in `rollforward sql`"
+            raise InvalidInput("a query of the SQL shell cannot be reverted", pipeline=pipeline, hint=hint)
+        return str(snapshot.get(CODE, code_name(pipeline, target.code))["sql"])
+
+
+def _statement(plan: RevertPlan) -> Statement:
+    """The replacement. That of a script lacks its files, and is only for the check."""
+    if plan.script is None:
+        statement = deploy_script(plan.sql, plan.row.name, replaces=True)
+    else:
+        _, found = plan.script
+        statement = deploy_job(plan.row.name, Job(found.script.to_json(), found.stages), replaces=True)
+    return replace(statement, reverts_to=plan.target.number)
+
+
+class _ReadOnlyResources(KafkaResources):
+    """Lets the metastore validate a replacement without creating topics, tables or schemas."""
+
+    def prepare_sinks(self, sinks: Sequence[Stage]) -> Sequence[Stage]:
+        return sinks
+
+    def register_schemas(self, query: Query) -> None:
+        pass
+
+    def create_topics(self, pipeline: str, plan: Query | Stage) -> StageEntry:
+        return {"plan": stage_of(plan).text, "batches_topic_id": "", "changelog_topic_id": ""}
+
+    def create_generation(self, pipeline: str, stage: Stage, old: StageEntry, number: int) -> StateTopicIds:
+        return old
+
+    def remove(self, topics: dict[str, str], groups: list[str]) -> list[str]:
+        return []

@@ -1,0 +1,141 @@
+"""The revisions of a pipeline's code that are kept, so that a revert can deploy one again.
+
+The pipeline's definition lists them in `history`. Their code is in `code` definitions named `<pipeline>/<fingerprint>`:
+a script's archive (`jobs.py`), or `{"sql"}`. Both are definitions, so checkpoints and backups of the log include them.
+
+A rescale or an import takes a revision number too. It keeps the code, so it is not listed and displaces nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
+from pipelines.metastore.pipeline_body import HistoryEntry, PipelineBody, revision_of
+from statestore.errors import InvalidInput
+
+# Besides the deployed one.
+REVISIONS_KEPT = 10
+# What a deploy declares about a script's code. A revert restores it with that code.
+_DECLARED = ("time_columns", "idempotent", "destinations")
+
+
+@dataclass(frozen=True)
+class Revision:
+    """One deploy of a pipeline's code. It holds no secret.
+
+    at: when it was deployed, in Unix seconds. None if an earlier release has not recorded that.
+    code: the fingerprint of its SQL, or of its script's files and launch line.
+    file: the script's name; empty for SQL.
+    reverts_to: the revision whose code it has deployed again.
+    declared: the script's declarations for backfills, as they were when it was replaced.
+    """
+
+    number: int
+    at: float | None
+    code: str
+    file: str = ""
+    reverts_to: int | None = None
+    declared: Mapping[str, Any] = field(default_factory=dict, hash=False)
+
+    @property
+    def time_text(self) -> str:
+        """When it was deployed, for display."""
+        return "time unknown" if self.at is None else time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.at))
+
+    @property
+    def summary(self) -> str:
+        """As in `job.py 1f0c2a9b77de, a revert to 7`."""
+        code = f"{self.file or 'SQL'} {self.code[:12]}"
+        return code if self.reverts_to is None else f"{code}, a revert to {self.reverts_to}"
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "revision": self.number,
+            "at": self.at,
+            "code": self.code,
+            "file": self.file or None,
+            "reverts_to": self.reverts_to,
+        }
+
+
+def revisions_of(body: PipelineBody) -> tuple[Revision, ...]:
+    """The kept revisions, oldest first. The last one has the deployed code."""
+    return tuple(
+        Revision(
+            number=each["revision"],
+            at=each["at"],
+            code=each["code"],
+            file=each.get("file", ""),
+            reverts_to=each.get("reverts_to"),
+            declared=each.get("declared", {}),
+        )
+        for each in history_of(body)
+    )
+
+
+def history_of(body: PipelineBody) -> list[HistoryEntry]:
+    """The stored form of `revisions_of`. A definition has none before its second revision, or from before 0.7.0."""
+    return body.get("history") or [_entry(body, body["deployed_at"] if revision_of(body) == 1 else None)]
+
+
+def with_history(*, old: PipelineBody, new: PipelineBody, reverts_to: int | None) -> PipelineBody:
+    """The definition that replaces `old`, with its own revision added to the history."""
+    *others, replaced = history_of(old)
+    if declared := {name: value for name, value in old.get("script", {}).items() if name in _DECLARED}:
+        replaced = {**replaced, "declared": declared}
+    added = _entry(new, time.time())
+    if reverts_to is not None:
+        added["reverts_to"] = reverts_to
+    kept = [*others, replaced][-REVISIONS_KEPT:]
+    return {**new, "history": [*kept, added]}
+
+
+def kept_sql(pipeline: str, replaced_sql: str, new: PipelineBody, stored: Iterable[str]) -> list[Change]:
+    """The changes that keep the replaced SQL, and drop what `new` no longer lists. `stored` names all code."""
+    kept = {code_name(pipeline, each.code) for each in revisions_of(new)}
+    unused = [drop(CODE, name) for name in stored if is_code_of(pipeline, name) and name not in kept]
+    return [put(CODE, code_name(pipeline, sql_fingerprint(replaced_sql)), {"sql": replaced_sql}), *unused]
+
+
+def code_name(pipeline: str, code: str) -> str:
+    """The name of the `code` definition with this fingerprint."""
+    return f"{pipeline}/{code}"
+
+
+def sql_fingerprint(sql: str) -> str:
+    """The `Revision.code` of a SQL pipeline."""
+    return hashlib.sha256(sql.encode()).hexdigest()
+
+
+def way_back(revisions: Sequence[Revision]) -> Revision | None:
+    """The previous revision, if it has other code. None after a revert, since that code is what was taken back."""
+    if len(revisions) < 2:
+        return None
+    previous, deployed = revisions[-2:]
+    return previous if deployed.reverts_to is None and previous.code != deployed.code else None
+
+
+def require_not_reverted(pipeline: str, revisions: Sequence[Revision], code: str) -> None:
+    """Raise `InvalidInput` if the deployed revision is a revert, and has taken back the code with this fingerprint."""
+    deployed = revisions[-1]
+    if deployed.reverts_to is None or deployed.code == code:
+        return
+    for each in reversed(revisions):
+        if each.code == code and each.number > deployed.reverts_to:
+            raise InvalidInput(
+                f"the project still has the code of revision {each.number}, which was reverted",
+                pipeline=pipeline,
+                hint="correct or revert it in the project too; "
+                f"to run it again, use `rollforward revert {pipeline} --to {each.number}`",
+            )
+
+
+def _entry(body: PipelineBody, at: float | None) -> HistoryEntry:
+    if script := body.get("script"):
+        return {"revision": revision_of(body), "at": at, "code": script.get("code", ""), "file": script.get("file", "")}
+    return {"revision": revision_of(body), "at": at, "code": sql_fingerprint(body["sql"])}

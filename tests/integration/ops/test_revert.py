@@ -1,0 +1,192 @@
+"""The revisions that the metastore keeps, and reverting to one."""
+
+import base64
+import json
+import shutil
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from ops.project.apply import UNCHANGED, apply_entry
+from ops.project.manifest import Entry
+from ops.scripts.stored_request import stored_request
+from ops.undo.revert import plan_revert, revert, store_revert
+from pipelines.metastore.command import CODE
+from pipelines.metastore.embedded import deploy, execute, metastore
+from pipelines.metastore.registry import Registry
+from pipelines.metastore.statement import Job, deploy_job, drop_pipeline, sql_statement
+from pipelines.scripts.deployment import variables
+from pipelines.scripts.deployment.bundle import FILES
+from pipelines.scripts.deployment.definition import Script
+from statestore.errors import InvalidConfig, InvalidInput
+from tests.integration.pipelines.scripts.test_stored_code import ARGUMENT, PLAIN, SECRET, elsewhere, readable
+from tests.integration.pipelines.scripts.test_stored_code import deploy as deploy_bundle
+from tests.support.scripts import ScriptWorld
+
+SOURCE = "CREATE STREAM bids (price BIGINT) WITH (kafka_topic='{topic}', value_format='json');\n"
+JOB = """
+import os, sys
+from pyspark.sql import SparkSession, functions as F
+from labels import LABEL
+
+spark = SparkSession.builder.getOrCreate()
+given = " ".join([LABEL, sys.argv[1], spark.conf.get("spark.shop.colour"), os.environ["SEASON"]])
+kafka = {"kafka.bootstrap.servers": os.environ["BROKERS"]}
+rows = spark.readStream.format("kafka").load(**kafka, subscribe=os.environ["TOPIC"], startingOffsets="earliest")
+rows = rows.select(F.lit(given).alias("value"))
+rows.writeStream.format("kafka").start(**kafka, topic=os.environ["TOPIC"] + "-out").awaitTermination()
+"""
+
+
+class World(ScriptWorld):
+    def sql(self, least):
+        return SOURCE.format(topic=self.name) + f"CREATE STREAM large AS SELECT * FROM bids WHERE price > {least};"
+
+    def deploy_sql(self, *versions):
+        for least in versions:
+            deploy(self.sql(least), self.name, self.settings, self.registry, replaces=True)
+
+    def plan(self, **options):
+        return plan_revert(self.settings, self.registry, self.name, **options)
+
+    def compact(self):
+        with metastore(self.settings) as opened:
+            opened.checkpoint()
+            assert opened.trim() > 0
+
+    def stored_codes(self):
+        with metastore(self.settings) as opened, opened.projection.snapshot() as snapshot:
+            return len(snapshot.names(CODE))
+
+
+@pytest.fixture
+def world(settings, unique, tmp_path):
+    found = World(settings, unique, tmp_path / "project")
+    with closing(found.registry):
+        yield found
+
+
+def test_ten_earlier_revisions_outlast_compaction_a_restore_and_the_database(world, settings, unique, tmp_path):
+    world.deploy_sql(*range(1, 13))
+    listed = world.registry.pipeline(unique).revisions
+    assert list(range(2, 13)) == [each.number for each in listed]
+    assert sorted({each.at for each in listed}) == [each.at for each in listed]
+    assert 10 == world.stored_codes()
+    world.compact()
+    with metastore(settings) as opened:
+        opened.backup(tmp_path / "backup")
+        opened.restore_backup(tmp_path / "backup")
+
+    other = elsewhere(settings)
+    other.home.mkdir()
+    with closing(Registry(other.metastore)) as registry:
+        assert [] == registry.pipeline_names()
+        with pytest.raises(InvalidInput, match="no longer kept"):
+            plan_revert(other, registry, unique, to=1)
+        plan = plan_revert(other, registry, unique, to=2)
+        assert listed == registry.pipeline(unique).revisions
+        row = revert(other, registry, plan)
+    assert (13, world.sql(2), 2) == (row.revision, row.sql, row.revisions[-1].reverts_to)
+    execute(drop_pipeline(unique), settings)
+    assert 0 == world.stored_codes()
+
+
+def test_a_repeated_or_outdated_revert_does_not_bring_the_bad_code_back(world, settings, unique):
+    world.deploy_sql(1)
+    with pytest.raises(InvalidInput, match="no code before it"):
+        world.plan()
+    world.deploy_sql(2)
+    outdated = world.plan()
+    done = json.loads(world.command("revert", unique, "--json").stdout)
+    assert (True, 3, 1) == (done["changed"], done["revision"], done["to"]["revision"])
+
+    with pytest.raises(InvalidInput, match="already a revert, to revision 1"):
+        world.plan()
+    with pytest.raises(InvalidInput, match="no such revision"):
+        world.plan(to=4)
+    with pytest.raises(InvalidInput, match="was changed while"):
+        store_revert(settings, world.registry, outdated)
+    assert 3 == store_revert(settings, world.registry, world.plan(before=2)).revision
+
+
+def test_the_plan_has_the_checks_of_a_replacement(world, settings, unique):
+    world.deploy_sql(1, 2)
+    world.admin.delete([unique])
+    world.admin.await_gone(unique)
+    with pytest.raises(InvalidConfig, match="source topic does not exist"):
+        world.plan()
+
+
+def test_a_query_of_the_shell_is_reverted_by_a_statement(world, settings, unique):
+    execute(sql_statement(SOURCE.format(topic=unique)), settings)
+    for least in (1, 2):
+        text = f"CREATE OR REPLACE STREAM s_{unique} AS SELECT * FROM bids WHERE price > {least};"
+        execute(sql_statement(text), settings)
+    with pytest.raises(InvalidInput, match="CREATE OR REPLACE"):
+        plan_revert(settings, world.registry, f"csas_s_{unique}")
+
+
+def test_applying_a_project_does_not_undo_a_revert(world, settings, unique):
+    def apply(least):
+        world.write("shop.sql", world.sql(least))
+        entry = Entry(file="shop.sql", start=False)
+        return apply_entry(world.folder, unique, entry, settings, world.registry, replace=True, on_progress=print)
+
+    apply(1)
+    apply(2)
+    revert(settings, world.registry, world.plan())
+    with pytest.raises(InvalidInput, match="revision 2, which was reverted"):
+        apply(2)
+    assert [UNCHANGED, "replaced"] == [apply(1), apply(3)]
+
+
+def test_a_scripts_launch_lines_are_kept_encrypted_even_one_of_an_earlier_release(world, settings, unique):
+    first = Script("job.py", ARGUMENT.fingerprint, idempotent=("save",))
+    execute(deploy_job(unique, Job(first.to_json(), (), base64.b64encode(ARGUMENT.packed()).decode())), settings)
+    later = [replace(PLAIN, options={"spark.shop.colour": f"{SECRET}-{number}"}) for number in range(11)]
+    for bundle in later[:10]:
+        row = deploy_bundle(settings, world.registry, unique, bundle, replaces=True).row
+    world.compact()
+    assert SECRET not in readable(settings)
+
+    other = elsewhere(settings)
+    requests = [stored_request(other, world.registry, row, each) for each in row.revisions]
+    assert [ARGUMENT, *later[:10]] == [each.stored for each in requests]
+    assert [("save",), ()] == [each.idempotent for each in requests[:2]]
+    deploy_bundle(settings, world.registry, unique, later[10], replaces=True)
+    assert 11 == world.stored_codes()
+
+
+def test_a_revert_names_a_changed_data_file_and_a_missing_variable(world, settings, unique, monkeypatch):
+    first = replace(PLAIN, script=str(world.folder / "job.py"), contents={**PLAIN.contents, f"{FILES}rates": b"1"})
+    deploy_bundle(settings, world.registry, unique, first)
+    row = deploy_bundle(settings, world.registry, unique, PLAIN, replaces=True, variables=("SEASON",)).row
+    with pytest.raises(InvalidConfig, match="SEASON"):
+        world.plan()
+
+    variables.save(settings.home, unique, PLAIN.fingerprint, {"SEASON": "winter"})
+    monkeypatch.setenv("SEASON", "of this shell")
+    world.write("rates", "100")
+    request = stored_request(settings, world.registry, row, row.revisions[0])
+    assert {"SEASON": "winter"} == request.variables
+    assert "rates has changed since revision 1 and is not reverted" in request.notices[0]
+
+
+@pytest.mark.full
+def test_a_script_gets_its_old_modules_and_line_with_todays_variables_and_without_its_files(world, unique, tmp_path):
+    world.write("job.py", JOB)
+    for label, season in (("good", "summer"), ("bad", "winter")):
+        world.write("labels.py", f"LABEL = {label!r}")
+        world.deploy("--replace", "--env", f"SEASON={season}", "--conf", f"spark.shop.colour={label}", "--", label)
+    moved = shutil.move(world.folder, tmp_path / "moved")
+
+    print(world.command("revert", unique, SEASON="of this shell").stdout)
+    world.send("a")
+    world.run_until_end()
+    assert [b"good good good winter"] == [each.value for each in world.records(f"{unique}-out")]
+    assert [None, None, 1] == [each["reverts_to"] for each in world.status()["revisions"]]
+
+    entry = 'file = "job.py"\narguments = ["bad"]\nspark_submit = "--conf spark.shop.colour=bad"\n'
+    (moved / "pipelines.toml").write_text(f"[{unique}]\n{entry}")
+    assert "revision 2, which was reverted" in world.command("apply", str(moved), "--replace", code=1).stderr
