@@ -28,7 +28,7 @@ import structlog
 from pipelines.admin.stages import rewrite_of
 from pipelines.config import names
 from pipelines.config.settings import Settings
-from pipelines.metastore.deploy import DeployedStage, deployed_stages, require_unchanged
+from pipelines.metastore.deploy import DeployedStage, deployed_stages, log_of, require_unchanged
 from pipelines.metastore.embedded import execute, metastore
 from pipelines.metastore.generations import unused_topics
 from pipelines.metastore.registry import PipelineDefinition, Registry
@@ -40,7 +40,7 @@ from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.local.directories import corruption_marker, discard_store, staging_folder, swap_in
 from statestore.local.directory_lock import FolderLock
-from statestore.log.batch_log import PLAN_PREFIX, Done, DriverLog, Planned
+from statestore.log.batch_log import PLAN_PREFIX, Done, DriverLog, Planned, undone_ends_record
 from statestore.rocks.errors import LockHeld
 from statestore.server.rewrite import Rewrite
 from statestore.server.state_load import StateLoad
@@ -132,6 +132,9 @@ class NextGeneration:
             fill(tasks)
             texts = {PLAN_PREFIX + plan.fingerprint.encode(): plan.text.encode()}
             planned = replace(planned, plan=plan.fingerprint, floor=planned.batch)
+            if undone := log_of(self.old[stage], self._settings).undone_ends(planned):
+                texts |= undone_ends_record(undone)
+            planned = replace(planned, undone_ends_at=0 if undone else None)
             load.finish(planned, done, tasks.progress_by_task, tasks.notes, texts)
             reach("generation.loaded")
             for task in range(plan.tasks):

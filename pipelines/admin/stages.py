@@ -189,7 +189,8 @@ class QueryRewrite:
         for number in range(len(self._stages) - 1, 0, -1):
             deployed = self._stages[number]
             ranges = internal_end(deployed, admin)
-            yield number, self._rewrites[number], replace(first, plan=deployed.stage.fingerprint, ranges=ranges)
+            planned = replace(first, plan=deployed.stage.fingerprint, ranges=ranges, undone_ends_at=None)
+            yield number, self._rewrites[number], planned
             reach("rewrite.between-stages")
         before = self.before[0]
         # Keep the position in the replay topic, so that corrected dead letters are not processed twice.

@@ -88,6 +88,8 @@ def roll_back(
             cut=now.cut,
             processing_ms=now.processing_ms,
             marks={TRIGGER: now.marks[TRIGGER], REPEAT: 1},
+            backfilled=now.backfilled,
+            undone_ends_at=now.undone_ends_at,
         )
         for number, of_stage, its_plan in rewrite.last_first(planned):
             if number < len(targets):

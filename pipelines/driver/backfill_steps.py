@@ -137,7 +137,7 @@ class BackfillSteps:
     def _advance(self, asked: RecomputeRow) -> list[StageRun]:
         begun = self._begin(asked)
         deadline = Deadline(_ADVANCE_S)
-        whole = Recompute(asked.id, asked.next_ms, asked.to_ms, ())
+        whole = Recompute(asked.id, asked.next_ms, asked.to_ms, (), is_elsewhere=bool(asked.options.get("destination")))
         corrections: Corrections | None = None
         try:
             while corrections is None and not deadline.has_passed and not self._first.stopping.is_set():

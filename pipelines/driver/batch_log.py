@@ -191,6 +191,10 @@ class BatchLogWriter:
         """The stage's present and earlier plans by hash."""
         return self._reader.driver_log().plans
 
+    def undone_ends(self, planned: Planned) -> list[dict[int, int]]:
+        """See `BatchesLog.undone_ends`."""
+        return self._reader.undone_ends(planned)
+
     def plan(self, planned: Planned) -> None:
         """Commit the batch's "planned" record to the batches topic."""
         reach("driver.before-plan")

@@ -51,6 +51,11 @@ class Lockstep:
         """Whether a Structured Streaming trigger is in progress. One trigger may take several batches here."""
         return self._triggers is not None and self._triggers.is_open
 
+    def was_cut_short(self, ends: Mapping[int, int]) -> bool:
+        """Whether the latest trigger has left input before `ends`, because it had to end at an undone restore point."""
+        is_at_end = self._triggers is not None and self._triggers.is_at_undone_end
+        return is_at_end and self._first.offset_tracker.left(ends) > 0
+
     def is_due(self, now_ms: int) -> bool:
         """Whether the query must run a batch now even without new input, for example because a timer is due."""
         if self._triggers is not None and (self._triggers.needs_first or self._triggers.is_open):

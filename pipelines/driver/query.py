@@ -276,8 +276,9 @@ class QueryDriver:
         while (begins or self.is_in_trigger) and not self.stopping.is_set():
             started = time.monotonic()
             ends = self._stable_ends()
-            begins = False
             self._report(self.lockstep.run_next(ends, due_ms=now_ms(), prefetch=True, unlimited=True), started)
+            if begins := self.lockstep.was_cut_short(ends):
+                self._announce(ends, now_ms())
         self._wind_up()
 
     def _follow(self, goal: dict[int, int] | None, *, triggered: bool = True) -> None:
@@ -344,6 +345,8 @@ class QueryDriver:
             driver.batch_log.flush_offsets()
         if fires:
             loop.schedule.fired(time.monotonic() - fired_at, ran=loop.has_run)
+        if runs and self.lockstep.was_cut_short(ends):
+            loop.schedule.skip_wait()
         if fires and not runs:
             self._trigger_at = fired_at
             self._listener.trigger_idle(ends)

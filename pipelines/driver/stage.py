@@ -93,6 +93,8 @@ class StageDriver:
         self.build: QueryBuild | None = None
         # The offsets at which this driver's first batch began, by slot.
         self.began_at: dict[int, int] = {}
+        # After a rewind, the source offsets at which the next triggers end. The trigger planner removes those it passes.
+        self.undone_ends: list[dict[int, int]] = []
         self.services = services
         self._settings = services.settings
         kafka = self._settings.kafka_config()
@@ -157,6 +159,7 @@ class StageDriver:
             self._advance_to(past.planned)
             self.sources.require_same(past.planned)
             self.sources.tombstones.resume(past.planned, self.done)
+            self.undone_ends = self.batch_log.undone_ends(past.planned)
         self.log.info("took ownership of the query", newest_batch=self.batch, done=self.done.batch)
         self.services.servers.assign(self.deployed.task_specs(self._settings.states), epoch)
 
@@ -208,6 +211,8 @@ class StageDriver:
             marks=version.runner.clock.marks_in(trigger or {}, self.done.progress, upstream),
             replay=replay or newest.next_replay,
             build=self.build,
+            backfilled=newest.next_backfilled,
+            undone_ends_at=newest.undone_ends_at if self.undone_ends else None,
         )
 
     def task_points(self) -> tuple[TaskPoint, ...]:

@@ -2,6 +2,10 @@
 
 A trigger's end offsets are chosen once, and are in the plan of each of its batches. Those batches have the same processing
 time and watermarks, and run back to back until the offsets are read and no task has work left.
+
+After a rewind, triggers end at the offsets of the undone restore points, so that the watermark advances as it did the
+first time. A trigger evicts state only by the watermark of the one before it. So each of those ends is followed by the
+trigger without input that a query runs when it has caught up.
 """
 
 from __future__ import annotations
@@ -17,6 +21,7 @@ from pipelines.plan.stage import FIRST_TRIGGER, SCRIPT
 from pipelines.sources.trigger_limits import TriggerLimits
 from statestore.failpoints import reach
 from statestore.log.batch_log import PARTIAL, Planned, Range, RollbackPoint
+from statestore.log.undone_ends import is_ahead
 from statestore.runtime.clock import now_ms
 
 
@@ -43,6 +48,13 @@ class TriggerPlanner:
         """Whether a script's query has had no trigger yet. Spark runs the first one even without input."""
         return self._first.newest is None and self._first.stage.kind == SCRIPT
 
+    @property
+    def is_at_undone_end(self) -> bool:
+        """Whether the query is between two triggers, at the offsets of a point that a rewind has restored or undone."""
+        first = self._first
+        # The next trigger is yet to remove the end at which the latest began.
+        return not self.is_open and any(_is_at(ends, first.offset_tracker.ends) for ends in first.undone_ends[:2])
+
     def ends(self, available: Mapping[int, int], *, unlimited: bool = False, waits: bool = False) -> dict[int, int]:
         """The source end offsets of the unfinished trigger (one Spark micro-batch, run as one or more batches).
 
@@ -61,7 +73,30 @@ class TriggerPlanner:
             return {
                 slot: max(at, min(fixed.get(str(slot), at), available.get(slot, at))) for slot, at in starts.items()
             }
+        undone = self._next_undone_end(available)
+        # A query with `trigger(once=True)` never runs a trigger without input.
+        if not unlimited and self.is_at_undone_end and self._has_new_watermark:
+            return first.offset_tracker.ends
+        if undone is not None:
+            available, waits = undone, False
         return dict(available) if unlimited else self._limits.ends(first.offset_tracker.ends, available, waits=waits)
+
+    def _next_undone_end(self, available: Mapping[int, int]) -> dict[int, int] | None:
+        """The offsets of the next undone restore point, if any. Forgets the points that the query has passed."""
+        undone, positions = self._first.undone_ends, self._first.offset_tracker.ends
+        for ends in list(undone):
+            # The source may have been truncated since.
+            within = {slot: max(at, min(ends.get(slot, 0), available.get(slot, 0))) for slot, at in positions.items()}
+            if is_ahead(within, positions):
+                return within
+            if not _is_at(ends, positions):
+                undone.remove(ends)
+        return None
+
+    @property
+    def _has_new_watermark(self) -> bool:
+        # No processing-time timer is due at this time. Those could keep the query from ever reading on.
+        return any(each.version.runner.clock.is_due(each.done.progress, -1) for each in self._stages)
 
     def plan(self, ranges: tuple[Range, ...], ends: Mapping[int, int], *, replay: Range | None = None) -> Planned:
         """Plan a batch of the query's first stage over the offset `ranges`, as part of a trigger.
@@ -90,6 +125,10 @@ class TriggerPlanner:
         if has_rows and self._stages[-1].batch_runner.is_sink:
             return replace(planned, rollback=newest.rollback)
         return replace(planned, rollback=RollbackPoint.before(planned, driver.done, driver.task_points()))
+
+
+def _is_at(ends: Mapping[int, int], positions: Mapping[int, int]) -> bool:
+    return all(ends.get(slot, at) == at for slot, at in positions.items()) and not ends.keys().isdisjoint(positions)
 
 
 def following_marks(before: StageDriver) -> dict[str, int]:
@@ -129,6 +168,10 @@ class TriggerSchedule:
         """The seconds until the next trigger may start; 0 if it may start now, or if the clock was set back."""
         left = self._next - self._clock()
         return left if 0 < left <= self.interval_s else 0.0
+
+    def skip_wait(self) -> None:
+        """Let the next trigger start at once."""
+        self._next = 0.0
 
     def fired(self, seconds_ago: float, *, ran: bool) -> None:
         """Set when the next micro-batch trigger may start, given that the last one fired `seconds_ago`.

@@ -214,6 +214,13 @@ class Recomputes:
         with self._begin() as session:
             return list(session.scalars(done.where(RecomputeRow.asked_at >= since)))
 
+    def active_since(self, pipeline: str, query: str, *, since: float) -> list[RecomputeRow]:
+        """The query's backfills that have run at or after `since`, also those that failed, without dry runs."""
+        rows = select(RecomputeRow).filter_by(pipeline=pipeline, query=query, dry_run=False)
+        has_ended_since = RecomputeRow.state.in_((DONE, FAILED)) & (RecomputeRow.finished_at >= since)
+        with self._begin() as session:
+            return list(session.scalars(rows.where(has_ended_since | (RecomputeRow.state == RUNNING))))
+
     def unpublished(self) -> list[RecomputeRow]:
         """Backfills with finished time ranges whose Dagster asset partitions are not yet materialized, oldest first."""
         published = func.coalesce(RecomputeRow.published_until_ms, RecomputeRow.from_ms)

@@ -10,6 +10,7 @@ It is a compacted topic with N + 1 partitions for N tasks, JSON values, and a fe
                   done              the newest finished batch, the clock's progress, the internal topic's end offsets
                   origin            for a clone: the pipeline that it was copied from, and whether the copy is complete
                   retired           the stage's state was loaded into a new generation, whose number it has
+                  undone-ends       where triggers end while a rewound query catches up (`undone_ends.py`)
                   summary           what the driver, plan, origin and retired records before an offset amount to
 
 The driver has its own partition because a `read_committed` reader waits for a partition's open transactions. On a
@@ -29,8 +30,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Any
 
 from statestore.errors import FormatUnsupported
@@ -38,6 +40,7 @@ from statestore.kafka.reader import Reader, Record, TailCheck, has_keys
 from statestore.local.checkpoint_record import ChangelogPosition, Checkpoint
 from statestore.log.plan_texts import PLAN_PREFIX as PLAN_PREFIX
 from statestore.log.plan_texts import PlanTexts, plan_records
+from statestore.log.undone_ends import Ends, from_fields, to_fields
 
 VERSION = 3
 _READABLE = (1, 2, VERSION)
@@ -49,6 +52,7 @@ POSITION = b"position"
 ORIGIN = b"origin"
 RETIRED = b"retired"
 SUMMARY = b"summary"
+UNDONE_ENDS = b"undone-ends"
 # A summary locates this many plans, those of the latest drivers.
 _RECENT_PLANS = 16
 # Each commit uses two offsets of the task's partition: the commit record and the transaction marker.
@@ -135,13 +139,23 @@ class PoisonRecord:
 class Recompute:
     """A backfill: the time range of a query's result that a batch recomputes, from `from_ms` up to `to_ms`, exclusive.
 
-    `ranges` are the source offsets that it reads. They end at or before the end of the previous batch.
+    `ranges` are the source offsets that it reads. They end at or before the end of the previous batch. With
+    `is_elsewhere`, it writes to another destination, and changes neither the query's state nor its results.
     """
 
     request: str
     from_ms: int
     to_ms: int
     ranges: tuple[Range, ...]
+    is_elsewhere: bool = False
+
+
+@dataclass(frozen=True)
+class Backfilled:
+    """Says that only backfills have raised a stage's floor from `floor` to `batch`. It is void once the floor moves on."""
+
+    floor: int
+    batch: int
 
 
 @dataclass(frozen=True)
@@ -213,6 +227,9 @@ class Planned:
       stage of a query with triggers has them.
     - `rollback`: where new code begins again. Only a script's query with several stages has it.
     - `build`: what computed the batch. Only the first stage of such a query has it.
+    - `backfilled`: how much of `floor` is due to backfills, which a rewind may cross if it restores the sink.
+    - `undone_ends_at`: an offset of the driver's partition, at or before the record "undone-ends". Only the first stage
+      of a script's query has it, from a rewind until it has passed those ends.
     """
 
     batch: int
@@ -231,6 +248,8 @@ class Planned:
     trigger_ends: dict[str, int] | None = None
     rollback: RollbackPoint | None = None
     build: QueryBuild | None = None
+    backfilled: Backfilled | None = None
+    undone_ends_at: int | None = None
 
     @property
     def all_marks(self) -> dict[str, int]:
@@ -259,10 +278,26 @@ class Planned:
     def next_floor(self) -> int:
         """The oldest batch that the query can be rewound to after this batch.
 
-        That is this batch if it replays dead letters or is a backfill that was not cancelled. Otherwise it is
-        unchanged.
+        That is this batch if it replays dead letters or is a backfill of the query's own results that was not
+        cancelled. Otherwise it is unchanged.
         """
-        return self.floor if self.recompute is None and not self.is_replay else self.batch
+        is_backfill = self.recompute is not None and not self.recompute.is_elsewhere
+        return self.batch if is_backfill or self.is_replay else self.floor
+
+    @property
+    def floor_without_backfills(self) -> int:
+        """What `next_floor` would be if no backfill had run. Those of releases up to 0.6.0 still count."""
+        if self.is_replay:
+            return self.batch
+        if self.backfilled is not None and self.backfilled.batch == self.floor:
+            return self.backfilled.floor
+        return self.floor
+
+    @property
+    def next_backfilled(self) -> Backfilled | None:
+        """The next batch's `backfilled`."""
+        floor = self.floor_without_backfills
+        return Backfilled(floor, self.next_floor) if floor < self.next_floor else None
 
 
 @dataclass(frozen=True)
@@ -394,6 +429,11 @@ def encode_fields(**fields: object) -> bytes:
     return json.dumps({"version": VERSION, **fields}, separators=(",", ":")).encode()
 
 
+def undone_ends_record(ends: Sequence[Ends]) -> dict[bytes, bytes]:
+    """The key and value that store these ends in the driver's partition; nothing if there are none."""
+    return {UNDONE_ENDS: encode_fields(**to_fields(ends))} if ends else {}
+
+
 def encode_start_summary(summary: Summary) -> bytes:
     """Encode the summary that must follow a start record in its transaction.
 
@@ -426,6 +466,7 @@ def _planned(record: Record, topic: str) -> Planned:
     fields["replay"] = Range(**fields["replay"]) if "replay" in fields else None
     fields["rollback"] = _rollback(fields["rollback"]) if "rollback" in fields else None
     fields["build"] = QueryBuild(**fields["build"]) if "build" in fields else None
+    fields["backfilled"] = Backfilled(**fields["backfilled"]) if "backfilled" in fields else None
     return Planned(**{"text_routing": version == 1, **fields})
 
 
@@ -580,6 +621,14 @@ class BatchesLog:
         )
         found = (_done(record, self.topic) for record in reversed(records))
         return next((done for done in found if done.batch == batch), None)
+
+    def undone_ends(self, planned: Planned) -> list[Ends]:
+        """The source offsets at which triggers end after the rewind that this batch follows; empty if there is none."""
+        if planned.undone_ends_at is None:
+            return []
+        with closing(self._reader.read(self.topic, self.driver_partition, start=planned.undone_ends_at)) as chunks:
+            record = next((each for each in chain.from_iterable(chunks) if each.key == UNDONE_ENDS), None)
+        return [] if record is None else from_fields(**_fields(record, self.topic))
 
     def driver_log(self, *, uncommitted: bool = False) -> DriverLog:
         """Read the driver's latest records from the batch log. Call after `init_transactions` of the driver's id.
