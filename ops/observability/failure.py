@@ -13,7 +13,7 @@ from ops.drivers.supervision import NextAttempt, next_attempt
 from pipelines.host.error_record import ErrorRecord
 from pipelines.host.next_steps import next_step
 from pipelines.metastore.registry import DriverRow, PipelineDefinition
-from pipelines.metastore.revisions import way_back
+from pipelines.metastore.revisions import with_revert_step
 from pipelines.metastore.stored_failure import StoredFailure, own_error
 
 _FAILED_DRIVER = re.compile(r"^driver \d+ failed: ")
@@ -88,11 +88,10 @@ def driver_failure(
 
 def with_way_back(failure: Failure, row: PipelineDefinition) -> Failure:
     """The failure with a revert as a further next step, if it began with the deployed code."""
-    error, previous = failure.error, way_back(row.revisions)
-    if previous is None or not failure.began_with_revision or error.revision != row.revisions[-1].number:
+    error = failure.error
+    if not failure.began_with_revision or error.revision != row.revisions[-1].number:
         return failure
-    step = f"go back to revision {previous.number} with `rollforward revert {row.name}`"
-    return replace(failure, error=replace(error, hint=f"{error.hint.removesuffix('.')}; or {step}"))
+    return replace(failure, error=replace(error, hint=with_revert_step(error.hint, row.name, row.revisions)))
 
 
 def _error(

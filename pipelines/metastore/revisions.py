@@ -120,6 +120,14 @@ def way_back(revisions: Sequence[Revision]) -> Revision | None:
     return previous if deployed.reverts_to is None and previous.code != deployed.code else None
 
 
+def with_revert_step(hint: str, pipeline: str, revisions: Sequence[Revision]) -> str:
+    """The hint for a failure of the deployed code, with the command for the `way_back` if there is one."""
+    if (previous := way_back(revisions)) is None:
+        return hint
+    step = f"go back to revision {previous.number} with `rollforward revert {pipeline}`"
+    return f"{hint.removesuffix('.')}; or {step}" if hint else step
+
+
 def require_not_reverted(pipeline: str, revisions: Sequence[Revision], code: str) -> None:
     """Raise `InvalidInput` if the deployed revision is a revert, and has taken back the code with this fingerprint."""
     deployed = revisions[-1]
