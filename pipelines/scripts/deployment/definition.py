@@ -82,6 +82,7 @@ class QueryRecord:
     differences: how it differs from Spark on the engine (`differences.py`). None for a query on Spark, and for one of
         an earlier release until a driver has checked it.
     query_name: the script's name for it. Empty if it has none, for a later checkpoint location, and before 0.7.0.
+    rewind_obstacle: why a query on Spark has no restore points. Empty if it has them.
     """
 
     name: str
@@ -110,6 +111,7 @@ class QueryRecord:
     plain_appends: tuple[str, ...] = ()
     differences: tuple[str, ...] | None = None
     query_name: str = ""
+    rewind_obstacle: str = ""
 
     @property
     def current(self) -> tuple[str, ...]:
@@ -246,7 +248,15 @@ class Script:
             if not plain[optional]:
                 del plain[optional]
         for query in plain["queries"]:
-            for optional in ("sources", "outputs", "locations", "in_use", "plain_appends", "query_name"):
+            for optional in (
+                "sources",
+                "outputs",
+                "locations",
+                "in_use",
+                "plain_appends",
+                "rewind_obstacle",
+                "query_name",
+            ):
                 if not query[optional]:
                     del query[optional]
             if query["differences"] is None:
