@@ -30,6 +30,7 @@ MOVED = {
     "ops.reset": "ops.actions.reset",
     "ops.runbooks": "ops.observability.runbooks",
     "ops.schedule_warnings": "ops.actions.schedule_warnings",
+    "ops.scripts.jvm_output": "ops.machine.jvm_output",
     "ops.snapshots": "ops.actions.snapshots",
     "ops.table_routes": "ops.routes.table_routes",
     "ops.testing": "ops.machine.testing",

@@ -6,6 +6,7 @@ MOVED = {
     "pipelines.backfill.flow_keys": "pipelines.backfill.flows.keys",
     "pipelines.backfill.flow_program": "pipelines.backfill.flows.program",
     "pipelines.backfill.flow_state": "pipelines.backfill.flows.state",
+    "pipelines.backfill.scripts.sink_log": "pipelines.delivery.sink_log",
     "pipelines.child_environment": "pipelines.host.child_environment",
     "pipelines.clone": "pipelines.admin.clone",
     "pipelines.consistent": "pipelines.reads.consistent",

@@ -260,7 +260,12 @@ LAKE_METADATA_POINTS = ("lake.metadata-written", "lake.metadata-deleted")
 ARROW_POINTS = ("arrow.uploaded", "arrow.before-commit", "arrow.committed")
 # In a write inside `foreachBatch`, or to a SQL pipeline's sink. "committed" is for JDBC, and "in-publish" for files.
 WRITE_POINTS = ("write.before-commit", "write.committed", "write.in-publish", "write.done")
+# Around a rewind's restore of a Delta or file sink; and in an exchange of files that can be undone.
+SINK_RESTORE_POINTS = ("sink.before-restore", "sink.restored")
+KEPT_FILE_POINTS = ("sink.exchange-noted", "sink.file-kept")
 ALL_POINTS = (
+    *SINK_RESTORE_POINTS,
+    *KEPT_FILE_POINTS,
     *DELIVERY_POINTS,
     *ARROW_POINTS,
     *LAKE_POINTS,

@@ -20,7 +20,7 @@ from infra import jars, process
 from infra.broker import Broker
 from infra.java import find_java
 from ops.machine.environment import Progress, cache_folder
-from ops.scripts.jvm_output import filtered_stderr
+from ops.machine.jvm_output import filtered_stderr
 from ops.terminal.output import note
 from pipelines.compare.case import Case
 from pipelines.compare.inputs import input_records

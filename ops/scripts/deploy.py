@@ -17,7 +17,7 @@ from typing import IO
 from ops.actions.replace import current_body
 from ops.drivers.driver_status import is_alive
 from ops.machine.environment import Progress, driver_environment, with_spark
-from ops.scripts.jvm_output import filtered_stderr
+from ops.machine.jvm_output import filtered_stderr
 from ops.scripts.spark_state import Imported, import_state
 from pipelines.config.names import require_name
 from pipelines.config.settings import Settings

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 from ops.actions.handled_letters import handled_letters
 from ops.actions.past import require_stopped
 from ops.machine.environment import Progress, driver_environment, with_jars, with_spark
+from ops.machine.jvm_output import filtered_stderr
 from ops.mailbox import client
 from ops.mailbox.tables import EXPORT
-from ops.scripts.jvm_output import filtered_stderr
 from pipelines.config.secrets import Secrets
 from pipelines.config.settings import Settings
 from pipelines.delivery.base import without_secrets

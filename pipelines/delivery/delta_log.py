@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from pyspark.sql import SparkSession
@@ -11,6 +12,9 @@ from pyspark.sql import SparkSession
 from pipelines.delivery.hadoop import Folder
 
 _COMMITS_MAX = 1000
+# How the `userMetadata` of our own commits begins. "pipeline/query" follows.
+BACKFILL_NOTE = "Rollforward backfill of "
+REWIND_NOTE = "Rollforward rewind of "
 
 
 def delta_version(session: SparkSession) -> str:
@@ -43,6 +47,7 @@ class Commit:
     changes_rows: False if it only rearranges them, as OPTIMIZE does.
     rows: how many it wrote, if the log says.
     operation: such as WRITE or DELETE. `note` is its `userMetadata`.
+    batches: the `txnVersion` of each application.
     """
 
     added: frozenset[str]
@@ -52,21 +57,23 @@ class Commit:
     rows: int | None
     operation: str = ""
     note: str = ""
+    batches: Mapping[str, int] = field(default_factory=dict, hash=False)
 
     @classmethod
     def parse(cls, lines: bytes) -> Commit:
         """Parse one JSON commit file of the Delta log."""
         actions = [json.loads(line) for line in lines.splitlines() if line.strip()]
 
-        def values(action: str, field: str) -> frozenset[Any]:
-            return frozenset(each[action].get(field) for each in actions if action in each)
+        def values(action: str, name: str) -> frozenset[Any]:
+            return frozenset(each[action].get(name) for each in actions if action in each)
 
         about: dict[str, Any] = next((each["commitInfo"] for each in actions if "commitInfo" in each), {})
         rows = (about.get("operationMetrics") or {}).get("numOutputRows")
         changes_rows = bool((values("add", "dataChange") | values("remove", "dataChange")) - {False})
         files = values("add", "path"), values("remove", "path")
         described = about.get("operation", ""), about.get("userMetadata", "")
-        return cls(*files, values("txn", "appId"), changes_rows, None if rows is None else int(rows), *described)
+        batches = {each["txn"]["appId"]: each["txn"].get("version", -1) for each in actions if "txn" in each}
+        return cls(*files, frozenset(batches), changes_rows, None if rows is None else int(rows), *described, batches)
 
 
 def commits_since(session: SparkSession, table: Any, application: str) -> list[Commit]:

@@ -10,14 +10,15 @@ stored before the batch is written, so that a replay makes the same one:
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Any
 
 from pyspark.sql import SparkSession
 
 from pipelines.delivery.base import Delivery, SinkFailed, without_secrets
 from pipelines.delivery.delta_log import committed_version, delta_table
-from pipelines.delivery.guarantees import is_file_format
+from pipelines.delivery.formats import CommitLog, sink_format
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder, describe_table
 from pipelines.delivery.iceberg_log import IcebergTable, Mark, require_known_outcome
 from pipelines.delivery.writer import Writer
@@ -27,6 +28,10 @@ from statestore.failpoints import reach
 
 _LOG = "_spark_metadata"
 _CLAIMS = f"{OWN_FOLDER}/writer"
+
+
+class _MarkerReplaced(SinkFailed):
+    """A marker was deleted between its listing and its reading."""
 
 
 def open_log(session: SparkSession, folder: Folder) -> Any:
@@ -39,8 +44,8 @@ def open_log(session: SparkSession, folder: Folder) -> Any:
 class FileLog:
     """The batch log of the file sink at `path`."""
 
-    def __init__(self, session: SparkSession, path: str) -> None:
-        self._folder = Folder(session, path)
+    def __init__(self, session: SparkSession, path: str, options: Mapping[str, str] | None = None) -> None:
+        self._folder = Folder(session, path, options)
         self._gateway: Any = session.sparkContext._gateway
         self._log = open_log(session, self._folder)
 
@@ -78,6 +83,12 @@ class FileLog:
         if self.last() >= log_id or not self._log.add(log_id, entries):
             raise SinkFailed("another process has written the batch at the same time")
 
+    def newest_claim(self) -> tuple[int, dict[str, Any]]:
+        """The highest reserved batch id with its marker, or -1. The query may be writing."""
+        while True:
+            with suppress(_MarkerReplaced):
+                return max(((log_id, claim) for log_id, claim in self._claims().items() if claim), default=(-1, {}))
+
     def _claims(self) -> dict[int, dict[str, Any] | None]:
         """Read the marker files that say which query and batch reserved each batch id of Spark's file sink.
 
@@ -89,7 +100,7 @@ class FileLog:
                 try:
                     if (content := self._folder.read(f"{_CLAIMS}/{name}")) is None:
                         # The marker that has replaced it may be missing from the listing.
-                        raise SinkFailed("another driver is writing to the folder")
+                        raise _MarkerReplaced("another driver is writing to the folder")
                     claim = json.loads(content)
                 except ValueError:
                     claim = None
@@ -119,14 +130,20 @@ class FileLog:
 def last_written(session: SparkSession, writer: Writer, checkpoint: str) -> int:
     """The last batch that a file, Delta or Iceberg sink holds of the query with this checkpoint; -1 if there is none."""
     kind, path = sink_target(session, writer)
-    if path is not None and kind == "delta" and (metadata := Folder(session, checkpoint).read("metadata")):
+    log = sink_format(kind).log
+    if path is not None and log is CommitLog.DELTA and (metadata := Folder(session, checkpoint).read("metadata")):
         return committed_version(delta_table(session, path=path), json.loads(metadata)["id"])
-    if kind == "iceberg" and (metadata := Folder(session, checkpoint).read("metadata")):
+    if log is CommitLog.ICEBERG and (metadata := Folder(session, checkpoint).read("metadata")):
         history = IcebergTable(session, writer.table, writer.options).history()
         return history.last_batch(Mark(json.loads(metadata)["id"]))
-    if path is not None and is_file_format(kind) and Folder(session, path).exists(_LOG):
+    if path is not None and log is CommitLog.FILES and Folder(session, path).exists(_LOG):
         return FileLog(session, path).last()
     return -1
+
+
+def last_planned(session: SparkSession, checkpoint: str) -> int:
+    """The last batch that Spark has begun with this checkpoint; -1 if there is none."""
+    return max((int(name) for name in Folder(session, checkpoint).names("offsets") if name.isdecimal()), default=-1)
 
 
 def sink_target(session: SparkSession, writer: Writer) -> tuple[str, str | None]:
@@ -143,11 +160,11 @@ def require_no_skipping(session: SparkSession, writer: Writer, checkpoint: str) 
     require_known_outcome(session, writer, checkpoint)
     if (last := last_written(session, writer, checkpoint)) < 0:
         return
-    planned = max((int(name) for name in Folder(session, checkpoint).names("offsets") if name.isdecimal()), default=-1)
+    planned = last_planned(session, checkpoint)
     if last > planned:
         kind, path = sink_target(session, writer)
         hint = "use the checkpointLocation of the job that wrote the folder, or write to an empty folder"
-        if kind in ("delta", "iceberg"):
+        if sink_format(kind).is_table:
             hint = "the checkpoint is older than the table; restore its newest copy, or choose a new checkpointLocation"
         raise InvalidInput(
             "the output folder holds batches that the checkpoint does not know, so Spark would skip new batches",

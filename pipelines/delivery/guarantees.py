@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from pipelines.delivery.base import without_secrets
+from pipelines.delivery.formats import CommitLog, sink_format
 from pipelines.delivery.writer import Writer
 
 EXACTLY_ONCE = "exactly-once"
@@ -15,8 +16,6 @@ AT_LEAST_ONCE = "at-least-once"
 # For `foreachBatch`: each write in the function has its own guarantee.
 PER_WRITE = "per-write"
 NOT_DURABLE = "not-durable"
-
-_FILE_FORMATS = {"parquet", "orc", "json", "csv", "text", "avro", "xml"}
 
 
 @dataclass(frozen=True)
@@ -55,7 +54,7 @@ class SeenWrite:
 
 def is_file_format(name: str) -> bool:
     """Whether a sink format name is one of Spark's file formats, such as parquet."""
-    return name.lower() in _FILE_FORMATS
+    return sink_format(name).log is CommitLog.FILES
 
 
 def is_callback(writer: Writer) -> bool:
@@ -105,14 +104,8 @@ def guarantee_of(
         if on_engine and not delivered:
             return Guarantee(EXACTLY_ONCE, "records are committed in the batch's Kafka transaction")
         return Guarantee(AT_LEAST_ONCE, "Spark's Kafka sink does not use transactions")
-    if name == "delta":
-        return Guarantee(EXACTLY_ONCE, "Delta commits the query id and batch id with the rows")
-    if name == "iceberg":
-        reason = "Iceberg commits the query id and batch id with the rows"
+    if reason := sink_format(name).exactly_once:
         return ICEBERG_BRANCH if leaves_main_branch else Guarantee(EXACTLY_ONCE, reason)
-    if is_file_format(name):
-        reason = "for readers that follow _spark_metadata, as Spark does; a crash can leave other files in the folder"
-        return Guarantee(EXACTLY_ONCE, reason)
     if name == "memory":
         return Guarantee(NOT_DURABLE, "the table is in the driver's memory and starts empty after a restart")
     if name == "noop":

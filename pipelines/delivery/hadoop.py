@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from pyspark.errors import ParseException
 from pyspark.sql import SparkSession
 
+from pipelines.delivery.formats import sink_format
 from pipelines.spark.errors import JavaError
 from pipelines.spark.java import items
 
 # Spark, Hive and Trino ignore names that begin with an underscore.
 OWN_FOLDER = "_rollforward"
+_PARALLEL_CALLS = 16
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 
 class Folder:
@@ -24,7 +29,8 @@ class Folder:
         java: Any = session._jvm
         self._path_class = java.org.apache.hadoop.fs.Path
         self._java = java
-        extra = self._java.PythonUtils.toScalaMap(dict(options or {}))
+        self.options = dict(options or {})
+        extra = self._java.PythonUtils.toScalaMap(self.options)
         given = self._path_class(path)
         self._fs = given.getFileSystem(session._jsparkSession.sessionState().newHadoopConfWithOptions(extra))
         self._root: str = self._fs.makeQualified(given).toString().rstrip("/")
@@ -118,9 +124,20 @@ class Folder:
         if not self._fs.rename(self.path(source), path):
             raise OSError(f"cannot rename {self.url(source)} to {self.url(target)}")
 
+    def copy(self, source: str, target: str) -> None:
+        """Copy a file within the folder. A crash can leave part of the content."""
+        files = self._java.org.apache.hadoop.fs.FileUtil
+        files.copy(self._fs, self.path(source), self._fs, self.path(target), False, self._fs.getConf())
+
     def delete(self, name: str) -> None:
         """Delete a file, or a folder with all that is in it, if it exists."""
         self._fs.delete(self.path(name), True)
+
+
+def in_parallel(call: Callable[[Item], Result], each_of: Iterable[Item]) -> list[Result]:
+    """The results of calls that mostly wait for a file system, in order. No thread outlives this call."""
+    with ThreadPoolExecutor(_PARALLEL_CALLS, thread_name_prefix="files") as threads:
+        return list(threads.map(call, each_of))
 
 
 def hadoop_conf(session: SparkSession) -> Any:
@@ -182,4 +199,4 @@ def table_format(session: SparkSession, table: str, requested: str) -> str:
     # Only the session's catalog has Spark's file sink. Iceberg's own creates its tables in any format, such as parquet.
     if session.conf.get(f"spark.sql.catalog.{catalog}", None) == "org.apache.iceberg.spark.SparkCatalog":
         return "iceberg"
-    return found if found in ("delta", "iceberg") or catalog.lower() == "spark_catalog" else ""
+    return found if sink_format(found).is_table or catalog.lower() == "spark_catalog" else ""

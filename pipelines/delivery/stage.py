@@ -10,7 +10,8 @@ It has one task and no state. A sink recognizes a retried batch by two values, b
 from __future__ import annotations
 
 import uuid
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from pipelines.config import names
 from pipelines.delivery.base import Delivery, Sink
@@ -70,14 +71,18 @@ def sink_identity(pipeline: str, stage: str, admin: Admin) -> str:
 
 
 class DeliveryRunner(SinkRunner):
-    """Runs a query's last stage: passes the results of one Spark-style micro-batch to the external sink together."""
+    """Runs a query's last stage: passes the results of one Spark-style micro-batch to the external sink together.
 
-    def __init__(self, stage: Stage, sink: Sink) -> None:
+    `mark` says what the sink holds, for a restore point.
+    """
+
+    def __init__(self, stage: Stage, sink: Sink, mark: Callable[[], dict[str, Any] | None] = lambda: None) -> None:
         if not isinstance(stage.definition, dict):
             raise InvariantBroken("a delivery stage has a SQL query as its definition", stage=stage.name)
         self._first_batch = int(stage.definition.get("first_batch", 0))
         self._partitions = max(1, int(stage.definition.get("partitions", 1)))
         self._sink = sink
+        self._mark = mark
         self._identity = ""
 
     def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
@@ -87,6 +92,9 @@ class DeliveryRunner(SinkRunner):
         self, batch: Batch, attempts: ServerAttempts, *, attempt: int, max_bytes: int, at: At
     ) -> StagedBatch:
         return self._deliver(batch, attempts, by_spark=False)
+
+    def mark(self) -> dict[str, Any] | None:
+        return self._mark()
 
     def cancel(self) -> None:
         self._sink.cancel()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch
@@ -43,6 +43,10 @@ class SinkRunner(ABC):
     ) -> StagedBatch:
         """Write the batch to the sink without Spark. It is called instead of `run` if the sink `is_local`."""
         raise InvariantBroken("this sink needs Spark")
+
+    def mark(self) -> dict[str, Any] | None:
+        """What the sink holds now, between two triggers, as JSON; None if a rewind cannot restore it."""
+        return None
 
     def cancel(self) -> None:  # noqa: B027 - optional
         """Make a sink write that is running in another thread end soon.

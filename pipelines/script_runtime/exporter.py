@@ -9,46 +9,29 @@ from __future__ import annotations
 import os
 import pickle
 import sys
-import threading
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from dataclasses import dataclass, replace
-from typing import NoReturn
 
 from pyspark.sql import DataFrame
-from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.admin.export_point import ExportPoint, export_point, stored_pages
-from pipelines.config.names import spark_folder
 from pipelines.config.settings import Settings
 from pipelines.delivery.file_log import FileLog, last_written, sink_target
 from pipelines.delivery.guarantees import is_file_format
 from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.local_paths import require_shared
-from pipelines.delivery.writer import Writer
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
-from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.statement import Job, add_query
-from pipelines.script_runtime.driver import deployed_variables
-from pipelines.script_runtime.hosting import program, service_environment
-from pipelines.script_runtime.hosting.context import ScriptContext
-from pipelines.script_runtime.hosting.deletions import Deletions
-from pipelines.script_runtime.hosting.host import Host
-from pipelines.script_runtime.hosting.intercept import intercept_process, intercept_queries
-from pipelines.script_runtime.hosting.spark_guard import guard_jvm
+from pipelines.script_runtime.idle_script import IdleScript
 from pipelines.script_runtime.queries.exported import require_not_continued
-from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.offsets import SourceOffsets
-from pipelines.scripts.compiler.planner import PlannedQuery, Planner, own_checkpoint
+from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.compiler.query import CompiledQuery
-from pipelines.scripts.deployment import stored_code
-from pipelines.scripts.deployment.definition import Script
 from pipelines.scripts.deployment.notices import merged
-from pipelines.scripts.deployment.time_zone import use_zone
-from pipelines.scripts.deployment.variables import Secrets
 from pipelines.scripts.spark_state.export import STEPS, QueryExport, not_exportable
 from pipelines.scripts.spark_state.exportable import why_not_exportable
 from pipelines.scripts.spark_state.new_checkpoint import LastBatch, NewCheckpoint
@@ -59,9 +42,6 @@ from pipelines.spark.errors import SPARK_ERRORS
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.runtime import logs
 
-_POLL_S = 0.05
-# A script that starts no query for this long is considered to be waiting.
-_QUIET_S = 10.0
 _BAR_WIDTH = 20
 
 
@@ -92,82 +72,24 @@ class Exporter:
     """Carries out a request. `on_progress` shows progress, given a step and a detail."""
 
     def __init__(self, request: ExportRequest, on_progress: Callable[[str, str], None]) -> None:
-        row, settings = request.row, request.settings
-        assert row.script is not None
         self._request, self._on_progress = request, on_progress
-        self._script, self._chains = Script.from_json(row.script), deployed_chains(row)
-        self.work = spark_folder(settings.home, row.name)
-        self.secrets, self._queries = Secrets(), Queries(self._pause)
-        stored = {name: [each.stage for each in chain] for name, chain in self._chains.items()}
-        self._planner = Planner(row.name, self._script, stored, settings, self.secrets)
-        self._deletions = Deletions()
-        self._paused = threading.Event()
-        self._found: tuple[DataFrame, PlannedQuery] | None = None
-        self._rejected: RollforwardError | None = None
+        self.idle = IdleScript(request.row, request.settings)
+        self._script, self._chains = self.idle.script, deployed_chains(request.row)
+        self.work, self.secrets = self.idle.work, self.idle.secrets
 
     def run(self) -> Exported:
         """Run the script, and export its query. Raises `RollforwardError`."""
         self._on_step(0, "starting the script")
-        host = Host(self._run_script, self._queries, self.secrets)
-        host.start()
-        while not self._paused.wait(_POLL_S) and not host.is_waiting(_QUIET_S):
-            pass
-        if self._found is None:
+        query = self._request.query
+        failure = self.idle.run_until([query])
+        if query not in self.idle.started:
             reason = "the script does not start it before its first wait"
-            failure = self._rejected or host.failure() or not_exportable(self._request.query, reason)
-            raise self._deletions.explained(failure, self.secrets.masked)
+            raise self.idle.explained(failure or not_exportable(query, reason))
         try:
-            return self._export(*self._found)
+            return self._export(*self.idle.started[query])
         except (*SPARK_ERRORS, OSError) as error:
             cause = str(error) if isinstance(error, OSError) else root_cause(error)
             raise Unavailable("the export failed", query=self._request.query, error=cause) from None
-
-    def _run_script(self) -> None:
-        script, settings, name = self._script, self._request.settings, self._request.row.name
-        with closing(Registry(settings.metastore)) as registry:
-            bundle = stored_code.load(settings, registry, name, script.code)
-        values = deployed_variables(settings, name, script)
-        service_environment.keep_in_driver(settings)
-        self.secrets.learn(values)
-        os.environ.update(values)
-        use_zone(script.time_zone)
-        archives = program.unpack(bundle, self.work / "code")
-        context = ScriptContext(
-            *(settings, name, self.work, self.secrets),
-            jars=lambda _packages: settings.spark_jars,
-            archives=lambda: archives,
-            variables=values.keys,
-            # The deploy has shown them.
-            notice=lambda _text: None,
-            options=bundle.options,
-        )
-        intercept_process(context, self._queries)
-        intercept_queries(self._queries, self._start, self.secrets.learn)
-        file = program.enter(bundle, self.work / "code", archives[1:])
-        self._deletions.guard_python()
-        guard_jvm(self._deletions)
-        program.run_main(bundle, file)
-
-    def _start(self, frame: DataFrame, writer: Writer, _native: DataStreamWriter) -> LiveQuery:
-        try:
-            with self._planner.lock:
-                planned = self._planner.plan(frame, writer, self._queries)
-        except RollforwardError as error:
-            # The script might catch it.
-            self._rejected = error
-            self._pause()
-        if planned.record.name == self._request.query:
-            self._found = frame, planned
-            self._pause()
-        idle = LiveQuery(self._queries, planned.record, writer.query_name, planned.record.name)
-        self._queries.add(idle)
-        return idle
-
-    def _pause(self) -> NoReturn:
-        """Block the script's thread forever, so that not even its `finally` blocks run."""
-        self._paused.set()
-        threading.Event().wait()
-        raise AssertionError
 
     def _export(self, frame: DataFrame, planned: PlannedQuery) -> Exported:
         request, session, compiled = self._request, frame.sparkSession, planned.compiled
@@ -195,7 +117,7 @@ class Exporter:
         checkpoint.publish(batch)
         own = own_checkpoint(session, planned.writer)
         is_own = own is not None and Folder(session, own).url() == checkpoint.url
-        warnings = tuple(merged(self._deletions.notices("export-state", self.secrets.masked)))
+        warnings = tuple(merged(self.idle.deletions.notices("export-state", self.secrets.masked)))
         return Exported(checkpoint.url, batch.number, entries, batch.next_watermark_ms, is_own, warnings)
 
     def _last_batch(self, frame: DataFrame, planned: PlannedQuery) -> LastBatch:
@@ -250,9 +172,7 @@ def main() -> None:
         with logs.only_warnings():
             pickle.dump(exporter.run(), replies)
     except RollforwardError as error:
-        # Spark's errors and column names can hold a script's literals.
-        fields = {name: exporter.secrets.masked(str(value)) for name, value in error.fields.items()}
-        pickle.dump(type(error)(error.message, **fields, hint=error.hint), replies)
+        pickle.dump(exporter.idle.masked(error), replies)
     except Exception:
         logs.write_text(exporter.secrets.masked(traceback.format_exc()))
     child_process.end(exporter.work)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -67,3 +68,10 @@ def java_causes(error: BaseException) -> Iterator[Any]:
     while cause is not None:
         yield cause
         cause = cause.getCause()
+
+
+def called(owner: Any, method: str, *arguments: Any) -> Any:
+    """Call a Scala method with its defaults for the other arguments, whose number differs between Delta's versions."""
+    names = (f"{method}$default${number}" for number in count(len(arguments) + 1))
+    defaults = [getattr(owner, name)() for name in takewhile(dir(owner).__contains__, names)]
+    return getattr(owner, method)(*arguments, *defaults)

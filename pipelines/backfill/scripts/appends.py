@@ -13,6 +13,7 @@ from types import FunctionType
 from pyspark.sql import DataFrame
 
 from pipelines.backfill.scripts.trace import NotInPlace
+from pipelines.delivery.formats import sink_format
 from pipelines.delivery.guarantees import is_callback, is_file_format
 from pipelines.delivery.hadoop import table_format
 from pipelines.delivery.writer import Writer
@@ -24,8 +25,6 @@ from pipelines.spark.frames import cloned
 DELTA, JDBC = "delta", "jdbc"
 # Kinds of writes. For other connectors, such as Cassandra's, the mode `append` upserts.
 APPENDING = (JDBC, DELTA, "iceberg", "table", "files", "kafka", "sqlalchemy")
-# The file formats from which rows can be read back and rewritten unchanged.
-_FILES = ("parquet", "orc", "json")
 _DATABASES = re.compile(r"jdbc:(postgresql|mysql|mariadb):", re.IGNORECASE)
 _LOGGING = {"debug", "info", "warning"}
 _LOGGERS = {"log", "logger", "logging"}
@@ -58,7 +57,7 @@ def append_of(frame: DataFrame, writer: Writer) -> Append:
     if is_callback(writer):
         return _of_function(frame, writer.function)
     name = writer.format if writer.table is None else table_format(frame.sparkSession, writer.table, writer.format)
-    if name.lower() in (DELTA, *_FILES):
+    if sink_format(name).can_backfill:
         return Append(name.lower(), writer.options, writer.table, writer.partition_by)
     if is_file_format(name):
         raise NotInPlace(f"{name} files cannot be rewritten without changing other rows")

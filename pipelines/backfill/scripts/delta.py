@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from itertools import count, takewhile
 from typing import Any
 from urllib.parse import unquote
 
@@ -17,10 +16,11 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from pipelines.backfill.scripts.slices import BY_HAND, Difference, Slice, with_partition_values
-from pipelines.delivery.delta_log import Commit
+from pipelines.delivery.delta_log import BACKFILL_NOTE, REWIND_NOTE, Commit
 from pipelines.delivery.hadoop import Folder
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.spark.errors import SPARK_ERRORS
+from pipelines.spark.java import called
 from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
 
@@ -50,13 +50,13 @@ class DeltaSink:
         earlier_owners: Sequence[str] = (),
     ) -> None:
         self._session, self._path, self._applications = session, path, applications
-        self._notes = [f"Rollforward backfill of {each}" for each in (owner, *earlier_owners)]
+        self._notes = [BACKFILL_NOTE + each for each in (owner, *earlier_owners)]
         self._options = {name: value for name, value in options.items() if name.lower() in _KEPT_OPTIONS}
         self._log = jvm.sql_object("delta.DeltaLog").forTable(session._jsparkSession, path)
         self._commits: dict[int, Commit] = {}
 
     def as_stored(self, rows: DataFrame) -> AbstractContextManager[DataFrame]:
-        return nullcontext(self._converted(rows, _called(self._log, "update")))
+        return nullcontext(self._converted(rows, called(self._log, "update")))
 
     def _converted(self, rows: DataFrame, snapshot: Any) -> DataFrame:
         """The rows with the casts of Delta's streaming sink, which its batch writer lacks, and with partition values."""
@@ -106,10 +106,10 @@ class DeltaSink:
             options |= {"replaceWhere": condition, "partitionOverwriteMode": "static"}
         mode = jvm.sql_class("SaveMode").valueOf("Append" if condition is None else "Overwrite")
         arguments = self._log, mode, self._delta_options(options), jvm.seq(), jvm.substitution({}), rows._jdf
-        command = _called(jvm.sql_object("delta.commands.WriteIntoDelta"), "apply", *arguments)
-        actions = _called(command, "write", transaction, java)
+        command = called(jvm.sql_object("delta.commands.WriteIntoDelta"), "apply", *arguments)
+        actions = called(command, "write", transaction, java)
         about = mode, jvm.option(), jvm.option(condition), jvm.option(self._notes[0])
-        operation = _called(jvm.sql_object("delta.DeltaOperations$Write"), "apply", *about)
+        operation = called(jvm.sql_object("delta.DeltaOperations$Write"), "apply", *about)
         part.fence()
         reach("reload.before-commit")
         try:
@@ -128,6 +128,9 @@ class DeltaSink:
         foreign: set[str] = set()
         commits = self._recent(version)
         for commit in commits:
+            if commit.note.startswith(REWIND_NOTE):
+                # It adds only files of earlier commits.
+                continue
             is_ours = commit.note in self._notes or any(map(self._is_ours, commit.applications))
             # A deletion and a compaction only copy rows to new files.
             if commit.removed & foreign or (commit.changes_rows and commit.operation != "DELETE" and not is_ours):
@@ -159,10 +162,3 @@ def _private(owner: Any, name: str, *arguments: Any) -> Any:
     (method,) = (each for each in owner.getClass().getDeclaredMethods() if each.getName() == name)
     method.setAccessible(True)
     return method.invoke(owner, jvm.java_class("java.util.ArrayList")(list(arguments)).toArray())
-
-
-def _called(owner: Any, method: str, *arguments: Any) -> Any:
-    """Call a Scala method with its defaults for the other arguments, whose number differs between Delta's versions."""
-    names = (f"{method}$default${number}" for number in count(len(arguments) + 1))
-    defaults = [getattr(owner, name)() for name in takewhile(dir(owner).__contains__, names)]
-    return getattr(owner, method)(*arguments, *defaults)

@@ -13,10 +13,11 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DataType, MapType, StringType, StructField, StructType
 
 from pipelines.backfill.scripts.appends import Append
-from pipelines.backfill.scripts.sink_log import STAGED, WORK, SinkLog
 from pipelines.backfill.scripts.slices import Difference, Slice, with_partition_values
 from pipelines.backfill.scripts.time_column import quoted
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder
+from pipelines.delivery.removed_files import RemovedFiles
+from pipelines.delivery.sink_log import STAGED, WORK, SinkLog
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.spark.frames import plain_writer
 from statestore.errors import InvalidInput
@@ -27,11 +28,17 @@ _NOT_FOR_FILES = ("path", "checkpointlocation", "queryname", "retention")
 
 
 class FileSink:
-    """The files that `append` writes to `path`. With `keeps_ids`, the log's batch ids are those of Spark's checkpoint."""
+    """The files that `append` writes to `path`. With `keeps_ids`, the log's batch ids are those of Spark's checkpoint.
+
+    Replaced files are kept for `retention_s`, so that a rewind can undo the backfill.
+    """
 
     margin_s = 0
 
-    def __init__(self, session: SparkSession, path: str, append: Append, *, keeps_ids: bool) -> None:
+    def __init__(
+        self, session: SparkSession, path: str, append: Append, *, keeps_ids: bool, retention_s: float = 0
+    ) -> None:
+        self._retention_s = retention_s
         self._session, self._append, self._keeps_ids = session, append, keeps_ids
         self._options = {name: value for name, value in append.options.items() if name.lower() not in _NOT_FOR_FILES}
         self._folder = Folder(session, path, self._options)
@@ -80,7 +87,8 @@ class FileSink:
                 folders = ["missing"]
             new = {f"{work}/{each}/{name}": name for each in folders for name in folder.files(f"{work}/{each}")}
             new = {staged: name for staged, name in new.items() if name.rpartition("/")[2].startswith("part-")}
-            self._log.exchange(work, old, new, part.fence, keeps_ids=self._keeps_ids)
+            self._log.exchange(work, old, new, part.fence, keeps_ids=self._keeps_ids, keeps_old=self._retention_s > 0)
+            RemovedFiles(folder).collect(self._retention_s)
             self._session.catalog.refreshByPath(folder.url())
             return found.counts
         finally:

@@ -231,7 +231,11 @@ class _Backfill:
                 session, path, self._owner, [*identities, *own], append.options, self._around.earlier_owners
             )
         compiled = self._query.planned.compiled
-        return FileSink(session, path, append, keeps_ids=compiled is None or keeps_checkpoint(compiled))
+        keeps_ids = compiled is None or keeps_checkpoint(compiled)
+        snapshots = self._query.settings.snapshot_config()
+        return FileSink(
+            session, path, append, keeps_ids=keeps_ids, retention_s=snapshots.retention_s if snapshots else 0
+        )
 
     def _topic(self, topic: str, position: int) -> AppendedResults:
         if topic in self._around.written_topics:

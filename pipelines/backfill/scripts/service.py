@@ -20,7 +20,6 @@ from pipelines.backfill.scripts.appenders import appenders_of
 from pipelines.backfill.scripts.first_time import first_times_s
 from pipelines.backfill.scripts.on_spark import SparkBackfills
 from pipelines.backfill.scripts.run import script_backfill
-from pipelines.backfill.scripts.sink_log import SinkLog
 from pipelines.backfill.scripts.surroundings import Surroundings
 from pipelines.backfill.scripts.time_column import DAY_S
 from pipelines.config import names
@@ -29,6 +28,8 @@ from pipelines.delivery.file_log import sink_target
 from pipelines.delivery.guarantees import is_file_format
 from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.lake.checkpoint import query_ids
+from pipelines.delivery.removed_files import RemovedFiles
+from pipelines.delivery.sink_log import SinkLog
 from pipelines.delivery.stage import identity_of
 from pipelines.engine.data_errors import cause_of
 from pipelines.metastore.data_starts import DataStarts, record_start
@@ -76,7 +77,9 @@ class ScriptBackfills:
         session = frame.sparkSession
         kind, path = sink_target(session, planned.writer)
         if path is not None and is_file_format(kind):
-            SinkLog(session, Folder(session, path, planned.writer.options)).finish()
+            folder = Folder(session, path, planned.writer.options)
+            SinkLog(session, folder).finish()
+            RemovedFiles(folder).collect(self._settings.snapshot_retention_s)
 
     def requests(self, query: str) -> BackfillRequests:
         """The requests of a query."""

@@ -7,13 +7,19 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
+from pipelines.config.settings import Settings
 from pipelines.delivery.base import Sink
 from pipelines.delivery.lake.checkpoint import CheckpointedSink
+from pipelines.delivery.restore.marks import mark_sink
 from pipelines.delivery.sinks import sink_of
+from pipelines.delivery.stage import sink_identity
+from pipelines.delivery.writer import Writer
+from pipelines.metastore.deploy import DeployedStage
 from pipelines.plan.stage import FIRST_TRIGGER
 from pipelines.scripts.compiler.lake import keeps_checkpoint
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.compiler.task_counts import definition_of
+from statestore.kafka.admin import Admin
 from statestore.log.batch_log import Planned
 
 
@@ -30,3 +36,11 @@ def query_sink(
     repeats_batch = FIRST_TRIGGER in definition_of(planned.stages[0])
     known = definition_of(planned.stages[-1]).get("first_batch", 0) + repeats_batch
     return CheckpointedSink(session, sink, planned.writer, location=location, owner=owner, known=known, newest=newest)
+
+
+def delivered_mark(
+    session: SparkSession, writer: Writer, last: DeployedStage, settings: Settings
+) -> dict[str, Any] | None:
+    """The mark of the sink that the delivery stage `last` writes."""
+    identity = sink_identity(last.pipeline, last.stage.name, Admin(settings.kafka_config()))
+    return mark_sink(session, writer, identity, retention_s=settings.snapshot_retention_s)

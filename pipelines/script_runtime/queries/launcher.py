@@ -40,7 +40,7 @@ from pipelines.metastore.statement import Job, add_query
 from pipelines.metastore.validate import deployed_body, find_body
 from pipelines.script_runtime.arrow_batches.query import ArrowBatches
 from pipelines.script_runtime.queries.deleted_checkpoint import require_checkpoint
-from pipelines.script_runtime.queries.delivery import query_sink
+from pipelines.script_runtime.queries.delivery import delivered_mark, query_sink
 from pipelines.script_runtime.queries.exported import require_not_continued
 from pipelines.script_runtime.queries.input_counts import initial_offsets
 from pipelines.script_runtime.queries.lags import SparkLags
@@ -249,7 +249,8 @@ class Launcher:
             options = {"uses_arrow": self._settings.script_arrow, **self._guarding(name, session)}
             sink = query_sink(session, planned, lambda: query_driver.stages[0].newest, **options)
             sink.open()
-            stages.append((deployed[-1], DeliveryRunner(deployed[-1].stage, sink)))
+            mark = partial(delivered_mark, job_session(session), planned.writer, deployed[-1], self._settings)
+            stages.append((deployed[-1], DeliveryRunner(deployed[-1].stage, sink, mark)))
         accepts_loss = all(each.get("failondataloss", "").lower() == "false" for each in compiled.source_options)
         settings = self._settings.model_copy(update={"accept_loss": accepts_loss or self._settings.accept_loss})
         frozen = job_session(session)

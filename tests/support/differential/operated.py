@@ -242,7 +242,7 @@ class OnRollforward(OnSpark):
         row = self.registry.pipeline(self.name)
         exporter = Exporter(ExportRequest(row, self.settings, self.query_name, point, str(self.checkpoint)), print)
         self.delete("checkpoint")
-        exporter._export(*self._planned(exporter._planner, self.version))
+        exporter._export(*self._planned(exporter.idle.planner, self.version))
 
     def export_obstacle(self):
         """What a deploy of the present version predicts."""

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from ops.scripts.jvm_output import filtered_stderr
+from ops.machine.jvm_output import filtered_stderr
 from pipelines.scripts.deployment.variables import Secrets
 
 

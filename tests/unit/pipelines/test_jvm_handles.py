@@ -22,6 +22,7 @@ ADAPTERS = {
     "pipelines/delivery/hadoop.py": "Hadoop's file systems, and the locations of tables",
     "pipelines/delivery/iceberg_log.py": "Iceberg's tables",
     "pipelines/delivery/lake/logs.py": "Delta's appends",
+    "pipelines/delivery/restore/delta.py": "Delta's snapshots",
     "pipelines/delivery/stock_query.py": "MemoryStream",
     "pipelines/delivery/writes/capture.py": "DataFrameWriter",
     "pipelines/delivery/writes/jdbc_connection.py": "JDBC",

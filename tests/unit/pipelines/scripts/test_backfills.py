@@ -18,7 +18,7 @@ from pipelines.backfill.scripts.appenders import Appender, appenders_of
 from pipelines.backfill.scripts.appends import write_expression
 from pipelines.backfill.scripts.boundaries import first_boundary
 from pipelines.backfill.scripts.on_spark import _Output
-from pipelines.backfill.scripts.sink_log import rewritten
+from pipelines.delivery.sink_log import rewritten
 from pipelines.metastore.jobs import decide_job
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.statement import Job, deploy_job
@@ -130,7 +130,7 @@ def test_a_slow_reader_of_a_sinks_log_gets_the_new_files_or_fails_on_a_deleted_o
         kept = {path: line for batch in before.values() for path, line in batch.items() if draw.random() < 0.6}
         listed, now = kept | files("new"), dict(before)
         # Each step starts over, as a driver does after a crash.
-        while (step := next(rewritten(now, listed), None)) is not None:
+        while (step := next(rewritten(now, listed, listed.keys() - kept), None)) is not None:
             if draw.random() < 0.3:
                 # The crash comes between the batch's deletion and the rename of its new content.
                 now[step[0]] = None
@@ -145,6 +145,7 @@ def test_a_slow_reader_of_a_sinks_log_gets_the_new_files_or_fails_on_a_deleted_o
                     read = sorted(path for batch in seen for path in batch if path.startswith(folder))
                     assert set(read) - set(listed) or read == sorted(p for p in listed if p.startswith(folder)), seed
         assert sorted(path for batch in now.values() for path in batch) == sorted(listed)
+        assert [path for batch in now.values() for path in batch if path in kept] == list(kept), seed
 
 
 @pytest.mark.parametrize("fold", [0, 1])

@@ -8,18 +8,18 @@ from dataclasses import replace
 import pytest
 from pyspark.sql import functions as F
 
-from pipelines.backfill.scripts import sink_log
 from pipelines.backfill.scripts.appenders import Appender
 from pipelines.backfill.scripts.appends import Append
 from pipelines.backfill.scripts.delta import DeltaSink
 from pipelines.backfill.scripts.files import FileSink
 from pipelines.backfill.scripts.jdbc import JdbcSink
-from pipelines.backfill.scripts.sink_log import SinkLog
 from pipelines.backfill.scripts.slices import Slice
 from pipelines.backfill.scripts.time_column import NUMBER, TIMESTAMP, TimeColumn
+from pipelines.delivery import sink_log
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.delta_log import committed_version, delta_table
 from pipelines.delivery.hadoop import Folder
+from pipelines.delivery.sink_log import SinkLog
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.spark.streams import Execution
 from statestore.errors import Fenced, InvalidInput, Unavailable

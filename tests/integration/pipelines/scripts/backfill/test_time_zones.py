@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 import pytest
 from pyspark.sql import functions as F
 
-from pipelines.backfill.scripts import run, sink_log
+from pipelines.backfill.scripts import run
 from pipelines.backfill.scripts.time_column import DAY_S, HOUR_S
+from pipelines.delivery import sink_log
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.writer import Writer
 from tests.support.backfill.clock_changes import BERLIN, LORD_HOWE, NEW_YORK, SANTIAGO, changes_s

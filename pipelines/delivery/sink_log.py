@@ -5,7 +5,7 @@ Readers take the newest compacted batch of that log and all later ones. No entry
     1 note the files that come and go in `_rollforward/backfill/exchange.json`
     2 add empty batches up to the next compacted one
     3 commit: add that batch, with all files but the old ones
-    4 delete the data files of step 1 that the log does not list, and the note
+    4 delete the data files of step 1 that the log does not list, or keep them (`removed_files`); then delete the note
 
 A query on our engine continues after the log's last id. One that Spark runs would skip the added ids, so before the note
 is deleted the batches that were there before get the same list (`rewritten`), and the added ones are deleted, newest first.
@@ -17,16 +17,21 @@ staging folder, which `finish` deletes first. So a driver that was replaced cann
 from __future__ import annotations
 
 import json
+import re
+import tempfile
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from pathlib import Path
 from posixpath import dirname
-from urllib.parse import unquote, urlparse
+from urllib.parse import unquote, unquote_to_bytes, urlparse
 
 import structlog
 from pyspark.sql import SparkSession
 
 from pipelines.delivery.file_log import open_log
-from pipelines.delivery.hadoop import OWN_FOLDER, Folder
+from pipelines.delivery.hadoop import OWN_FOLDER, Folder, in_parallel
+from pipelines.delivery.removed_files import Change, RemovedFiles, record_name
+from pipelines.spark.java import temporary_folder
 from statestore.errors import Fenced, InvalidInput
 from statestore.failpoints import reach
 
@@ -34,6 +39,7 @@ log = structlog.get_logger()
 LOG, WORK = "_spark_metadata", f"{OWN_FOLDER}/backfill"
 STAGED, _NOTE = f"{WORK}/staged", f"{WORK}/exchange.json"
 _EMPTY = b"v1"
+_BASE_NAME = re.compile(rb'"path": ?"[^"]*/([^/"]*)"')
 # For the readers that listed the log before the commit, and are reading its batches.
 _GRACE_S = 1.0
 _RETRY_S = 5.0
@@ -44,10 +50,13 @@ class SinkLog:
 
     def __init__(self, session: SparkSession, folder: Folder) -> None:
         self._session, self._folder = session, folder
+        self._removed = RemovedFiles(folder)
+        self._prefix = path_of(self._url("")) + "/"
 
-    def _batches(self) -> tuple[list[str], list[str]]:
-        """The names of the batches that readers take now, and of the next ones up to a compacted one."""
-        interval, last = open_log(self._session, self._folder).compactInterval(), self.last()
+    def _batches(self, last: int | None = None) -> tuple[list[str], list[str]]:
+        """The names of the batches that readers take now, or took after `last`, and of the next ones up to a compacted one."""
+        interval = open_log(self._session, self._folder).compactInterval()
+        last = self.last() if last is None else last
         first, end = max(0, (last + 1) // interval * interval - 1), ((last + 1) // interval + 1) * interval
         names = [f"{each}.compact" if (each + 1) % interval == 0 else str(each) for each in range(first, end)]
         return names[: last + 1 - first], names[last + 1 - first :]
@@ -66,25 +75,64 @@ class SinkLog:
             found |= {path_of(json.loads(line)["path"]): line for line in content.splitlines()[1:]}
         return found
 
+    def listed(self) -> dict[str, str]:
+        """The URLs of the log's files in its order, by their names relative to the folder."""
+        entries = self._entries(self._batches()[0]) if self._folder.exists(LOG) else {}
+        return {path.removeprefix(self._prefix): json.loads(line)["path"] for path, line in entries.items()}
+
+    def base_names(self, last: int) -> Iterator[bytes]:
+        """The names of the files up to the batch `last`, without folders. A log of any size needs little memory."""
+        with tempfile.TemporaryDirectory(dir=temporary_folder(self._session)) as work:
+            for name in self._batches(last)[0] if last >= 0 else ():
+                self._folder.download(f"{LOG}/{name}", Path(work, name))
+                with Path(work, name).open("rb") as lines:
+                    yield from (unquote_to_bytes(found[1]) for found in map(_BASE_NAME.search, lines) if found)
+
+    def is_exchanging(self) -> bool:
+        """Whether an exchange is under way, or was interrupted."""
+        return self._folder.exists(_NOTE)
+
+    def borrowed_ids(self) -> int:
+        """At most how many batches an unfinished exchange has added, which it will delete again."""
+        note = self._folder.read(_NOTE)
+        return len(json.loads(note)["added"]) if note else 0
+
     def exchange(
-        self, work: str, old: Collection[str], new: Mapping[str, str], fence: Callable[[], None], *, keeps_ids: bool
+        self,
+        work: str,
+        old: Collection[str],
+        new: Mapping[str, str],
+        fence: Callable[[], None],
+        *,
+        keeps_ids: bool,
+        keeps_old: bool = False,
+        rewind: str = "",
     ) -> None:
         """Unlist the files with the URLs `old`, and list the `new` ones, which are moved from their key to their value.
 
         They and the folder `work` are below `STAGED`. With `keeps_ids` the log ends with the same batch afterwards.
+        With `keeps_old` the exchange can be undone, and its record names the `rewind` that makes it.
         """
         folder, (valid, added) = self._folder, self._batches()
         listed = self._entries(valid)
-        for url in old:
-            del listed[path_of(url)]
+        leaving = set(map(path_of, old))
+        positions = {path.removeprefix(self._prefix): at for at, path in enumerate(listed) if path in leaving}
+        change = Change(self.last(), 0 if keeps_ids else len(added), positions, list(new.values()), rewind)
+        for path in leaving:
+            del listed[path]
         lines = [_EMPTY, *listed.values(), *(self._entry(staged, name) for staged, name in new.items())]
         for name in added:
             folder.write(f"{work}/{name}", b"\n".join(lines) if name == added[-1] else _EMPTY)
         files = [*old, *map(self._url, new.values())]
         note = {"version": 1, "files": files, "valid": valid, "added": added if keeps_ids else []}
+        if change_id := self._removed.next_id() if keeps_old else 0:
+            note["change"] = change_id
         fence()
         try:
             self._write(_NOTE, json.dumps(note).encode())
+            if change_id:
+                reach("sink.exchange-noted")
+                self._write(record_name(change_id), change.encoded())
             fence()
             for staged, name in (*((f"{work}/{each}", f"{LOG}/{each}") for each in added[:-1]), *new.items()):
                 folder.move(staged, name)
@@ -113,7 +161,7 @@ class SinkLog:
                 if isinstance(error, Fenced) or (is_damaged and not keeps_ids):
                     raise
                 reason = str(error) if is_damaged else type(error).__name__
-                log.warning("could not finish a backfill's exchange of files; retrying", error=reason)
+                log.warning("could not finish an exchange of files; retrying", error=reason)
                 time.sleep(_RETRY_S)
 
     def finish(self, fence: Callable[[], None] = lambda: None) -> None:
@@ -126,17 +174,17 @@ class SinkLog:
         if (content := folder.read(_NOTE)) is None:
             return
         note = json.loads(content)
+        exchanged = set(map(path_of, note["files"]))
         # Without a log, which someone may have deleted, nothing says which files are surplus.
         if valid := self._batches()[0]:
-            for path in set(map(path_of, note["files"])) - self._entries(valid).keys():
-                folder.delete(path.removeprefix(path_of(self._url("")) + "/"))
+            self._clear(exchanged - self._entries(valid).keys(), note.get("change", 0))
         added = [f"{LOG}/{name}" for name in note["added"]]
         if added and self._is_untouched(added):
             if folder.exists(added[-1]):
                 batches = {
                     name: self._entries([name]) if folder.exists(f"{LOG}/{name}") else None for name in note["valid"]
                 }
-                for name, lines in rewritten(batches, self._entries(note["added"][-1:])):
+                for name, lines in rewritten(batches, self._entries(note["added"][-1:]), exchanged):
                     fence()
                     # Otherwise a crash could leave the new content with the old checksum file.
                     folder.delete(f"{LOG}/{name}")
@@ -148,6 +196,19 @@ class SinkLog:
                 folder.delete(name)
                 reach("reload.in-trim")
         folder.delete(_NOTE)
+
+    def _clear(self, unlisted: Collection[str], change_id: int) -> None:
+        """Take the files with these paths out of the sink: the old ones after a commit, and otherwise the new ones."""
+        names = {path.removeprefix(self._prefix) for path in unlisted}
+        change = self._removed.change(change_id) if change_id else None
+        if change is not None and names == change.removed.keys():
+            in_parallel(lambda name: self._removed.keep(change_id, name), names)
+            return
+        in_parallel(self._folder.delete, names)
+        if change is not None:
+            # Only its empty batches can remain.
+            self._folder.delete(record_name(change_id))
+            self._write(record_name(change_id), Change(change.after, change.ids).encoded())
 
     def _is_untouched(self, added: list[str]) -> bool:
         """Whether no query has written a batch since the exchange began, as a job outside Rollforward may have."""
@@ -169,23 +230,25 @@ class SinkLog:
 
 
 def rewritten(
-    batches: Mapping[str, Mapping[str, bytes] | None], listed: Mapping[str, bytes]
+    batches: Mapping[str, Mapping[str, bytes] | None], listed: Mapping[str, bytes], new: Collection[str]
 ) -> Iterator[tuple[str, list[bytes]]]:
     """The batches to overwrite, in that order and with these lines, so that `batches` list exactly the files `listed`.
 
     A slow reader takes the batches oldest first, and so may see older ones unchanged and newer ones overwritten. A new file
     therefore goes to the first batch with an old file of its folder, or else to the last one. Such a reader then has either
     all new files of a partition, or an old file, which is deleted by then and fails the read. A batch that a crash has
-    lost is None. It takes the place of the last one, so that no file moves to a later batch.
+    lost is None. It takes the place of the last one, so that no file moves to a later batch. All but the
+    `new` files keep their order, on which a rewind relies.
     """
     names = list(batches)
     held = {name: batch or {} for name, batch in batches.items()}
     last = next((name for name in names if batches[name] is None), names[-1])
     first = {dirname(path): name for name in reversed(names) for path in held[name] if path not in listed}
-    missing = sorted(set(listed).difference(*held.values()))
+    present = {path for batch in held.values() for path in batch}
+    missing = {path: first.get(dirname(path), last) if path in new else last for path in listed if path not in present}
     for name in reversed(names):
         paths = [path for path in held[name] if path in listed]
-        paths += (path for path in missing if first.get(dirname(path), last) == name)
+        paths += (path for path, batch in missing.items() if batch == name)
         if batches[name] is None or paths != list(held[name]):
             yield name, [listed[path] for path in paths]
 

@@ -1,0 +1,137 @@
+"""Restores the folder of Spark's file sink.
+
+The sink's log lists its files in the order in which they were written, also once it is compacted. So a mark has only
+their number and a digest of their names. A restore undoes the later changes in that list, takes that many files from its
+beginning, and proceeds only if they have that digest. It is one exchange of `sink_log`, which keeps the last batch id.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import uuid
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from posixpath import basename
+from typing import Any
+
+from pyspark.sql import SparkSession
+
+from pipelines.delivery.base import without_secrets
+from pipelines.delivery.file_log import FileLog, last_planned
+from pipelines.delivery.hadoop import Folder, in_parallel
+from pipelines.delivery.removed_files import REMOVED, Change, RemovedFiles, change_folder, kept_name
+from pipelines.delivery.restore.base import Mark, not_restorable
+from pipelines.delivery.sink_log import STAGED, SinkLog
+from statestore.errors import Unavailable
+from statestore.failpoints import reach
+
+
+@dataclass(frozen=True)
+class _Difference:
+    """The URLs of the files to remove; and the names of those that return, by where they are kept."""
+
+    surplus: list[str]
+    returning: dict[str, str]
+
+
+class FileRestore:
+    """The `Restorable` for the file sink in `folder`."""
+
+    def __init__(self, session: SparkSession, folder: Folder) -> None:
+        self._session = session
+        self._folder = folder
+        self._log = SinkLog(session, folder)
+        self._removed = RemovedFiles(folder)
+
+    def mark(self, identity: str, batch: int | None) -> dict[str, Any]:
+        change_id = self._removed.last_id()
+        was_exchanging = self._log.is_exchanging()
+        last = self._log.last() if batch is None else min(batch, self._log.last())
+        files, digest = _digest(self._log.base_names(last))
+        change = self._removed.change(change_id)
+        is_overtaken = change is not None and last < change.after <= self._log.last()
+        if was_exchanging or is_overtaken or self._log.is_exchanging() or change_id != self._removed.last_id():
+            raise Unavailable("a backfill is changing the sink's files")
+        log_id, claim = self._newest_claim()
+        # The engine's own number of the last batch that the log holds.
+        own = claim["batch"] - (log_id > last) if claim.get("identity") == identity else None
+        return {"files": files, "digest": digest, "last": last, "change": change_id, "batch": own}
+
+    def collect(self, retention_s: float) -> None:
+        self._removed.collect(retention_s)
+
+    def check(self, mark: Mark, owner: str, checkpoint: str | None) -> str:
+        self._difference(mark, checkpoint)
+        return (
+            f"rows written after the point are removed; their files move to {without_secrets(self._folder.url(REMOVED))}, "
+            "where Spark can read them until snapshot_retention_s has passed"
+        )
+
+    def restore(self, mark: Mark, owner: str, checkpoint: str | None, rewind_id: str) -> str:
+        self._log.finish()
+        found = self._difference(mark, checkpoint)
+        if found.surplus or found.returning:
+            work = f"{STAGED}/{uuid.uuid4().hex}"
+            # Copies, because an exchange that does not commit deletes its new files.
+            staged = {kept: f"{work}/files/{name}" for kept, name in found.returning.items()}
+            in_parallel(lambda kept: self._folder.copy(kept, staged[kept]), staged)
+            reach("sink.before-restore")
+            new = {staged[kept]: name for kept, name in found.returning.items()}
+            self._log.exchange(work, found.surplus, new, lambda: None, keeps_ids=True, keeps_old=True, rewind=rewind_id)
+            reach("sink.restored")
+        for change_id, change in self._removed.since(mark["change"]).items():
+            if change.rewind == rewind_id and change.removed:
+                return f"the removed rows are in {without_secrets(self._folder.url(change_folder(change_id)))}"
+        return "no rows had to be removed"
+
+    def _difference(self, mark: Mark, checkpoint: str | None) -> _Difference:
+        last, listed = self._log.last(), self._log.listed()
+        changes = self._removed.since(mark["change"])
+        names = list(listed)
+        for change in reversed(changes.values()):
+            names = change.undone(names)
+        wanted = names[: mark["files"]]
+        if _digest(basename(name).encode() for name in wanted) != (mark["files"], mark["digest"]):
+            raise not_restorable(
+                self._folder.url(),
+                "its log no longer lists the files of that point: it was replaced, the sink's option `retention` has "
+                "shortened it, or the files that a backfill replaced have been collected",
+            )
+        self._require_only_writer(mark, last, changes, checkpoint)
+        kept = {name: kept_name(change_id, name) for change_id, each in changes.items() for name in each.removed}
+        returning = {kept[name]: name for name in wanted if name not in listed}
+        # An unfinished exchange has not moved all its files yet.
+        if not all(in_parallel(lambda at: self._folder.exists(returning[at]) or self._folder.exists(at), returning)):
+            raise not_restorable(self._folder.url(), "files that a backfill has replaced since then were deleted")
+        return _Difference([listed[name] for name in listed.keys() - set(wanted)], returning)
+
+    def _newest_claim(self) -> tuple[int, dict[str, Any]]:
+        return FileLog(self._session, self._folder.url(), self._folder.options).newest_claim()
+
+    def _require_only_writer(
+        self, mark: Mark, last: int, changes: Mapping[int, Change], checkpoint: str | None
+    ) -> None:
+        """Raise `InvalidInput` if the log, which ends at `last`, has more batches than the query can have added."""
+        log_id, claim = self._newest_claim()
+        has_claimed = log_id > mark["last"]
+        if has_claimed and claim["identity"] != mark["identity"]:
+            raise not_restorable(self._folder.url(), "another query has written to it since then", other=claim["owner"])
+        if checkpoint is not None:
+            own = last_planned(self._session, checkpoint)
+        elif has_claimed and mark["batch"] is not None:
+            own = min(log_id, mark["last"] + claim["batch"] - mark["batch"])
+        else:
+            own = max(log_id, mark["last"])
+        exchanged = sum(change.ids for change in changes.values()) + self._log.borrowed_ids()
+        # A running backfill may have returned its ids meanwhile.
+        if min(last, self._log.last()) > own + exchanged:
+            raise not_restorable(self._folder.url(), "another job has written to it since then")
+
+
+def _digest(names: Iterable[bytes]) -> tuple[int, str]:
+    """The number of these names, and a hash of them."""
+    count, digest = 0, hashlib.sha256()
+    for name in names:
+        count += 1
+        digest.update(name + b"\n")
+    return count, digest.hexdigest()[:32]

@@ -1,0 +1,77 @@
+"""What a rewind does to the rows that a query wrote after the restore point."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any
+
+from pipelines.delivery.formats import sink_format
+
+_RESENT = "results are sent again; keys that were written only after the point, and not in the replay, remain"
+_REPEATED = "rows written after the point stay, and the replay writes them a second time"
+_MERGE = "a MERGE that only inserts, or that updates only for a newer time, ignores the corrected rows"
+_NEW_IDS = "the replay has new batch ids, so exactly-once appends, run_once and a MERGE that adds are all repeated"
+
+
+class Effect(StrEnum):
+    """What becomes of the rows."""
+
+    REMOVED = "removed"
+    CORRECTED = "corrected"
+    RESENT = "resent"
+    REPEATED = "repeated"
+
+
+@dataclass(frozen=True)
+class SinkPlan:
+    """A sink's part of a rewind's plan. `text` says the `effect` in words. Nothing here holds a secret."""
+
+    effect: Effect
+    sink: str
+    text: str
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def removes_rows(self) -> bool:
+        """Whether the sink is restored, which also undoes the query's later backfills."""
+        return self.effect is Effect.REMOVED
+
+    @property
+    def needs_allow_repeats(self) -> bool:
+        """Whether the user has to accept that rows come twice."""
+        return self.effect is Effect.REPEATED
+
+    def to_json(self) -> dict[str, Any]:
+        return {"effect": self.effect.value, "sink": self.sink, "text": self.text, "warnings": list(self.warnings)}
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> SinkPlan:
+        return cls(Effect(fields["effect"]), fields["sink"], fields["text"], tuple(fields["warnings"]))
+
+
+def sql_sink_plan(topic: str, *, is_table: bool) -> SinkPlan:
+    """The plan for the result topic of a SQL query."""
+    if is_table:
+        return SinkPlan(Effect.CORRECTED, f"kafka {topic}", "the table's rows are corrected")
+    return SinkPlan(Effect.REPEATED, f"kafka {topic}", _REPEATED)
+
+
+def unrestored_plan(sink: str, output_mode: str, *, is_idempotent: bool, targets: Sequence[str]) -> SinkPlan:
+    """The plan for a script's sink from which nothing is removed.
+
+    sink: as `describe_sink` gives it.
+    is_idempotent: its function is declared so. `targets` are where that was seen to write.
+    """
+    name = sink.partition(" ")[0].lower()
+    if name == "foreachbatch":
+        known = (f"the function is known to write to {', '.join(targets)}",) if targets else ()
+        if is_idempotent:
+            return SinkPlan(Effect.RESENT, sink, _RESENT, (*known, _MERGE))
+        return SinkPlan(Effect.REPEATED, sink, _REPEATED, (*known, _NEW_IDS, _MERGE))
+    if sink_format(name).keeps_last_value and output_mode != "append":
+        return SinkPlan(Effect.RESENT, sink, _RESENT)
+    if output_mode == "complete" and (name == "table" or sink_format(name).is_table):
+        return SinkPlan(Effect.RESENT, sink, "the replay's first batch replaces all rows of the table")
+    return SinkPlan(Effect.REPEATED, sink, _REPEATED)

@@ -1,0 +1,87 @@
+"""The process in which a command calls functions with the Spark session of a stored script.
+
+The arguments name two file descriptors. The first brings the pipeline with the settings, and then the calls. The second
+takes each call's result or error. All are pickled. The process exits when stdin closes.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import sys
+import traceback
+from collections.abc import Callable, Sequence
+
+from pipelines.admin.script_query import FoundQuery
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import PipelineDefinition
+from pipelines.script_runtime.idle_script import IdleScript
+from pipelines.script_runtime.queries.locations import sink_and_state
+from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT
+from pipelines.scripts.spark_state.query import root_cause
+from pipelines.spark import child_process
+from pipelines.spark.errors import SPARK_ERRORS
+from statestore.errors import InvalidInput, RollforwardError, Unavailable
+from statestore.runtime import logs
+
+_OWN_CHECKPOINT = "Spark checkpoint "
+
+
+class _Calls:
+    def __init__(self, row: PipelineDefinition, settings: Settings) -> None:
+        self._row = row
+        self._settings = settings
+        self.idle = IdleScript(row, settings)
+        self._records = {each.name: each for each in self.idle.script.queries}
+        self._failure: RollforwardError | None = None
+
+    def run_script(self) -> None:
+        self._failure = self.idle.run_until(self._records.keys())
+
+    def answer(self, query: str, function: Callable[..., object], arguments: Sequence[object]) -> object:
+        try:
+            return function(self._found(query), *arguments)
+        except RollforwardError as error:
+            return self.idle.masked(error)
+        except (*SPARK_ERRORS, OSError) as error:
+            cause = str(error) if isinstance(error, OSError) else root_cause(error)
+            hint = "remove the cause, and repeat the command"
+            return self.idle.masked(Unavailable("a call to Spark failed", query=query, error=cause, hint=hint))
+
+    def _found(self, query: str) -> FoundQuery:
+        row, settings, started, record = self._row, self._settings, self.idle.started, self._records[query]
+        if query in started:
+            frame, planned = started[query]
+            _, state = sink_and_state(frame.sparkSession, planned, row.name, settings)
+            return FoundQuery(row, settings, record, frame.sparkSession, frame, planned, self._checkpoint(query, state))
+        if self._failure is not None or not started:
+            raise self.idle.explained(self._failure or InvalidInput("the script starts no query", pipeline=row.name))
+        frame, _ = next(reversed(started.values()))
+        checkpoint = self._checkpoint(query, record.current[1])
+        return FoundQuery(row, settings, record, frame.sparkSession, checkpoint=checkpoint)
+
+    def _checkpoint(self, query: str, state: str) -> str | None:
+        """The location of Spark's checkpoint, from the `state` of the query's record."""
+        if state.startswith(DEFAULT_CHECKPOINT):
+            return f"{state.removeprefix(DEFAULT_CHECKPOINT)}/{self._row.deployed_at * 1000:.0f}/{query}"
+        return state.removeprefix(_OWN_CHECKPOINT) if state.startswith(_OWN_CHECKPOINT) else None
+
+
+def main() -> None:
+    """Entry point of the process."""
+    logs.json_to_stderr()
+    requests, replies = os.fdopen(int(sys.argv[1]), "rb"), os.fdopen(int(sys.argv[2]), "wb")
+    for pipe in (requests, replies):
+        os.set_inheritable(pipe.fileno(), False)
+    calls = _Calls(*pickle.load(requests))
+    logs.mask_with(calls.idle.secrets.masked)
+    child_process.end_with_parent(calls.idle.work)
+    try:
+        with logs.only_warnings():
+            calls.run_script()
+            while requests.peek(1):
+                replies.write(pickle.dumps(calls.answer(*pickle.load(requests))))
+                replies.flush()
+    except Exception:
+        logs.write_text(calls.idle.secrets.masked(traceback.format_exc()))
+    child_process.end(calls.idle.work)
