@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperCommand, TyperOption
 
-from pipelines.scripts.deployment.submit_line import ALIASES, OPTIONS, SWITCHES
+from ops.cli.corrected_line import CommandLine
+from ops.terminal.output import note
+from pipelines.scripts.deployment.file_names import is_uri
+from pipelines.scripts.deployment.notices import Notice
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -19,7 +22,7 @@ HELP = "It also takes the options of spark-submit, such as --packages, --conf an
 Module = Annotated[
     str | None, typer.Option("--module", "-m", metavar="NAME", help="Run this module, as `python -m` does, not a file.")
 ]
-_WORDS = "rollforward.submit_line"
+_LINE = "rollforward.submit_line"
 # These are declared for their help, but parsed with the others.
 _DECLARED = ("--py-files", "--files")
 
@@ -31,39 +34,38 @@ class SubmitCommand(TyperCommand):
         """Parse the command's own arguments, and keep the others for `submit_words`."""
         options = [each for each in self.params if isinstance(each, TyperOption)]
         own = {name: not each.is_flag for each in options for name in each.opts if name not in _DECLARED}
-        kept: list[str] = []
-        ctx.meta[_WORDS] = []
-        while args and args[0] != "--":
-            name, has_value, _ = args[0].partition("=")
-            is_sparks = name not in own and ALIASES.get(name, name) in OPTIONS
-            takes_value = name not in SWITCHES if is_sparks else own.get(name, False)
-            count = 2 if takes_value and not has_value else 1
-            (ctx.meta[_WORDS] if is_sparks else kept).extend(args[:count])
-            args = args[count:]
-        return super().parse_args(ctx, [*kept, *args])
+        line = ctx.meta[_LINE] = CommandLine(args, own)
+        kept = [word for part in line.parts if not part.is_sparks for word in part.words]
+        return super().parse_args(ctx, [*kept, *line.rest])
 
 
 def submit_words(ctx: typer.Context) -> list[str]:
     """The options of `spark-submit` that the command was given."""
-    return list(ctx.meta[_WORDS])
+    return [word for part in ctx.meta[_LINE].parts if part.is_sparks for word in part.words]
 
 
 def is_sql(file: str | None, module: str | None) -> bool:
     """Whether the command names a file that is not Python."""
-    if module is not None or file is None or not Path(file).exists() or Path(file).is_dir():
+    if module is not None or file is None or is_uri(file) or not Path(file).exists() or Path(file).is_dir():
         return False
     return not file.lower().endswith(".py") and not _has_python_shebang(Path(file))
 
 
 def launched(request: Request, ctx: typer.Context, file: str | None, module: str | None) -> Request:
     """The request with what it is to run, and with Spark's options. Raises `typer.BadParameter`."""
-    from pipelines.scripts.deployment.launch import with_console_script, with_module, with_submit_line
+    from pipelines.scripts.deployment.launch import with_console_script, with_module, with_script_uri, with_submit_line
 
+    if warning := ctx.meta[_LINE].warning(ctx.info_name):
+        # Shown at once, because a script that lacks its arguments may fail the deploy.
+        note(f"Warning: {warning}.")
+        request = replace(request, notices=(Notice(warning),))
     try:
         request = with_submit_line(request, submit_words(ctx))
         if module is not None:
             # The module's first argument was taken for the file.
             return with_module(replace(request, arguments=() if file is None else (file, *request.arguments)), module)
+        if file is not None and is_uri(file):
+            return with_script_uri(request, file)
     except InvalidInput as error:
         raise typer.BadParameter(str(error)) from None
     if file is None:

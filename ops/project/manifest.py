@@ -12,6 +12,7 @@ from pipelines.config.names import require_name
 from pipelines.config.settings import check_owner
 from pipelines.config.textfiles import read_text
 from pipelines.metastore.schedules import BackfillSchedule, parse_schedule
+from pipelines.scripts.deployment.file_names import is_uri
 from pipelines.scripts.deployment.submit_line import parse_line
 from statestore.errors import InvalidInput
 
@@ -78,7 +79,7 @@ class Entry(_Table):
     @property
     def is_script(self) -> bool:
         """Whether the pipeline is a PySpark script, as opposed to SQL."""
-        return not self.file or self.file.lower().endswith(".py")
+        return not self.file or is_uri(self.file) or self.file.lower().endswith(".py")
 
     def backfill_schedule(self) -> BackfillSchedule | None:
         """Parse this pipeline's backfill schedule; None if it has none. Raises `InvalidInput` for an invalid one."""
@@ -129,7 +130,8 @@ def _entry(folder: Path, table: object) -> Entry:
     parse_line(entry.spark_submit, folder).require_valid()
     if not entry.is_script and (misplaced := entry.model_fields_set & _FOR_SCRIPTS):
         raise InvalidInput(f"a SQL pipeline takes no {', '.join(sorted(misplaced))}")
-    for name in (entry.file, *entry.py_files, *entry.files):
+    script = () if is_uri(entry.file) else (entry.file,)
+    for name in (*script, *entry.py_files, *entry.files):
         if not (folder / name).exists():
             raise InvalidInput("file does not exist", file=folder / name)
     entry.backfill_schedule()

@@ -5,7 +5,6 @@ The script takes over the process, which must exit afterwards. The script's dest
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -20,7 +19,6 @@ from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.compare.case import Case, Run, Trigger
-from pipelines.compare.later_queries import later_start
 from pipelines.compare.offsets import Selection
 from pipelines.compare.read_only import reject_writes
 from pipelines.config.settings import Settings
@@ -100,7 +98,6 @@ class Side(Inspector):
         self._assignment = assignment
         self._on_progress = on_progress
         self._started: list[StartedQuery] = []
-        self._has_late_start = False
         self._has_failed = False
 
     def _inspect(self) -> Inspection | None:
@@ -122,8 +119,6 @@ class Side(Inspector):
             raise
 
     def _start(self, frame: DataFrame, writer: Writer, native: DataStreamWriter) -> LiveQuery:
-        with self._lock:
-            self._has_late_start |= self._paused.is_set()
         try:
             return super()._start(frame, writer, native)
         except Exception as error:
@@ -204,13 +199,8 @@ class Side(Inspector):
     def _outcome(self, cases: Sequence[Case]) -> Outcome:
         if self._rejected is not None:
             raise self._rejected
-        threads = [frame for thread, frame in sys._current_frames().items() if thread != threading.get_ident()]
-        sources = {name: data for name, data in self._collect().contents.items() if name.endswith(".py")}
-        queries_end = any(query.record.is_bounded for query in self._queries.all().values())
-        later = later_start(threads, sources, queries_end=queries_end)
-        if self._has_late_start:
-            later = "it has done so meanwhile"
-        elif self._has_failed:
+        later = self._later_start()
+        if self._has_failed:
             later = "it has failed before its first wait, perhaps because its output is not written"
         return Outcome(tuple(cases), self._settings.bootstrap_servers, later, tuple(self._option_notices))
 

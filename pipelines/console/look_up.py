@@ -9,7 +9,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.reads.expressions import Spark
 from pipelines.reads.readers import RowReader, open_reader
-from pipelines.reads.store_names import instead_of_store, stores_of
+from pipelines.reads.store_names import instead_of_store, store_name, stores_of
 from pipelines.sql.codes import Code
 from pipelines.sql.error import invalid_input
 from statestore.store import Isolation
@@ -45,7 +45,7 @@ class LookUps:
         With `open_windows`, they are the windows that a flow still stores. Raises `InvalidInput` if the pipeline has no
         such table, aggregate or processor.
         """
-        definition, cached = self._registry.pipeline(pipeline), (pipeline, table.lower(), isolation, open_windows)
+        definition, cached = self._registry.pipeline(pipeline), (pipeline, table, isolation, open_windows)
         found = self._tables.get(cached)
         if found is None or found.deployed != definition.queries:
             if len(self._tables) >= _TABLES_MAX:
@@ -59,14 +59,14 @@ class LookUps:
 
     def _table(self, definition: PipelineDefinition, table: str, isolation: Isolation, open_windows: bool) -> _Table:
         stores = stores_of(definition)
-        deployed = stores.get(table.lower())
+        deployed = stores.get(store_name(definition, table))
         if deployed is None:
             raise invalid_input(
                 Code.NOT_QUERYABLE,
                 "pipeline has no such table with a store",
                 table=table,
                 stores=", ".join(stores) or "none",
-                hint=instead_of_store([definition], table.lower()),
+                hint=instead_of_store([definition], table),
             )
         reader = open_reader(
             deployed, self._settings, self._registry, self._spark, isolation=isolation, open_windows=open_windows

@@ -56,7 +56,7 @@ def find_any_store(registry: Registry, store: str) -> DeployedStage:
         pipeline, name = "", store
     known = {f"{row.name}.{own}": each for row in rows for own, each in stores_of(row).items()}
     asked = [row for row in rows if pipeline in ("", row.name)]
-    meant = (f"{row.name}.{_store_name(row, name)}" for row in asked)
+    meant = (f"{row.name}.{store_name(row, name)}" for row in asked)
     found = {full: known[full] for full in meant if full in known}
     # Earlier releases read only aggregations, so a name that they found must keep its meaning.
     older = {full: each for full, each in found.items() if each.sql is not None or aggregate_of(each)}
@@ -73,14 +73,15 @@ def find_any_store(registry: Registry, store: str) -> DeployedStage:
     return next(iter(found.values()))
 
 
-def _store_name(row: PipelineDefinition, given: str) -> str:
+def store_name(row: PipelineDefinition, given: str) -> str:
+    """The name in `stores_of` that a user means, who may give the script's name for a query."""
     return given if given in stores_of(row) else find_query(given, script_names(row.script))
 
 
 def instead_of_store(rows: Iterable[PipelineDefinition], given: str) -> str:
     """What to do about a name that is no store of these pipelines."""
     for row in rows:
-        name = _store_name(row, given)
+        name = store_name(row, given)
         stages = deployed_chains(row).get(name)
         if stages is not None and stages[0].stage.kind == SQL_SINK:
             return f"{name} writes a sink; read its table in the sink, or the SQL table that it copies"

@@ -48,7 +48,6 @@ from pipelines.script_runtime.queries.restarted import RestartedQueries
 from pipelines.scripts.deployment import shared_variables, stored_code, variables
 from pipelines.scripts.deployment.definition import Packages, Script, ScriptFailed
 from pipelines.scripts.deployment.lake_packages import is_lake_package
-from pipelines.scripts.deployment.submit_line import PACKAGES, items
 from pipelines.scripts.deployment.time_zone import TZ, local_zone, use_zone
 from pipelines.spark import jvm
 from pipelines.spark.background import run_in_background, warm_up_in_background
@@ -171,7 +170,7 @@ class ScriptDriver(PipelineDriver):
         archives = program.unpack(bundle, folder)
         context: ScriptContext = ScriptContext(
             *(self._settings, self.name, self._work, self._secrets),
-            jars=lambda packages: self._jars(packages, items(context.submitted.get(PACKAGES, ""))),
+            jars=lambda packages: self._jars(packages, context.given_packages),
             archives=lambda: archives,
             variables=values.keys,
             notice=lambda text: log.warning(str(text)),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,11 @@ from pyspark.sql import SparkSession
 from pipelines.config.settings import Settings
 from pipelines.spark import jvm
 from pipelines.spark.cluster import is_cluster, with_cluster_defaults
+from pipelines.spark.downloads import download
 from pipelines.spark.frames import cloned
 
 SCRIPT_OPTIONS = {"spark.python.daemon.module": "pipelines.script_runtime.hosting.worker_daemon"}
+_JAVA_SCHEMES = ("http:", "https:", "ftp:", "file:", "jar:")
 
 
 def script_conf(settings: Settings, work: Path, jars: Iterable[Path | str], options: Mapping[str, str]) -> SparkConf:
@@ -27,9 +30,16 @@ def script_conf(settings: Settings, work: Path, jars: Iterable[Path | str], opti
     paths = [str(jar) for jar in jars]
     # What spark-submit does with --jars. Doing it here lets the JVM start before the script has named its packages.
     loader = java.Thread.currentThread().getContextClassLoader()
-    for path in paths:
-        loader.addURL(java.java.net.URL(path if "://" in path else Path(path).as_uri() + "/" * Path(path).is_dir()))
     conf = jvm.spark_conf(settings, work, {**SCRIPT_OPTIONS, **options})
+    # Java cannot load a jar from one of Hadoop's file systems, whose connector may be among the other jars.
+    in_hadoop = [path for path in paths if "://" in path and not path.startswith(_JAVA_SCHEMES)]
+    for path in (path for path in paths if path not in in_hadoop):
+        loader.addURL(java.java.net.URL(path if "://" in path else Path(path).as_uri() + "/" * Path(path).is_dir()))
+    for url in in_hadoop:
+        copy = Path(tempfile.mkdtemp(dir=work), Path(url.partition("?")[0]).name).absolute()
+        download(conf, url, copy)
+        loader.addURL(java.java.net.URL(copy.as_uri()))
+        paths[paths.index(url)] = str(copy)
     if is_cluster(settings):
         conf.set("spark.jars", ",".join(paths))
     return with_cluster_defaults(conf, settings)

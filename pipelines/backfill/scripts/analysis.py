@@ -11,7 +11,7 @@ from pyspark.sql import DataFrame
 
 from pipelines.backfill.scripts import lineage
 from pipelines.backfill.scripts.appends import Append, append_of, only_appends
-from pipelines.backfill.scripts.declarations import upsert_keys
+from pipelines.backfill.scripts.declarations import by_query, upsert_keys
 from pipelines.backfill.scripts.function import NotIdempotent, require_idempotent
 from pipelines.backfill.scripts.keyed import Keyed, group_columns, keyed_of
 from pipelines.backfill.scripts.origins import with_origins
@@ -23,10 +23,11 @@ from pipelines.delivery.guarantees import is_callback
 from pipelines.plan.backfills import DESTINATION, FUNCTION, KEYS, NONE, RANGE, BackfillPlan
 from pipelines.plan.destinations import TOPIC, parse_destination
 from pipelines.plan.flow_periods import NoBackfill
+from pipelines.plan.query_lookup import find_query
 from pipelines.scripts.compiler.catalyst import compile_query, jvm
 from pipelines.scripts.compiler.query import CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.compiler.task_counts import planned_tasks
-from pipelines.scripts.deployment.definition import Script
+from pipelines.scripts.deployment.definition import QueryRecord, Script
 from pipelines.scripts.deployment.variables import Secrets
 from statestore.errors import InvalidInput
 
@@ -81,7 +82,16 @@ class ScriptQuery:
     @property
     def upsert_key(self) -> tuple[str, ...] | None:
         """The columns that `--idempotent` names for the query; None if it does not name the query."""
-        return upsert_keys(self.script.idempotent).get(self.name)
+        return by_query(upsert_keys(self.script.idempotent), self._queries).get(self.name)
+
+    @property
+    def destination(self) -> str | None:
+        """What `--backfill-into` names for the query."""
+        return by_query(self.script.destinations, self._queries).get(self.name)
+
+    @property
+    def _queries(self) -> tuple[QueryRecord, ...]:
+        return (*self.script.queries, self.planned.record)
 
     def with_rows(self, *, uses_arrow: bool = True) -> CompiledQuery:
         """The query, compiled so that its last stage gives the rows of its DataFrame. Raises `NoBackfill`."""
@@ -112,7 +122,8 @@ class ScriptQuery:
     def time_names(self, given: Sequence[str]) -> tuple[str, list[str]]:
         """From the values of `--time-column`: the column that is named for this query, and those for any query."""
         pairs = [each.partition("=") for each in given]
-        own = next((column for query, is_own, column in pairs if is_own and query.lower() == self.name), "")
+        names = {each.name: each.query_name for each in self._queries}
+        own = next((column for query, is_own, column in pairs if is_own and find_query(query, names) == self.name), "")
         return own, [column for column, is_own, _ in pairs if not is_own]
 
 
@@ -250,7 +261,7 @@ def _key_positions(query: ScriptQuery, found: Analysis) -> tuple[int, ...]:
 
 def _with_destination(query: ScriptQuery, found: Analysis) -> BackfillPlan:
     """The plan with the query's stored destination, or else with the reason why it cannot have that one."""
-    plan, destination = found.plan, query.script.destinations.get(query.name)
+    plan, destination = found.plan, query.destination
     if destination is None or plan.method == NONE:
         return plan
     compiled = query.planned.compiled
@@ -290,9 +301,10 @@ def require_used(time_columns: Sequence[str], planned: Sequence[PlannedQuery]) -
     Returns a notice for each value that names another query, which the script may start later.
     """
     notices = []
+    names = {each.record.name: each.record.query_name for each in planned}
     for given in time_columns:
         query, is_own, column = given.partition("=")
-        meant = [each.record for each in planned if not is_own or each.record.name == query.lower()]
+        meant = [each.record for each in planned if not is_own or each.record.name == find_query(query, names)]
         if not meant:
             notices.append(f"--time-column names the query {query[:100]}, which the script has not started yet")
         elif not any(each.backfill["time_column"] == (column if is_own else query) for each in meant):

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 
 from pipelines.plan.backfills import FUNCTION
 from pipelines.plan.destinations import parse_destination
+from pipelines.plan.query_lookup import find_query
 from pipelines.scripts.deployment.definition import QueryRecord, Request, Script
 from statestore.errors import InvalidInput
+
+T = TypeVar("T")
 
 
 def upsert_keys(idempotent: Sequence[str]) -> dict[str, tuple[str, ...]]:
@@ -41,22 +44,46 @@ def with_declarations(request: Request, idempotent: Sequence[str] | None, into: 
     return request if into is None else replace(request, destinations=destinations)
 
 
+def by_query(declared: Mapping[str, T], queries: Iterable[QueryRecord]) -> dict[str, T]:
+    """What is declared, by each query's name in the pipeline. Raises `InvalidInput` if its two names have different values."""
+    names = {query.name: query.query_name for query in queries}
+    found: dict[str, T] = {}
+    for given, value in declared.items():
+        if found.setdefault(find_query(given, names), value) != value:
+            raise InvalidInput("an option names a query twice, with different values", query=given[:100])
+    return found
+
+
+def unknown_queries(request: Request, queries: Sequence[QueryRecord]) -> list[str]:
+    """Each option of the request that names none of these queries, with that name."""
+    names = {query.name: query.query_name for query in queries}
+    named: dict[str, Iterable[str]] = {
+        "--idempotent": upsert_keys(request.idempotent or ()),
+        "--backfill-into": request.destinations or (),
+        "--time-column": [each.partition("=")[0] for each in request.time_columns if "=" in each],
+    }
+    return [
+        f"{option} {name[:100]}" for option in named for name in named[option] if find_query(name, names) not in names
+    ]
+
+
 def require_declared(script: Script, queries: Sequence[QueryRecord]) -> list[str]:
     """Raise `InvalidInput` if a query cannot be backfilled as declared. Returns notices about the declarations."""
-    _require_distinct(script.destinations, queries)
+    destinations = by_query(script.destinations, queries)
+    _require_distinct(destinations, queries)
     plans = {query.name: query.backfill for query in queries}
-    keys = upsert_keys(script.idempotent)
+    keys = by_query(upsert_keys(script.idempotent), queries)
     for name in plans.keys() & keys.keys():
-        if name in script.destinations:
+        if name in destinations:
             raise InvalidInput("a query takes --idempotent or --backfill-into, not both", query=name)
         if plans[name]["method"] != FUNCTION:
             raise _rejected("--idempotent", name, plans[name]["reason"] or "it is corrected in place without that")
-    for name in plans.keys() & script.destinations.keys():
+    for name in plans.keys() & destinations.keys():
         if not plans[name].get("destination"):
             raise _rejected("--backfill-into", name, plans[name]["reason"])
     unseen = [
         f"the backfill of {name[:100]} is declared, but the script has started only {', '.join(plans)}"
-        for name in (*keys, *script.destinations)
+        for name in (*keys, *destinations)
         if name not in plans
     ]
     return [*(_what_is_sent(name, plans[name]) for name in keys if name in plans), *unseen]

@@ -17,11 +17,12 @@ from pipelines.script_runtime.hosting import service_environment, workers
 from pipelines.scripts.deployment.definition import Packages
 from pipelines.scripts.deployment.lake_packages import replace_other_builds, require_built_for_spark
 from pipelines.scripts.deployment.notices import Notice, ignored
-from pipelines.scripts.deployment.spark_options import SparkOptions, sort_options
+from pipelines.scripts.deployment.spark_options import SparkOptions, sort_options, with_replacements
 from pipelines.scripts.deployment.submit_line import (
     AT_LAUNCH,
     FILES,
     JAVA_OPTIONS,
+    PACKAGES,
     PY_FILES,
     combined,
     items,
@@ -74,6 +75,16 @@ class ScriptContext:
         # The launch line's properties with those of PYSPARK_SUBMIT_ARGS, and the properties files that the latter names.
         self.submitted = dict(options)
         self.files: list[Path] = []
+        self._line = options
+        # The properties of the line and the code, before any package is replaced.
+        self.asked: dict[str, str] = {}
+
+    @property
+    def given_packages(self) -> list[str]:
+        """The packages of the launch line, of PYSPARK_SUBMIT_ARGS and of the setting `spark_conf`."""
+        return [
+            each for given in (self.submitted, self._settings.spark_conf) for each in items(given.get(PACKAGES, ""))
+        ]
 
     def launch_jvm(self, options: Mapping[str, str]) -> None:
         """Launch the JVM unless it runs."""
@@ -99,15 +110,19 @@ class ScriptContext:
     def conf(self, asked: Mapping[str, str]) -> SparkConf:
         """The Spark configuration for a context that the script creates with these options. Raises `InvalidInput`."""
         self._read_submit_args()
-        asked = combined(self.submitted, asked)
+        asked = self.asked = combined(self.submitted, asked)
         self._secrets.learn(asked)
         service = dict(jvm.spark_conf(self._settings, self._work, SCRIPT_OPTIONS).getAll())
         # A `SparkConf` that is made after the JVM has started includes the service's values.
         service["spark.submit.deployMode"] = "client"
-        wanted = sort_options({name: value for name, value in asked.items() if value != service.get(name)}, service)
+        asked = {name: value for name, value in asked.items() if value != service.get(name)}
+        replaced: list[str] = []
+        for preferred in (self._line, self.submitted, self._settings.spark_conf):
+            asked = with_replacements(asked, preferred, replaced)
+        wanted = sort_options(asked, service)
         jars = self._resolved(wanted)
         self.packages = wanted.packages
-        for notice in (*wanted.notices, *self._other_notices(wanted)):
+        for notice in (*replaced, *wanted.notices, *self._other_notices(wanted)):
             self._notice(notice)
         # Ours is deleted with the driver's other files. Tables must outlive it, as they do with Spark's default.
         options = {"spark.sql.warehouse.dir": str(Path("spark-warehouse").absolute()), **wanted.options}

@@ -137,6 +137,7 @@ def collect(
     imported: Iterable[str] = (),
     entry: str = "",
     legacy: bool = False,
+    given: Mapping[Path, bytes] | None = None,
 ) -> Bundle:
     """The script with every module that it can import from `search_path`, except installed ones.
 
@@ -144,19 +145,25 @@ def collect(
     dynamically. A package is stored whole, with its data files if the code reads package resources. Raises `InvalidInput`.
 
     legacy: choose the files as earlier releases did, with `--target` libraries and without data files.
+    given: the contents of those named files that are not on disk.
     """
-    contents, origins = {MAIN: _source_of(entry) if entry else _read(script)}, {}
+    given = given or {}
+
+    def read_named(path: Path) -> bytes:
+        return given[path] if path in given else read_file(path)
+
+    contents, origins = {MAIN: _source_of(entry) if entry else read_named(script)}, {}
     for path in py_files:
         if path.suffix not in (".py", ".zip", ".egg", ".whl"):
             raise InvalidInput("--py-files takes .py, .zip, .egg and .whl files", file=path)
-        contents[path.name if path.suffix == ".py" else PY_FILES + path.name] = _read(path)
+        contents[path.name if path.suffix == ".py" else PY_FILES + path.name] = read_named(path)
         if path.suffix == ".py":
             origins[path.stem] = str(path.parent)
     for path in files:
         base = script.parent if path.is_relative_to(script.parent) else path.parent
         for each in sorted(path.rglob("*")) if path.is_dir() else [path]:
             if not each.is_dir():
-                contents[FILES + each.relative_to(base).as_posix()] = _read(each)
+                contents[FILES + each.relative_to(base).as_posix()] = read_named(each)
     folders = [str(Path(folder).resolve()) for folder in search_path]
     waiting = [*imported, *(name for file, data in contents.items() if file.endswith(".py") for name in _imports(data))]
     seen, libraries, packages = set(origins), list[str](), list[Path]()
@@ -171,7 +178,7 @@ def collect(
                 continue
             for path in sorted(location.rglob("*.py")) if location.is_dir() else [location]:
                 if path.suffix == ".py" and path.is_file():
-                    data = contents[path.relative_to(location.parent).as_posix()] = _read(path)
+                    data = contents[path.relative_to(location.parent).as_posix()] = read_file(path)
                     origins[name] = str(location.parent)
                     waiting += _imports(data)
             if name in origins and location.is_dir():
@@ -187,7 +194,9 @@ def collect(
             hint=f"rename it; {', '.join(OUR_PACKAGES)} are taken",
         )
     sources = {path.name: str(path) for path in files if not path.is_relative_to(script.parent)}
-    nested = [path.relative_to(script.parent) for path in files if script.parent in path.parents[1:] and path.is_file()]
+    nested = [
+        path.relative_to(script.parent) for path in files if script.parent in path.parents[1:] and not path.is_dir()
+    ]
     return Bundle(
         *(contents, tuple(arguments), str(script), str(Path.cwd()), origins, tuple(dict.fromkeys(libraries)), sources),
         entry=entry,
@@ -242,7 +251,10 @@ def _imports(source: bytes) -> Iterator[str]:
             yield node.module
 
 
-def _read(path: Path) -> bytes:
+def read_file(path: Path) -> bytes:
+    """The contents of a file to store. Raises `InvalidInput` for a folder, and for a file that is far too large."""
+    if path.is_dir():
+        raise InvalidInput("a file is needed, but this is a folder", name=path.name)
     # Text compresses about tenfold at best.
     if path.stat().st_size > 16 * BYTES_MAX:
         raise _too_large(path)

@@ -13,7 +13,9 @@ import pyspark
 
 from pipelines.config import urls
 from pipelines.scripts.deployment.definition import Packages
+from pipelines.scripts.deployment.file_names import local_path
 from pipelines.scripts.deployment.notices import ignored
+from pipelines.scripts.deployment.submit_line import PACKAGES
 from pipelines.spark_compat import DELTA_VERSION
 from statestore.errors import InvalidInput
 
@@ -39,6 +41,7 @@ _SERVICE = re.compile(
     r"spark\.(master|remote|api\.mode|submit\.deployMode|speculation|task\.maxFailures|scheduler\.mode|local\.dir"
     r"|driver\.(host|bindAddress|defaultJavaOptions)|ui\.enabled|pyspark\.(driver\.)?python|python\.daemon\.module)"
 )
+_ON_THE_LINE = "; with --packages, it replaces the one in the code"
 _JAR_LISTS = ("spark.jars", "spark.driver.extraClassPath", "spark.executor.extraClassPath")
 _PACKAGE_LISTS = ("spark.jars.packages", "spark.jars.repositories", "spark.jars.excludes")
 
@@ -85,6 +88,24 @@ def sort_options(asked: Mapping[str, str], service: Mapping[str, str]) -> SparkO
     return found
 
 
+def with_replacements(asked: Mapping[str, str], preferred: Mapping[str, str], notices: list[str]) -> dict[str, str]:
+    """The properties with each package replaced by the one of its name in `preferred`, whatever their Scala versions."""
+    theirs = _items(preferred, PACKAGES)
+    by_name = {_package_name(each): each for each in theirs}
+    chosen = {old: old if old in theirs else by_name.get(_package_name(old), old) for old in _items(asked, PACKAGES)}
+    notices += [f"{old} is replaced by {new}" for old, new in chosen.items() if old != new]
+    return {**asked, PACKAGES: ",".join(dict.fromkeys(chosen.values()))} if chosen else dict(asked)
+
+
+def _package_name(coordinate: str) -> str:
+    return re.sub(r"_(2\.1\d|3)(?=$|-)", "", coordinate.rpartition(":")[0])
+
+
+def named_jars(asked: Mapping[str, str]) -> list[str]:
+    """The coordinates, paths and URLs of all packages and jars in these properties."""
+    return [each for name in (PACKAGES, *_JAR_LISTS) for each in _items(asked, name)]
+
+
 def _items(asked: Mapping[str, str], name: str) -> tuple[str, ...]:
     separator = r"[,:](?!/{2})" if name.endswith("ClassPath") else ","
     return tuple(filter(None, (each.strip() for each in re.split(separator, asked.get(name, "")))))
@@ -108,7 +129,9 @@ def _package(coordinate: str, notices: list[str]) -> str | None:
             "org.apache.spark": f"{group}:{name}:{_SPARK}",
             "io.delta": DELTA_PACKAGE,
         }
-        raise _other_scala(coordinate, right.get(group, f"{group}:{name}, in a release for Spark {_SPARK_LINE}"))
+        raise _other_scala(
+            coordinate, right.get(group, f"{group}:{name}, in a release for Spark {_SPARK_LINE}") + _ON_THE_LINE
+        )
     if (group, name) == ("org.apache.hadoop", "hadoop-aws") and version != (hadoop := _hadoop_version()):
         notices.append(f"{coordinate} is replaced by version {hadoop}, which matches Spark's Hadoop")
         return f"{group}:{name}:{hadoop}"
@@ -147,7 +170,7 @@ def _hadoop_version() -> str:
 
 def _jars(asked: Mapping[str, str], notices: list[str]) -> Iterator[str]:
     for entry in (entry for name in _JAR_LISTS for entry in _items(asked, name)):
-        path = re.sub(r"^(file|local):(//)?", "", entry)
+        path = local_path(entry)
         is_remote = "://" in path
         for jar in sorted(glob(path)) if "*" in path and not is_remote else [path]:
             # Ivy puts the group before the name of a jar that it has downloaded.

@@ -7,6 +7,7 @@ a value, which may be a secret.
 from __future__ import annotations
 
 import os
+import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -65,6 +66,7 @@ _REJECTED = {
 ALIASES = {"-c": "--conf", "-v": "--verbose"}
 SWITCHES = ("--supervise", "--load-spark-defaults", "--verbose", "--version")
 OPTIONS = ("--conf", "--properties-file", "--extra-properties-file", *_LISTS, *_VALUES, *_IGNORED, *_REJECTED)
+_PROPERTY = re.compile(r"[a-z][a-z0-9]*(\.[\w-]+)+|[a-z]{1,5}")
 _SHELL = "pyspark-shell"
 _PROPERTIES_BYTES_MAX = 1024 * 1024
 
@@ -114,7 +116,22 @@ def parse_line(line: str | Iterable[str], directory: Path) -> SubmitLine:
             found.errors.append(InvalidInput("--conf takes NAME=VALUE", hint="the script's own arguments follow --"))
     found.options |= {name: ",".join(given[option]) for option, name in _LISTS.items() if given[option]}
     found.options |= {name: given[option][-1] for option, name in _VALUES.items() if given[option]}
+    if dropped := ", ".join(shown_property(name) for name in found.options if is_dropped(name)):
+        found.notices.append(
+            f"Spark drops properties whose names do not begin with `spark.`, but here the session gets them: {dropped}. "
+            "Remove them, or write one that is meant for Hadoop as spark.hadoop.NAME"
+        )
     return found
+
+
+def is_dropped(name: str) -> bool:
+    """Whether `spark-submit` leaves this property out of the session."""
+    return not name.startswith("spark.")
+
+
+def shown_property(name: str) -> str:
+    """A property's name for a message. What does not look like one may be a stray line of a secret."""
+    return name if _PROPERTY.fullmatch(name) else "..."
 
 
 def combined(submitted: Mapping[str, str], in_code: Mapping[str, str]) -> dict[str, str]:

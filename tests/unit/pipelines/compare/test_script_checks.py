@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 
 from ops.cli.main import app
 from ops.scripts.compare import _isolated
-from pipelines.compare.later_queries import later_start
 from pipelines.config.settings import Settings
+from pipelines.script_runtime.hosting.later_queries import later_start
 from pipelines.script_runtime.queries.live import Queries
 
 STEPS = "def copy(*_): writer.start(); wait()\ndef totals(*_): writer.start(); wait()\n"

@@ -1,6 +1,6 @@
 """Finds out whether a script that is held at its first wait might start another query after it.
 
-Such a query is not compared, so the comparison must not pass. The rest of the script is not run to find out, because it
+Such a query is not compared, and an option may name it. The rest of the script is not run to find out, because it
 would act as if its queries had written their results. The answer comes from its source code, and errs towards yes.
 """
 
