@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
+from pipelines.scripts.deployment.file_names import is_uri
 from ops.actions.earliest import check_start
 from ops.actions.replace import current_body, is_switching, sql_file_changes, switch_driver
 from ops.machine.environment import Progress
@@ -22,7 +23,7 @@ from pipelines.metastore.statement import describe_pipeline, schedule_backfill
 from pipelines.metastore.timing_warnings import deploy_warnings
 from pipelines.plan.replacement import QueryChange
 from pipelines.scripts.deployment.definition import Request
-from pipelines.scripts.deployment.launch import with_console_script, with_module, with_submit_line
+from pipelines.scripts.deployment.launch import with_console_script, with_module, with_script_uri, with_submit_line
 from pipelines.sql.planner.pipeline import notices_of
 from statestore.errors import InvalidInput
 
@@ -126,6 +127,8 @@ def _request(folder: Path, name: str, entry: Entry, replace: bool) -> Request:
     )
     request = with_declarations(request, entry.idempotent, list(map("=".join, entry.backfill_into.items())))
     request = with_submit_line(request, entry.spark_submit)
+    if is_uri(entry.file):
+        return with_script_uri(request, entry.file)
     if not entry.console_script:
         return with_module(request, entry.module) if entry.module else request
     if installed := with_console_script(request, entry.console_script):

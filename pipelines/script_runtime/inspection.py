@@ -18,8 +18,10 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
+from pipelines.script_runtime.hosting.later_queries import later_start
+from pipelines.scripts.deployment.older_spark import ANSI, ansi_notice
 from pipelines.backfill.scripts.analysis import ScriptQuery, require_used, with_backfill
-from pipelines.backfill.scripts.declarations import require_declared
+from pipelines.backfill.scripts.declarations import require_declared, unknown_queries
 from pipelines.config.cores import spark_cores
 from pipelines.config.names import spark_folder
 from pipelines.config.settings import Settings
@@ -121,6 +123,7 @@ class Inspector:
         self._steps: dict[str, str] = {}
         self._obstacles: dict[str, str] = {}
         self._cores = 0
+        self._has_late_start = False
         self._rejected: RollforwardError | None = None
         self._first: tuple[Bundle, Script, Planner] | None = None
         self._files = ProjectFiles(request, deployed, settings.home, self.work)
@@ -153,6 +156,9 @@ class Inspector:
                 file=self._request.script,
                 hint="it must call writeStream.start() or toTable(); its output is above",
             )
+        # An earlier release may have accepted what a revert brings back.
+        if error is None and self._request.stored is None:
+            self._require_named_queries()
         self._notices += require_used(self._request.time_columns, self._planned)
         self._notices += require_declared(self._first[1], [each.record for each in self._planned])
         try:
@@ -180,6 +186,22 @@ class Inspector:
         return Inspection(
             script, stages, bundle.packed(), values, tuple(notices), self._steps, imports, self._obstacles
         )
+
+    def _require_named_queries(self) -> None:
+        """Raise `InvalidInput` if an option names a query that the script has not started, and cannot start later."""
+        earlier = self._deployed.queries if self._deployed and not self._request.replaces else ()
+        queries = [*earlier, *(each.record for each in self._planned)]
+        if (unknown := unknown_queries(self._request, queries)) and not self._later_start():
+            names = ", ".join(dict.fromkeys(query.query_name or query.name for query in queries))
+            raise InvalidInput("the script has no such query", given=", ".join(unknown), hint=f"choose from: {names}")
+
+    def _later_start(self) -> str:
+        """Where or why the paused script may start another query; empty if it cannot."""
+        threads = [frame for thread, frame in sys._current_frames().items() if thread != threading.get_ident()]
+        sources = {name: data for name, data in self._collect().contents.items() if name.endswith(".py")}
+        queries_end = any(query.record.is_bounded for query in self._queries.all().values())
+        later = later_start(threads, sources, queries_end=queries_end)
+        return "it has done so meanwhile" if self._has_late_start else later
 
     def _main(self) -> None:
         request = self._request
@@ -250,6 +272,7 @@ class Inspector:
 
     def _start(self, frame: DataFrame, writer: Writer, _native: DataStreamWriter) -> LiveQuery:
         with self._lock:
+            self._has_late_start |= self._paused.is_set()
             if not self._paused.is_set():
                 try:
                     return self._plan(frame, writer)
@@ -286,6 +309,8 @@ class Inspector:
         unreachable = unreachable_notices(planned.record.name, servers, self._settings)
         self._notices += [notice.masked(self._secrets.masked) for notice in unreachable]
         self._notices += self._kafka_advice(frame, writer)
+        if frame.sparkSession.conf.get(ANSI, None) is None and (ansi := ansi_notice(self._context.asked)):
+            self._option_notices.append(ansi)
         live = LiveQuery(self._queries, planned.record, writer.query_name, planned.record.name)
         self._queries.add(live)
         return live

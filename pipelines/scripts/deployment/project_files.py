@@ -62,7 +62,8 @@ class ProjectFiles:
                 notices.append(f"{entry} is not stored; other machines need it too")
 
         module, is_function, _ = request.entry.partition(":")
-        if not is_function:
+        # The modules of the working directory are not those of a downloaded script.
+        if not is_function and request.script not in request.contents:
             sys.path.insert(0, str(request.script.parent))
         if module:
             # An editable install may be on no path.
@@ -92,6 +93,7 @@ class ProjectFiles:
             files=request.files,
             imported=[name for name in sys.modules.copy() if name not in self._loaded and "." not in name],
             entry=request.entry,
+            given=request.contents,
         )
         bundle = collected(py_files=(*request.py_files, *self._archives), files=(*request.files, *properties_files))
         # An unchanged script that an earlier release deployed must still count as unchanged.
