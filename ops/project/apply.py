@@ -6,7 +6,6 @@ import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
-from pipelines.scripts.deployment.file_names import is_uri
 from ops.actions.earliest import check_start
 from ops.actions.replace import current_body, is_switching, sql_file_changes, switch_driver
 from ops.machine.environment import Progress
@@ -23,6 +22,7 @@ from pipelines.metastore.statement import describe_pipeline, schedule_backfill
 from pipelines.metastore.timing_warnings import deploy_warnings
 from pipelines.plan.replacement import QueryChange
 from pipelines.scripts.deployment.definition import Request
+from pipelines.scripts.deployment.file_names import is_uri
 from pipelines.scripts.deployment.launch import with_console_script, with_module, with_script_uri, with_submit_line
 from pipelines.sql.planner.pipeline import notices_of
 from statestore.errors import InvalidInput

@@ -18,8 +18,6 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
-from pipelines.script_runtime.hosting.later_queries import later_start
-from pipelines.scripts.deployment.older_spark import ANSI, ansi_notice
 from pipelines.backfill.scripts.analysis import ScriptQuery, require_used, with_backfill
 from pipelines.backfill.scripts.declarations import require_declared, unknown_queries
 from pipelines.config.cores import spark_cores
@@ -33,6 +31,7 @@ from pipelines.script_runtime.hosting.context import ScriptContext
 from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.script_runtime.hosting.host import Host
 from pipelines.script_runtime.hosting.intercept import intercept_process, intercept_queries
+from pipelines.script_runtime.hosting.later_queries import later_start
 from pipelines.script_runtime.hosting.restarts import overwrite_notices, require_restartable
 from pipelines.script_runtime.hosting.spark_guard import guard_jvm
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
@@ -54,6 +53,7 @@ from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT, Inspecti
 from pipelines.scripts.deployment.java_kafka import equivalent_settings
 from pipelines.scripts.deployment.libraries import is_installed
 from pipelines.scripts.deployment.missing_packages import require_delta
+from pipelines.scripts.deployment.older_spark import ANSI, ansi_notice
 from pipelines.scripts.deployment.other_brokers import unreachable_notices
 from pipelines.scripts.deployment.project_files import ProjectFiles
 from pipelines.scripts.deployment.repositories import labelled_urls, with_labels

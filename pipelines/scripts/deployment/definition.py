@@ -284,8 +284,8 @@ class Request:
 
     `directory` is the script's working directory; None for this process's. `entry` and `options` are as in a `Bundle`,
     and `notices` are those about the launch line. `idempotent` and `destinations` are as in a `Script`; None keeps the
-    deployed ones. `remote` has the URL of each path that is still to be downloaded, and `renamed` the files that were
-    given as `FILE#NAME`, by that name.
+    deployed ones. `remote` has the URL of each path that is still to be downloaded, and `contents` the files that are
+    not on disk at their paths: those that were downloaded, or renamed with `FILE#NAME`.
     """
 
     pipeline: str
@@ -310,7 +310,7 @@ class Request:
     reverts_to: int | None = None
     keeps_revert: bool = False
     remote: Mapping[Path, str] = field(default_factory=dict, repr=False)
-    renamed: Mapping[str, Path] = field(default_factory=dict)
+    contents: Mapping[Path, bytes] = field(default_factory=dict, repr=False)
 
 
 @dataclass(frozen=True)
