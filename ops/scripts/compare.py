@@ -21,6 +21,7 @@ from infra.broker import Broker
 from infra.java import find_java
 from ops.machine.environment import Progress, cache_folder
 from ops.machine.jvm_output import filtered_stderr
+from ops.scripts.download import with_downloads
 from ops.terminal.output import note
 from pipelines.compare.case import Case
 from pipelines.compare.inputs import input_records
@@ -71,6 +72,7 @@ class Comparison:
 
 def compare_script(request: Request, selection: Selection, settings: Settings, on_progress: Progress) -> Comparison:
     """Compare the script's queries. Its output goes to stderr. Raises `RollforwardError` if the script itself fails."""
+    request = with_downloads(request, settings)
     with _scratch_folder(settings.home) as folder:
         source = _isolated(settings, folder / "spark", "bootstrap_servers", "kafka", "kafka_aliases")
         assignment = Assignment(request, selection, source, folder / "checkpoints", on_cluster=is_cluster(settings))

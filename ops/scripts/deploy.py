@@ -18,6 +18,7 @@ from ops.actions.replace import current_body
 from ops.drivers.driver_status import is_alive
 from ops.machine.environment import Progress, driver_environment, with_spark
 from ops.machine.jvm_output import filtered_stderr
+from ops.scripts.download import with_downloads
 from ops.scripts.spark_state import Imported, import_state
 from pipelines.config.names import require_name
 from pipelines.config.settings import Settings
@@ -203,6 +204,7 @@ def _inspect(request: Request, settings: Settings, registry: Registry, spool: IO
         stored, waiting = stored | retired_stages(body), awaiting_state(all_entries(body))
     if deployed is not None:
         require_readable_state(deployed, chain.from_iterable(stored.values()))
+    request = with_downloads(request, settings)
     descriptor = None if spool is None else spool.fileno()
     saved = {} if deployed is None else _saved_variables(settings, request.pipeline, deployed)
     if deployed is not None and not deployed.time_zone:
