@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from ops.machine.environment import interpreter_environment
-from ops.scripts.jvm_output import filtered_stderr
+from ops.machine.jvm_output import filtered_stderr
 from pipelines.config.settings import Settings
 from pipelines.scripts.deployment.bundle import read_file
 from pipelines.scripts.deployment.definition import Request
