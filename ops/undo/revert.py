@@ -16,15 +16,16 @@ from ops.scripts.deploy import dry_run_script, register_script
 from ops.scripts.stored_request import stored_request
 from pipelines.config.settings import Settings
 from pipelines.metastore.command import CODE
-from pipelines.metastore.decide import decide
+from pipelines.metastore.decide import decide_by_kind
 from pipelines.metastore.deploy import KafkaResources
 from pipelines.metastore.embedded import execute, require_current
 from pipelines.metastore.pipeline_body import StageEntry, StateTopicIds
 from pipelines.metastore.projection import Snapshot
-from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.registry import PipelineDefinition, Registry, definition_of
 from pipelines.metastore.relations import SnapshotCatalogue
 from pipelines.metastore.revisions import Revision, code_name
 from pipelines.metastore.statement import Job, Statement, deploy_job, deploy_script
+from pipelines.metastore.validate import PIPELINE
 from pipelines.plan import Query
 from pipelines.plan.replacement import QueryChange
 from pipelines.plan.stage import Stage, stage_of
@@ -35,7 +36,10 @@ from statestore.errors import InvalidInput
 
 @dataclass(frozen=True)
 class RevertPlan:
-    """A checked revert of the pipeline `row` to the code of `target`. It deploys either `sql` or `script`."""
+    """A checked revert of the pipeline `row` to the code of `target`. It deploys either `sql` or `script`.
+
+    `after` is the definition that results, if the revert is needed. Stages that it adds have no topic ids yet.
+    """
 
     row: PipelineDefinition
     target: Revision
@@ -43,6 +47,7 @@ class RevertPlan:
     notices: tuple[str, ...] = ()
     sql: str = field(default="", repr=False)
     script: tuple[Request, Inspection] | None = field(default=None, repr=False)
+    after: PipelineDefinition | None = field(default=None, repr=False)
 
     @property
     def is_needed(self) -> bool:
@@ -97,8 +102,9 @@ def plan_revert(
         notices = tuple(map(str, merged(tuple(dict.fromkeys(found.notices)))))
         plan = replace(plan, script=(request, found), changes=tuple(changes), notices=notices)
     with registry.engine.connect() as connection:
-        decide(_statement(plan), Snapshot(connection), _ReadOnlyResources(settings))
-    return plan
+        accepted = decide_by_kind(_statement(plan), Snapshot(connection), _ReadOnlyResources(settings))
+    body = next((change.body for change in accepted.changes if change.kind == PIPELINE), None)
+    return plan if body is None else replace(plan, after=definition_of(pipeline, body, None))
 
 
 def store_revert(settings: Settings, registry: Registry, plan: RevertPlan) -> PipelineDefinition:

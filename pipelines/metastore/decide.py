@@ -66,12 +66,13 @@ from pipelines.sql.type_names import named_type
 def decide(statement: Statement, snapshot: Definitions, resources: ExternalResources) -> Accepted:
     """Validate a statement of any kind and return its changes. Raises `SqlError`, `InvalidInput` or `InvalidConfig`."""
     require_allowed(statement, snapshot)
-    accepted = _by_kind(statement, snapshot, resources)
+    accepted = decide_by_kind(statement, snapshot, resources)
     require_allowed(statement, snapshot, accepted)
     return accepted
 
 
-def _by_kind(statement: Statement, snapshot: Definitions, resources: ExternalResources) -> Accepted:
+def decide_by_kind(statement: Statement, snapshot: Definitions, resources: ExternalResources) -> Accepted:
+    """Like `decide`, but as if no rewind were unfinished."""
     if statement.rewind is not None:
         return decide_rewind(statement.pipeline, statement.rewind, snapshot)
     if statement.job is not None:

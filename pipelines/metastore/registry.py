@@ -218,7 +218,9 @@ class Registry:
         with reading(self.engine) as session:
             snapshot = Snapshot(session.connection())
             desired = snapshot.all(DESIRED)
-            return [_definition(name, body, desired.get(name)) for name, body in snapshot.all(PIPELINE, among).items()]
+            return [
+                definition_of(name, body, desired.get(name)) for name, body in snapshot.all(PIPELINE, among).items()
+            ]
 
     def pipeline_names(self) -> list[str]:
         """The names of all pipelines. Works even if a definition is unreadable."""
@@ -237,7 +239,7 @@ class Registry:
         with reading(self.engine) as session:
             snapshot = Snapshot(session.connection())
             body = find_body(snapshot, name)
-            return None if body is None else _definition(name, body, snapshot.get(DESIRED, name))
+            return None if body is None else definition_of(name, body, snapshot.get(DESIRED, name))
 
     def desires(self) -> dict[str, str]:
         """The desired state of every pipeline, by name."""
@@ -542,7 +544,8 @@ def _start_time(now: float, deployed_at: float) -> float:
     return max(now, deployed_at - max(0.0, deployed_at - now) / _AHEAD)
 
 
-def _definition(name: str, body: PipelineBody, desired: dict[str, Any] | None) -> PipelineDefinition:
+def definition_of(name: str, body: PipelineBody, desired: dict[str, Any] | None) -> PipelineDefinition:
+    """The pipeline that has this stored definition and desired state."""
     desired = desired or {}
     return PipelineDefinition(
         name=name,

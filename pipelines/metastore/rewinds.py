@@ -16,7 +16,7 @@ from typing import Any, TypedDict
 
 from pipelines.metastore.command import put
 from pipelines.metastore.pipeline_body import revision_of
-from pipelines.metastore.statement import BEGIN, FAIL, GENERATION, PLAN, START, RewindStep, Statement
+from pipelines.metastore.statement import ADD_QUERY, BEGIN, FAIL, GENERATION, PLAN, START, RewindStep, Statement
 from pipelines.metastore.validate import (
     DESIRED,
     NEXT,
@@ -98,7 +98,7 @@ def require_allowed(statement: Statement, snapshot: Definitions, accepted: Accep
     """Raise `InvalidInput` if the statement starts or redefines a pipeline whose rewind is unfinished.
 
     Call it before validation, which may create topics, and again with the `accepted` changes, which show what a deploy
-    or a SQL statement affects. A rewind's own revert is allowed.
+    or a SQL statement affects.
     """
     if accepted is None:
         affected = [statement.pipeline] if statement.kind in (START, GENERATION) else []
@@ -106,5 +106,12 @@ def require_allowed(statement: Statement, snapshot: Definitions, accepted: Accep
         affected = [change.name for change in accepted.changes if change.op == "put" and change.kind == PIPELINE]
     for pipeline in affected:
         rewind = (snapshot.get(DESIRED, pipeline) or {}).get(REWIND)
-        if rewind is not None:
+        if rewind is not None and not _is_part_of(rewind, statement):
             raise unfinished_error(pipeline)
+
+
+def _is_part_of(rewind: UnfinishedRewind, statement: Statement) -> bool:
+    """Whether the statement is the plan's revert, or a report of the driver that is being stopped."""
+    if rewind["plan"] is None:
+        return statement.kind == ADD_QUERY
+    return statement.reverts_to is not None and statement.reverts_to == rewind["plan"]["reverts_to"]
