@@ -29,7 +29,7 @@ class Metastore:
             travel()
             self._definitions |= {(change.kind, change.name): change.body for change in accepted.changes}
             self.body = self.get(PIPELINE, NAME)
-            self.row = registry._definition(NAME, self.body, self.get(DESIRED, NAME))
+            self.row = registry.definition_of(NAME, self.body, self.get(DESIRED, NAME))
             self._on_change(self.row)
         if self._faults.strikes(LOST_REPLY, "of the metastore"):
             raise Unavailable("the statement's outcome is unknown")
