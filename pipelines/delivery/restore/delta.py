@@ -43,8 +43,11 @@ class DeltaRestore:
     def mark(self, identity: str, batch: int | None) -> dict[str, Any]:
         transaction = self._log.startTransaction()
         version = int(transaction.readVersion())
-        if batch is not None and version >= 0 and transaction.txnVersion(identity) > batch:
-            version = self._version_before_later_batches(identity, batch, version)
+        if batch is not None and version >= 0:
+            # `txnVersion` takes several Spark jobs, and the newest commit is usually the query's.
+            written = self._commit(version).batches.get(identity)
+            if (transaction.txnVersion(identity) if written is None else written) > batch:
+                version = self._version_before_later_batches(identity, batch, version)
         return {"table": transaction.metadata().id() if version >= 0 else "", "version": version}
 
     def _version_before_later_batches(self, identity: str, batch: int, newest: int) -> int:

@@ -97,13 +97,14 @@ class FileRestore:
                 "its log no longer lists the files of that point: it was replaced, the sink's option `retention` has "
                 "shortened it, or the files that a backfill replaced have been collected",
             )
-        self._require_only_writer(mark, last, changes, checkpoint)
+        if surplus := [listed[name] for name in listed.keys() - set(wanted)]:
+            self._require_only_writer(mark, last, changes, checkpoint)
         kept = {name: kept_name(change_id, name) for change_id, each in changes.items() for name in each.removed}
         returning = {kept[name]: name for name in wanted if name not in listed}
         # An unfinished exchange has not moved all its files yet.
         if not all(in_parallel(lambda at: self._folder.exists(returning[at]) or self._folder.exists(at), returning)):
             raise not_restorable(self._folder.url(), "files that a backfill has replaced since then were deleted")
-        return _Difference([listed[name] for name in listed.keys() - set(wanted)], returning)
+        return _Difference(surplus, returning)
 
     def _newest_claim(self) -> tuple[int, dict[str, Any]]:
         return FileLog(self._session, self._folder.url(), self._folder.options).newest_claim()

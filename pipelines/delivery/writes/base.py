@@ -14,6 +14,7 @@ from typing import Any
 from pyspark.sql import DataFrame
 
 from pipelines.delivery.base import error_text, secret_values
+from pipelines.delivery.formats import sink_format
 from pipelines.delivery.guarantees import Guarantee, is_file_format
 from pipelines.delivery.hadoop import describe_table, table_format
 from pipelines.delivery.ledger import WriteKey
@@ -75,7 +76,7 @@ class Write:
         """Identify where the write goes: (kind such as "jdbc" or "delta", its table, topic or path, display name)."""
         if self.table is not None:
             provider = self._provider(self.table, kept)
-            return provider if provider in ("delta", "iceberg") else "table", self.table, self.table
+            return provider if sink_format(provider).is_table else "table", self.table, self.table
         if self.format == "jdbc":
             # Not named by the URL: the ledger is in the same database, whichever host serves it after a failover.
             table, database = self.option("dbtable"), re.split(r"[?;]", self.option("url"))[0]

@@ -105,3 +105,17 @@ class SparkSink(EngineSink):
                 query.processAllAvailable()
         finally:
             query.stop()
+
+
+def mark_between_batches(found):
+    """For `ScriptProcess.call`: write the rows 1 and 2 to the query's Parquet sink, and return the mark between them."""
+    sink = EngineSink(found.session, "parquet", found.planned.writer.options["path"])
+    sink.write([1])
+    mark = sink.mark()
+    sink.write([2])
+    return mark
+
+
+def setting_of(found, name):
+    """For `ScriptProcess.call`."""
+    return found.session.conf.get(name)

@@ -21,6 +21,7 @@ from pipelines.scripts.compiler.offsets import read_checkpoint
 from statestore.log.batch_log import Planned, Range
 from tests.support.delivery.lake import arrow_sink, data_files
 from tests.support.delivery.lake_jobs import by_arrow
+from tests.support.delivery.restores import EngineSink
 from tests.support.script_driver import ScriptPipeline
 from tests.support.script_session import start_script_session
 from tests.support.sinks import DELTA, DELTA_OPTIONS, NUMBERS, delivery, numbers
@@ -108,3 +109,17 @@ def test_workers_upload_the_files_of_a_stateless_query_and_spark_continues(
     assert ["a/b c%+é", "b", "c"] == sorted(row.id for row in session.read.load(f"{url}/out", kind).collect())
     files = data_files(s3proxy.bucket_folder / unique)
     assert (3, 2) == (len(files), len(by_arrow(files)))
+
+
+@pytest.mark.parametrize(("kind", "point"), [("parquet", "sink.file-kept"), ("delta", "sink.restored")])
+def test_a_killed_restore_across_a_backfill_is_finished(session, s3proxy, kill_at, unique, kind, point):
+    sink = EngineSink(session, kind, f"s3a://{BUCKET}/{unique}", partition_by=("odd",))
+    sink.write([5, 7])
+    mark = sink.mark()
+    sink.write([12, 13])
+    sink.backfill(8)
+    kill_at(point, lambda: sink.restore(mark))
+    sink.restore(mark)
+    sink.write([14])
+    assert [5, 7, 14] == sink.rows()
+    assert kind == "delta" or 2 == len(data_files(s3proxy.bucket_folder / unique))
