@@ -196,6 +196,7 @@ def test_doctor_names_each_missing_permission(site, broker_folder):
         grant(site.admin, [access], site.name)
 
 
+@pytest.mark.full
 def test_doctor_finds_that_only_the_agent_has_an_old_password(site):
     site.deploy()
     with site.agent():

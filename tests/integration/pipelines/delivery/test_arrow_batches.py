@@ -182,6 +182,7 @@ def test_a_function_gets_sparks_rows_in_sparks_order_and_partitions(job, monkeyp
     assert (2, 1) == (len(actual), len(translations))
 
 
+@pytest.mark.full
 def test_a_sink_without_add_batch_gets_the_rows_of_a_topic_pattern(job):
     def rows_on(where, name):
         query = where(
@@ -221,6 +222,7 @@ def test_files_have_sparks_rows_and_reports(job, kind, shape, options, source, w
 
 
 @full
+@pytest.mark.full
 def test_a_delta_table_by_name_that_has_its_own_partitions(job):
     job.session.sql(f"CREATE TABLE {job.name} (n long, shop string) USING delta PARTITIONED BY (shop)")
     job.send_orders(6)
@@ -265,6 +267,7 @@ def test_a_failing_row_gives_sparks_error_and_a_filter_repairs_it(job):
     assert 2 == job.stored().total()
 
 
+@pytest.mark.full
 def test_spark_writes_a_batch_in_which_many_records_need_it(job, monkeypatch):
     monkeypatch.setattr(files, "_UNDECIDED_BYTES_MAX", 2)
     job.send_orders(9, [b"{broken"])
@@ -309,6 +312,7 @@ def test_a_failed_job_leaves_no_file_for_readers_that_list_the_folder(job, monke
 
 
 @full
+@pytest.mark.full
 def test_a_write_that_keeps_failing_is_tried_ever_more_rarely(job, monkeypatch):
     def fail(_files, batch_id, *_):
         tried.append(batch_id)
@@ -343,6 +347,7 @@ def test_spark_takes_over_after_a_failure_of_our_workers(job, monkeypatch, fault
 
 
 @full
+@pytest.mark.full
 def test_spark_takes_over_a_query_without_a_checkpoint(job, monkeypatch):
     def run():
         with job.driver():
@@ -432,6 +437,7 @@ def test_arrow_decides_the_rows_under_a_setting_from_before_the_start(job, monke
 
 
 @full
+@pytest.mark.full
 def test_a_backlog_follows_a_setting_of_its_function(job, monkeypatch):
     def save(batch, _batch_id):
         batch.sparkSession.conf.set(OMITS_NULLS, "false")
@@ -476,6 +482,7 @@ def test_records_that_are_deleted_during_a_batch(job, accepts_loss):
             run()
 
 
+@pytest.mark.full
 def test_a_deleted_checkpoint_and_output_start_afresh(job):
     job.send_orders(20)
     job.here(to_parquet)
@@ -501,6 +508,7 @@ def test_small_batches_are_left_to_spark_and_no_topic_is_created(job, monkeypatc
 
 
 @pytest.mark.parametrize("step", [(ArrowBatches, "_translate"), (files.BatchFiles, "write")], ids=["plan", "write"])
+@pytest.mark.full
 def test_a_stop_does_not_hand_the_batch_to_spark(job, monkeypatch, step):
     def wait_in_the_jvm(*_):
         entered.set()

@@ -10,6 +10,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import pytest
 import requests
 
 from pipelines.config.settings import Settings
@@ -108,6 +109,7 @@ def test_the_documentation_comes_from_the_server_itself(serve: Serve) -> None:
     assert "# TYPE rollforward_lag_seconds gauge" in server.get("/metrics").text
 
 
+@pytest.mark.full
 def test_a_degraded_server_stays_live_serves_reads_and_rejects_writes(serve: Serve, opened: Open, unique: str) -> None:
     server = serve()
     server.await_ready()

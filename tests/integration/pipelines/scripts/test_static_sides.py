@@ -69,7 +69,8 @@ def prices_of(pipeline, frame, change):
     return actual
 
 
-@pytest.mark.parametrize("in_arrow", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.parametrize("in_arrow", [True, False])
+@pytest.mark.full
 def test_a_jdbc_table_that_is_cached_uncached_and_cached_again(pipeline, session, arrow_reads, in_arrow):
     with closing(Postgres()) as postgres:
         postgres.sql("CREATE TABLE prices AS SELECT 1 AS item, 1 AS price")
