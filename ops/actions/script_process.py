@@ -6,7 +6,7 @@ import os
 import pickle
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from io import BufferedReader
 from typing import Self, TypeVar, cast
@@ -26,10 +26,18 @@ class ScriptProcess:
     """Runs the script of `row` up to its first wait, and starts none of its queries.
 
     The process begins with the first call. It ends with the `with` block, or when this process dies.
+    `variables` are for code that is not deployed yet, whose saved ones may be outdated.
     """
 
-    def __init__(self, settings: Settings, row: PipelineDefinition, on_progress: Progress) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        row: PipelineDefinition,
+        on_progress: Progress,
+        variables: Mapping[str, str] | None = None,
+    ) -> None:
         self.row = row
+        self._variables = variables
         self._settings = settings
         self._on_progress = on_progress
         self._stack = ExitStack()
@@ -78,7 +86,7 @@ class ScriptProcess:
             os.close(its_replies)
         # Leaving its context closes the child's stdin, which ends it.
         self._stack.enter_context(child)
-        _send(requests, (self.row, settings))
+        _send(requests, (self.row, settings, self._variables))
         return child, requests, replies
 
 

@@ -10,7 +10,7 @@ import os
 import pickle
 import sys
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from pipelines.admin.script_query import FoundQuery
 from pipelines.config.settings import Settings
@@ -28,10 +28,10 @@ _OWN_CHECKPOINT = "Spark checkpoint "
 
 
 class _Calls:
-    def __init__(self, row: PipelineDefinition, settings: Settings) -> None:
+    def __init__(self, row: PipelineDefinition, settings: Settings, variables: Mapping[str, str] | None) -> None:
         self._row = row
         self._settings = settings
-        self.idle = IdleScript(row, settings)
+        self.idle = IdleScript(row, settings, variables)
         self._records = {each.name: each for each in self.idle.script.queries}
         self._failure: RollforwardError | None = None
 

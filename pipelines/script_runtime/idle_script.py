@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import closing
 from typing import NoReturn
 
@@ -40,9 +40,10 @@ _QUIET_S = 10.0
 class IdleScript:
     """The script of the pipeline `row`, which takes this process over. `started` has the queries that it has reached."""
 
-    def __init__(self, row: PipelineDefinition, settings: Settings) -> None:
+    def __init__(self, row: PipelineDefinition, settings: Settings, variables: Mapping[str, str] | None = None) -> None:
         assert row.script is not None
         self._row = row
+        self._variables = variables
         self._settings = settings
         self.script = Script.from_json(row.script)
         self.work = spark_folder(settings.home, row.name)
@@ -78,7 +79,7 @@ class IdleScript:
         script, settings, name = self.script, self._settings, self._row.name
         with closing(Registry(settings.metastore)) as registry:
             bundle = stored_code.load(settings, registry, name, script.code)
-        values = deployed_variables(settings, name, script)
+        values = deployed_variables(settings, name, script) if self._variables is None else self._variables
         service_environment.keep_in_driver(settings)
         self.secrets.learn(values)
         os.environ.update(values)
