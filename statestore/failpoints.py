@@ -53,6 +53,8 @@ SUMMARY_POINTS = ("driver.summary-sent",)
 GROUP_POINTS = ("driver.offsets-sent",)
 # Reached only by a query with several stages.
 CHAIN_POINTS = ("chain.between-stages", "chain.planned", "chain.trimmed")
+# While a delivery stage joins a query that had a Kafka sink.
+JOIN_POINTS = ("chain.joining",)
 # Before each batch of a trigger but its first is planned.
 TRIGGER_POINTS = ("trigger.continued",)
 # In a script: around the registration of a query that deploy did not see, and before the script's end is recorded.
@@ -291,6 +293,7 @@ ALL_POINTS = (
     *SUMMARY_POINTS,
     *GROUP_POINTS,
     *CHAIN_POINTS,
+    *JOIN_POINTS,
     *TRIGGER_POINTS,
     *START_POINTS,
     *WORKER_POINTS,

@@ -16,7 +16,7 @@ def source_topics(registry: Registry, pipeline: str | None) -> list[str]:
     """
     rows = registry.pipelines()
     stages = [q.stage for row in rows if pipeline in (None, row.name) for q in deployed_stages(row)]
-    read = {source.topic for stage in stages for source in stage.inputs}
+    read = {source.topic for stage in stages for source in stage.read_inputs.values()}
     if pipeline is not None:
         registry.pipeline(pipeline)
     return sorted(read - {q.stage.output.topic for row in rows for q in deployed_stages(row)})

@@ -12,7 +12,8 @@ from __future__ import annotations
 from ops.drivers import control
 from ops.machine.environment import Progress
 from pipelines.config.settings import Settings
-from pipelines.metastore.embedded import require_current
+from pipelines.metastore.embedded import metastore, require_current
+from pipelines.metastore.generations import unused_topics
 from pipelines.metastore.pipeline_body import PipelineBody, empty_body
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
@@ -70,6 +71,14 @@ def switch_driver(
         on_progress(name, "waiting for the old driver to finish its batch")
         control.end_driver(registry, name)
         reach("replace.stopped")
+    _delete_discarded(settings, registry, name)
     if registry.pipeline(name).desired != RUNNING:
         return None
     return control.launch(settings, registry, name, on_progress=on_progress)
+
+
+def _delete_discarded(settings: Settings, registry: Registry, pipeline: str) -> None:
+    """Delete the old topics of queries that have started fresh. If this is not reached, `drift` finds them."""
+    if registry.pipeline(pipeline).generation:
+        with metastore(settings) as opened:
+            opened.clean(unused_topics(pipeline))

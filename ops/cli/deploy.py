@@ -68,6 +68,7 @@ def deploy(
     backfill_into: deploy_script.BackfillInto = None,
     replace: deploy_changes.Replace = False,
     keep_undelivered: deploy_changes.KeepUndelivered = False,
+    start_fresh: deploy_changes.StartFresh = None,
     dry_run: deploy_changes.DryRun = False,
 ) -> None:
     """Check a PySpark script or a SQL file, create its topics, and register it as a pipeline."""
@@ -85,6 +86,8 @@ def deploy(
     from pipelines.plan.sql_plan import result_query, sql_plan_of
     from pipelines.sql.planner.pipeline import notices_of
 
+    if start_fresh and not (replace or dry_run):
+        raise typer.BadParameter("--start-fresh needs --replace")
     backfill = schedule.from_options(
         cron, lookback, timezone, tables, prefix="--backfill-", current_tables=current_tables
     )
@@ -93,7 +96,10 @@ def deploy(
             pipeline, file, arguments, env, require, start_from, deterministic, time_columns
         )
         request = dataclasses.replace(
-            launch_line.launched(given, ctx, file, module), replaces=replace, keeps_undelivered=keep_undelivered
+            launch_line.launched(given, ctx, file, module),
+            replaces=replace,
+            keeps_undelivered=keep_undelivered,
+            start_fresh=tuple(start_fresh or ()),
         )
         request = with_declarations(request, idempotent, backfill_into)
         deploy_script.deploy(request, json=json, dry_run=dry_run, backfill=backfill, verbose=verbose)
@@ -103,6 +109,8 @@ def deploy(
         raise typer.BadParameter(
             "arguments, options of spark-submit, --env, --start-from, --deterministic and --time-column need a .py file"
         )
+    if start_fresh:
+        raise typer.BadParameter("--start-fresh needs a .py file; give a SQL query a new name instead")
     if idempotent or backfill_into:
         raise typer.BadParameter("--idempotent and --backfill-into need a .py file")
     sql = read_text(Path(file))

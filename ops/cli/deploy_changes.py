@@ -25,6 +25,13 @@ KeepUndelivered = Annotated[
         help="Replace a script even if it cannot compute its undelivered rows again. The sink gets them as they are.",
     ),
 ]
+StartFresh = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="QUERY",
+        help="With --replace, discard the state and offsets of a script's query, and start it from its startingOffsets.",
+    ),
+]
 DryRun = Annotated[
     bool,
     typer.Option(

@@ -21,7 +21,7 @@ def script_outline(pipeline: str, script: Script, stages: Sequence[Stage]) -> Ou
 
 
 def _result(query: QueryRecord, stages: Sequence[Stage], program: Program, code: str) -> Result:
-    topics = [each.topic for each in stages[0].inputs] if stages else query.topics
+    topics = [each.topic for each in stages[0].read_inputs.values()] if stages else query.topics
     stores = tuple(Store(stage.name, holds_state=True) for stage in stages if stage.state_schema)
     writes = {f"writes {kind} {target}": f"{level}: {reason}" for kind, target, level, reason in query.writes}
     repeated = {(kind, target): count for kind, target, count in query.repeated_writes}

@@ -76,7 +76,7 @@ def pipelines(settings: Settings, admin: Admin) -> Iterator[Finding]:
 def _query(settings: Settings, registry: Registry, admin: Admin, deployed: DeployedStage) -> Iterator[Finding]:
     stage, what, changelog = deployed.stage, f"{deployed.pipeline}.{deployed.stage.name}", deployed.changelog_topic
     needs: dict[str, tuple[str, ...]] = {
-        **{source.topic: _READ for source in stage.inputs},
+        **{source.topic: _READ for source in stage.read_inputs.values()},
         **({stage.output.topic: _WRITE} if stage.output.topic else {}),
         deployed.batches_topic: _WRITE,
         names.dead_letter_topic(deployed.pipeline): _WRITE,

@@ -7,7 +7,7 @@ import pickle
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
@@ -24,14 +24,16 @@ from pipelines.config.names import require_name
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
+from pipelines.metastore.fresh_starts import fresh_queries, job_changes, without_state
 from pipelines.metastore.jobs import awaiting_state, require_same_code
 from pipelines.metastore.pipeline_body import all_entries
 from pipelines.metastore.progress import Trouble, report_of
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.metastore.replacement import retired_stages, stage_changes
+from pipelines.metastore.replacement import retired_stages
 from pipelines.metastore.revisions import require_not_reverted
 from pipelines.metastore.schedules import BackfillSchedule
 from pipelines.metastore.statement import Job, deploy_job
+from pipelines.plan.query_lookup import find_query, script_names
 from pipelines.plan.replacement import QueryChange
 from pipelines.script_runtime.queries.old_rows import has_undelivered, require_recomputable
 from pipelines.script_runtime.queries.unfinished import codes_in_use
@@ -109,12 +111,15 @@ def register_script(
         require_not_reverted(pipeline, before.revisions, found.script.code)
     if before is not None and request.replaces:
         body = current_body(settings, registry, pipeline)
-        _require_recomputable(request, settings, registry)
+        fresh = fresh_queries(body, found.script.to_json())
+        changes = tuple(job_changes(pipeline, body, found.stages, fresh))
+        body = without_state(body, fresh)
+        _require_recomputable(request, settings, registry, fresh)
         saved = _saved_variables(settings, pipeline, Script.from_json(body["script"]))
         is_changed = any(saved.get(name, value) != value for name, value in found.variables.items())
         # Only a new driver can tell whether the script now builds another query than the one that computed them.
         is_changed |= has_undelivered(before, body, settings, is_running=_is_healthy(registry, pipeline))
-        changes, keep = tuple(stage_changes(body, found.stages)), frozenset(codes_in_use(before, body, settings))
+        keep = frozenset(codes_in_use(before, body, settings))
     # Save these first, because a driver may start as soon as the pipeline is registered.
     variables.save(settings.home, pipeline, found.script.code, found.variables)
     if found.variables:
@@ -134,11 +139,11 @@ def register_script(
     return replace(done, export_obstacles=found.export_obstacles)
 
 
-def _require_recomputable(request: Request, settings: Settings, registry: Registry) -> None:
+def _require_recomputable(request: Request, settings: Settings, registry: Registry, fresh: Sequence[str] = ()) -> None:
     """Reject a replacement that could not compute the undelivered rows again, unless those are to be kept."""
     row = registry.find(request.pipeline)
     if row is not None and row.script is not None and not request.keeps_undelivered:
-        body = current_body(settings, registry, row.name)
+        body = without_state(current_body(settings, registry, row.name), fresh)
         require_recomputable(row, body, settings, is_running=_is_healthy(registry, row.name))
 
 
@@ -179,8 +184,22 @@ def dry_run_script(request: Request, settings: Settings, registry: Registry) -> 
     if body["sql"]:
         require_same_code(request.pipeline, None, {})
     found = _inspect(replace(request, replaces=True), with_spark(settings), registry)
-    _require_recomputable(request, settings, registry)
-    return found, stage_changes(body, found.stages)
+    fresh = fresh_queries(body, found.script.to_json())
+    _require_recomputable(request, settings, registry, fresh)
+    return found, job_changes(request.pipeline, body, found.stages, fresh)
+
+
+def _fresh_names(request: Request, deployed: Script | None, stored: Iterable[str]) -> tuple[str, ...]:
+    """The pipeline's names of the queries that are to start fresh. `stored` has those with stages, even if removed."""
+    known = sorted({*stored, *(query.name for query in (deployed.queries if deployed else ()))})
+    found = tuple(
+        find_query(each, script_names(deployed.to_json() if deployed else None)) for each in request.start_fresh
+    )
+    for given, name in zip(request.start_fresh, found, strict=True):
+        if name not in known:
+            hint = f"use one of {', '.join(known)}" if known else "deploy without it"
+            raise InvalidInput("--start-fresh names no deployed query", query=given, hint=hint)
+    return found
 
 
 def _saved_variables(settings: Settings, pipeline: str, deployed: Script) -> dict[str, str]:
@@ -202,8 +221,10 @@ def _inspect(request: Request, settings: Settings, registry: Registry, spool: IO
     if request.replaces:
         body = current_body(settings, registry, request.pipeline)
         stored, waiting = stored | retired_stages(body), awaiting_state(all_entries(body))
+    request = replace(request, start_fresh=_fresh_names(request, deployed, stored))
     if deployed is not None:
-        require_readable_state(deployed, chain.from_iterable(stored.values()))
+        kept = (stages for name, stages in stored.items() if name not in request.start_fresh)
+        require_readable_state(deployed, chain.from_iterable(kept))
     request = with_downloads(request, settings)
     descriptor = None if spool is None else spool.fileno()
     saved = {} if deployed is None else _saved_variables(settings, request.pipeline, deployed)

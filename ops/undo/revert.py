@@ -199,7 +199,10 @@ class _ReadOnlyResources(KafkaResources):
     def register_schemas(self, query: Query) -> None:
         pass
 
-    def create_topics(self, pipeline: str, plan: Query | Stage) -> StageEntry:
+    def create_output(self, pipeline: str, stage: Stage) -> str:
+        return ""
+
+    def create_topics(self, pipeline: str, plan: Query | Stage, generation: int = 0) -> StageEntry:
         return {"plan": stage_of(plan).text, "batches_topic_id": "", "changelog_topic_id": ""}
 
     def create_generation(self, pipeline: str, stage: Stage, old: StageEntry, number: int) -> StateTopicIds:

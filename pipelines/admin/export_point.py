@@ -73,7 +73,7 @@ def export_point(chain: Sequence[DeployedStage], settings: Settings) -> ExportPo
     # After a rewind there is no such mark, and the next trigger's number follows the batch's.
     trigger = planned.marks.get(TRIGGER, planned.batch)
     if is_delivered:
-        query_id = sink_identity(last.pipeline, last.stage.name, admin)
+        query_id = sink_identity(last.pipeline, last.stage.name, admin, last.generation)
         batch_id = definition_of(last.stage).get("first_batch", 0) + trigger
     else:
         query_id, batch_id = identity_of(first.identity), max(0, trigger)

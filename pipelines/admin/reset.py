@@ -128,10 +128,10 @@ def _target_ranges(
     first: DeployedStage, target: Target, admin: Admin, archive: ObjectsConfig | None
 ) -> tuple[Range, ...]:
     """The offsets to which a reset moves each source partition, as empty ranges for the batch log."""
-    inputs, ranges = first.stage.inputs, []
+    inputs, ranges = first.stage.read_inputs, []
     for slot in target.offsets or ():
-        if not 0 <= split_slot(slot)[0] < len(inputs):
-            known = ", ".join(f"{number}: {source.topic}" for number, source in enumerate(inputs))
+        if split_slot(slot)[0] not in inputs:
+            known = ", ".join(f"{number}: {source.topic}" for number, source in inputs.items())
             raise InvalidInput(
                 "query has no such input",
                 query=first.stage.query,
@@ -139,7 +139,7 @@ def _target_ranges(
                 inputs=known,
                 hint="write --offset INPUT:PARTITION=OFFSET with one of the listed numbers",
             )
-    for number, source in enumerate(inputs):
+    for number, source in inputs.items():
         topic = _source(source.topic, admin)
         mine = replace(target, offsets=of_input(target.offsets or {}, number))
         offsets = target_offsets(topic, mine, admin, archive)
@@ -153,7 +153,7 @@ def _require_possible(
     """Raise an error if the query cannot be reset. A query that was bootstrapped but has not run yet counts as new."""
     present = {r.topic_id for r in ranges}
     for r in () if before is None else before.ranges:
-        if not any(is_same_id(r.topic_id, each) for each in present):
+        if r.input in deployed.stage.read_inputs and not any(is_same_id(r.topic_id, each) for each in present):
             raise Unrecoverable(
                 "source topic was deleted and recreated, so the stored offsets are no longer valid",
                 topic=r.topic,

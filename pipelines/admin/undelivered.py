@@ -23,12 +23,13 @@ from pipelines.metastore.deploy import DeployedStage, log_of
 from pipelines.operators.base import PLANNED_MS, REPEAT, TRIGGER
 from pipelines.reads.as_of import past_version, temporary_folder
 from pipelines.sources.inputs import StageSources
+from pipelines.sources.removed import removed_topics
 from statestore.errors import InvalidConfig, Unrecoverable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from statestore.local.placement import Placement
-from statestore.log.batch_log import Done, DriverLog, Planned, RollbackPoint, StreamProgress
+from statestore.log.batch_log import Done, DriverLog, Planned, Range, RollbackPoint, StreamProgress
 from statestore.snapshots.service import Snapshots
 from statestore.store import Entry
 from statestore.timetravel.recorded_version import rebuild_version
@@ -79,11 +80,12 @@ def roll_back(
     with ExitStack() as stack:
         targets = _targets(chain, logs, settings, stack)
         reach("undelivered.built")
-        starts = [targets[0].point.offset_of(r.slot) for r in now.ranges]
+        ranges = _existing(chain[0], now, settings)
+        starts = [targets[0].point.offset_of(r.slot) for r in ranges]
         planned = Planned(
             now.batch + 1,
             chain[0].stage.fingerprint,
-            tuple(replace(r, start=start, end=start) for r, start in zip(now.ranges, starts, strict=True)),
+            tuple(replace(r, start=start, end=start) for r, start in zip(ranges, starts, strict=True)),
             floor=now.floor,
             cut=now.cut,
             processing_ms=now.processing_ms,
@@ -98,6 +100,12 @@ def roll_back(
                 ends = now.trigger_ends if number == 0 else None
                 target.state.commit(of_stage, chain[number], content, replace(its_plan, trigger_ends=ends), {})
     reach("undelivered.rolled-back")
+
+
+def _existing(first: DeployedStage, planned: Planned, settings: Settings) -> list[Range]:
+    """The batch's ranges, except those of topics that were removed from the query and then deleted."""
+    removed = removed_topics(first.stage, (r.input for r in planned.ranges), Admin(settings.kafka_config()))
+    return [r for r in planned.ranges if r.input in removed or r.input in first.stage.read_inputs]
 
 
 def _targets(
@@ -166,10 +174,11 @@ def _require_input(first: DeployedStage, now: Planned, start: RollbackPoint, set
     sources = StageSources(first.stage, settings)
     try:
         sources.refresh_metadata()
+        sources.include_removed(now)
         sources.require_same(now)
     except (InvalidConfig, Unrecoverable) as error:
         raise OutOfReach(error.message) from error
     begins, ends = sources.begins(), sources.stable_ends()
-    for r in now.ranges:
+    for r in (each for each in now.ranges if sources.reads(each.slot)):
         if start.offset_of(r.slot) < min(begins[r.slot], r.end) or ends[r.slot] < r.end:
             raise OutOfReach("source records of the trigger were deleted", reason=sources.label(r.slot))

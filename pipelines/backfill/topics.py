@@ -118,6 +118,8 @@ class KafkaTopics:
         return source is None or source.timestamp is None
 
     def stream_starts(self, number: int, from_ms: int | None, known: Offsets | None = None) -> Offsets:
+        if number not in self.sources.read:
+            return {}
         ends, from_ms = of_input(self._positions(), number), from_ms if self._is_timestamped(number) else None
         source, skipped = self.sources.topics[number], of_input(known or {}, number)
         # It does not matter what was deleted before the first record that is needed.

@@ -138,6 +138,6 @@ def socket_prefix(states: Path, pipeline: str) -> str:
     return hashlib.sha256(f"{states}/{pipeline}".encode()).hexdigest()[:12]
 
 
-def internal_topic(pipeline: str, stage: str) -> str:
+def internal_topic(pipeline: str, stage: str, generation: int = 0) -> str:
     """The topic through which a stage passes rows to the next one."""
-    return f"{pipeline}-{stage}-rows"
+    return f"{_stem(pipeline, stage, generation)}-rows"

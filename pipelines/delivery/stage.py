@@ -4,7 +4,8 @@ It has one task and no state. A sink recognizes a retried batch by two values, b
 
     batch id   the micro-batch's number. Its offsets are logged before the sink is called, and a reset or a rewind
                continues with a higher number.
-    identity   derived from the id of the stage's batches topic, so a clone or a deployment after a drop has its own.
+    identity   derived from the id of the stage's batches topic, so a clone, a fresh start or a deployment after a
+               drop has its own.
 """
 
 from __future__ import annotations
@@ -56,14 +57,14 @@ def identity_of(*parts: str) -> str:
     return str(uuid.uuid5(_IDENTITIES, "\n".join(parts)))
 
 
-def stage_identity(attempts: ServerAttempts) -> str:
+def stage_identity(attempts: ServerAttempts, generation: int = 0) -> str:
     """The UUID under which a sink records this query's batches, as Spark's sinks do with the query id."""
-    return sink_identity(attempts.state_access.pipeline, attempts.state_access.query, Admin(attempts.kafka))
+    return sink_identity(attempts.state_access.pipeline, attempts.state_access.query, Admin(attempts.kafka), generation)
 
 
-def sink_identity(pipeline: str, stage: str, admin: Admin) -> str:
+def sink_identity(pipeline: str, stage: str, admin: Admin, generation: int = 0) -> str:
     """`stage_identity` of the delivery stage with this name."""
-    name = names.batches_topic(pipeline, stage)
+    name = names.batches_topic(pipeline, stage, generation)
     topic = admin.describe([name]).get(name)
     if topic is None:
         raise Unrecoverable("the batches topic of a sink is missing", topic=name)
@@ -73,16 +74,19 @@ def sink_identity(pipeline: str, stage: str, admin: Admin) -> str:
 class DeliveryRunner(SinkRunner):
     """Runs a query's last stage: passes the results of one Spark-style micro-batch to the external sink together.
 
-    `mark` says what the sink holds, for a restore point.
+    `mark` says what the sink holds, for a restore point. `generation` is that of the stage's topics.
     """
 
-    def __init__(self, stage: Stage, sink: Sink, mark: Callable[[], dict[str, Any] | None] = lambda: None) -> None:
+    def __init__(
+        self, stage: Stage, sink: Sink, mark: Callable[[], dict[str, Any] | None] = lambda: None, generation: int = 0
+    ) -> None:
         if not isinstance(stage.definition, dict):
             raise InvariantBroken("a delivery stage has a SQL query as its definition", stage=stage.name)
         self._first_batch = int(stage.definition.get("first_batch", 0))
         self._partitions = max(1, int(stage.definition.get("partitions", 1)))
         self._sink = sink
         self._mark = mark
+        self._generation = generation
         self._identity = ""
 
     def run(self, session: SparkSession, batch: Batch, attempts: ServerAttempts) -> StagedBatch:
@@ -109,7 +113,7 @@ class DeliveryRunner(SinkRunner):
         with attempts.open(0, 0, 0, 1) as opened:
             opened.close(None, {})
         batch_id = self._first_batch + batch.time.marks.get(TRIGGER, attempts.state_access.batch)
-        self._identity = self._identity or stage_identity(attempts)
+        self._identity = self._identity or stage_identity(attempts, self._generation)
         delivery = Delivery(self._identity, batch_id, batch.parts, self._partitions, batch.time.planned_ms)
         reach("delivery.before-write")
         rows = self._sink.write(delivery)

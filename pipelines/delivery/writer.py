@@ -15,6 +15,7 @@ class Writer:
     trigger: the keyword arguments of `trigger`.
     table: the argument of `toTable`.
     replaced_checkpoint: in a clone, the script's `checkpointLocation`, which is not opened.
+    checkpoint_folder: appended to the script's location, if that may hold a checkpoint from before a fresh start.
     """
 
     format: str
@@ -27,6 +28,7 @@ class Writer:
     function: Any = None
     table: str | None = None
     replaced_checkpoint: str = ""
+    checkpoint_folder: str = ""
 
     @property
     def is_continuous(self) -> bool:

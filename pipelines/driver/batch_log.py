@@ -18,6 +18,7 @@ import structlog
 from pipelines.config import names
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.metastore.statement import SPARK_CHECKPOINT
+from pipelines.plan.stage import Stage
 from statestore.config import KafkaConfig
 from statestore.errors import Fenced, InvalidConfig, Unavailable
 from statestore.failpoints import reach
@@ -121,7 +122,7 @@ class BatchLogWriter:
             )
         self._require_copied(found)
         if found.planned is not None and found.planned.batch == found.done:
-            self._unsent = _group_offsets(found.planned)
+            self._unsent = _group_offsets(self._stage, found.planned)
         self._idle.restart()
         return found
 
@@ -203,7 +204,7 @@ class BatchLogWriter:
 
     def finish(self, planned: Planned, done: Done) -> None:
         """Commit the batch's "done" record. If the consumer group's offsets are due, they are in the same transaction."""
-        self._unsent = _group_offsets(planned)
+        self._unsent = _group_offsets(self._stage, planned)
         interval_s = min(max(_OFFSETS_S, len(self._unsent) / _OFFSETS_PER_S), _OFFSETS_MAX_S)
         is_due = time.monotonic() >= self._offsets_sent_at + interval_s
 
@@ -297,6 +298,7 @@ class BatchLogWriter:
             self._producer.close()
 
 
-def _group_offsets(planned: Planned) -> dict[tuple[str, int], int]:
+def _group_offsets(stage: Stage, planned: Planned) -> dict[tuple[str, int], int]:
     """The batch's end offsets. A topic may be several inputs, of which the group shows the one that is furthest behind."""
-    return {(r.topic, r.partition): r.end for r in sorted(planned.ranges, key=lambda r: -r.end)}
+    read = stage.read_inputs
+    return {(r.topic, r.partition): r.end for r in sorted(planned.ranges, key=lambda r: -r.end) if r.input in read}

@@ -25,6 +25,7 @@ from pipelines.driver.triggers import TriggerPlanner, following_marks
 from pipelines.driver.versions import resuming_version
 from pipelines.engine.job import StagedBatch
 from pipelines.operators.base import PENDING
+from pipelines.plan.stage import is_appended
 from pipelines.sources.batch_sizer import batch_limits
 from statestore.errors import Fault, InvariantBroken, Unavailable, fault_of
 from statestore.failpoints import reach
@@ -69,6 +70,7 @@ class Lockstep:
 
     def resume(self, backfills: SlicedBackfills | None) -> list[StageRun]:
         """After a restart, finish in every stage the newest batch that the query's first stage has planned."""
+        self._join_appended_stage()
         runs = []
         for before, driver in pairwise([None, *self.stages]):
             assert driver is not None
@@ -80,7 +82,26 @@ class Lockstep:
                 runs.append(run_again(self._executor, driver, planned, version))
             if before is not None and driver.done.batch != before.done.batch:
                 runs.append(self._follow(before, driver, version, {}))
+        self._leave_removed_topics()
         return runs
+
+    def _join_appended_stage(self) -> None:
+        """Bring a delivery stage that a replacement has appended to the last batch that went to the Kafka sink."""
+        last = self.stages[-1]
+        if not is_appended(last.stage) or last.done.batch >= 0:
+            return
+        done = self.stages[-2].done
+        if done.batch >= 0 and not any(done.ends):
+            planned = replace(last.next_plan(()), batch=done.batch, floor=done.batch)
+            last.plan(planned)
+            reach("chain.joining")
+            last.finish(BatchJob(planned, last.version.runner))
+
+    def _leave_removed_topics(self) -> None:
+        """Stop reading the topics that a replacement has removed, once the trigger that was planned with them has ended."""
+        if not self.is_in_trigger:
+            self._first.sources.exclude_removed()
+            self._first.offset_tracker.forget_removed()
 
     def run_next(
         self,
@@ -128,6 +149,7 @@ class Lockstep:
         if prefetch and not is_timeless and len(self.stages) > 1:
             self._prefetch(ends, set())
         runs += self._run_later_stages({})
+        self._leave_removed_topics()
         staged = runs[0].staged
         later_load = max((run.staged.commit_load for run in runs[1:]), default=0.0)
         # Without a backlog, a large commit more likely comes from closing windows than from the batch's size.

@@ -48,7 +48,7 @@ class QueryNode:
 
     @property
     def inputs(self) -> list[str]:
-        return [each.topic for each in self.first.inputs]
+        return [each.topic for each in self.first.read_inputs.values()]
 
     @property
     def output(self) -> str:

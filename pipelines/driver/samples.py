@@ -166,7 +166,9 @@ class Samples:
 
     def _positions(self) -> dict[int, int]:
         newest = self.stages[0].newest
-        return {} if newest is None else {r.slot: r.start for r in newest.ranges}
+        return (
+            {} if newest is None else {r.slot: r.start for r in newest.ranges if self.stages[0].sources.reads(r.slot)}
+        )
 
     def _earlier(self, starts: Mapping[int, int]) -> tuple[Range, ...]:
         return self._last(starts, self._positions())

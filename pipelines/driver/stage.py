@@ -156,6 +156,7 @@ class StageDriver:
         self.log = self.log.bind(epoch=epoch)
         self.done = past.finished
         if past.planned is not None:
+            self.sources.include_removed(past.planned)
             self._advance_to(past.planned)
             self.sources.require_same(past.planned)
             self.sources.tombstones.resume(past.planned, self.done)
@@ -246,6 +247,7 @@ class StageDriver:
     def _advance_to(self, planned: Planned) -> None:
         self.newest = planned
         self.offset_tracker.advance_to(planned)
+        self.offset_tracker.forget_removed()
         self.replays.advance_to(planned)
 
     def finish(self, job: BatchJob) -> TaskMetrics:

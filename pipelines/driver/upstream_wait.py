@@ -112,7 +112,7 @@ class UpstreamWait:
 
     def _ends(self, query: QueryNode) -> dict[int, int]:
         found: dict[int, int] = {}
-        for number, topic in enumerate(query.inputs):
+        for number, topic in zip(query.first.read_inputs, query.inputs, strict=True):
             # Brokers write a transaction's markers after its commit, so the stable end of a result topic may be behind.
             ends = self._admin.ends if topic in self._written else self._admin.stable_ends
             found |= _by_slot(number, ends(topic, partitions=self._partitions(topic)))
@@ -121,7 +121,7 @@ class UpstreamWait:
     def _starts(self, query: QueryNode, *, is_new: bool) -> dict[int, int]:
         """Return the query's start offsets, for partitions that none of its batches has named yet."""
         found: dict[int, int] = {}
-        for number, each in enumerate(query.first.inputs):
+        for number, each in query.first.read_inputs.items():
             found |= _by_slot(number, self._admin.begins(each.topic, partitions=self._partitions(each.topic)))
             found |= _by_slot(number, {int(p): offset for p, offset in each.start.items() if is_new})
         return found

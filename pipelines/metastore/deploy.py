@@ -50,7 +50,7 @@ _INTERNAL_RECORD_BYTES = 8 * 1024 * 1024
 class DeployedStage:
     """One stage of a query, with the ids of the topics that it owns. `origin` is the pipeline it was cloned from.
 
-    generation: the number in the names of its state topics; 0 until a rescale or an import.
+    generation: the number in the names of its state topics; 0 until a rescale, an import or a fresh start.
     first_topic_id: the id of its first batches topic, if it has had others since.
     known_generation: the pipeline's `generation` in the definition that this was read from.
     was_cloned: it had an `origin` until a rescale.
@@ -157,8 +157,10 @@ def source_positions(stage: Stage, offsets: Mapping[str, Sequence[int]]) -> list
     found: list[tuple[str, dict[int, int]]] = [(each.topic, {}) for each in stage.inputs]
     for label, (_, end) in offsets.items():
         number, partition = split_slot(slot_of_label(label))
-        found[number][1][partition] = end
-    return found
+        # The newest report may be from before a fresh start with fewer inputs.
+        if number < len(found):
+            found[number][1][partition] = end
+    return [found[number] for number in stage.read_inputs]
 
 
 def deployed_chains(row: PipelineDefinition) -> dict[str, list[DeployedStage]]:
@@ -244,23 +246,25 @@ class KafkaResources:
         found = self._admin.describe([topic]).get(topic)
         return "" if found is None else found.topic_id
 
-    def create_topics(self, pipeline: str, plan: Query | Stage) -> StageEntry:
+    def create_topics(self, pipeline: str, plan: Query | Stage, generation: int = 0) -> StageEntry:
         """Create a stage's topics, and return its plan and their ids. Raises `InvalidInput` if they hold an earlier
         pipeline's state.
 
         The stage's inputs must exist, so call this for a query's stages in order.
         """
         stage = stage_of(plan)
-        changelog = names.changelog_topic(pipeline, stage.name)
-        batches = names.batches_topic(pipeline, stage.name)
+        changelog = names.changelog_topic(pipeline, stage.name, generation)
+        batches = names.batches_topic(pipeline, stage.name, generation)
         self._require_unused([changelog, batches], pipeline)
+        if generation:
+            self._remove_empty([changelog, batches, names.internal_topic(pipeline, stage.name, generation)])
         if (result := result_query(stage)) is not None:
             self.register_schemas(result)
         stage = resolved_stage(stage, self._admin)
         if (sink := sink_plan(stage)) is not None and sink.is_table:
             keep_tombstones(self._admin, sink.source.topic)
         dead_letters = names.dead_letter_topic(pipeline)
-        size = record_size([each.topic for each in stage.inputs], self._admin)
+        size = record_size([each.topic for each in stage.read_inputs.values()], self._admin)
         # State that exceeds the limit stops a script's query.
         state_size = _internal_size(size) if stage.kind == SCRIPT else size
         wanted = {
@@ -286,15 +290,28 @@ class KafkaResources:
         }
         if stage.output.internal:
             entry["internal_topic_id"] = made[stage.output.topic].topic_id
+        if generation:
+            entry["generation"] = generation
         return entry
+
+    def create_output(self, pipeline: str, stage: Stage) -> str:
+        """Create the output topic of a deployed stage's new version, unless it exists. Returns its id."""
+        size = record_size([each.topic for each in stage.read_inputs.values()], self._admin)
+        if wanted := self._output_topic(pipeline, stage, size):
+            return self._admin.create_all(wanted, replication=self._replication)[stage.output.topic].topic_id
+        return self.topic_id(stage.output.topic)
+
+    def _remove_empty(self, topics: list[str]) -> None:
+        """A statement that failed before its commit may have created these topics, for another number of tasks."""
+        found = self._admin.describe(topics)
+        self.remove({name: topic.topic_id for name, topic in found.items() if not self._holds_records(name)}, [])
 
     def create_generation(self, pipeline: str, stage: Stage, old: StageEntry, number: int) -> StateTopicIds:
         """Create the state topics of a stage's generation `number`, and return their ids. `old` is its present entry."""
         batches = names.batches_topic(pipeline, stage.name, number)
         changelog = names.changelog_topic(pipeline, stage.name, number)
-        # A statement that failed before its commit may have created them, for another number of tasks.
         self._require_unused([changelog, batches], pipeline)
-        self.remove({name: topic.topic_id for name, topic in self._admin.describe([changelog, batches]).items()}, [])
+        self._remove_empty([changelog, batches])
         wanted = {batches: (stage.tasks + 1, BATCHES_SETTINGS)}
         if has_changelog(old):
             size = record_size([names.changelog_topic(pipeline, stage.name, generation_of(old))], self._admin)

@@ -134,10 +134,17 @@ def _ended(body: PipelineBody) -> PipelineBody:
 
 def _deleting(pipeline: str, entries: list[StageEntry], snapshot: Definitions, resources: ExternalResources) -> Change:
     """The change that lists the state topics of these entries for deletion."""
+    topics = {name: topic_id for entry in entries for name, topic_id in state_topics(pipeline, entry).items()}
+    return deleting_topics(pipeline, topics, snapshot, resources)
+
+
+def deleting_topics(
+    pipeline: str, topics: dict[str, str], snapshot: Definitions, resources: ExternalResources
+) -> Change:
+    """The change that makes these names and ids the pipeline's `unused_topics`."""
     if (left := snapshot.get(DROPPED, unused_topics(pipeline))) is not None:
         # This change replaces the earlier list, whose deletion may have been interrupted.
         resources.remove(left["topics"], [])
-    topics = {name: topic_id for entry in entries for name, topic_id in state_topics(pipeline, entry).items()}
     return put(DROPPED, unused_topics(pipeline), {"topics": topics, "groups": []})
 
 

@@ -15,10 +15,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Sequence
-from functools import partial
 from typing import Any
 
 from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
+from pipelines.metastore.fresh_starts import discarded_topics, fresh_queries, job_changes, without_starts, without_state
+from pipelines.metastore.generations import deleting_topics
 from pipelines.metastore.pipeline_body import (
     PipelineBody,
     SourceEntry,
@@ -29,7 +30,7 @@ from pipelines.metastore.pipeline_body import (
     revision_of,
     stages_of,
 )
-from pipelines.metastore.replacement import next_revision, stage_changes, with_changes
+from pipelines.metastore.replacement import next_revision, require_compatible, stage_changes, with_changes
 from pipelines.metastore.revisions import code_name, revisions_of, with_history
 from pipelines.metastore.statement import DEPLOY_JOB, SPARK_CHECKPOINT, Job, Statement
 from pipelines.metastore.validate import (
@@ -46,7 +47,7 @@ from pipelines.metastore.validate import (
     unknown_pipeline,
 )
 from pipelines.plan.replacement import REMOVED, QueryChange
-from pipelines.plan.stage import stage_from_json
+from pipelines.plan.stage import Stage, stage_from_json
 from statestore.errors import InvalidInput
 
 # The fields of a known query that its driver may change.
@@ -124,7 +125,19 @@ def _with_queries(
     pipeline: str, old: PipelineBody, changes: Sequence[QueryChange], job: Job, resources: ExternalResources
 ) -> PipelineBody:
     """The definition with these changes. New stages that are to import state are marked."""
-    body = with_changes(pipeline, old, changes, partial(resources.create_topics, pipeline))
+    require_compatible(pipeline, changes)
+    generations = {change.query: change.generation for change in changes if change.generation}
+
+    def create(stage: Stage) -> StageEntry:
+        if stage.query in generations:
+            return resources.create_topics(pipeline, stage, generations[stage.query])
+        return resources.create_topics(pipeline, stage)
+
+    internal = _create_outputs(pipeline, old, changes, resources)
+    body = with_changes(pipeline, old, changes, create)
+    for entry, stage in zip(body["queries"], stages_of(body["queries"]), strict=True):
+        if stage.name in internal:
+            entry["internal_topic_id"] = internal[stage.name]
     if not job.imports:
         return body
     new = job.imports - {stage.name for stage in stages_of(all_entries(old))}
@@ -133,6 +146,20 @@ def _with_queries(
         for entry in body["queries"]
     ]
     return {**body, "queries": queries}
+
+
+def _create_outputs(
+    pipeline: str, old: PipelineBody, changes: Sequence[QueryChange], resources: ExternalResources
+) -> dict[str, str]:
+    """Create the topics to which deployed stages write from now on. Returns the ids of the internal ones, by stage."""
+    outputs = {stage.name: stage.output.topic for stage in stages_of(all_entries(old))}
+    internal = {}
+    for stage in (stage for change in changes for stage in change.stages if stage.name in outputs):
+        if stage.output.topic not in ("", outputs[stage.name]):
+            topic_id = resources.create_output(pipeline, stage)
+            if stage.output.internal:
+                internal[stage.name] = topic_id
+    return internal
 
 
 def awaiting_state(entries: Iterable[StageEntry]) -> frozenset[str]:
@@ -190,18 +217,23 @@ def _replaced(
     pipeline = statement.pipeline
     records, before = job.script["queries"], {query["name"]: query for query in old["script"]["queries"]}
     names = tuple(query["name"] for query in records)
+    fresh = fresh_queries(old, job.script)
     for query in records:
-        if before.get(query["name"], {}).get("stages") and not query["stages"]:
+        if before.get(query["name"], {}).get("stages") and not query["stages"] and query["name"] not in fresh:
             raise InvalidInput(
                 "the new version of the query would run on Spark, without its offsets and state",
                 query=query["name"],
                 reason=query["reason"],
-                hint="give the query a new name to start it from scratch",
+                hint=f"deploy with `--replace --start-fresh {query['name']}` to begin at its startingOffsets",
             )
     written = [query["topic"] for query in records if query["topic"]]
     for topic in written:
         require_writable(topic, snapshot)
-    body = _with_queries(pipeline, old, stage_changes(old, job.stages), job, resources)
+    discarded = (
+        [deleting_topics(pipeline, discarded_topics(pipeline, old, fresh), snapshot, resources)] if fresh else []
+    )
+    changed = job_changes(pipeline, old, job.stages, fresh)
+    body = _with_queries(pipeline, without_state(old, fresh), changed, job, resources)
     same = _redeployed(old["script"], job.script)
     is_same_script = all(same.get(field) == value for field, value in job.script.items() if field != "queries")
     if body == old and is_same_script and not job.is_changed:
@@ -214,17 +246,17 @@ def _replaced(
     earlier = [each for each in old.get("earlier", ()) if each["script"]["code"] in job.keep]
     earlier.append({"script": old["script"], "queries": old["queries"], "revision": revision_of(old)})
     earlier = [each for each in earlier if each["script"]["code"] != job.script["code"]]
-    script = {**_with_learned(job.script, old["script"]), "queries": records}
+    script = {**_with_learned(without_starts(job.script, fresh), old["script"]), "queries": records}
     body = next_revision({**body, "sources": _sources(read), "script": script, "earlier": earlier})
     body["replacement"] = {"revision": revision_of(body), "keeps_undelivered": job.keeps_undelivered}
-    has_same_stages = all(entry in all_entries(body) for entry in all_entries(old))
+    has_same_stages = all(entry in all_entries(body) for entry in all_entries(without_state(old, fresh)))
     if has_same_stages and all(script.get(each) == old["script"].get(each) for each in _COMPUTATION):
         body["replacement"]["code_revision"] = code_revision_of(old)
     body = with_history(old=old, new=body, reverts_to=statement.reverts_to)
     kept = {_archive_name(snapshot, pipeline, code) for code in _kept_codes(body) - {script["code"]}}
     new = code_name(pipeline, script["code"])
     unused = [name for name in snapshot.names(CODE) if is_code_of(pipeline, name) and name not in (*kept, new)]
-    changes = [put(PIPELINE, pipeline, body), put(CODE, new, {"archive": job.archive})]
+    changes = [put(PIPELINE, pipeline, body), put(CODE, new, {"archive": job.archive}), *discarded]
     changes += [drop(CODE, name) for name in unused]
     return Accepted((*changes, *kept_topics([*read, *written], snapshot)), names)
 

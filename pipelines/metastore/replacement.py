@@ -7,7 +7,7 @@ their topics, so the query resumes from its offsets if a later version brings it
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -15,7 +15,7 @@ from pipelines.metastore.pipeline_body import PipelineBody, StageEntry, all_entr
 from pipelines.metastore.results import ResultTopics, plans_to_deploy
 from pipelines.plan.editions import Editions, editions_of
 from pipelines.plan.replacement import ADDED, INCOMPATIBLE, REMOVED, UNCHANGED, QueryChange, by_query, compare
-from pipelines.plan.stage import Stage
+from pipelines.plan.stage import SCRIPT, Stage
 from pipelines.sources.resolve import is_same_query, resolved_like
 from pipelines.sql import Pipeline, SqlError, parse_pipeline
 from statestore.errors import InvalidInput
@@ -81,9 +81,19 @@ def require_compatible(pipeline: str, changes: Sequence[QueryChange]) -> None:
             "the new version cannot continue with the deployed state",
             pipeline=pipeline,
             reason="; ".join(f"{change.query}: {change.reason}" for change in rejected),
-            hint=f"to rebuild, run `rollforward stop {pipeline} && rollforward drop {pipeline}` and deploy again; "
-            "or give the changed query a new name",
+            hint="; or ".join(_remedies(pipeline, rejected)),
         )
+
+
+def _remedies(pipeline: str, rejected: Sequence[QueryChange]) -> Iterator[str]:
+    """What the user can do, beginning with what loses least."""
+    yield from dict.fromkeys(change.remedy for change in rejected if change.remedy)
+    if all(stage.kind == SCRIPT for change in rejected for stage in change.stages[:1]):
+        flags = " ".join(f"--start-fresh {change.query}" for change in rejected)
+        yield f"deploy with `--replace {flags}` to begin at the startingOffsets with empty state; other queries keep theirs"
+    else:
+        yield "give the changed query a new name, so that only it starts with empty state"
+        yield f"to rebuild all, run `rollforward stop {pipeline} && rollforward drop {pipeline}` and deploy again"
 
 
 def with_changes(pipeline: str, body: PipelineBody, changes: Sequence[QueryChange], create: Create) -> PipelineBody:
@@ -98,7 +108,7 @@ def with_changes(pipeline: str, body: PipelineBody, changes: Sequence[QueryChang
     queries = [entry for stage, entry in known.values() if entry in body["queries"] and stage.query not in touched]
     for change in changes:
         for stage in () if change.change == REMOVED else change.stages:
-            if change.change == ADDED:
+            if change.change == ADDED or stage.name not in known:
                 # A query added to a clone was not copied from the clone's origin.
                 entry = create(stage)
                 queries.append({**entry, "origin": ""} if body.get("origin") else entry)

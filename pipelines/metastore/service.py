@@ -358,7 +358,9 @@ class Metastore:
         records = self._commit(producer, [value], key)
         offset = records[-1].offset
         outcome = Outcome(key, position.head.sequence, changed=True, offset=offset, names=accepted.names)
-        dropped = tuple(c.name for c in accepted.changes if c.op == "put" and c.kind == DROPPED)
+        # A replaced driver still uses the topics that a fresh start discards. They are deleted when it has stopped.
+        listed = () if statement.replaces else accepted.changes
+        dropped = tuple(c.name for c in listed if c.op == "put" and c.kind == DROPPED)
         return outcome, _Written(records, position, dropped)
 
     def _abort(self, producer: TransactionalProducer) -> None:

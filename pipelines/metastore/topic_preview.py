@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import KafkaResources
 from pipelines.plan import Query
-from pipelines.plan.replacement import ADDED, QueryChange
+from pipelines.plan.replacement import ADDED, FRESH, QueryChange
 from pipelines.sources.resolve import MAX_BYTES
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import NO_TOPIC_ID, Admin, Topic
@@ -15,20 +15,24 @@ from statestore.kafka.admin import NO_TOPIC_ID, Admin, Topic
 
 def topics_to_create(pipeline: str, changes: Sequence[QueryChange], settings: Settings) -> dict[str, int]:
     """The partition count of each new topic, by name. Raises as the deploy would, for example for a missing source."""
-    added = [stage for change in changes if change.change == ADDED for stage in change.stages]
+    added = [(stage, each.generation) for each in changes if each.change in (ADDED, FRESH) for stage in each.stages]
     if not added:
         return {}
     admin = _PreviewAdmin(settings.kafka_config())
     resources = _PreviewResources(settings, admin)
-    for stage in added:
+    for stage, generation in added:
         resources.require_sources([each.topic for each in stage.inputs])
-        resources.create_topics(pipeline, stage)
+        resources.create_topics(pipeline, stage, generation)
     return {name: admin.planned[name].partitions for name in sorted(admin.planned)}
 
 
 class _PreviewResources(KafkaResources):
     def register_schemas(self, query: Query) -> None:
         """Register nothing."""
+
+    def remove(self, topics: dict[str, str], groups: list[str]) -> list[str]:
+        """Delete nothing."""
+        return []
 
 
 class _PreviewAdmin(Admin):

@@ -111,8 +111,11 @@ class ExternalResources(ResultTopics, Protocol):
     def topic_id(self, topic: str) -> str:
         """The topic's id, empty if there is no such topic."""
 
-    def create_topics(self, pipeline: str, query: Query | Stage, /) -> StageEntry:
+    def create_topics(self, pipeline: str, query: Query | Stage, generation: int = 0, /) -> StageEntry:
         """Create the stage's topics. Returns its entry for the definition: the plan and the topic ids."""
+
+    def create_output(self, pipeline: str, stage: Stage) -> str:
+        """Create the output topic of a deployed stage's new version, unless it exists. Returns its id."""
 
     def create_generation(self, pipeline: str, stage: Stage, old: StageEntry, number: int) -> StateTopicIds:
         """Create the state topics of a stage's generation `number`, and return their ids. `old` is its present entry."""

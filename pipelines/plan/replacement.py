@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -12,10 +12,12 @@ from pipelines.plan.migration import migration_of
 from pipelines.plan.query import WRAPPER, Query
 from pipelines.plan.sink import sink_plan
 from pipelines.plan.sql_plan import result_query
-from pipelines.plan.stage import Stage
+from pipelines.plan.stage import ADDED_STORES, SCRIPT, Stage, is_appended
+from pipelines.plan.subscriptions import Subscriptions
 from pipelines.plan.written_records import conflicts
 
 UNCHANGED, CHANGED, ADDED, REMOVED, INCOMPATIBLE = "unchanged", "changed", "added", "removed", "incompatible"
+FRESH = "starts fresh"
 # The parts of a query that stored rows or the result topic's readers depend on, with their names in the user's SQL.
 _OF_SQL: dict[str, Callable[[Query], object]] = {
     "GROUP BY": lambda query: () if query.stateless else query.group_by,
@@ -30,9 +32,11 @@ _OF_FLOW: dict[str, Callable[[Query], object]] = {
     "value format": _OF_SQL["value format"],
 }
 _OPERATORS = "keys or stateful operators"
-_OF_STAGE: dict[str, Callable[[Stage], object]] = {
+_OF_TOPICS: dict[str, Callable[[Stage], object]] = {
     "source topics": lambda stage: [source.topic for source in stage.inputs],
     "output topic": lambda stage: (stage.output.topic, stage.output.internal),
+}
+_OF_STAGE: dict[str, Callable[[Stage], object]] = {
     "sink or its table": lambda stage: (plan := sink_plan(stage)) and plan.target,
     "number of partitions": lambda stage: stage.tasks,
 }
@@ -43,7 +47,8 @@ class QueryChange:
     """What deploying new code for a pipeline does to one of its queries.
 
     `stages` are those to run; for a removed query, those that it had. `migrated` names the stores whose values get
-    other fields, and `notes` tell the user what that means for the results.
+    other fields, and `notes` tell the user what that means for the results. `remedy` says how an incompatible query
+    could keep its state. `generation` is that of the topics of a query that starts fresh.
     """
 
     query: str
@@ -52,11 +57,13 @@ class QueryChange:
     reason: str = ""
     migrated: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    remedy: str = ""
+    generation: int = 0
 
     @property
     def stores(self) -> dict[str, str]:
         """What a redeployment does to each of the query's stores: `kept`, `migrated`, `new` or `must be rebuilt`."""
-        fate = {ADDED: "new", INCOMPATIBLE: "must be rebuilt"}.get(self.change, "kept")
+        fate = {ADDED: "new", FRESH: "new", INCOMPATIBLE: "must be rebuilt"}.get(self.change, "kept")
         stateful = (stage for stage in self.stages if not stage.stateless)
         return {
             name: "migrated" if name in self.migrated else fate
@@ -115,9 +122,13 @@ def _keeping_records(change: QueryChange, writers: Sequence[Query]) -> QueryChan
 def _change(name: str, old: Sequence[Stage] | None, new: Sequence[Stage]) -> QueryChange:
     if old is None:
         return QueryChange(name, ADDED, tuple(new))
+    if is_appended(new[-1]) and not old[-1].output.internal and old[-1].kind == SCRIPT:
+        change = _change(name, old, new[:-1])
+        return replace(change, stages=(*change.stages, new[-1]))
     if [stage.name for stage in old] != [stage.name for stage in new]:
         shapes = [", ".join(stage.name for stage in stages) for stages in (old, new)]
-        return QueryChange(name, INCOMPATIBLE, tuple(new), f"its stages change from {shapes[0]} to {shapes[1]}")
+        reason = f"its stages change from {shapes[0]} to {shapes[1]}"
+        return QueryChange(name, INCOMPATIBLE, tuple(new), reason, remedy=_remedy(old, new))
     stages = tuple(map(_continued, old, new))
     migrations = list(map(migration_of, old, stages))
     different = [part for pair in zip(old, stages, strict=True) for part in _differences(*pair)]
@@ -128,8 +139,36 @@ def _change(name: str, old: Sequence[Stage] | None, new: Sequence[Stage]) -> Que
         return QueryChange(name, INCOMPATIBLE, tuple(new), f"changed: {_OPERATORS}")
     is_same = [stage.fingerprint for stage in stages] == [stage.fingerprint for stage in old]
     migrated = tuple(store for each in migrations for store in each.stores)
-    notes = tuple(note for each in migrations for note in each.notes)
+    notes = (*_topic_notes(old[0], new[0]), *(note for each in migrations for note in each.notes))
     return QueryChange(name, UNCHANGED if is_same else CHANGED, stages, "", migrated, notes)
+
+
+def _remedy(old: Sequence[Stage], new: Sequence[Stage]) -> str:
+    """How a script's query avoids a stage that it has gained before its first shuffle."""
+    has_same_state = [stage.state_schema for stage in new] == ["", *(stage.state_schema for stage in old)]
+    if new[0].kind != SCRIPT or not has_same_state:
+        return ""
+    return (
+        "if the script's UDFs and static tables give the same result on a retry, add --deterministic to keep the state"
+    )
+
+
+def _topic_notes(old: Stage, new: Stage) -> Iterator[str]:
+    for number, each in new.read_inputs.items():
+        if number >= len(old.inputs):
+            yield f"{each.topic} is read from its beginning"
+        elif number not in old.read_inputs:
+            yield f"{each.topic} is read from its beginning again, unless the query is at a batch that still had it"
+    for number, each in old.read_inputs.items():
+        if number not in new.read_inputs:
+            yield f"{each.topic} is no longer read"
+
+
+def _topic_differences(old: Stage, new: Stage) -> list[str]:
+    """As on Spark, a script may change the topics of its sources and of its sink."""
+    if (old.kind, new.kind) != (SCRIPT, SCRIPT):
+        return [part for part, of in _OF_TOPICS.items() if of(old) != of(new)]
+    return [] if Subscriptions.of(new).continue_from(Subscriptions.of(old)) else ["number of sources"]
 
 
 def _differences(old: Stage, new: Stage) -> list[str]:
@@ -137,8 +176,8 @@ def _differences(old: Stage, new: Stage) -> list[str]:
 
     `migration_of` checks the stored values' fields separately.
     """
-    found = [part for part, of in _OF_STAGE.items() if of(old) != of(new)]
-    if (old.kind, [store.name for store in old.stores]) != (new.kind, [store.name for store in new.stores]):
+    found = _topic_differences(old, new) + [part for part, of in _OF_STAGE.items() if of(old) != of(new)]
+    if (old.kind, _first_stores(old)) != (new.kind, _first_stores(new)):
         return [*found, _OPERATORS]
     before, after = old.definition, new.definition
     if isinstance(before, Query) and isinstance(after, Query):
@@ -151,6 +190,11 @@ def _differences(old: Stage, new: Stage) -> list[str]:
         return [*found, _OPERATORS]
     # A script that an earlier version deployed has no such fingerprint.
     return found + ["key expressions"] * ("key" in before and before["key"] != after.get("key"))
+
+
+def _first_stores(stage: Stage) -> list[str]:
+    added = stage.definition.get(ADDED_STORES, ()) if isinstance(stage.definition, dict) else ()
+    return [store.name for store in stage.stores if store.name not in added]
 
 
 def _row_identity(query: Query) -> object:
@@ -170,8 +214,9 @@ def _continued(old: Stage, new: Stage) -> Stage:
     It inherits the start offsets, the formats of already stored values, and the first batch id given to a Spark sink.
     """
     new = layouts.after(old, new)
-    if isinstance(new.definition, Query) or isinstance(old.definition, Query) or len(old.inputs) != len(new.inputs):
+    if isinstance(new.definition, Query) or isinstance(old.definition, Query) or len(old.inputs) > len(new.inputs):
         return new
-    inputs = tuple(replace(after, start=before.start) for before, after in zip(old.inputs, new.inputs, strict=True))
+    inputs = tuple(replace(after, start=before.start) for before, after in zip(old.inputs, new.inputs, strict=False))
+    inputs += new.inputs[len(inputs) :]
     first = {name: value for name, value in old.definition.items() if name == "first_batch"}
     return replace(new, inputs=inputs, definition={**new.definition, **first})

@@ -22,6 +22,10 @@ SCRIPT = "script"
 FIRST_TRIGGER = "first_trigger"
 # The entry that it has once a replacement has changed its topics (`subscriptions.py`).
 SUBSCRIPTIONS = "subscriptions"
+# The entry that lists the stores of the state variables that replacements have added to its processor.
+ADDED_STORES = "added_stores"
+# The entry of a delivery stage's definition that `is_appended` looks for.
+APPENDED = "appended"
 
 
 @dataclass(frozen=True)
@@ -155,6 +159,11 @@ def stage_of(plan: Query | Stage) -> Stage:
         on_error=plan.on_error,
         state_schema="" if plan.stateless else fingerprint_of([*state, *parts]),
     )
+
+
+def is_appended(stage: Stage) -> bool:
+    """Whether a replacement has appended this delivery stage to a query that wrote to the service's Kafka until then."""
+    return isinstance(stage.definition, dict) and APPENDED in stage.definition
 
 
 def by_row_stage(query: str) -> str:

@@ -159,7 +159,7 @@ def past_version(
         batch=batch,
         at_ms=at_ms,
     )
-    if deployed.generation or deployed.origin:
+    if deployed.first_topic_id or deployed.origin:
         _require_in_history(deployed, cut)
     with temporary_folder(settings) as folder:
         version = PastVersion(deployed, settings, folder, cut, on_progress)

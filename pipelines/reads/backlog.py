@@ -91,12 +91,16 @@ class BacklogReader(StableReader):
         return found
 
     def _of_stages(self, stages: _Stages, report: BatchRow | None) -> Backlog:
-        inputs = stages[0][0].inputs
-        sources = [each.topic for each in inputs]
-        topics = self._describe(list({*sources, *(batches for _, batches in stages)}))
-        positions: _Positions = {each.topic: {int(n): at for n, at in each.start.items()} for each in inputs}
+        inputs = stages[0][0].read_inputs
+        sources = [each.topic for each in stages[0][0].inputs]
+        topics = self._describe(list({*(each.topic for each in inputs.values()), *(batches for _, batches in stages)}))
         has_log = all(batches in topics for _, batches in stages)
-        for done in self._finished_ranges(stages) if has_log else _reported_ranges(sources, report):
+        finished = list(self._finished_ranges(stages) if has_log else _reported_ranges(sources, report))
+        # The starting offsets apply only to the first batch.
+        positions: _Positions = {
+            each.topic: {int(n): at for n, at in each.start.items() if not finished} for each in inputs.values()
+        }
+        for done in (each for each in finished if each.input in inputs):
             if done.topic in topics and done.topic_id and not is_same_id(done.topic_id, topics[done.topic].topic_id):
                 return Backlog(error=f"the source topic {done.topic} was deleted and recreated")
             if done.topic in positions:
@@ -112,7 +116,7 @@ class BacklogReader(StableReader):
         is_done = planned.batch <= (later[-1].done() if later else done)
         # A topic may be several inputs. The one that is furthest behind comes last.
         for each in sorted(planned.ranges, key=lambda each: -(each.end if is_done else each.start)):
-            yield each if is_done else Range(each.topic, each.topic_id, each.partition, each.start, each.start)
+            yield each if is_done else replace(each, end=each.start)
 
     def of_spark_query(self, query: QueryRecord, position: Position) -> Backlog:
         """The backlog of a query that Spark runs. If only some sources can be measured, it is theirs, unless that is 0."""
@@ -189,6 +193,8 @@ class BacklogReader(StableReader):
 
 def with_report(position: Position, query: QueryRecord, report: BatchRow | None) -> Position:
     """The position of a query on Spark, advanced by its newest batch report unless that is older."""
+    if position.at * 1000 < query.fresh_at_ms:
+        position = Position(query.fresh_at_ms / 1000)
     if report is None or report.finished_at < position.at:
         return position
     offsets = {topic: dict(ends) for topic, ends in position.offsets.items()}
@@ -217,4 +223,4 @@ def _reported_ranges(sources: Sequence[str], report: BatchRow | None) -> Iterato
     for label, (start, end) in ({} if report is None else report.offsets).items():
         number, partition = split_slot(slot_of_label(label))
         if number < len(sources):
-            yield Range(sources[number], "", partition, start, end)
+            yield Range(sources[number], "", partition, start, end, number)

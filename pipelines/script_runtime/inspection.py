@@ -43,6 +43,7 @@ from pipelines.script_runtime.queries.locations import (
 )
 from pipelines.script_runtime.queries.redirects import redirect_writes, redirected
 from pipelines.scripts.compiler.catalyst import kafka_sources
+from pipelines.scripts.compiler.fresh_start import require_started
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.lake import engine_steps
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner
@@ -159,6 +160,7 @@ class Inspector:
         # An earlier release may have accepted what a revert brings back.
         if error is None and self._request.stored is None:
             self._require_named_queries()
+        require_started(self._request.start_fresh, [each.record for each in self._planned])
         self._notices += require_used(self._request.time_columns, self._planned)
         self._notices += require_declared(self._first[1], [each.record for each in self._planned])
         try:
@@ -388,6 +390,8 @@ class Inspector:
             replaces=request.replaces,
             imports=True,
             expects_checkpoints=bool(request.start_from),
+            fresh=request.start_fresh,
+            is_revert=bool(request.reverts_to),
         )
         return bundle, script, planner
 

@@ -13,6 +13,7 @@ from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage
 from pipelines.sources.column_timestamps import ColumnTimes
 from pipelines.sources.parts import Part, SourcePart, records_of
+from pipelines.sources.removed import removed_topics
 from pipelines.sources.time_order import SortedPart, TimeOrder
 from pipelines.sources.timestamp_search import Timed, TimesAhead
 from pipelines.sources.tombstones import TombstoneCheck
@@ -29,7 +30,8 @@ _SAMPLE = 32
 class StageSources:
     """The input topics of a query stage, for looking up their offsets and event times together.
 
-    Its methods apply those of `SourceTopic` to every input. `starts` are the offsets at which the stage first reads.
+    Its methods apply those of `SourceTopic` to every input that is `read`. `starts` are the offsets at which the stage
+    first reads.
     """
 
     def __init__(self, stage: Stage, settings: Settings, admin: Admin | None = None) -> None:
@@ -50,10 +52,13 @@ class StageSources:
             )
             for n, each in enumerate(stage.inputs)
         ]
+        self._stage, self._admin = stage, admin
+        self._subscribed = {number: self.topics[number] for number in stage.read_inputs}
+        self.read = self._subscribed
         self.tombstones = TombstoneCheck(stage, self.topics, accept_loss=settings.accept_loss)
         self.starts = {
             slot_of(number, int(partition)): offset
-            for number, each in enumerate(stage.inputs)
+            for number, each in stage.read_inputs.items()
             for partition, offset in each.start.items()
         }
         plan = sql_plan_of(stage)
@@ -70,18 +75,32 @@ class StageSources:
     @property
     def partitions(self) -> int:
         """The total number of input partitions at the last metadata refresh."""
-        return sum(each.topic.partitions for each in self.topics)
+        return sum(each.topic.partitions for each in self.read.values())
 
     def sort_by(self, orders: Mapping[int, TimeOrder]) -> None:
         """Choose, by input number, how later batches sort the records of a topic that another query's tasks write."""
         self.orders = orders
 
     def refresh_metadata(self) -> None:
-        for topic in self.topics:
+        for topic in self.read.values():
             topic.refresh_metadata()
 
+    def include_removed(self, planned: Planned) -> None:
+        """Also read the topics of this batch that a replacement has removed since, until `exclude_removed`."""
+        for number in removed_topics(self._stage, (r.input for r in planned.ranges), self._admin):
+            self.topics[number].refresh_metadata()
+            self.read = {**self.read, number: self.topics[number]}
+
+    def exclude_removed(self) -> None:
+        """Read only the topics that the stage subscribes to."""
+        self.read = self._subscribed
+
+    def reads(self, slot: int) -> bool:
+        """Whether the partition belongs to an input that is `read`."""
+        return split_slot(slot)[0] in self.read
+
     def require_same(self, planned: Planned) -> None:
-        for topic in self.topics:
+        for topic in self.read.values():
             topic.require_same(planned)
 
     def begins(self) -> dict[int, int]:
@@ -201,14 +220,14 @@ class StageSources:
     def deleted(self, starts: Mapping[int, int], begins: Mapping[int, int]) -> tuple[Range, ...]:
         return tuple(
             gone
-            for number, topic in enumerate(self.topics)
+            for number, topic in self.read.items()
             for gone in topic.deleted(of_input(starts, number), of_input(begins, number))
         )
 
     def truncated(self, positions: Mapping[int, int], ends: Mapping[int, int]) -> tuple[Range, ...]:
         return tuple(
             gone
-            for number, topic in enumerate(self.topics)
+            for number, topic in self.read.items()
             for gone in topic.truncated(of_input(positions, number), of_input(ends, number))
         )
 
@@ -228,14 +247,14 @@ class StageSources:
 
     def _by_topic(self, ranges: tuple[Range, ...]) -> Iterator[tuple[SourceTopic, tuple[Range, ...]]]:
         """Group offset ranges by input topic, leaving out empty ranges and topics that have no others."""
-        for number, topic in enumerate(self.topics):
+        for number, topic in self.read.items():
             if mine := tuple(r for r in ranges if r.input == number and r.offsets):
                 yield topic, mine
 
     def _joined(self, ask: Callable[[int, SourceTopic], Mapping[int, int]]) -> dict[int, int]:
         return {
             slot_of(number, partition): offset
-            for number, topic in enumerate(self.topics)
+            for number, topic in self.read.items()
             for partition, offset in ask(number, topic).items()
         }
 

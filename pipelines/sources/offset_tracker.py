@@ -32,6 +32,10 @@ class OffsetTracker:
         self._ends = {r.slot: r.end for r in planned.ranges}
         self.lost, self.is_cut = (), False
 
+    def forget_removed(self) -> None:
+        """Drop the positions in the topics that the stage's sources no longer read."""
+        self._ends = {slot: at for slot, at in self._ends.items() if self._source.reads(slot)}
+
     def track_partitions(
         self, begins: Mapping[int, int], *, first: bool, starts: Mapping[int, int] | None = None
     ) -> None:

@@ -38,4 +38,4 @@ def obstacle(letter: Letter, first: Stage, plan: SqlPlan | None) -> str:
 
 def inputs_of(stage: Stage, topic: str) -> list[int]:
     """The indexes of the stage's inputs that read the topic."""
-    return [number for number, each in enumerate(stage.inputs) if each.topic == topic]
+    return [number for number, each in stage.read_inputs.items() if each.topic == topic]

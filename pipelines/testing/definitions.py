@@ -101,15 +101,19 @@ class EveryTopic:
         """Return the topic's name in place of a Kafka topic id, since tests have no real topics."""
         return topic
 
-    def create_topics(self, pipeline: str, plan: Query | Stage) -> StageEntry:
+    def create_topics(self, pipeline: str, plan: Query | Stage, generation: int = 0) -> StageEntry:
         """Create no topics, but return the metastore entry of a deployed stage, with topic names in place of topic ids.
 
         A single-stage SQL query gets one task.
         """
         if (query := single_query(stage_of(plan))) is not None:
             plan = replace(query, tasks=TASKS, output_partitions=query.output_partitions or TASKS)
-        ids = (names.batches_topic(pipeline, plan.name), names.changelog_topic(pipeline, plan.name))
+        ids = [topic(pipeline, plan.name, generation) for topic in (names.batches_topic, names.changelog_topic)]
         return {"plan": stage_of(plan).text, "batches_topic_id": ids[0], "changelog_topic_id": ids[1]}
+
+    def create_output(self, pipeline: str, stage: Stage) -> str:
+        """Create no topic, and return its name in place of its id."""
+        return stage.output.topic
 
     def create_generation(self, pipeline: str, stage: Stage, old: StageEntry, number: int) -> StateTopicIds:
         """Create no topics, but return their names in place of ids."""

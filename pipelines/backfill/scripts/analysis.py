@@ -110,6 +110,7 @@ class ScriptQuery:
             is_service_kafka=settings.is_service_kafka,
             deterministic=self.script.deterministic,
             uses_spark_sink=True,
+            variant_of=self.planned.stages,
             uses_arrow=uses_arrow and settings.script_arrow,
         )
         compiled = compile_query(request, stateless_too=True)

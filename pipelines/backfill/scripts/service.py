@@ -22,7 +22,6 @@ from pipelines.backfill.scripts.on_spark import SparkBackfills
 from pipelines.backfill.scripts.run import script_backfill
 from pipelines.backfill.scripts.surroundings import Surroundings
 from pipelines.backfill.scripts.time_column import DAY_S
-from pipelines.config import names
 from pipelines.config.settings import Settings
 from pipelines.delivery.file_log import sink_target
 from pipelines.delivery.guarantees import is_file_format
@@ -208,4 +207,4 @@ class ScriptBackfills:
 
 
 def _sink_identity(last: DeployedStage) -> str:
-    return identity_of(names.batches_topic(last.pipeline, last.stage.name), last.identity)
+    return identity_of(last.batches_topic, last.identity)

@@ -15,7 +15,7 @@ from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import sink_identity
 from pipelines.delivery.writer import Writer
 from pipelines.metastore.deploy import DeployedStage
-from pipelines.plan.stage import FIRST_TRIGGER
+from pipelines.plan.stage import FIRST_TRIGGER, is_appended
 from pipelines.scripts.compiler.lake import keeps_checkpoint
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.compiler.task_counts import definition_of
@@ -31,7 +31,7 @@ def query_sink(
     assert compiled is not None and compiled.delivered is not None
     sink = sink_of(session, compiled.delivered, planned.writer, owner=owner, **options)
     location = own_checkpoint(session, planned.writer)
-    if location is None or not keeps_checkpoint(compiled):
+    if location is None or not keeps_checkpoint(compiled) or is_appended(planned.stages[-1]):
         return sink
     repeats_batch = FIRST_TRIGGER in definition_of(planned.stages[0])
     known = definition_of(planned.stages[-1]).get("first_batch", 0) + repeats_batch
@@ -42,5 +42,5 @@ def delivered_mark(
     session: SparkSession, writer: Writer, last: DeployedStage, settings: Settings
 ) -> dict[str, Any] | None:
     """The mark of the sink that the delivery stage `last` writes."""
-    identity = sink_identity(last.pipeline, last.stage.name, Admin(settings.kafka_config()))
+    identity = sink_identity(last.pipeline, last.stage.name, Admin(settings.kafka_config()), last.generation)
     return mark_sink(session, writer, identity, retention_s=settings.snapshot_retention_s)

@@ -52,9 +52,11 @@ from pipelines.script_runtime.queries.running import EngineQuery, SparkQuery
 from pipelines.script_runtime.queries.unfinished import find_unfinished
 from pipelines.script_runtime.queries.writes import WriteReports
 from pipelines.scripts.compiler.catalyst.fingerprint import query_fingerprint
+from pipelines.scripts.compiler.fresh_start import fresh_folder
 from pipelines.scripts.compiler.latest import Ends, engine_starts
 from pipelines.scripts.compiler.lineage import target_location, with_lineage
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner, is_recoverable, own_checkpoint
+from pipelines.scripts.compiler.topic_changes import accepts_loss
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from pipelines.scripts.deployment.variables import Secrets, script_folder
 from pipelines.spark.java import trigger_interval_s
@@ -250,9 +252,10 @@ class Launcher:
             sink = query_sink(session, planned, lambda: query_driver.stages[0].newest, **options)
             sink.open()
             mark = partial(delivered_mark, job_session(session), planned.writer, deployed[-1], self._settings)
-            stages.append((deployed[-1], DeliveryRunner(deployed[-1].stage, sink, mark)))
-        accepts_loss = all(each.get("failondataloss", "").lower() == "false" for each in compiled.source_options)
-        settings = self._settings.model_copy(update={"accept_loss": accepts_loss or self._settings.accept_loss})
+            stages.append((deployed[-1], DeliveryRunner(deployed[-1].stage, sink, mark, deployed[-1].generation)))
+        settings = self._settings.model_copy(
+            update={"accept_loss": accepts_loss(compiled) or self._settings.accept_loss}
+        )
         frozen = job_session(session)
         services = replace(self._services, settings=settings, spark=ScriptSpark(lambda: frozen))
         query_driver: QueryDriver = (
@@ -267,7 +270,7 @@ class Launcher:
         require_not_continued(frame.sparkSession, planned, self._row.name, self._script)
         require_checkpoint(frame.sparkSession, planned, self._deployed[name][0], self._settings)
         build = self._discard_old_rows(frame, self._deployed[name])
-        identity = f"{self._row.name}/{self._deployment}/{name}"
+        identity = f"{self._row.name}/{self._deployment}/{name}{fresh_folder(planned.record)}"
         query = EngineQuery(self._queries, planned, frame.sparkSession, identity, self._on_batch)
         backfill = self.backfills.on_engine(
             frame, planned, self._deployed[name][-1], lambda: query_driver.require_newest()
@@ -317,7 +320,9 @@ class Launcher:
         location = None
         if is_recoverable(writer):
             root = default_checkpoints(session, self._row.name, self._settings)
-            location = own_checkpoint(session, writer) or f"{root}/{self._deployment}/{name}"
+            location = (
+                own_checkpoint(session, writer) or f"{root}/{self._deployment}/{name}{fresh_folder(planned.record)}"
+            )
             require_no_skipping(session, writer, location)
             native.option("checkpointLocation", location)
         if own_agent():
@@ -371,9 +376,10 @@ class Launcher:
     def _first_offsets(self, record: QueryRecord) -> Ends:
         """The offsets that `startingOffsets=latest` stands for in a query that Spark's own streaming engine runs.
 
-        Empty once the query has run a batch: Spark then chooses, as it does without Rollforward.
+        Empty once the query has run a batch: Spark then chooses, as it does without Rollforward. After a fresh start,
+        the reports may be the old query's.
         """
-        if self._registry.last_batches(self._row.name, record.name, limit=1):
+        if not record.fresh_at_ms and self._registry.last_batches(self._row.name, record.name, limit=1):
             return {}
         if record.latest_offsets is not None:
             return dict(record.latest_offsets)

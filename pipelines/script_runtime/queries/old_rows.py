@@ -27,7 +27,7 @@ from pipelines.metastore.pipeline_body import PipelineBody, all_entries, code_re
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.operators.base import REPEAT, TRIGGER
 from pipelines.reads.as_of import temporary_folder
-from pipelines.script_runtime.queries.unfinished import committed_log, may_have_committed, planned_by
+from pipelines.script_runtime.queries.unfinished import committed_log, may_have_committed, planned_by, stages_in_use
 from statestore.log.batch_log import DriverLog, QueryBuild
 from statestore.runtime.clock import now_ms
 from statestore.timetravel.task_version import OutOfReach
@@ -47,7 +47,7 @@ def query_build(first: DeployedStage, revision: int, plan: str, variables: Mappi
 
 def has_undelivered(row: PipelineDefinition, body: PipelineBody, settings: Settings, *, is_running: bool) -> bool:
     """Whether a query has rows that its sink has not confirmed, and that a new version would compute again."""
-    for _, chain in _chains(row, body):
+    for _, chain in _chains(row, body, settings):
         logs = [log_of(each, settings).driver_log(uncommitted=True) for each in chain]
         is_recent = logs[0].planned is not None and now_ms() - logs[0].planned.processing_ms < _DELIVERY_MS
         if not (is_running and is_recent) and _has_rows(chain, logs, settings):
@@ -60,7 +60,7 @@ def require_recomputable(row: PipelineDefinition, body: PipelineBody, settings: 
 
     A running pipeline has such rows in every batch. They count only if a driver has already failed to deliver them.
     """
-    for name, chain in _chains(row, body):
+    for name, chain in _chains(row, body, settings):
         logs = [log_of(each, settings).driver_log(uncommitted=True) for each in chain]
         is_stuck = not is_running or any(past.planned is not None and past.planned.restarts for past in logs)
         if not (is_stuck and _has_rows(chain, logs, settings)):
@@ -75,7 +75,7 @@ def require_recomputable(row: PipelineDefinition, body: PipelineBody, settings: 
 
 def discard_old_rows(row: PipelineDefinition, body: PipelineBody, settings: Settings) -> None:
     """Roll back every query that has undelivered rows from before a replacement. No store server may have its tasks open."""
-    for name, chain in _chains(row, body) if body.get("earlier") or "replacement" in body else ():
+    for name, chain in _chains(row, body, settings) if body.get("earlier") or "replacement" in body else ():
         try:
             _discard(chain, body, None, settings)
         except OutOfReach as error:
@@ -89,6 +89,8 @@ def discard_rows_of_other_builds(
     chain: Sequence[DeployedStage], body: PipelineBody, build: QueryBuild, settings: Settings
 ) -> None:
     """Roll back a query that is about to start as `build`, if it has undelivered rows of another."""
+    if len(chain := stages_in_use(chain, settings)) == 1:
+        return
     first, last = (log_of(each, settings).planned(uncommitted=True) for each in (chain[0], chain[-1]))
     if first is None or (first.build == build and (last is None or last.batch <= first.batch)):
         return
@@ -132,10 +134,13 @@ def _discard(chain: Sequence[DeployedStage], body: PipelineBody, build: QueryBui
             log.warning("keeping the undelivered rows of the previous version", query=name, reason=_reason(error))
 
 
-def _chains(row: PipelineDefinition, body: PipelineBody) -> Iterator[tuple[str, list[DeployedStage]]]:
+def _chains(
+    row: PipelineDefinition, body: PipelineBody, settings: Settings
+) -> Iterator[tuple[str, Sequence[DeployedStage]]]:
     """The queries in which rows can wait between stages, including those that the script has yet to start."""
     chains = deployed_chains(replace(row, queries=all_entries(body)))
-    return ((name, chain) for name, chain in chains.items() if len(chain) > 1)
+    in_use = {name: stages_in_use(chain, settings) for name, chain in chains.items()}
+    return ((name, chain) for name, chain in in_use.items() if len(chain) > 1)
 
 
 def _is_replaced(logs: Sequence[DriverLog], body: PipelineBody) -> bool:

@@ -21,7 +21,7 @@ from pipelines.metastore.deploy import DeployedStage, deployed_chains, deployed_
 from pipelines.metastore.pipeline_body import PipelineBody, all_entries
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan.replacement import script_code
-from pipelines.plan.stage import Stage, stage_from_json
+from pipelines.plan.stage import Stage, is_appended, stage_from_json
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import DriverLog
 
@@ -55,9 +55,10 @@ def find_unfinished(
     earlier = {each["script"]["code"]: each["script"] for each in body.get("earlier", ())}
     chains = deployed_chains(replace(row, queries=all_entries(body))) if earlier else {}
     found = []
-    for name, chain in chains.items():
+    for name, stages in chains.items():
         if only not in ("", name):
             continue
+        chain = stages_in_use(stages, settings)
         logs = [log_of(each, settings).driver_log(uncommitted=True) for each in chain]
         if earlier.keys().isdisjoint(map(planned_by, logs)):
             continue
@@ -69,6 +70,12 @@ def find_unfinished(
         if need is not None and need.code in earlier:
             found.append(need)
     return found
+
+
+def stages_in_use(chain: Sequence[DeployedStage], settings: Settings) -> Sequence[DeployedStage]:
+    """A query's stages, without an appended delivery stage that has yet to run. Earlier batches ended in Kafka."""
+    is_waiting = is_appended(chain[-1].stage) and log_of(chain[-1], settings).driver_log(uncommitted=True).done < 0
+    return chain[:-1] if is_waiting else chain
 
 
 def has_earlier_work(chain: Sequence[DeployedStage], current: str, settings: Settings) -> bool:

@@ -35,7 +35,7 @@ def replacement_differences(
     added = [each for each in found if each not in (recorded or ())]
     if not added or (recorded is None and script_code(request.deployed[0]) == request.code):
         return found
-    hint = "undo that change; or give the query a new queryName, under which it behaves as on Spark but has no state"
+    hint = f"undo that change; or add --start-fresh {request.name}, after which it behaves as on Spark but has no state"
     if recorded is None:
         hint += "; if the previous version differs in the same way, deploy that once more first, which records it"
     raise InvalidInput(

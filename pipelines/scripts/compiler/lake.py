@@ -8,6 +8,7 @@ from pipelines.delivery.lake.logs import DeltaAppends
 from pipelines.delivery.lake.support import DELTA, FORMATS, is_lake, why_driver_cannot_write, why_spark_writes
 from pipelines.delivery.stage import DELIVERY
 from pipelines.delivery.writer import Writer
+from pipelines.plan.stage import is_appended
 from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.query import CompiledQuery, QueryRequest
 
@@ -15,9 +16,14 @@ from pipelines.scripts.compiler.query import CompiledQuery, QueryRequest
 def stays_on_engine(request: QueryRequest) -> bool:
     """Whether a stateless query is deployed on the engine. On Spark it would lose dead letters, rewind and reset."""
     deployed = request.deployed
-    if not deployed or deployed[-1].kind != DELIVERY or any(stage.state_schema for stage in deployed):
+    if not deployed or any(stage.state_schema for stage in deployed):
         return False
-    return is_lake(request.writer) and len(kafka_sources(request.frame)) == 1
+    return began_with_kafka_sink(request) or (is_lake(request.writer) and len(kafka_sources(request.frame)) == 1)
+
+
+def began_with_kafka_sink(request: QueryRequest) -> bool:
+    """Whether the query was first deployed on the engine with a sink in the service's Kafka."""
+    return any(last.kind != DELIVERY or is_appended(last) for last in request.deployed[-1:])
 
 
 def keeps_checkpoint(compiled: CompiledQuery) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from pyspark.sql import SparkSession
@@ -15,7 +14,7 @@ from pipelines.scripts.compiler.latest import EARLIEST_OFFSET, LATEST_OFFSET
 from pipelines.scripts.deployment.definition import CHECKPOINT, EARLIEST, LATEST, STATE
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
-from statestore.log.batch_log import slot_label, slot_of
+from statestore.log.batch_log import slot_of
 
 # Offsets by topic, then by partition number as text.
 SourceOffsets = dict[str, dict[str, int]]
@@ -114,12 +113,7 @@ def with_starts(
 
     Raises `InvalidInput` if the checkpoint has Spark state, and `start_from` is not given.
     """
-    if checkpoint is not None and checkpoint.has_state and not start_from:
-        raise InvalidInput(
-            "the query's checkpointLocation holds Spark's state",
-            hint=f"stop the Spark job, and deploy with --start-from {STATE} to continue with that state; "
-            f"--start-from {EARLIEST} rebuilds it from the topics, and {CHECKPOINT} or {LATEST} begin with empty state",
-        )
+    require_start_from(checkpoint, start_from)
     if checkpoint is not None and checkpoint.has_state and start_from not in (STATE, CHECKPOINT):
         checkpoint, options = None, [{"startingoffsets": start_from}] * len(inputs)
     started = []
@@ -132,29 +126,22 @@ def with_starts(
     return tuple(started)
 
 
+def require_start_from(checkpoint: SparkCheckpoint | None, start_from: str) -> None:
+    """Raise `InvalidInput` if the checkpoint has Spark state, and the user has not said what becomes of it."""
+    if checkpoint is not None and checkpoint.has_state and not start_from:
+        raise InvalidInput(
+            "the query's checkpointLocation holds Spark's state",
+            hint=f"stop the Spark job, and deploy with --start-from {STATE} to continue with that state; "
+            f"--start-from {EARLIEST} rebuilds it from the topics, and {CHECKPOINT} or {LATEST} begin with empty state",
+        )
+
+
 def named_start(options: Sequence[Mapping[str, str]]) -> str:
     """`earliest` or `latest` if that is where all these Kafka sources start without a checkpoint; otherwise empty."""
     if any(name in each for each in options for name in ("startingtimestamp", "startingoffsetsbytimestamp")):
         return ""
     wanted = {each.get("startingoffsets", LATEST).strip().lower() for each in options}
     return wanted.pop() if wanted in ({EARLIEST}, {LATEST}) else ""
-
-
-def reset_arguments(
-    inputs: Sequence[StageInput],
-    options: Sequence[Mapping[str, str]],
-    admin: Admin,
-    latest: Callable[[str], Sequence[int]],
-) -> str:
-    """The arguments with which `rollforward reset` moves a query to where it would start without a checkpoint."""
-    if start := named_start(options):
-        return f"--to {start}"
-    offsets: dict[str, int] = {}
-    # The topic may have gained partitions that the options do not list.
-    with suppress(InvalidInput):
-        for number, each in enumerate(with_starts(inputs, options, None, "", admin, latest)):
-            offsets |= {slot_label(slot_of(number, int(partition))): at for partition, at in each.start.items()}
-    return " ".join(f"--offset {label}={at}" for label, at in offsets.items()) or f"--to {EARLIEST}"
 
 
 def _from_options(

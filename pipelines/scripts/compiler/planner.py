@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any, Protocol
@@ -23,19 +23,22 @@ from pipelines.delivery.iceberg_log import IcebergTable, require_known_outcome
 from pipelines.delivery.stage import DELIVERY, delivery_stage
 from pipelines.delivery.writer import Writer
 from pipelines.plan.migration import stage_slots
-from pipelines.plan.stage import FIRST_TRIGGER, Stage
+from pipelines.plan.stage import ADDED_STORES, APPENDED, FIRST_TRIGGER, Stage
 from pipelines.scripts.compiler.catalyst import compile_query, kafka_sources, reads_socket
 from pipelines.scripts.compiler.deployed_differences import replacement_differences, running_differences
+from pipelines.scripts.compiler.fresh_start import fresh_folder, fresh_notices, require_empty_file_sink, started_fresh
 from pipelines.scripts.compiler.kafka_options import SERVERS, ignored_notices, java_sink_options, java_source_options
-from pipelines.scripts.compiler.lake import engine_steps, keeps_checkpoint, stays_on_engine
+from pipelines.scripts.compiler.lake import began_with_kafka_sink, engine_steps, keeps_checkpoint, stays_on_engine
 from pipelines.scripts.compiler.latest import LatestOffsets
 from pipelines.scripts.compiler.lineage import with_lineage
-from pipelines.scripts.compiler.offsets import continuation, read_checkpoint, reset_arguments, with_starts
+from pipelines.scripts.compiler.offsets import continuation, read_checkpoint, require_start_from, with_starts
 from pipelines.scripts.compiler.query import NO_STATE, STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.compiler.query_names import QueryNames
 from pipelines.scripts.compiler.start_report import StartReport
 from pipelines.scripts.compiler.stateless import describe_steps
+from pipelines.scripts.compiler.task_counts import definition_of
 from pipelines.scripts.compiler.task_slots import TaskSlots
+from pipelines.scripts.compiler.topic_changes import require_no_loss
 from pipelines.scripts.deployment.definition import (
     CHECKPOINT,
     EXACTLY_ONCE,
@@ -90,6 +93,7 @@ class Planner:
     planned anew as well, and the metastore decides whether the new plans fit their state. `imports` says that the caller
     imports a new query's state from Spark, which only a deploy can. With `expects_checkpoints`, the script's
     `start_from` was chosen for the queries that are new, so their locations must not be empty if it needs them.
+    The deployed queries that are named in `fresh` are planned like new ones.
     """
 
     def __init__(
@@ -103,7 +107,10 @@ class Planner:
         replaces: bool = False,
         imports: bool = False,
         expects_checkpoints: bool = False,
+        fresh: Collection[str] = (),
+        is_revert: bool = False,
     ) -> None:
+        self._fresh, self._is_revert = fresh, is_revert
         self._needs_checkpoints = expects_checkpoints and script.start_from in (CHECKPOINT, STATE)
         self._replaces, self._imports = replaces, imports
         self._pipeline, self._script, self._settings, self._secrets = pipeline, script, settings, secrets
@@ -136,7 +143,7 @@ class Planner:
         name, is_restart = self._name(session, writer, queries)
         _require_sink(session, writer)
         writer = _with_table_path(session, writer)
-        known, stored = self._records.get(name), self._stages.get(name, ())
+        known, stored = self._records.get(name), () if name in self._fresh else self._stages.get(name, ())
         request = QueryRequest(
             self._pipeline,
             name,
@@ -150,31 +157,55 @@ class Planner:
             stored,
             uses_arrow=self._settings.script_arrow,
             keeps_late_rows=self._settings.script_on_late == "dead-letter",
+            topic_id=self._topic_id,
         )
+        if name in self._fresh:
+            return self._plan_fresh(request, known)
         if known is not None and not self._replaces:
             self._require_guarantee(name, known.guarantee, known.guarantee_reason)
         # A query stays on Spark, where its checkpoint is, even if a later release could run it.
         if known is not None and known.engine == SPARK:
+            request = _past_old_checkpoint(request, known)
             record = (
                 self._record(request, RunsOnSpark(_why_still_on_spark(known, request)), ()) if self._replaces else known
             )
-            return PlannedQuery(record, writer, None, (), is_new=False)
+            return PlannedQuery(record, request.writer, None, (), is_new=False)
         compiled = _compile(request)
         if compiled == STATELESS and stays_on_engine(request):
             compiled = compile_query(request, stateless_too=True)
         if known is not None and not self._replaces:
             compiled = _require_same(name, compiled, stored)
             record = replace(known, differences=self._differences(request, compiled))
-            notices = (*self._kept_state(request, compiled), *_notices(request, compiled, record, is_new=False))
+            notices = (*self._kept_state(request), *_notices(request, compiled, record, is_new=False))
             return PlannedQuery(record, writer, compiled, stored, False, notices)
         if isinstance(compiled, RunsOnSpark):
             start = () if known or stored else self._start_report(request, is_restart=is_restart).on_spark()
             return PlannedQuery(self._record(request, compiled, ()), writer, None, (), True, start)
+        if stored:
+            require_no_loss(stored[0], compiled, self._admin, is_revert=self._is_revert)
         stages, start = self._new_stages(request, compiled, is_restart=is_restart)
-        start = self._kept_state(request, compiled) if known or stored else start
+        start = self._kept_state(request) if known or stored else start
         record = replace(self._record(request, compiled, stages), differences=self._differences(request, compiled))
         notices = (*start, *_notices(request, compiled, record, is_new=known is None))
         return PlannedQuery(record, writer, compiled, stages, True, notices)
+
+    def _plan_fresh(self, request: QueryRequest, known: QueryRecord | None) -> PlannedQuery:
+        session, compiled = request.frame.sparkSession, _compile(request)
+        stages = () if isinstance(compiled, RunsOnSpark) else self._new_stages(request, compiled, is_restart=True)[0]
+        record = self._record(request, compiled, stages)
+        record = started_fresh(session, record, known, own_checkpoint(session, request.writer))
+        if isinstance(compiled, RunsOnSpark):
+            require_empty_file_sink(session, request.writer, request.name)
+            request = _past_old_checkpoint(request, record)
+            record = replace(record, state=self._secrets.masked(self._state(request, ())))
+            return PlannedQuery(
+                record, request.writer, None, (), True, fresh_notices(request.frame, request.writer, record)
+            )
+        notices = (
+            *fresh_notices(request.frame, request.writer, record),
+            *_notices(request, compiled, record, is_new=True),
+        )
+        return PlannedQuery(replace(record, differences=()), request.writer, compiled, stages, True, notices)
 
     def _differences(self, request: QueryRequest, compiled: CompiledQuery) -> tuple[str, ...] | None:
         """How a query on the engine differs from Spark. A new one does not, or Spark would run it."""
@@ -196,18 +227,16 @@ class Planner:
             raise IllegalArgumentException(f"A query with the name or checkpoint of {name} is already active.")
         return name, bool(ended) or self.names.is_later_location(name)
 
-    def _kept_state(self, request: QueryRequest, compiled: CompiledQuery) -> tuple[str, ...]:
+    def _kept_state(self, request: QueryRequest) -> tuple[str, ...]:
         """A notice if a query on the engine continues although its checkpoint location has changed."""
-        known, pipeline = self._records.get(request.name), self._pipeline
+        known = self._records.get(request.name)
         location = _location_hash(request.frame.sparkSession, request.writer)
         # Earlier releases recorded only the option, and not a location that comes from the session.
         if known is None or not location or known.checkpoint in (location, checkpoint_hash(request.writer)):
             return ()
-        start = reset_arguments(compiled.stages[0][0].inputs, compiled.source_options, self._admin, self.latest.of)
         return (
             f"the checkpointLocation of {request.name} has changed, but the query keeps its state and offsets; to start "
-            f"afresh as Spark would, run `rollforward stop {pipeline} && rollforward reset {pipeline} --query "
-            f"{request.name} {start} --yes`, remove any rows that it has written since this change, and start the pipeline",
+            f"afresh as Spark would, deploy with `--replace --start-fresh {request.name}`",
         )
 
     def _start_report(self, request: QueryRequest, *, is_restart: bool) -> StartReport:
@@ -220,8 +249,9 @@ class Planner:
         """The query's stages, and notices that say where it starts if it is new."""
         session, options = request.frame.sparkSession, compiled.source_options
         location = own_checkpoint(session, request.writer)
-        checkpoint = None
-        if location is not None:
+        checkpoint, known = None, self._records.get(request.name)
+        is_fresh = request.name in self._fresh or (known is not None and known.fresh_at_ms > 0)
+        if location is not None and not is_fresh:
             checkpoint = read_checkpoint(session, location, partial(last_written, session, request.writer, location))
             is_settled = self._imports or request.deployed or (is_restart and checkpoint is None)
             if self._script.start_from == STATE and has_state(compiled) and not is_settled:
@@ -232,9 +262,14 @@ class Planner:
                 )
         first, *rest = (stage for stage, _ in compiled.stages)
         try:
-            inputs = with_starts(
-                first.inputs, options, checkpoint, self._script.start_from, self._admin, self.latest.of
-            )
+            if request.deployed:
+                # It keeps its starting offsets. As on Spark, the options do not apply to an added topic.
+                require_start_from(checkpoint, self._script.start_from)
+                inputs = first.inputs
+            else:
+                inputs = with_starts(
+                    first.inputs, options, checkpoint, self._script.start_from, self._admin, self.latest.of
+                )
         except InvalidInput as error:
             raise InvalidInput(error.message, query=request.name, **error.fields, hint=error.hint) from None
         first_batch, ends = continuation(inputs, checkpoint, self._script.start_from)
@@ -246,7 +281,10 @@ class Planner:
         interval_s = trigger_interval_s(session, request.writer.trigger) or None
         stages = [_limited(replace(first, inputs=inputs, interval_s=interval_s), options, session), *rest]
         if compiled.delivered is not None:
-            stages.append(delivery_stage(stages[-1], first_batch=first_batch))
+            delivery = delivery_stage(stages[-1], first_batch=first_batch)
+            if began_with_kafka_sink(request):
+                delivery = replace(delivery, definition={**definition_of(delivery), APPENDED: True})
+            stages.append(delivery)
         if request.deployed:
             return tuple(stages), ()
         report = self._start_report(request, is_restart=is_restart)
@@ -277,7 +315,7 @@ class Planner:
         ours = [each for each in kafka_sources(request.frame) if self._settings.is_service_kafka(each.get(SERVERS, ""))]
         topics = (topic.strip() for each in ours for topic in each.get("subscribe", "").split(","))
         to_kafka = writer.format.lower() == "kafka" and self._settings.is_service_kafka(writer.options.get(SERVERS, ""))
-        known = self._records.get(request.name)
+        known = None if request.name in self._fresh else self._records.get(request.name)
         latest = tuple(self.latest.resolve(request.frame, ours).items()) if known is None else known.latest_offsets
         if isinstance(compiled, RunsOnSpark):
             reason, steps = compiled.reason, describe_steps(request)
@@ -302,6 +340,8 @@ class Planner:
             steps=masked(steps),
             query_name="" if self.names.is_later_location(request.name) else masked(writer.query_name or ""),
         )
+        if known is not None:
+            record = replace(record, fresh_at_ms=known.fresh_at_ms, old_checkpoints=known.old_checkpoints)
         return with_lineage(record, request.frame, writer, self._settings, masked)
 
     def _require_guarantee(self, query: str, level: str, reason: str) -> None:
@@ -322,6 +362,10 @@ class Planner:
         location = own_checkpoint(request.frame.sparkSession, request.writer)
         return f"Spark checkpoint {location or 'under ' + checkpoint_root(self._settings, self._pipeline)}"
 
+    def _topic_id(self, topic: str) -> str:
+        found = self._admin.describe([topic]).get(topic)
+        return "" if found is None else found.topic_id
+
     def _partitions(self, topic: str) -> int:
         found = self._admin.describe([topic]).get(topic)
         if found is None:
@@ -334,12 +378,13 @@ class Planner:
 def _compile(request: QueryRequest) -> CompiledQuery | RunsOnSpark:
     """Compile a script's streaming query, leaving it or its sink to Spark if its Kafka options need the Java client.
 
-    For a query that is already deployed, such options do not move its source or sink to Spark.
+    For a query that is already deployed, such options do not move its source or sink to Spark, and a delivery stage
+    stays, whatever the sink becomes.
     """
     deployed, needed = request.deployed, _java_sink_options(request)
-    uses_spark_sink = bool(needed) and (not deployed or deployed[-1].kind == DELIVERY)
+    uses_spark_sink = deployed[-1].kind == DELIVERY if deployed else bool(needed)
     compiled = compile_query(replace(request, uses_spark_sink=uses_spark_sink))
-    if compiled == STATELESS and uses_spark_sink:
+    if compiled == STATELESS and uses_spark_sink and needed:
         return RunsOnSpark(f"its Kafka sink sets {needed}")
     if (
         isinstance(compiled, CompiledQuery)
@@ -363,8 +408,17 @@ def _notices(request: QueryRequest, compiled: CompiledQuery, record: QueryRecord
     if is_new and is_delivered and (needed := _java_sink_options(request)):
         text = f"{request.name} sets {needed}, so Spark's Kafka sink writes its results, at least once"
         notices.append(Notice(text, f"with {needed}, Spark's Kafka sink writes these at least once", request.name))
+    if is_delivered and record.topic and not _java_sink_options(request):
+        notices.append(
+            f"{request.name} has had another sink, so Spark's Kafka sink writes its results, at least once; "
+            f"after --start-fresh {request.name} they are written exactly once"
+        )
     # A location that comes from the session would change with the name.
-    if keeps_checkpoint(compiled) and request.writer.options.get("checkpointlocation"):
+    if (
+        keeps_checkpoint(compiled)
+        and not began_with_kafka_sink(request)
+        and request.writer.options.get("checkpointlocation")
+    ):
         notices.append(
             f"{request.name} has no state, and stays on the engine to keep its dead letters, rewind and reset; it would "
             "be faster on its Spark checkpoint, from which it continues if you give it a new queryName"
@@ -375,16 +429,19 @@ def _notices(request: QueryRequest, compiled: CompiledQuery, record: QueryRecord
 def _why_still_on_spark(known: QueryRecord, request: QueryRequest) -> str:
     """Explain why a query that was deployed on Spark's own engine stays there after its code is replaced.
 
-    Raises `InvalidInput` if the query has gained state, or now writes to Rollforward's Kafka cluster.
+    Raises `InvalidInput` if the query has gained state.
     """
     compiled = _compile(request)
     if isinstance(compiled, RunsOnSpark):
         return compiled.reason
+    if known.reason.startswith(NO_STATE) and not has_state(compiled):
+        return f"{NO_STATE}its checkpoint is there; give it a new queryName to move it"
     if known.reason.startswith(NO_STATE):
         raise InvalidInput(
             "the deployed query runs on Spark, and its new version needs Rollforward's engine",
             query=known.name,
-            hint="give it a new queryName; if it sets checkpointLocation, it continues from the offsets there",
+            hint="if it sets checkpointLocation, give it a new queryName, and it continues from the offsets there; "
+            f"or add --start-fresh {known.name}, which starts it from its startingOffsets",
         )
     return "its checkpoint is there; give it a new queryName to move it"
 
@@ -397,7 +454,15 @@ def _require_same(name: str, compiled: CompiledQuery | RunsOnSpark, stored: Sequ
 
     def shape(stages: Sequence[Stage]) -> list[object]:
         return [
-            (s.name, [each.topic for each in s.inputs], s.output.topic, s.state_schema, stage_slots(s)) for s in stages
+            (
+                s.name,
+                {n: each.topic for n, each in s.read_inputs.items()},
+                s.output.topic,
+                s.state_schema,
+                definition_of(s).get(ADDED_STORES),
+                stage_slots(s),
+            )
+            for s in stages
         ]
 
     if isinstance(compiled, RunsOnSpark):
@@ -410,7 +475,7 @@ def _require_same(name: str, compiled: CompiledQuery | RunsOnSpark, stored: Sequ
         "the script builds another query than the one that was deployed",
         query=name,
         reason=reason,
-        hint="restore its environment variables and configuration files, or deploy it under another pipeline name",
+        hint="restore its environment variables and configuration files, or deploy it with --replace",
     )
 
 
@@ -423,7 +488,15 @@ def own_checkpoint(session: SparkSession, writer: Writer) -> str | None:
     """The checkpoint location that the script gives the query, if Spark would use the same one in every run."""
     root = session.conf.get("spark.sql.streaming.checkpointLocation", None)
     by_name = f"{root.rstrip('/')}/{writer.query_name}" if root and writer.query_name else None
-    return writer.options.get("checkpointlocation") or by_name
+    location = writer.options.get("checkpointlocation") or by_name
+    return location.rstrip("/") + writer.checkpoint_folder if location and writer.checkpoint_folder else location
+
+
+def _past_old_checkpoint(request: QueryRequest, record: QueryRecord) -> QueryRequest:
+    """Keep a query on Spark away from any checkpoint that it had before a fresh start."""
+    if _location_hash(request.frame.sparkSession, request.writer) not in record.old_checkpoints:
+        return request
+    return replace(request, writer=replace(request.writer, checkpoint_folder=fresh_folder(record)))
 
 
 def checkpoint_root(settings: Settings, pipeline: str) -> str:
@@ -444,7 +517,7 @@ def checkpoint_hash(writer: Writer) -> str:
 
 def _location_hash(session: SparkSession, writer: Writer) -> str:
     """`checkpoint_hash`, also of a location that the session's setting gives the query."""
-    location = own_checkpoint(session, writer)
+    location = own_checkpoint(session, replace(writer, checkpoint_folder=""))
     return checkpoint_hash(replace(writer, options={"checkpointlocation": location}) if location else writer)
 
 

@@ -34,6 +34,8 @@ class QueryRequest:
     uses_spark_sink: Spark's sink writes the results, even to the service's Kafka.
     uses_arrow: steps that have an Arrow equivalent may use it.
     keeps_late_rows: the rows that a watermark drops become dead letters.
+    topic_id: gives a topic's id; empty if it does not exist.
+    variant_of: the deployed stages of the query of which a backfill compiles a variant. It gets their input numbers.
     """
 
     pipeline: str
@@ -49,6 +51,8 @@ class QueryRequest:
     uses_spark_sink: bool = False
     uses_arrow: bool = True
     keeps_late_rows: bool = True
+    topic_id: Callable[[str], str] = lambda _topic: ""
+    variant_of: tuple[Stage, ...] = ()
 
 
 @dataclass(frozen=True)

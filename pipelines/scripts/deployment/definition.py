@@ -23,6 +23,7 @@ ALL_IN_SPARK = "all in Spark"
 STATE, CHECKPOINT, EARLIEST, LATEST = "state", "checkpoint", "earliest", "latest"
 # The fields of a `Script` that a deploy of the same code may change.
 BACKFILL_FIELDS = ("time_columns", "idempotent", "destinations")
+_FRESH_FIELDS = ("fresh_at_ms", "old_checkpoints")
 # How the `state` of a query on Spark begins if the driver chooses the location.
 DEFAULT_CHECKPOINT = "Spark checkpoint under "
 # Sinks that write nothing outside the driver.
@@ -81,6 +82,8 @@ class QueryRecord:
     in_use: the same as a driver found them. Empty until one finds others.
     differences: how it differs from Spark on the engine (`differences.py`). None for a query on Spark, and for one of
         an earlier release until a driver has checked it.
+    fresh_at_ms: when `--start-fresh` last discarded its offsets and state; 0 if it never has.
+    old_checkpoints: the hashes of the locations that may hold a checkpoint from before then.
     query_name: the script's name for it. Empty if it has none, for a later checkpoint location, and before 0.7.0.
     rewind_obstacle: why a query on Spark has no restore points. Empty if it has them.
     """
@@ -110,6 +113,8 @@ class QueryRecord:
     in_use: tuple[str, ...] = ()
     plain_appends: tuple[str, ...] = ()
     differences: tuple[str, ...] | None = None
+    fresh_at_ms: int = 0
+    old_checkpoints: tuple[str, ...] = ()
     query_name: str = ""
     rewind_obstacle: str = ""
 
@@ -254,6 +259,7 @@ class Script:
                 "locations",
                 "in_use",
                 "plain_appends",
+                *_FRESH_FIELDS,
                 "rewind_obstacle",
                 "query_name",
             ):
@@ -286,6 +292,8 @@ class Request:
     and `notices` are those about the launch line. `idempotent` and `destinations` are as in a `Script`; None keeps the
     deployed ones. `remote` has the URL of each path that is still to be downloaded, and `contents` the files that are
     not on disk at their paths: those that were downloaded, or renamed with `FILE#NAME`.
+
+    `start_fresh` names the queries whose offsets and state a replacement discards.
     """
 
     pipeline: str
@@ -306,6 +314,7 @@ class Request:
     notices: tuple[str, ...] = ()
     idempotent: tuple[str, ...] | None = None
     destinations: Mapping[str, str] | None = None
+    start_fresh: tuple[str, ...] = ()
     stored: Bundle | None = None
     reverts_to: int | None = None
     keeps_revert: bool = False

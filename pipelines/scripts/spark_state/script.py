@@ -88,7 +88,7 @@ class ScriptImport:
     def add(self, script: Script, frame: DataFrame, planned: PlannedQuery) -> None:
         """Note the query if it is to take over state. Raises `InvalidInput` if `--start-from` comes too late for it."""
         name, asked, compiled = planned.record.name, self.request.start_from, planned.compiled
-        if compiled is None:
+        if compiled is None or planned.record.fresh_at_ms:
             return
         is_waiting, is_stateful = name in self.importing.waiting, has_state(compiled)
         if is_waiting and asked not in ("", STATE):

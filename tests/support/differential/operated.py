@@ -202,7 +202,7 @@ class OnRollforward(OnSpark):
         with intercept_queries(Queries(), lambda frame, writer, _: (frame, planner.plan(frame, writer, Queries())), id):
             return self._writer(version).start()
 
-    def deploy(self, version, *, same_code=False, as_in_0_4=False, start_from=""):
+    def deploy(self, version, *, same_code=False, as_in_0_4=False, start_from="", fresh=False):
         """With `same_code`, only a variable makes this version differ. Release 0.4 put more queries on the engine."""
         if same_code:
             self.change_variable(version)
@@ -214,7 +214,16 @@ class OnRollforward(OnSpark):
             script = deployed if same_code else replace(deployed, code=script.code)
             stored = by_query(stages_of(before.queries))
         request = Request(self.name, Path(script.file), start_from=start_from, replaces=replaces)
-        planner = Planner(self.name, script, stored, self.settings, Secrets(), replaces=replaces, imports=imports)
+        planner = Planner(
+            self.name,
+            script,
+            stored,
+            self.settings,
+            Secrets(),
+            replaces=replaces,
+            imports=imports,
+            fresh=[self.query_name] if fresh else [],
+        )
         with placed_as_in_0_4() if as_in_0_4 else nullcontext():
             frame, planned = self._planned(planner, version)
         assert planned.stages or not as_in_0_4, planned.record.reason

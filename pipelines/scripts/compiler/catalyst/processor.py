@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import pickle
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -26,7 +26,7 @@ from pipelines.operators.processor.group_state import GroupFunction
 from pipelines.operators.processor.operator import EVENT_TIME, NO_TIME, PROCESSING_TIME, Process
 from pipelines.operators.processor.state import Declarations, Variable, expiry_store
 from pipelines.operators.processor.timers import timer_stores
-from pipelines.plan.stage import Stage
+from pipelines.plan.stage import ADDED_STORES, Stage
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.cutter import Cutter
 from pipelines.scripts.compiler.catalyst.jvm import Attribute, Expression, Plan, Unsupported
@@ -160,8 +160,9 @@ def _cut(child: Plan, cutter: Cutter, call: _Call, output: list[Attribute]) -> F
         **call.options,
     )
     variables = sorted(operator.variables.values(), key=lambda each: each.store)
-    stores = [*(each.store for each in variables), *(expiry_store(each) for each in variables if each.ttl_ms)]
-    layouts = [[each.kind, each.value.simpleString(), each.key and each.key.simpleString()] for each in variables]
+    stores = _stores(variables)
+    added = [each for each in variables if _is_added(each, cutter.deployed_stage(name))]
+    layouts = [_layout(each) for each in variables if each not in added]
     node = Node(
         call.label,
         (replace(feed, late=late_rows(operator.late_column, call.columns, len(call.keys))),),
@@ -175,9 +176,37 @@ def _cut(child: Plan, cutter: Cutter, call: _Call, output: list[Attribute]) -> F
         delayed=None if operator.output_time is None else lambda watermark_ms: watermark_ms,
         static=tuple(static),
         runs_user_code=True,
-        details={"processor": described(operator, dropped)},
+        details={"processor": described(operator, dropped), **({ADDED_STORES: _stores(added)} if added else {})},
     )
     return cutter.after(node, output)
+
+
+def _stores(variables: Sequence[Variable]) -> list[str]:
+    return [*(each.store for each in variables), *(expiry_store(each) for each in variables if each.ttl_ms)]
+
+
+def _is_added(variable: Variable, deployed: Stage | None) -> bool:
+    """Whether a replacement adds the variable, or has added it just as it is. It is then no part of the state schema."""
+    if deployed is None or (stored := definition_of(deployed).get("processor")) is None:
+        return False
+    known = [each for each in (*stored["variables"], *stored.get("dropped", ())) if each["store"] == variable.store]
+    if not known:
+        return True
+    before = _stored_variable(known[0], deployed)
+    return variable.store in definition_of(deployed).get(ADDED_STORES, ()) and (
+        (_layout(before), _stores([before])) == (_layout(variable), _stores([variable]))
+    )
+
+
+def _layout(variable: Variable) -> list[object]:
+    return [variable.kind, variable.value.simpleString(), variable.key and variable.key.simpleString()]
+
+
+def _stored_variable(fields: Mapping[str, Any], deployed: Stage) -> Variable:
+    key = StructType.fromJson(fields["key"]) if "key" in fields else None
+    variable = Variable(fields["store"], fields["kind"], StructType.fromJson(fields["value"]), key)
+    # Any time to live keeps the index, which empties as its entries expire.
+    return replace(variable, ttl_ms=int(any(expiry_store(variable) == each.name for each in deployed.stores)))
 
 
 def _dropped(deployed: Stage | None, declared: Declarations) -> Iterator[tuple[str, Variable]]:
@@ -190,11 +219,10 @@ def _dropped(deployed: Stage | None, declared: Declarations) -> Iterator[tuple[s
     stored = definition_of(deployed).get("processor", {})
     for each in (*stored.get("variables", ()), *stored.get("dropped", ())):
         name = each["name"]
-        if name not in declared.variables and (name in declared.deleted or each in stored.get("dropped", ())):
-            key = StructType.fromJson(each["key"]) if "key" in each else None
-            variable = Variable(each["store"], each["kind"], StructType.fromJson(each["value"]), key, is_deleted=True)
-            # Any time to live keeps the index, which empties as its entries expire.
-            yield name, replace(variable, ttl_ms=int(any(expiry_store(variable) == s.name for s in deployed.stores)))
+        # The version before the one that added a variable does not know it, and a revert goes back to that.
+        is_gone = each in stored.get("dropped", ()) or each["store"] in definition_of(deployed).get(ADDED_STORES, ())
+        if name not in declared.variables and (name in declared.deleted or is_gone):
+            yield name, replace(_stored_variable(each, deployed), is_deleted=True)
 
 
 def described(operator: Process, dropped: Collection[str] = ()) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from pipelines.operators.canonical import encode_keys
 from pipelines.operators.columns import KEY
 from pipelines.operators.event_time import Measured, note_maxima
 from pipelines.plan.stage import SCRIPT, NamedStore, Stage, StageInput, StageOutput, fingerprint_of
+from pipelines.plan.subscriptions import READ, Subscriptions
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.cutter import Cutter
 from pipelines.scripts.compiler.catalyst.keys import keys_fingerprint
@@ -70,10 +71,20 @@ class Layout:
         self._request, self._cutter = request, cutter
         self._tasks = planned_tasks(request.deployed, request.tasks)
         self._drafts: list[_Draft] = []
-        self.inputs: list[tuple[str, Source]] = []
+        deployed = request.deployed or request.variant_of
+        self._sources = _sources_of(cutter.nodes)
+        topics = [source.topics for source in self._sources]
+        self._numbers = numbers = (
+            Subscriptions.of(deployed[0]).changed_to(topics, request.topic_id)
+            if deployed
+            else Subscriptions.first(topics)
+        )
+        self.inputs = [(topic, self._sources[numbers.source_of(n)]) for n, topic in enumerate(numbers.topics)]
         first = cutter.nodes[0]
         is_stable = all(self._is_stable(fragment) for feed in first.feeds for fragment in feed.fragments)
-        if first.shuffles and not first.single and not is_stable:
+        # A query keeps this stage when it loses the UDF that needed it.
+        has_stage = bool(first.stores) and len(deployed) > 1 and deployed[0].stateless and not deployed[1].stateless
+        if first.shuffles and not first.single and (has_stage or not is_stable):
             self._drafts.append(_Draft(Routing.SOURCE))
         for node in cutter.nodes:
             self._assign(node)
@@ -134,17 +145,16 @@ class Layout:
         return internal_branch(schema, port=port)
 
     def _source_branch(self, feed: Feed, fragment: Fragment, source: Source) -> Branch:
-        self.inputs += [(topic, source) for topic in source.topics if (topic, source) not in self.inputs]
         attributes = jvm.items(fragment.leaf.output())
         present = _columns_read(fragment) or [[each.name() for each in attributes].index("offset")]
         columns = [attributes[at] for at in present]
         decode = SourceColumns(tuple(each.name() for each in columns), wire.schema_of(columns))
         head = partial(wire.received, attributes=attributes, present=present)
-        self._drafts[0].labels.append(f"read {', '.join(source.topics)}")
+        self._drafts[0].labels.append(READ + ", ".join(source.topics))
         segments: tuple[Segment, ...] = (self._segment(self._drafts[0], feed, fragment, head, decode.schema),)
-        return Branch(
-            tuple(self.inputs.index((each, source)) for each in source.topics), decode, decode.schema, segments
-        )
+        # With the removed topics, whose records an unfinished trigger may have.
+        numbers = tuple(number for number, (_, its_source) in enumerate(self.inputs) if its_source == source)
+        return Branch(numbers, decode, decode.schema, segments)
 
     def _after_node(self, draft: _Draft, feed: Feed, fragment: Fragment) -> SparkSegment:
         assert isinstance(fragment.origin, Node) and fragment.head is not None
@@ -194,11 +204,15 @@ class Layout:
         inputs = tuple(StageInput(topic, headers=source.headers) for topic, source in self.inputs)
         tasks, upstream = max(request.partitions(each.topic) for each in inputs), ""
         delays_ms: dict[str, int] = {}
+        # Those of a fresh start have its generation in their names.
+        topics = {each.name: each.output.topic for each in request.deployed if each.output.internal}
         for number, draft in enumerate(self._drafts, 1):
             name, tasks = request.name if number == 1 else f"{request.name}-s{number}", draft.tasks or tasks
-            internal = StageOutput(internal_topic(request.pipeline, name), tasks, internal=True)
+            internal = StageOutput(topics.get(name, internal_topic(request.pipeline, name)), tasks, internal=True)
             written = (output if number == len(self._drafts) else None) or internal
             details = {key: value for node in draft.nodes for key, value in node.details.items()}
+            if number == 1:
+                details |= self._numbers.to_definition()
             if number == 1 and any(node.stores for node in self._cutter.nodes):
                 details["key"] = keys_fingerprint(jvm.analyzed(request.frame))
             state = [[node.stores, node.state] for node in draft.nodes if node.state is not None]
@@ -238,6 +252,13 @@ class Layout:
                 operators.append(TimedOperator(node.watermarks, sources, node.delayed or (lambda _: 0), evicts))
         is_max = str(setting("spark.sql.streaming.multipleWatermarkPolicy")).lower() == "max"
         return WatermarkClock(delays_ms, tuple(operators), max if is_max else min, self._cutter.watermark_ids)
+
+
+def _sources_of(nodes: Sequence[Node]) -> list[Source]:
+    """The query's sources in order. Those with equal options are one."""
+    origins = (fragment.origin for node in nodes for feed in node.feeds for fragment in feed.fragments)
+    sources = [origin for origin in origins if isinstance(origin, Source)]
+    return [source for at, source in enumerate(sources) if source not in sources[:at]]
 
 
 def _late_keepers(node: Node) -> dict[int, Callable[[pa.RecordBatch, TaskContext], None]]:

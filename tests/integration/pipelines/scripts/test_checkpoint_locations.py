@@ -106,8 +106,7 @@ def test_a_replacement_keeps_the_state_and_gives_the_command_that_starts_afresh(
         world.send(*map(str, range(18, 25)))
         world.write("job.py", JOB.format(2))
         shown = " ".join(world.deploy("--replace").stdout.split())
-        (commands,) = re.findall(r"checkpointLocation of ids has changed.*keeps its state.*?`(.*?)`", shown)
-        for command in commands.split("&&"):
-            world.command(*shlex.split(command)[1:])
+        (flags,) = re.findall(r"checkpointLocation of ids has changed.*keeps its state.*?`(.*?)`", shown)
+        world.deploy(*shlex.split(flags))
         world.run_until_end()
     assert (list(range(20)), list(range(25))) == (written("out1"), written("out2"))

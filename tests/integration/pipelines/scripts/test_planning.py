@@ -144,19 +144,18 @@ def test_an_empty_location_is_rejected_if_the_start_needs_it_and_otherwise_shown
     ]
 
 
-def test_a_changed_location_is_reported_with_the_start_that_spark_would_have(world, script_spark, tmp_path):
-    def notices(location, start="earliest", **mode):
+def test_a_changed_location_is_reported_with_the_flag_that_starts_afresh(world, script_spark, tmp_path):
+    def notices(location, **mode):
         planned = world.run(first, **mode)
-        writer = world.write_to(world.read(startingOffsets=start)).queryName("q")
+        writer = world.write_to(world.read()).queryName("q")
         writer.start(checkpointLocation=location and str(tmp_path / location))
         return " ".join(planned[0].notices)
 
     first = world.run()
     world.write_to(world.read()).start(queryName="q", checkpointLocation=str(tmp_path / "q"))
     assert "" == notices("q", replaces=True) == notices("q")
-    assert f"rollforward reset {world.name} --query q --to earliest --yes" in notices("new", replaces=True)
-    assert "--query q --to latest --yes" in notices("new", "latest")
-    assert "--query q --offset 0=1 --offset 1=2 --yes" in notices("new", json.dumps({world.name: {"0": 1, "1": -1}}))
+    assert "--replace --start-fresh q" in notices("new", replaces=True)
+    assert "--replace --start-fresh q" in notices("new")
     try:
         script_spark.conf.set("spark.sql.streaming.checkpointLocation", str(tmp_path))
         assert "" == notices(None, replaces=True)
@@ -250,7 +249,7 @@ def test_kafka_options_that_need_the_java_client_get_it(world):
     assert (again[0].stages, again[0].compiled.delivered) == (planned[3].stages, None)
     assert "ignores kafka.partitioner.class" in again[0].notices[0]
     world.run([planned[3]], replaces=True)
-    with pytest.raises(InvalidInput, match=r"ignores kafka\.partitioner\.class.*new queryName"):
+    with pytest.raises(InvalidInput, match=r"ignores kafka\.partitioner\.class.*--start-fresh"):
         world.write_to(world.read()).queryName("tuned").start(**partitioner)
     with pytest.raises(InvalidInput, match=r"ignores kafka\.isolation\.level"):
         world.write_to(world.read(**{"kafka.isolation.level": "read_uncommitted"})).queryName("tuned").start()
@@ -266,7 +265,7 @@ def test_a_replacement_may_keep_or_remove_a_difference_from_spark_but_not_add_on
 
     alike, differing = "count < 1000", "NOT (user = 'bot' OR count > 1000)"
     first = plan(alike, code="code")
-    with pytest.raises(InvalidInput, match=r"other results than on Spark.*input of a watermark.*new queryName"):
+    with pytest.raises(InvalidInput, match=r"other results than on Spark.*input of a watermark.*--start-fresh"):
         plan(differing, first, code="code")
 
     # Earlier releases recorded no differences.

@@ -47,7 +47,8 @@ def test_require_also_rejects_a_deployed_query(plan):
 
 
 def test_a_replacement_does_not_put_new_state_on_spark(plan):
-    on_engine = CompiledQuery((), ())
+    assert plan(KNOWN, CompiledQuery((), ()), replaces=True).engine == SPARK
+    on_engine = CompiledQuery(((SimpleNamespace(state_schema="counts"), None),), ())
     with pytest.raises(InvalidInput, match="new queryName"):
         plan(KNOWN, on_engine, replaces=True)
     assert plan(KNOWN, RunsOnSpark("it samples"), replaces=True).reason == "it samples"
