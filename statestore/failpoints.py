@@ -209,6 +209,14 @@ PIPELINE_REWIND_POINTS = (
     "rewind.query-restored",
     "rewind.ended",
 )
+# For a query on Spark: in its driver, and in the order of its rewind. The rename is that of each file of the checkpoint.
+SPARK_POINT_POINTS = ("spark-point.before-put",)
+SPARK_REWIND_POINTS = (
+    "spark-rewind.before-rename",
+    "spark-rewind.sink-padded",
+    "spark-rewind.moved",
+    "spark-rewind.undone",
+)
 RESCALE_POINTS = ("rescale.stopped", "rescale.before-start")
 # In a deploy that imports state from Spark, before `GENERATION_POINTS`. The first is in the process that runs the script.
 IMPORT_POINTS = ("import.in-read", "import.registered", "import.delivery-moved")
@@ -323,6 +331,8 @@ ALL_POINTS = (
     *CLONE_POINTS,
     *GENERATION_POINTS,
     *RESCALE_POINTS,
+    *SPARK_POINT_POINTS,
+    *SPARK_REWIND_POINTS,
     *PIPELINE_REWIND_POINTS,
     *ROLLBACK_POINTS,
     *METASTORE_POINTS,
