@@ -49,6 +49,7 @@ from pipelines.script_runtime.queries.locations import default_checkpoints, requ
 from pipelines.script_runtime.queries.old_rows import discard_rows_of_other_builds, query_build
 from pipelines.script_runtime.queries.redirects import redirected
 from pipelines.script_runtime.queries.running import EngineQuery, SparkQuery
+from pipelines.script_runtime.queries.spark_points import SparkPoints
 from pipelines.script_runtime.queries.unfinished import find_unfinished
 from pipelines.script_runtime.queries.writes import WriteReports
 from pipelines.scripts.compiler.catalyst.fingerprint import query_fingerprint
@@ -150,6 +151,7 @@ class Launcher:
         if self.reports_writes:
             self._report_locations(frame, planned)
             self.writes.report_differences(record)
+            self.writes.report_rewind_obstacle(record)
         log.info("starting query", query=record.name, engine=record.engine, guarantee=record.guarantee)
         query = self._on_spark(frame, planned, native) if planned.compiled is None else self._on_engine(frame, planned)
         self.backfills.find_start(frame, planned, lambda: query.isActive)
@@ -325,6 +327,10 @@ class Launcher:
             )
             require_no_skipping(session, writer, location)
             native.option("checkpointLocation", location)
+        points = None
+        if location is not None and not planned.record.rewind_obstacle:
+            points = SparkPoints(self._row, frame, planned, location, self._settings, self._secrets.masked)
+            points.before_start()
         if own_agent():
             self._record_checkpoint(name, location)
         callback = GuardedCallback(writer.function, **self._guarding(name, session)) if is_callback(writer) else None
@@ -358,8 +364,12 @@ class Launcher:
             if callback is not None:
                 callback.close()
             arrow.ended()
+            if points is not None:
+                points.close()
 
         query.run(self._on_batch, close)
+        if points is not None:
+            points.follow(lambda: query.activity.finished_batch)
         self.backfills.on_spark(frame, planned, started.id, query.execution, lambda: query.isActive)
         return query
 

@@ -12,14 +12,12 @@ from pipelines.delivery.guarantees import describe_sink
 from pipelines.delivery.local_paths import REMEDY, require_shared, unshared_path, write_check, written_location
 from pipelines.delivery.writes import capture
 from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.catalyst.sources import has_state
 from pipelines.scripts.compiler.lineage import location_of
 from pipelines.scripts.compiler.planner import PlannedQuery, checkpoint_root, is_recoverable, own_checkpoint
 from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT
 from pipelines.scripts.deployment.notices import Notice
 from pipelines.spark.cluster import is_cluster
-
-# The beginnings of the names of logical plan nodes that have a state store when all their inputs are streams.
-_STATEFUL = ("Aggregate", "Deduplicate", "Distinct", "Join", "GlobalLimit", "FlatMapGroups", "TransformWithState")
 
 
 def check_batch_writes(settings: Settings) -> None:
@@ -79,15 +77,5 @@ def _written_by_executors(
     writer = planned.writer
     yield "sink", written_location(session, writer.format, writer.options.get("path", ""), writer.table)
     # The driver alone writes the checkpoint of a query without state.
-    if planned.compiled is None and is_recoverable(writer) and _has_state(jvm.analyzed(frame)):
+    if planned.compiled is None and is_recoverable(writer) and has_state(jvm.analyzed(frame)):
         yield "checkpoint", own_checkpoint(session, writer) or default_checkpoints(session, pipeline, settings)
-
-
-def _has_state(plan: jvm.Plan) -> bool:
-    children = jvm.items(plan.children())
-    streams = [child for child in children if child.isStreaming()]
-    kind = jvm.kind(plan)
-    # Only a join has no state when one of its inputs is static.
-    if streams and kind.startswith(_STATEFUL) and (kind != "Join" or len(streams) == len(children)):
-        return True
-    return any(map(_has_state, streams))

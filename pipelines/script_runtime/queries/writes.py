@@ -63,6 +63,13 @@ class WriteReports:
             self._records[record.name] = replace(known, differences=record.differences)
             self._put(record.name, differences=list(record.differences))
 
+    def report_rewind_obstacle(self, record: QueryRecord) -> None:
+        """Queue a report of why a query cannot be rewound, which an earlier release has not stored."""
+        known = self._records[record.name]
+        if record.rewind_obstacle and not known.rewind_obstacle:
+            self._records[record.name] = replace(known, rewind_obstacle=record.rewind_obstacle)
+            self._put(record.name, rewind_obstacle=record.rewind_obstacle)
+
     def report_output(self, query: str, location: str) -> None:
         """Add the location of a `foreachBatch` function's write, if it has one, to the query's `outputs`."""
         known = self._records[query]

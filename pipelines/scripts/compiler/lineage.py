@@ -19,7 +19,8 @@ from pipelines.delivery.local_paths import written_location
 from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst.sources import stream_sources
 from pipelines.scripts.compiler.kafka_options import SERVERS
-from pipelines.scripts.deployment.definition import QueryRecord, SourceKind
+from pipelines.scripts.compiler.rewind_obstacle import rewind_obstacle
+from pipelines.scripts.deployment.definition import SPARK, QueryRecord, SourceKind
 from pipelines.spark.errors import CALL_ERRORS
 
 log = structlog.get_logger()
@@ -34,7 +35,7 @@ _LIMITS = {
 def with_lineage(
     record: QueryRecord, frame: DataFrame, writer: Writer, settings: Settings, masked: Callable[[str], str]
 ) -> QueryRecord:
-    """The record with the query's `sources`, and with `outputs` if its sink is a folder or a table."""
+    """The record with the query's `sources` and `rewind_obstacle`, and with `outputs` if its sink is a folder or a table."""
     session = frame.sparkSession
     # Without micro-batches, Spark reports no positions.
     sources = [("", {})] if writer.is_continuous else stream_sources(frame)
@@ -44,6 +45,7 @@ def with_lineage(
         record,
         sources=tuple(dict.fromkeys((kind.value, masked(value)) for kind, value in found)),
         outputs=(masked(output),) if output else (),
+        rewind_obstacle=rewind_obstacle(frame, writer, settings) if record.engine == SPARK else "",
     )
 
 

@@ -1,4 +1,4 @@
-"""Reads the format and options of a query's streaming sources from its plan."""
+"""Reads the format and options of a query's streaming sources from its plan, and whether it has state."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ from pyspark.sql import DataFrame
 
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.kafka import kafka_options
+
+# The beginnings of the names of logical plan nodes that have a state store when all their inputs are streams.
+_STATEFUL = ("Aggregate", "Deduplicate", "Distinct", "Join", "GlobalLimit", "FlatMapGroups", "TransformWithState")
 
 
 def stream_sources(frame: DataFrame) -> list[tuple[str, dict[str, str]]]:
@@ -28,3 +31,14 @@ def _source(leaf: jvm.Plan) -> tuple[str, dict[str, str]]:
     if location := properties.get("location"):
         options["path"] = location
     return (properties.get("provider") or leaf.sourceName()).lower(), options
+
+
+def has_state(plan: jvm.Plan) -> bool:
+    """Whether Spark needs a state store to run this streaming plan."""
+    children = jvm.items(plan.children())
+    streams = [child for child in children if child.isStreaming()]
+    kind = jvm.kind(plan)
+    # Only a join has no state when one of its inputs is static.
+    if streams and kind.startswith(_STATEFUL) and (kind != "Join" or len(streams) == len(children)):
+        return True
+    return any(map(has_state, streams))

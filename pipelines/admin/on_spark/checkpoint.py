@@ -1,0 +1,133 @@
+"""Reads the position of a query without state from Spark's checkpoint, and moves it back.
+
+Nothing is deleted, because sinks skip the batch ids that they have seen. Instead, two committed batches with the old
+offsets follow the last planned one, which need not have finished. It takes two, because a starting query asks its
+sources for the range between its last two batches.
+
+    1 offsets/N      Spark cannot start now, because batch N - 1 is missing
+    2 empty batches up to N in a file sink's log, whose ids must be consecutive
+    3 commits/N - 1 and commits/N
+    4 offsets/N - 1  Spark can start again
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from pyspark.sql import DataFrame, SparkSession
+
+from pipelines.admin.on_spark.points import DeltaSource, Locations
+from pipelines.delivery.file_log import FileLog, sink_target
+from pipelines.delivery.guarantees import is_file_format
+from pipelines.delivery.hadoop import OWN_FOLDER, Folder
+from pipelines.delivery.lake.checkpoint import query_ids
+from pipelines.delivery.writer import Writer
+from pipelines.scripts.compiler.catalyst.sources import stream_sources
+from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles
+from statestore.failpoints import reach
+
+# Spark ignores these settings in its offset log, and does not copy them to later batches.
+_OWN_SETTINGS = "rollforward."
+_REWOUND_TO = f"{_OWN_SETTINGS}rewoundTo"
+_REVISIONS = f"{OWN_FOLDER}/revisions"
+
+
+@dataclass(frozen=True)
+class OffsetEntry:
+    """One batch of the offset log: its version line, its metadata and a line for each source."""
+
+    batch: int
+    version: str
+    metadata: dict[str, Any]
+    offsets: Sequence[str]
+
+    @property
+    def rewound_to(self) -> int | None:
+        """The batch whose offsets a rewind has put here; None if Spark planned this batch."""
+        found = self.metadata.get("conf", {}).get(_REWOUND_TO)
+        return None if found is None else int(found)
+
+
+class StatelessCheckpoint:
+    """The checkpoint at `location`, which need not exist."""
+
+    def __init__(self, session: SparkSession, location: str) -> None:
+        self._files = CheckpointFiles(session, location)
+
+    def query_id(self) -> str:
+        """The id that Spark has given the query; empty before its first start."""
+        return next(iter(query_ids(self._files)), "")
+
+    def has_state(self) -> bool:
+        """Whether an operator has stored state here."""
+        return bool(self._files.numbers("state"))
+
+    def committed(self) -> OffsetEntry | None:
+        """The last committed batch, if there is one. The query may be running."""
+        numbers = self._files.numbers("commits")
+        return self._entry(numbers[-1]) if numbers else None
+
+    def planned(self) -> OffsetEntry:
+        """The last planned batch. There must be one."""
+        return self._entry(self._files.numbers("offsets")[-1])
+
+    def newest_revision(self, deployment: str) -> int | None:
+        """The highest revision of this deployment that has recorded its start here."""
+        return max(self._files.numbers(f"{_REVISIONS}/{deployment}"), default=None)
+
+    def record_revision(self, deployment: str, revision: int) -> None:
+        """Record that this revision may compute batches from now on."""
+        folder = f"{_REVISIONS}/{deployment}"
+        self._files.write(f"{folder}/{revision}")
+        for older in self._files.numbers(folder)[:-1]:
+            self._files.delete(f"{folder}/{older}")
+
+    def move_back(self, batch: int, offsets: Sequence[str], file_sink: str) -> int:
+        """Make the stopped query continue from the `offsets` of an earlier `batch`, and return the last batch id.
+
+        A second call finishes the work of an interrupted one, and otherwise changes nothing.
+        """
+        last = self.planned()
+        number = last.batch if last.rewound_to == batch else last.batch + 2
+        # The newest entries have the format versions and settings that Spark expects of this checkpoint.
+        commit = self._files.lines(f"commits/{self._files.numbers('commits')[-1]}")
+        conf = {key: value for key, value in last.metadata.get("conf", {}).items() if not key.startswith(_OWN_SETTINGS)}
+        metadata = {**last.metadata, "conf": {**conf, _REWOUND_TO: str(batch)}}
+        entry = [last.version, json.dumps(metadata), *offsets]
+        self._create(f"offsets/{number}", entry)
+        if file_sink:
+            sink_log = FileLog(self._files.session, file_sink)
+            for empty in range(sink_log.last() + 1, number + 1):
+                sink_log.add(empty, ())
+                reach("spark-rewind.sink-padded")
+        self._create(f"commits/{number - 1}", commit)
+        self._create(f"commits/{number}", commit)
+        self._create(f"offsets/{number - 1}", entry)
+        return number
+
+    def _entry(self, batch: int) -> OffsetEntry:
+        version, metadata, *offsets = self._files.lines(f"offsets/{batch}")
+        return OffsetEntry(batch, version, json.loads(metadata or "{}"), offsets)
+
+    def _create(self, name: str, lines: Sequence[str]) -> None:
+        """Write a missing file so that it appears whole."""
+        if not self._files.exists(name):
+            self._files.write(f"{name}.tmp", "\n".join(lines).encode())
+            reach("spark-rewind.before-rename")
+            self._files.move(f"{name}.tmp", name)
+
+
+def locations_of(frame: DataFrame, writer: Writer, checkpoint: str) -> Locations:
+    """The absolute URLs of a query's checkpoint, file sink and Delta sources."""
+    session = frame.sparkSession
+    kind, path = sink_target(session, writer)
+    tables = [
+        DeltaSource(Folder(session, options["path"]).url(), [key for key in options if options[key].lower() == "true"])
+        for name, options in stream_sources(frame)
+        if name == "delta"
+    ]
+    file_sink = Folder(session, path).url() if path and is_file_format(kind) else ""
+    return Locations(Folder(session, checkpoint).url(), file_sink, tables)

@@ -1,0 +1,124 @@
+"""The restore points of a query on Spark: the position that they hold, and the store that has them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import PipelineDefinition
+from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
+from statestore.errors import InvalidInput
+from statestore.objects.open import open_objects
+from statestore.snapshots.points import PointStore, point_stores
+
+READ_AGAIN_HINT = (
+    "to read its input again, give it a new queryName, checkpointLocation and starting position, "
+    "and deploy it with --replace"
+)
+TopicOffsets = dict[str, dict[int, int]]
+
+
+@dataclass(frozen=True)
+class DeltaSource:
+    """A Delta table that a query streams from. `flags` are the names of its options that are true, in lower case."""
+
+    path: str
+    flags: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class Locations:
+    """The URLs that a rewind needs. `file_sink` is empty for any other sink."""
+
+    checkpoint: str
+    file_sink: str = ""
+    tables: Sequence[DeltaSource] = ()
+
+    def masked(self, mask: Callable[[str], str]) -> Locations:
+        """The same with `mask` applied to every URL."""
+        tables = [replace(table, path=mask(table.path)) for table in self.tables]
+        return Locations(mask(self.checkpoint), mask(self.file_sink), tables)
+
+
+@dataclass(frozen=True)
+class SparkPosition:
+    """Where a query stood after a batch.
+
+    query_id: the id in its checkpoint.
+    offsets: each source's line in Spark's offset log.
+    sources: as in the query's record.
+    topic_ids: by topic. Spark's offsets do not show that a topic was created again.
+    """
+
+    query_id: str
+    offsets: Sequence[str]
+    sources: Sequence[Sequence[str]]
+    topic_ids: Mapping[str, str]
+    locations: Locations
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> SparkPosition:
+        """The inverse of `to_json`."""
+        tables = [DeltaSource(**each) for each in stored["locations"]["tables"]]
+        return cls(**{**stored, "locations": Locations(**{**stored["locations"], "tables": tables})})
+
+
+def parse_offset(line: str) -> dict[str, Any]:
+    """The JSON in a source's line of the offset log; empty if the source has read nothing yet."""
+    # Version 2 of the log puts the source's name first.
+    return json.loads(line[line.index("{") :]) if "{" in line else {}
+
+
+def is_delta_offset(offset: Mapping[str, Any]) -> bool:
+    """Whether a parsed offset is Delta's. Kafka's has an object for each topic."""
+    return isinstance(offset.get("reservoirId"), str)
+
+
+def kafka_offsets(lines: Sequence[str]) -> TopicOffsets:
+    """The next offset to read in each partition. If several sources read one, it is the lowest."""
+    found: TopicOffsets = {}
+    for offset in map(parse_offset, lines):
+        if is_delta_offset(offset):
+            continue
+        for topic, ends in offset.items():
+            known = found.setdefault(topic, {})
+            for partition, end in ends.items():
+                known[int(partition)] = min(end, known.get(int(partition), end))
+    return found
+
+
+def restorable_record(row: PipelineDefinition, query: str) -> QueryRecord:
+    """The record of a query on Spark. Raises `InvalidInput` if its source or its state rules out a rewind."""
+    records = Script.from_json(row.script).queries if row.script else ()
+    record = next((each for each in records if each.name == query and each.engine == SPARK), None)
+    if record is None:
+        raise InvalidInput("pipeline has no such query on Spark", pipeline=row.name, query=query)
+    if record.rewind_obstacle:
+        raise InvalidInput("query cannot be rewound", query=query, reason=record.rewind_obstacle, hint=READ_AGAIN_HINT)
+    return record
+
+
+def checkpoint_point_store(
+    row: PipelineDefinition, record: QueryRecord, query_id: str, settings: Settings
+) -> PointStore | None:
+    """The store for the points of the checkpoint with this id; None if snapshots are off."""
+    if (config := settings.snapshot_config()) is None:
+        return None
+    incarnation = f"{row.deployed_at * 1000:.0f}-{record.fresh_at_ms}-{record.checkpoint}-{query_id}"
+    return PointStore(open_objects(config.objects), row.name, record.name, incarnation)
+
+
+def spark_point_store(row: PipelineDefinition, query: str, settings: Settings) -> PointStore | None:
+    """The points of the query's newest checkpoint; None if there are none. Raises like `restorable_record`."""
+    without_id = checkpoint_point_store(row, restorable_record(row, query), "", settings)
+    if without_id is None:
+        return None
+    prefix = without_id.prefix.removesuffix("/")
+    stores = [each for each in point_stores(without_id.objects, row.name) if each.prefix.startswith(prefix)]
+    return max(stores, key=lambda store: max((entry.at_ms for entry in store.entries()), default=0), default=None)

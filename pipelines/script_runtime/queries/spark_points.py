@@ -1,0 +1,161 @@
+"""Takes the restore points of a query that Spark runs, without pausing it.
+
+A point is of the last batch in the commit log. The sink's mark leaves out any later batch, so it does not matter whether
+Spark is writing one, or has failed in one.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import wait
+
+import structlog
+from pyspark.sql import DataFrame
+
+from pipelines.admin.on_spark.checkpoint import OffsetEntry, StatelessCheckpoint, locations_of
+from pipelines.admin.on_spark.points import SparkPosition, checkpoint_point_store, kafka_offsets
+from pipelines.config.settings import Settings
+from pipelines.delivery.base import without_secrets
+from pipelines.delivery.restore.marks import mark_sink
+from pipelines.engine.data_errors import cause_of
+from pipelines.metastore.registry import PipelineDefinition
+from pipelines.scripts.compiler.planner import PlannedQuery
+from pipelines.spark.background import run_in_background
+from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
+from statestore.runtime.clock import now_ms
+from statestore.snapshots.points import INTERVAL, REPLACEMENT, STOP, PointStore, RestorePoint
+
+log = structlog.get_logger()
+_POLL_S = 1.0
+_RETRY_S = 30.0
+# How long an outage of the storage may delay the query's start or end.
+_WAIT_S = 20.0
+
+
+class SparkPoints:
+    """The points of one run of a query, whose checkpoint is at `location`."""
+
+    def __init__(
+        self,
+        row: PipelineDefinition,
+        frame: DataFrame,
+        planned: PlannedQuery,
+        location: str,
+        settings: Settings,
+        masked: Callable[[str], str],
+    ) -> None:
+        self._row = row
+        self._frame = frame
+        self._planned = planned
+        self._location = location
+        self._settings = settings
+        self._masked = masked
+        self._checkpoint = StatelessCheckpoint(frame.sparkSession, location)
+        self._deployment = f"{row.deployed_at * 1000:.0f}"
+        self._revision = row.revision
+        self._is_recorded = False
+        self._store: PointStore | None = None
+        # The batch and the time of the newest point.
+        self._batch = -1
+        self._at_ms = 0
+        self._lock = threading.Lock()
+        self._ended = threading.Event()
+        self._log = log.bind(query=planned.record.name)
+
+    def before_start(self) -> None:
+        """At a revision's first start, take the point that its predecessor has missed if it was killed."""
+        last = self._checkpoint.committed()
+        if last is None:
+            return
+        previous = self._checkpoint.newest_revision(self._deployment)
+        if previous is None:
+            # Earlier releases record neither a revision's start nor its time.
+            deployed = self._row.revisions[-1]
+            previous = self._revision if deployed.at is None or deployed.number == 1 else deployed.number - 1
+        if previous < self._revision:
+            self._take_soon(REPLACEMENT, previous, last)
+        # An earlier version of the script may be running, to finish another query's batch.
+        self._revision = max(previous, self._revision)
+        self._record_revision()
+
+    def follow(self, finished_batch: Callable[[], int | None]) -> None:
+        """Once the query has started: take a point per interval, if `finished_batch` has advanced."""
+        # Not sooner for a new checkpoint, which may be inside a table's folder that has to be empty.
+        self._record_revision()
+        if self._settings.snapshot_interval_s and self._settings.snapshot_config() is not None:
+            run_in_background(f"points-{self._planned.record.name}", lambda: self._take_when_due(finished_batch))
+
+    def close(self) -> None:
+        """Take the point of the query's end, whether it has stopped, finished or failed."""
+        self._ended.set()
+        self._take_soon(STOP, self._revision)
+
+    def _record_revision(self) -> None:
+        if not self._is_recorded:
+            self._checkpoint.record_revision(self._deployment, self._revision)
+            self._is_recorded = True
+
+    def _take_when_due(self, finished_batch: Callable[[], int | None]) -> None:
+        interval_s = self._settings.snapshot_interval_s
+        # The first attempt is for batches that an earlier run has left without a point.
+        is_pending = True
+        while not self._ended.wait(_POLL_S):
+            batch = finished_batch()
+            is_pending |= batch is not None and batch > self._batch
+            if is_pending and now_ms() - self._at_ms >= interval_s * 1000:
+                is_pending = not self._try_take(INTERVAL, self._revision)
+                if is_pending:
+                    self._ended.wait(min(_RETRY_S, interval_s))
+
+    def _take_soon(self, reason: str, revision: int, last: OffsetEntry | None = None) -> None:
+        if self._settings.snapshot_config() is None:
+            return
+        taking = run_in_background(f"point-{self._planned.record.name}", lambda: self._try_take(reason, revision, last))
+        if wait([taking], _WAIT_S).not_done:
+            self._log.warning("the restore point is not stored yet; continuing without it", reason=reason)
+
+    def _try_take(self, reason: str, revision: int, last: OffsetEntry | None = None) -> bool:
+        try:
+            with self._lock:
+                if (last := last or self._checkpoint.committed()) is not None:
+                    self._take(reason, revision, last)
+        except Exception as error:
+            # A missing point must not stop the query.
+            self._log.warning("could not take a restore point", reason=reason, error=self._masked(cause_of(error)))
+            return False
+        return True
+
+    def _take(self, reason: str, revision: int, last: OffsetEntry) -> None:
+        record, writer, settings = self._planned.record, self._planned.writer, self._settings
+        at_ms, query_id = now_ms(), self._checkpoint.query_id()
+        store = self._open_store(query_id)
+        # Right after a rewind, the query is at the point that it went back to.
+        if last.batch <= self._batch or last.rewound_to is not None:
+            return
+        session = self._frame.sparkSession
+        sink = mark_sink(session, writer, query_id, retention_s=settings.snapshot_retention_s, batch=last.batch)
+        names = list(kafka_offsets(last.offsets))
+        topics = Admin(settings.kafka_config()).describe(names) if names else {}
+        position = SparkPosition(
+            query_id,
+            last.offsets,
+            record.sources,
+            {name: topic.topic_id for name, topic in topics.items()},
+            locations_of(self._frame, writer, self._location).masked(lambda url: self._masked(without_secrets(url))),
+        )
+        reach("spark-point.before-put")
+        store.put(
+            RestorePoint(record.name, at_ms, last.batch, revision, reason, position=position.to_json(), sink=sink)
+        )
+        self._batch, self._at_ms = last.batch, at_ms
+
+    def _open_store(self, query_id: str) -> PointStore:
+        if self._store is None:
+            store = checkpoint_point_store(self._row, self._planned.record, query_id, self._settings)
+            assert store is not None
+            if entries := store.entries():
+                self._batch, self._at_ms = entries[-1].batch, entries[-1].at_ms
+            self._store = store
+        return self._store
