@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from ops.actions.expired_points import delete_dropped_points, expire_points
 from ops.machine.environment import Progress
 from ops.mailbox import client as agents
 from ops.mailbox.tables import SNAPSHOT
@@ -25,7 +26,6 @@ from statestore.snapshots.collect import GcResult, collect_garbage
 from statestore.snapshots.layout import StoredTask, TaskLayout, pipeline_prefix, stored_tasks, topic_folder
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository, UnreadableManifest
-from statestore.snapshots.retention import size_cutoff_ms
 from statestore.snapshots.service import Snapshots
 
 
@@ -124,7 +124,10 @@ def collect_dropped(
     """
     objects = Snapshots(config_of(settings)).objects
     stored = stored_tasks(info.key for info in objects.list(pipeline_prefix(names.require_name(pipeline, "pipeline"))))
-    return _collect_orphans(pipeline, registry.find(pipeline), stored, settings, on_progress, dry_run=dry_run)
+    row = registry.find(pipeline)
+    if not dry_run:
+        delete_dropped_points(pipeline, row, objects, config_of(settings))
+    return _collect_orphans(pipeline, row, stored, settings, on_progress, dry_run=dry_run)
 
 
 def _collect_orphans(
@@ -170,17 +173,29 @@ def _replaced_tasks(row: PipelineDefinition, settings: Settings) -> list[StoredT
 
 
 def collect_all(row: PipelineDefinition, settings: Settings, on_progress: Progress, *, dry_run: bool) -> list[GcResult]:
-    """Garbage-collect every task's snapshots. A dry run only reports what would be deleted.
+    """Garbage-collect restore points and every task's snapshots. A dry run only reports what would be deleted.
 
-    Those from before a rescale cannot be restored, and are deleted once they have the minimum age.
+    Those from before a rescale cannot be restored, and are deleted once they have the minimum age. Nothing is deleted
+    while a rewind is unfinished, because it needs its point.
     """
     config = config_of(settings)
+    if row.rewind is not None:
+        return []
     tasks = repositories(row, settings)
-    cutoff_ms = size_cutoff_ms(tasks.values(), config)
+    numbered = {
+        (deployed.batches_topic_id, spec.number): tasks[spec.name]
+        for deployed in deployed_stages(row)
+        for spec in deployed.task_specs(settings.states)
+    }
+    points = expire_points(row, numbered, Snapshots(config).objects, config, dry_run=dry_run)
     collected = []
     for task, repository in tasks.items():
         on_progress(task, "finding expired snapshots and unreferenced files")
-        collected.append(collect_garbage(repository, config, dry_run=dry_run, cutoff_ms=cutoff_ms))
+        collected.append(
+            collect_garbage(
+                repository, config, dry_run=dry_run, cutoff_ms=points.cutoff_ms, held=points.held[repository]
+            )
+        )
     if replaced := _replaced_tasks(row, settings):
         collected += _collect_orphans(row.name, row, replaced, settings, on_progress, dry_run=dry_run)
     return collected

@@ -445,6 +445,8 @@ def _warning(
         return Health.WARNING, f"{headline}, throttled", _sentence(seen.error)
     if is_up(seen) and seen.trouble == Trouble.UNTRIMMED:
         return Health.WARNING, f"{headline}, cannot trim a topic", _sentence(seen.error)
+    if is_up(seen) and seen.trouble == Trouble.NO_POINTS:
+        return Health.WARNING, f"{headline}, without new restore points", _sentence(seen.error)
     if is_up(seen) and seen.trouble == Trouble.SPLIT:
         return Health.WARNING, f"{headline}, with split triggers", _sentence(seen.error)
     if state not in (RUNNING, FINISHED):

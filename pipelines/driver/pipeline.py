@@ -64,6 +64,7 @@ from statestore.kafka.admin import Admin
 from statestore.kafka.faults import kafka_error
 from statestore.runtime.aliases import forward_names
 from statestore.runtime.clock import Deadline
+from statestore.snapshots.service import Snapshots
 
 log = structlog.get_logger()
 # Release 0.1.0 had it in this module.
@@ -157,6 +158,23 @@ class PipelineDriver:
         )
         self._metastore = Metastore(with_short_timeout(settings), registry.engine)
         self._log_from = 0.0
+        self._stop_points: dict[str, Callable[[], None]] = {}
+
+    def _services(self, settings: Settings, masked: Callable[[str], str] = str) -> Services:
+        snapshots = settings.snapshot_config()
+        return Services(
+            settings,
+            self._servers,
+            self._spark,
+            self._traces,
+            masked,
+            is_first_revision=self._row.revision == 1,
+            budget=self._budget,
+            admin=self._admin,
+            snapshots=None if snapshots is None else Snapshots(snapshots),
+            revision=self._row.revision,
+            stop_points=self._stop_points,
+        )
 
     def request_stop(self) -> None:
         """Stop after the running batches. A second call aborts them, and a third skips all remaining waits."""
@@ -243,15 +261,7 @@ class PipelineDriver:
         chains = deployed_chains(self._row)
         self._prepare()
         warm_up_in_background("store servers", self._servers.start_early)
-        services = Services(
-            settings,
-            self._servers,
-            self._spark,
-            self._traces,
-            is_first_revision=self._row.revision == 1,
-            budget=self._budget,
-            admin=self._admin,
-        )
+        services = self._services(settings)
         layers = self._layers = GroupCoordinator(
             self._row, settings, self._registry, until_end=self._until_end, budget=self._budget, admin=self._admin
         )
@@ -499,6 +509,9 @@ class PipelineDriver:
     def _take_final_snapshots(self) -> None:
         taken = self._servers.snapshot()
         log.info("final snapshots taken", pipeline=self.name, tasks=len(taken))
+        # Without any, the storage is probably down, and each query would wait for it again.
+        for publish in list(self._stop_points.values()) if taken else ():
+            publish()
 
     def _attempt(self, step: Callable[[], None]) -> None:
         """Run one shutdown step and only log its failure.
@@ -589,9 +602,13 @@ class PipelineDriver:
             Trouble.THROTTLED: [throttling],
             Trouble.WAITING: upstreams,
             Trouble.UNTRIMMED: untrimmed,
+            Trouble.NO_POINTS: self._point_warnings(),
             Trouble.SPLIT: splits,
         }
         return [(kind, text) for kind in Trouble for text in texts[kind] if text]
+
+    def _point_warnings(self) -> list[str]:
+        return [driver.points.warning for driver in list(self._drivers) if driver.points is not None]
 
     def _blocker(self) -> ErrorRecord | None:
         error = next(filter(None, (driver.failures.error for driver in list(self._drivers))), None)

@@ -34,6 +34,7 @@ from pipelines.driver.lockstep import Lockstep
 from pipelines.driver.pacing import Pacing
 from pipelines.driver.processor_calls import SplitWarning
 from pipelines.driver.progress import Activity
+from pipelines.driver.restore_points import QueryPoints
 from pipelines.driver.rounds import GroupMember, ReadLimit
 from pipelines.driver.samples import Samples
 from pipelines.driver.services import Services
@@ -136,6 +137,7 @@ class QueryDriver:
         self._on_done = on_done
         self._admin = first.admin
         self.lockstep = Lockstep(self.stages, executor, self._admin)
+        self.points = QueryPoints.of(self.lockstep)
         is_slow = any(isinstance(each, SinkRunner) or each.clock.has_watermarks for each in runners)
         self._pacing = Pacing(self._settings.batch_interval_s, is_slow=is_slow)
         is_explicit = self._settings.batch_interval_s is not None or first.stage.interval_s is not None
@@ -208,6 +210,8 @@ class QueryDriver:
         sliced = self._backfills if isinstance(self._backfills, SlicedBackfills) else None
         started = self._step_at = time.monotonic()
         with working_for(self.name):
+            if self.points is not None:
+                self.points.begin()
             self._report(self.lockstep.resume(sliced), started)
 
     def start(self, *, until_end: bool) -> None:
@@ -262,6 +266,8 @@ class QueryDriver:
 
     def _once(self, *, has_begun: bool) -> None:
         self._first.track_partitions()
+        if self.points is not None:
+            self.points.poll()
         if not has_begun:
             self._replay()
         # Spark runs no such trigger without input. One would advance the watermark, and make the next run's rows late.
@@ -311,9 +317,13 @@ class QueryDriver:
         except (Fenced, ProducerFatal, Unavailable) as error:
             self._log.warning("could not commit the consumer group's offsets; the next driver will", error=str(error))
         self.lockstep.trim()
+        if self.points is not None:
+            self.points.end()
 
     def _between_batches(self, loop: _Loop) -> float:
         """Do the upkeep and the step of a backfill that are due. Returns the time from which the next batch counts."""
+        if self.points is not None:
+            self.points.poll()
         started = time.monotonic()
         if started - loop.maintained_at > _UPKEEP_S:
             self._maintain()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from pipelines.config.settings import Settings
 from pipelines.delivery.sql.runner import SqlSinkRunner
@@ -15,6 +15,7 @@ from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.stage import Stage
 from pipelines.spark.session import SparkStart
 from statestore.kafka.admin import Admin
+from statestore.snapshots.service import Snapshots
 
 
 @dataclass(frozen=True)
@@ -24,6 +25,9 @@ class Services:
     `is_first_revision` is true if the pipeline's code has never been replaced. `source_settings` reach the source
     topics if those are in another cluster, as in a comparison with Spark. Without `budget`, no query pauses for other
     pipelines. All stages share the connections of `admin`, if there is one.
+
+    With `snapshots`, queries take restore points for the pipeline's `revision`. Each query that stops leaves a function in
+    `stop_points`, which publishes its last point once the final snapshots exist.
     """
 
     settings: Settings
@@ -35,6 +39,9 @@ class Services:
     source_settings: Settings | None = None
     budget: CpuBudget | None = None
     admin: Admin | None = None
+    snapshots: Snapshots | None = None
+    revision: int = 1
+    stop_points: dict[str, Callable[[], None]] = field(default_factory=dict)
 
     def input_settings(self, stage: Stage) -> Settings:
         """The settings with which the stage reads its input."""

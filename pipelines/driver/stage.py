@@ -224,17 +224,7 @@ class StageDriver:
         # A pool's server of an earlier release does not report its offset.
         if any(task["digest"] is None or "changelog_offset" not in task for task in tasks):
             return ()
-        return tuple(
-            TaskPoint(
-                task["batch"],
-                task["changelog_offset"],
-                task["digest"],
-                task["stream_time_ms"],
-                task["dropped"],
-                task["notes"],
-            )
-            for task in tasks
-        )
+        return tuple(map(TaskPoint.of_metrics, tasks))
 
     def plan(self, planned: Planned) -> None:
         """Write a batch's plan to the batch log, and advance the read positions to its end."""
@@ -260,7 +250,9 @@ class StageDriver:
             progress = job.runner.clock.progress(self.done.progress, planned.all_marks, notes)
             tombstones = self.sources.tombstones
             tombstones.note_read(planned.ranges)
-            done = Done(planned.batch, progress, self._internal_ends(), caught_up_ms=tombstones.caught_up_ms)
+            # An earlier version of a script may be run to finish a batch.
+            revision = max(self.services.revision, self.done.revision or 0)
+            done = Done(planned.batch, progress, self._internal_ends(), tombstones.caught_up_ms, revision)
             self.batch_log.finish(planned, done)
         self.done, self._done_metrics = done, task_metrics
         return task_metrics

@@ -25,6 +25,7 @@ class Trouble(StrEnum):
     THROTTLED = "throttled"
     WAITING = "waiting"
     UNTRIMMED = "untrimmed"
+    NO_POINTS = "no-points"
     SPLIT = "split"
 
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -30,10 +31,14 @@ from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from statestore.local.checkpoint import TaskDatabase
 from statestore.local.placement import Placement
+from statestore.log.batch_log import RollbackPoint
+from statestore.snapshots.points import PointStore
 from statestore.snapshots.service import Snapshots
 from statestore.store import Entry, Isolation
 from statestore.timetravel.commit_history import BEGIN
 from statestore.timetravel.query_history import QueryVersion, read_query_version
+from statestore.timetravel.recorded_version import rebuild_version
+from statestore.timetravel.stage_points import StagePoints
 from statestore.timetravel.task_version import OutOfReach
 
 Progress = Callable[[str, str], None]
@@ -43,13 +48,18 @@ _PIN_LIFE_S = 3_600.0
 
 
 class PastVersion:
-    """A query's stores as of one batch. Each task's store is rebuilt on first use."""
+    """A query's stores as of one batch. Each task's store is rebuilt on first use.
+
+    `point` is the stage's part of that batch's restore point, if there is one. Its checksums then prove the stores.
+    """
 
     def __init__(
         self, deployed: DeployedStage, settings: Settings, folder: Path, cut: QueryVersion, on_progress: Progress
     ) -> None:
         self.deployed = deployed
         self.cut = cut
+        self.point = cut.point
+        self._settings = settings
         self._folder = folder / deployed.stage.name
         self._on_progress = on_progress
         config = settings.snapshot_config()
@@ -69,12 +79,20 @@ class PastVersion:
 
             folder = self._folder / str(spec.number)
             try:
-                _, self._open[spec.name] = past.build(
-                    self.cut.batch, folder, RocksConfig(), pin_life_s=self._pin_life_s, on_progress=progressed
-                )
+                if self.point is not None and self.point.tasks:
+                    self._open[spec.name] = self._from_point(replace(spec, folder=folder), self.point)
+                else:
+                    _, self._open[spec.name] = past.build(
+                        self.cut.batch, folder, RocksConfig(), pin_life_s=self._pin_life_s, on_progress=progressed
+                    )
             except OutOfReach as error:
                 raise self.cut.out_of_reach(error) from error
         return self._open[spec.name]
+
+    def _from_point(self, spec: TaskSpec, point: RollbackPoint) -> TaskDatabase:
+        self._on_progress(spec.name, "restoring its snapshot")
+        reader, snapshots = Reader(self._settings.kafka_config()), snapshots_of(self._settings)
+        return rebuild_version(spec, point.tasks[spec.number], reader, snapshots, self.deployed.batches_topic_id)
 
     def entries(self, spec: TaskSpec, lower: bytes | None = None, upper: bytes | None = None) -> Iterator[Entry]:
         """The entries of the task's store, in key order: all, or those between two keys, both inclusive.
@@ -114,11 +132,11 @@ class PastVersion:
     def check(self) -> None:
         """Raise `OutOfReach` unless every task's store can be rebuilt as of the selected past batch.
 
-        Builds a store only if its changelog has gaps, to compare its checksum.
+        Builds a store only for a restore point, or if its changelog has gaps, to compare its checksum.
         """
         for past in self.cut.tasks:
             try:
-                is_complete = past.check(self.cut.batch)
+                is_complete = self.point is None and past.check(self.cut.batch)
             except OutOfReach as error:
                 raise self.cut.out_of_reach(error) from error
             if not is_complete:
@@ -138,11 +156,12 @@ def past_version(
     *,
     batch: int | None = None,
     at_ms: int | None = None,
+    point: RollbackPoint | None = None,
     store: bool = True,
     on_progress: Progress = lambda _step, _detail: None,
 ) -> Iterator[PastVersion]:
-    """Yield the query's stores as of a batch, a time, or the newest finished batch. They are deleted when the block
-    ends.
+    """Yield the query's stores as of a batch, a time, a restore point, or the newest finished batch. They are deleted
+    when the block ends.
 
     A stateless query has only source offsets, and is accepted only with `store=False`.
     """
@@ -150,23 +169,54 @@ def past_version(
     kafka = settings.kafka_config()
     admin = Admin(kafka)
     admin.check()
-    snapshots = settings.snapshot_config()
-    cut = read_query_version(
-        deployed.task_specs(settings.states),
-        Reader(kafka),
-        admin,
-        None if snapshots is None else Snapshots(snapshots),
-        batch=batch,
-        at_ms=at_ms,
+    snapshots, specs = snapshots_of(settings), deployed.task_specs(settings.states)
+    points = StagePoints(
+        None if batch is None and at_ms is None else snapshots,
+        pipeline=deployed.pipeline,
+        query=deployed.stage.query,
+        batches_topic_id=deployed.batches_topic_id,
     )
-    if deployed.first_topic_id or deployed.origin:
-        _require_in_history(deployed, cut)
-    with temporary_folder(settings) as folder:
-        version = PastVersion(deployed, settings, folder, cut, on_progress)
-        try:
+    try:
+        wanted = batch if point is None else point.batch
+        cut = read_query_version(specs, Reader(kafka), admin, snapshots, batch=wanted, at_ms=at_ms)
+        if point := point or _exact_point(deployed, cut, points, at_ms):
+            cut.use_point(point)
+        elif deployed.first_topic_id or deployed.origin:
+            _require_in_history(deployed, cut)
+        with (
+            temporary_folder(settings) as folder,
+            closing(PastVersion(deployed, settings, folder, cut, on_progress)) as version,
+        ):
             yield version
-        finally:
-            version.close()
+    except OutOfReach as error:
+        if "nearest_restore_points" in error.fields or not (nearest := points.nearest(batch=batch, at_ms=at_ms)):
+            raise
+        raise OutOfReach(error.message, hint=error.hint, **error.fields, nearest_restore_points=nearest) from error
+
+
+def snapshots_of(settings: Settings) -> Snapshots | None:
+    """The snapshot storage; None if snapshots are turned off."""
+    config = settings.snapshot_config()
+    return None if config is None else Snapshots(config)
+
+
+def point_store(first: DeployedStage, settings: Settings) -> PointStore | None:
+    """The restore points of the query with this first stage; None if snapshots are turned off."""
+    if (snapshots := snapshots_of(settings)) is None:
+        return None
+    return PointStore(snapshots.objects, first.pipeline, first.stage.query, first.batches_topic_id)
+
+
+def _exact_point(
+    deployed: DeployedStage, cut: QueryVersion, points: StagePoints, at_ms: int | None
+) -> RollbackPoint | None:
+    """The stage's part of the restore point that is the selected version, if there is one."""
+    found = points.of_batch(cut.batch) if cut.batch >= 0 else None
+    # In a gap of the history, a time selects the gap's last batch, which may have come later.
+    if found is None or (at_ms is not None and at_ms < found.at_ms and not cut.is_known):
+        return None
+    point = found.stages[found.topics.index(deployed.batches_topic_id)]
+    return point if cut.agrees_with(point) else None
 
 
 def _require_in_history(deployed: DeployedStage, cut: QueryVersion) -> None:

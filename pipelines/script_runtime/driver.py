@@ -23,7 +23,6 @@ from pipelines.config.settings import Settings
 from pipelines.delivery.writer import Writer
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.driver.progress import Activity
-from pipelines.driver.services import Services
 from pipelines.host.error_record import ErrorRecord
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import set_desired_state
@@ -90,16 +89,7 @@ class ScriptDriver(PipelineDriver):
         self._folder = variables.script_folder(settings.home, self.name)
         self._host = Host(self._run_script, self._queries, self._secrets)
         self._handler = StopHandler()
-        services = Services(
-            settings,
-            self._servers,
-            self._spark,
-            self._traces,
-            self._secrets.masked,
-            is_first_revision=pipeline.revision == 1,
-            budget=self._budget,
-            admin=self._admin,
-        )
+        services = self._services(settings, self._secrets.masked)
         self._launcher = Launcher(
             *(pipeline, self._script, registry, services, self._queries, self._secrets, self._drivers, self._done),
             ignores_intervals=until_end,

@@ -180,6 +180,14 @@ class TaskPoint:
     dropped: int
     notes: dict[str, int]
 
+    @classmethod
+    def of_metrics(cls, task: Mapping[str, Any]) -> TaskPoint:
+        """A running task's last commit, as its server reports it. `digest` is empty if the store has no checksum."""
+        digest = task["digest"] or ""
+        return cls(
+            task["batch"], task["changelog_offset"], digest, task["stream_time_ms"], task["dropped"], task["notes"]
+        )
+
 
 @dataclass(frozen=True)
 class RollbackPoint:
@@ -307,12 +315,14 @@ class Done:
     progress: the state of the stage's event-time clock, such as watermarks, for the next batch.
     ends: the end offsets of the stage's internal topic, by partition; empty if it has none.
     caught_up_ms: the stage has read all that its source tables held at this time; None if it reads none.
+    revision: the pipeline's revision whose driver finished the batch; None after a command, or an earlier release.
     """
 
     batch: int = -1
     progress: dict[str, int] = field(default_factory=dict)
     ends: tuple[int, ...] = ()
     caught_up_ms: int | None = None
+    revision: int | None = None
 
 
 @dataclass(frozen=True)
@@ -477,7 +487,13 @@ def _rollback(fields: dict[str, Any]) -> RollbackPoint:
 
 def _done(record: Record, topic: str) -> Done:
     fields = _fields(record, topic)
-    return Done(fields["batch"], fields.get("progress", {}), tuple(fields.get("ends", ())), fields.get("caught_up_ms"))
+    return Done(
+        fields["batch"],
+        fields.get("progress", {}),
+        tuple(fields.get("ends", ())),
+        fields.get("caught_up_ms"),
+        fields.get("revision"),
+    )
 
 
 def _recompute(fields: dict[str, Any] | None) -> Recompute | None:

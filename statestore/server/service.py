@@ -4,6 +4,7 @@
                  scan    key ranges in, their committed entries out
                  write   rows in (`staging.SCHEMA`), one acknowledgement when the attempt is complete
     do_action    open, close, commit-tasks, commit, commit-load, snapshot, figures, restoring, requests, ping, stored,
+                 hold-copy, upload-copy,
                  download, drain, follow; describe-, verify- and delete-folder; delete-old, delete-standby
     do_get       entries of a store, for queries
 
@@ -107,7 +108,9 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         self._estimates = RecoveryEstimates(config.kafka, config.snapshots, config.core_share)
         self._snapshotter: Snapshotter | None = None
         if config.snapshots is not None:
-            self._snapshotter = Snapshotter(config.snapshots, self._tasks.all, estimates=self._estimates)
+            self._snapshotter = Snapshotter(
+                config.snapshots, self._tasks.all, estimates=self._estimates, expects_points=True
+            )
             self._snapshotter.start()
 
     def _connect(self) -> None:
@@ -256,7 +259,13 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 task = self._task_at_epoch(command)
                 return {"load": task.commit_load(batch=command["batch"], attempt=command["attempt"])}
             case "snapshot":
-                return self._snapshot(self._task(command))
+                return self._require_snapshotter().take(self._task(command))
+            case "hold-copy":
+                self._require_snapshotter().hold(self._task_at_epoch(command))
+                return {}
+            case "upload-copy":
+                self._require_snapshotter().upload_held(self._task(command))
+                return {}
             case "figures":
                 # A task's metrics wait for its commit, so tasks that were not asked for are left alone.
                 tasks = [task for task in self._tasks.all(pipeline) if command.get("query") in (None, task.spec.query)]
@@ -328,12 +337,12 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         allocator.release_after_work()
         return {"committed_now": now, "apply_s": task.apply_s, "seconds": time.monotonic() - started}
 
-    def _snapshot(self, task: Task) -> dict[str, Any]:
+    def _require_snapshotter(self) -> Snapshotter:
         if self._snapshotter is None:
             raise InvalidConfig(
                 "snapshots are turned off", hint="set snapshot_url, or leave it empty to use a local folder"
             )
-        return self._snapshotter.take(task)
+        return self._snapshotter
 
     def _recovery_s(self, pipeline: str) -> float | None:
         """How long the pipeline's tasks here would take to recover from a lost disk; None if that is not known yet."""

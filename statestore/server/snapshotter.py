@@ -5,10 +5,14 @@ retried later and blocks nothing. A missing snapshot only slows the next recover
 
 A snapshot for the recovery time is "interim": the server deletes it once `keep` newer ones exist. It neither restarts
 the interval nor ends the batch history, so the regular snapshots alone cover the retention period.
+
+A driver asks for the snapshots of a restore point once per interval, at one batch for all tasks. The server's own interval
+is then only a fallback, for a long trigger and for queries without points.
 """
 
 from __future__ import annotations
 
+import math
 import shutil
 import threading
 import time
@@ -27,6 +31,7 @@ from statestore.failpoints import reach
 from statestore.recovery.rates import LOAD_RECORDS_MIN
 from statestore.runtime.clock import now_ms
 from statestore.server.estimates import RecoveryEstimates
+from statestore.server.held_copies import HeldCopies
 from statestore.server.snapshot_budget import SnapshotBudget
 from statestore.server.task import Task, TaskState
 from statestore.snapshots.collect import Baseline, collect_garbage
@@ -39,6 +44,8 @@ log = structlog.get_logger()
 _POLL_INTERVAL_S = 0.5
 _RETRY_DELAY_S = 30.0
 _RECOVERY_TIME = "recovery time"
+# How many intervals a commit waits for a restore point, before the server takes a snapshot by itself.
+_POINT_WAIT_INTERVALS = 1.5
 
 
 @dataclass(frozen=True)
@@ -55,10 +62,12 @@ class _LatestSnapshot:
     """What the snapshot scheduler knows about one task's newest snapshot, and its newest regular one.
 
     `baselines` has the batches of this server's last `keep` snapshots. An interim one has a baseline from before it.
+    `unchanged_at_s` is when the regular snapshot was last seen to have all commits.
     """
 
     newest: _Position
     regular: _Position
+    unchanged_at_s: float = -math.inf
     baselines: dict[int, Baseline | None] = field(default_factory=dict)
     hashes: FileHashes = field(default_factory=FileHashes)
     last: dict[str, Any] = field(default_factory=dict)
@@ -80,7 +89,7 @@ def why_due(config: SnapshotConfig, *, batches: int, grown: int, since_s: float)
 class Snapshotter:
     """Takes snapshots of the tasks that `tasks()` returns. `clock` must be monotonic, in seconds.
 
-    Without `estimates`, it takes none for the recovery time.
+    Without `estimates`, it takes none for the recovery time. With `expects_points`, it leaves the interval to drivers.
     """
 
     def __init__(
@@ -90,7 +99,10 @@ class Snapshotter:
         *,
         clock: Callable[[], float] = time.monotonic,
         estimates: RecoveryEstimates | None = None,
+        expects_points: bool = False,
     ) -> None:
+        self._expects_points = expects_points
+        self._held = HeldCopies()
         self._config = config
         self._tasks = tasks
         self._clock = clock
@@ -121,11 +133,34 @@ class Snapshotter:
         """
         latest = self._look_up(task)
         with latest.busy:
+            self._upload_held(task, latest)
             batch = task.committed_batch
             if batch >= 0 and latest.regular.batch == batch:
                 return {**latest.last, "task": task.spec.name, "batch": batch, "written": False}
             taken = self._take(task, latest)
         return {"task": task.spec.name, **taken.to_json()}
+
+    def hold(self, task: Task) -> None:
+        """Copy the committed state for a later snapshot. Does not use object storage."""
+        reach("snapshot.before-copy")
+        self._held.hold(task)
+
+    def upload_held(self, task: Task) -> None:
+        """Make a regular snapshot of the task's held copy, if it still has one."""
+        latest = self._look_up(task)
+        with latest.busy:
+            started = self._clock()
+            if self._upload_held(task, latest):
+                self._budget.spend(self._clock() - started)
+
+    def _upload_held(self, task: Task, latest: _LatestSnapshot) -> bool:
+        def upload(folder: Path, manifest: Manifest) -> None:
+            assert task.repository is not None
+            if not task.repository.has_regular(manifest.batch, manifest.digest):
+                self._upload(folder, manifest, task, latest, started=self._clock())
+                self._collect_interim(task, latest, manifest.batch, None)
+
+        return self._held.release(task, upload)
 
     def metrics(self, task: Task) -> dict[str, Any]:
         """Metrics of the task's latest snapshot, whichever server took it. Empty if the task has committed nothing.
@@ -137,9 +172,10 @@ class Snapshotter:
         seen_s = self._seen_s.get(task)
         if latest is None:
             return {} if seen_s is None else {"age_s": self._age(seen_s)}
+        outdated_at_s = max(latest.newest.at_s, latest.unchanged_at_s)
         return {
             **latest.last,
-            "age_s": 0.0 if task.committed_batch <= latest.newest.batch else self._age(latest.newest.at_s),
+            "age_s": 0.0 if task.committed_batch <= latest.newest.batch else self._age(outdated_at_s),
         }
 
     def recovery_s(self, task: Task) -> float | None:
@@ -175,6 +211,7 @@ class Snapshotter:
         for latest in (self._latest, self._seen_s, self._not_before_s):
             for gone in set(latest) - set(tasks):
                 latest.pop(gone, None)
+        self._held.remove_closed(self._tasks)
 
     def _slowest_replay(self) -> Task | None:
         """The task whose snapshot would save the most time, among the pipelines whose replay here takes too long."""
@@ -202,21 +239,26 @@ class Snapshotter:
         if now_s < self._not_before_s.get(task, now_s):
             return
         latest = self._look_up(task)
+        if self._expects_points and task.committed_batch == latest.regular.batch:
+            latest.unchanged_at_s = now_s
+        waited_s = now_s - max(latest.regular.at_s, latest.unchanged_at_s)
         # Without an interval, interim snapshots must not put off the only regular ones.
         grown_from = latest.newest if self._config.interval_s else latest.regular
         cause = why_due(
             self._config,
             batches=task.committed_batch - latest.regular.batch,
             grown=task.changelog_offset() - grown_from.offset,
-            since_s=now_s - latest.regular.at_s,
+            since_s=waited_s / _POINT_WAIT_INTERVALS if self._expects_points else waited_s,
         )
         if is_slowest and task.committed_batch > latest.newest.batch:
             cause = cause or _RECOVERY_TIME
-        if not cause or self._end.is_set():
+        # A snapshot that is in progress may remove the cause.
+        if not cause or self._end.is_set() or latest.busy.locked():
             return
         with latest.busy:
             _log_of(task).info("snapshot is due", cause=cause)
-            self._take(task, latest, interim=cause == _RECOVERY_TIME and not task.steps.is_long)
+            if not self._upload_held(task, latest):
+                self._take(task, latest, interim=cause == _RECOVERY_TIME and not task.steps.is_long)
         self._budget.spend(self._clock() - now_s)
 
     def _look_up(self, task: Task) -> _LatestSnapshot:
@@ -235,6 +277,7 @@ class Snapshotter:
             layout = task.repository.layout
             latest = self._stored(task, task.repository)
             self._remove_stale_copy(copy_folder(task))
+            self._held.remove_stale(task)
             self._latest[task] = latest
             _log_of(task).info("snapshots found", newest=latest.newest.batch, prefix=layout.prefix)
         return self._latest[task]
@@ -278,30 +321,43 @@ class Snapshotter:
         baseline = (latest.baselines.get(latest.newest.batch) or Baseline.of(repository)) if interim else None
         with self._folders[folder]:
             taken = self._take_in(folder, task, latest, interim=interim)
-        latest.baselines[taken.batch] = baseline
-        if len(latest.baselines) > self._config.keep and (since := latest.baselines.pop(min(latest.baselines))):
-            try:
-                latest.last["stored_bytes"] = collect_garbage(repository, self._config, since=since).bytes_kept
-            except RollforwardError as error:
-                _log_of(task).warning("interim snapshots are left for a later garbage collection", error=str(error))
+        self._collect_interim(task, latest, taken.batch, baseline)
         return taken
 
-    def _take_in(self, folder: Path, task: Task, latest: _LatestSnapshot, *, interim: bool) -> SnapshotResult:
+    def _collect_interim(self, task: Task, latest: _LatestSnapshot, batch: int, baseline: Baseline | None) -> None:
+        """Note the new snapshot of `batch`, and delete an interim one that now has `keep` newer ones."""
         assert task.repository is not None
+        latest.baselines[batch] = baseline
+        if len(latest.baselines) > self._config.keep and (since := latest.baselines.pop(min(latest.baselines))):
+            try:
+                latest.last["stored_bytes"] = collect_garbage(task.repository, self._config, since=since).bytes_kept
+            except RollforwardError as error:
+                _log_of(task).warning("interim snapshots are left for a later garbage collection", error=str(error))
+
+    def _take_in(self, folder: Path, task: Task, latest: _LatestSnapshot, *, interim: bool) -> SnapshotResult:
         _clear_copies(folder)
         started = self._clock()
-        began_at_ms = now_ms()
         reach("snapshot.before-copy")
         manifest = replace(task.copy(folder), interim=interim)
-        copied_s = self._clock() - started
         try:
-            reach("snapshot.copied")
-            taken = take_snapshot(task.repository, manifest, folder, latest.hashes, self._config)
+            return self._upload(folder, manifest, task, latest, started=started)
         finally:
             shutil.rmtree(folder, ignore_errors=True)
-        latest.newest = _Position(manifest.batch, manifest.stores[task.spec.store.name].offset, started)
-        if not interim:
-            latest.regular = latest.newest
+
+    def _upload(
+        self, folder: Path, manifest: Manifest, task: Task, latest: _LatestSnapshot, *, started: float
+    ) -> SnapshotResult:
+        assert task.repository is not None
+        copied_s = self._clock() - started
+        began_at_ms = now_ms() - round(copied_s * 1000)
+        reach("snapshot.copied")
+        taken = take_snapshot(task.repository, manifest, folder, latest.hashes, self._config)
+        position = _Position(manifest.batch, manifest.stores[task.spec.store.name].offset, started)
+        # A scheduled snapshot may have overtaken a held copy.
+        if position.batch >= latest.newest.batch:
+            latest.newest = position
+        if not manifest.interim and position.batch >= latest.regular.batch:
+            latest.regular = position
             task.steps.forget(manifest.batch)
         latest.last = {
             **taken.to_json(),

@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from typing import Any, TypeVar
@@ -103,12 +103,14 @@ def collect_garbage(
     dropped: bool = False,
     cutoff_ms: int = -1,
     since: Baseline | None = None,
+    held: Container[int] = (),
 ) -> GcResult:
     """Delete expired snapshots and unreferenced files. With `dry_run`, only report them.
 
     dropped: the task was dropped, so every snapshot older than the minimum age is deleted.
     cutoff_ms: also delete the snapshots up to this time (`retention.size_cutoff_ms`).
     since: delete only interim snapshots that were taken after this baseline.
+    held: the batches whose snapshots belong to restore points, and stay.
 
     Raises `DataCorrupted`, and deletes nothing, if a manifest is unreadable.
     """
@@ -126,7 +128,9 @@ def collect_garbage(
         batches = sorted((batch for batch, info in listed.items() if info not in baseline.manifests), reverse=True)
         manifests = _manifests(repository, _renewing(repository, mark, batches))
         present = {layout.sha256_of(file.key) for file in files}
-        selection = select_snapshots(manifests, present, config, now_s=mark.now_s, cutoff_ms=cutoff_ms, dropped=dropped)
+        selection = select_snapshots(
+            manifests, present, config, now_s=mark.now_s, cutoff_ms=cutoff_ms, dropped=dropped, held=held
+        )
         if not dry_run:
             _delete(repository, mark, [layout.manifest(batch) for batch in selection.expired], "collect.in-manifests")
         reach("collect.manifests-deleted")

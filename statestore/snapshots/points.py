@@ -11,8 +11,9 @@ number, up to the second. Batch numbers are not reused, so it also covers a poin
 from __future__ import annotations
 
 import json
+import math
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from typing import Any
@@ -21,6 +22,7 @@ from statestore.errors import DataCorrupted, FormatUnsupported
 from statestore.log.batch_log import RollbackPoint, TaskPoint
 from statestore.objects.base import ObjectMissing, ObjectStore
 from statestore.snapshots.layout import pipeline_prefix, topic_folder
+from statestore.snapshots.leases import drop_lease, put_dated_lease
 
 FORMAT = 1
 # Why a point was taken.
@@ -35,8 +37,8 @@ class RestorePoint:
     """A query between two triggers, as it was at the time `at_ms`.
 
     batch: the last finished batch; -1 before the first.
-    revision: no later revision of the pipeline has computed any of this version.
-    stages, plans: on the engine, each stage's position and the hash of its plan.
+    revision: no later revision of the pipeline has computed any of this version. 0 if none has.
+    stages, plans, topics: on the engine, each stage's position, the hash of its plan and the id of its batches topic.
     position: on Spark, the query's place in its checkpoint, as JSON.
     sink: what the sink held, as JSON. None if the sink cannot be restored.
     """
@@ -50,6 +52,7 @@ class RestorePoint:
     plans: tuple[str, ...] = ()
     position: Any = None
     sink: Any = None
+    topics: tuple[str, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
         return {"format": FORMAT, **asdict(self)}
@@ -64,7 +67,7 @@ class RestorePoint:
             RollbackPoint(**{**stage, "tasks": tuple(TaskPoint(**task) for task in stage["tasks"])})
             for stage in fields["stages"]
         )
-        fields["plans"] = tuple(fields["plans"])
+        fields["plans"], fields["topics"] = tuple(fields["plans"]), tuple(fields["topics"])
         return cls(**fields)
 
 
@@ -109,9 +112,26 @@ class PointStore:
             entries.append(PointEntry(self.prefix + match[0], batch, at_ms, revision, match["reason"], is_undone))
         return sorted(entries, key=lambda entry: (entry.batch, entry.at_ms))
 
-    def undone(self) -> dict[str, range]:
-        """The batches that each rewind has discarded, by the key of its record."""
-        return {self.prefix + name: batches for name, batches in _undone_batches(self._names()).items()}
+    def delete(self, is_expired: Callable[[PointEntry], bool]) -> None:
+        """Delete points, and then the records of rewinds that precede all the others."""
+        entries = self.entries()
+        if expired := [entry.key for entry in entries if is_expired(entry)]:
+            self.objects.delete(expired)
+            oldest = min((entry.batch for entry in entries if not is_expired(entry)), default=math.inf)
+            undone = _undone_batches(self._names())
+            self.objects.delete([self.prefix + name for name, batches in undone.items() if batches.stop <= oldest])
+
+    def forget_lost(self, *, after: int, before_ms: int) -> None:
+        """Delete what was stored before a time about batches after `after`, the newest that Kafka had then.
+
+        There are such batches only if Kafka was restored from a backup, and their numbers will be used again.
+        """
+        lost = [entry.key for entry in self.entries() if entry.batch > after and entry.at_ms < before_ms]
+        if not lost:
+            return
+        undone = _undone_batches(self._names())
+        self.objects.delete(lost)
+        self.objects.delete([self.prefix + name for name, batches in undone.items() if batches[-1] > after])
 
     def _names(self) -> list[str]:
         return [info.key.removeprefix(self.prefix) for info in self.objects.list(self.prefix)]
@@ -152,6 +172,13 @@ def point_stores(objects: ObjectStore, pipeline: str) -> list[PointStore]:
     matches = (_STORE.fullmatch(info.key.removeprefix(prefix)) for info in objects.list(prefix))
     found = dict.fromkeys((match["query"], match["incarnation"]) for match in matches if match)
     return [PointStore(objects, pipeline, query, incarnation) for query, incarnation in found]
+
+
+def storage_time_s(objects: ObjectStore, pipeline: str) -> float:
+    """The time by the storage's clock, so that a machine with a wrong one cannot expire a pipeline's points."""
+    lease = put_dated_lease(objects, _points_prefix(pipeline), "collection", (), 60.0)
+    drop_lease(objects, lease)
+    return lease.now_s
 
 
 def _points_prefix(pipeline: str) -> str:

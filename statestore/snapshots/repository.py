@@ -12,7 +12,7 @@ import structlog
 from statestore.errors import DataCorrupted, FormatUnsupported
 from statestore.objects.base import ObjectInfo, ObjectMissing, ObjectStore
 from statestore.snapshots.layout import TaskLayout
-from statestore.snapshots.manifest import Manifest, parse
+from statestore.snapshots.manifest import Manifest, checksums_compatible, parse
 
 log = structlog.get_logger()
 
@@ -86,6 +86,11 @@ class Repository:
         except (DataCorrupted, FormatUnsupported) as error:
             log.warning("snapshot is not usable", batch=batch, error=str(error))
             return UnreadableManifest(self.layout.manifest(batch), str(error))
+
+    def has_regular(self, batch: int, digest: str | None) -> bool:
+        """Whether the batch has a snapshot with this checksum that is not interim."""
+        found = self._try_read(batch, history=False)
+        return isinstance(found, Manifest) and not found.interim and checksums_compatible(found.digest, digest)
 
     def has_all_files(self, manifest: Manifest) -> bool:
         """Whether every file of the manifest is listed with the right size. Contents are not checked."""

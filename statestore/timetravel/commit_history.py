@@ -28,6 +28,8 @@ class CommitHistory:
         self.checksums = checksums
         self.steps: dict[int, HistoryEntry] = {}
         self._next: dict[int, int] = {}
+        # The last commit at or before a batch, where only a restore point has recorded it.
+        self.from_points: dict[int, HistoryEntry] = {}
 
     def add(self, chain: Sequence[HistoryEntry]) -> None:
         """Add a sequence of consecutive commits.
@@ -44,6 +46,8 @@ class CommitHistory:
 
     def at(self, batch: int) -> HistoryEntry | None:
         """The task's last commit at or before `batch`, or None if a gap in the history makes that uncertain."""
+        if batch in self.from_points:
+            return self.from_points[batch]
         before = max((b for b in self.steps if b <= batch), default=None)
         if before is None:
             return None

@@ -17,7 +17,7 @@ from statestore.config import TaskSpec
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
-from statestore.log.batch_log import BatchesLog, DriverLog, StreamProgress
+from statestore.log.batch_log import BatchesLog, DriverLog, RollbackPoint, StreamProgress
 from statestore.recovery.checks import why_snapshot_diverged
 from statestore.recovery.facts import RecoveryFacts, SnapshotCandidate, collect_facts
 from statestore.runtime.clock import Moment
@@ -42,6 +42,7 @@ class QueryVersion:
     ) -> None:
         self.tasks = tasks
         self.driver = driver
+        self.point: RollbackPoint | None = None
         self.batch = self._batch_at(at_ms) if batch is None else batch
         if self.batch > driver.done:
             hint = "choose the `newest` batch or an earlier one" if driver.done >= 0 else "run the pipeline first"
@@ -66,9 +67,32 @@ class QueryVersion:
             )
         return min(later) - 1
 
+    @property
+    def is_known(self) -> bool:
+        """Whether each task's last commit at or before the selected past batch is certain."""
+        return all(task.history.at(self.batch) is not None for task in self.tasks)
+
+    def agrees_with(self, point: RollbackPoint) -> bool:
+        """Whether a restore point has the commits that are known. It may not after Kafka was restored from a backup."""
+        return all(
+            step.batch == then.batch and task.history.checksums.get(step.batch, then.digest) == then.digest
+            for task, then in zip(self.tasks, point.tasks, strict=False)
+            if (step := task.history.at(self.batch)) is not None
+        )
+
+    def use_point(self, point: RollbackPoint) -> None:
+        """Take from the selected batch's restore point what the history lacks."""
+        self.point = point
+        for task, then in zip(self.tasks, point.tasks, strict=False):
+            if task.history.at(self.batch) is None:
+                offsets, order = {task.spec.store.name: then.offset}, StreamProgress(then.stream_time_ms, then.dropped)
+                step = HistoryEntry(then.batch, offsets, 0, order=order, notes=then.notes)
+                known = task.history.steps.get(then.batch, step)
+                task.history.from_points[self.batch] = replace(step, at_ms=known.at_ms)
+
     def ends(self) -> dict[str, int]:
         """The source offsets after the selected past batch, by partition. Raises `OutOfReach` if they are unknown."""
-        return self._newest().ends
+        return self._newest().ends if self.point is None else self.point.offsets
 
     def recorded(self) -> int:
         """The id of the newest batch, at or before the selected past batch, for which some task wrote a commit record.
@@ -76,7 +100,7 @@ class QueryVersion:
         That record holds the source offsets. A task writes none for a batch in which it had no rows. Raises
         `OutOfReach` if the offsets are no longer known.
         """
-        return self._newest().batch
+        return self._newest().batch if self.point is None else self.batch
 
     def committed_ms(self) -> int:
         """When a task last committed, at or before the selected past batch; 0 if none had."""

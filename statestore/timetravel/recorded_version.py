@@ -61,6 +61,8 @@ def rebuild_version(
 def _replayed(spec: TaskSpec, point: TaskPoint, reader: Reader, start: int) -> TaskDatabase:
     """Open the store, and apply what is left of the changelog from `start` up to the point."""
     topic, placement = spec.store.changelog_topic, Placement(spec.store)
+    # A store of an early release has no checksum. Only its own snapshot is known to be that version.
+    is_exact = not point.digest and start == point.offset
     first, end = reader.begin_and_end(topic, spec.number)
     start, end = max(start, first), min(point.offset, end)
     with ExitStack() as undo:
@@ -68,7 +70,7 @@ def _replayed(spec: TaskSpec, point: TaskPoint, reader: Reader, start: int) -> T
         for chunk in reader.read(topic, spec.number, start=start, end=end) if start < end else ():
             store.database.write(placement.placed(stored_entries(chunk)))
             reach("past.in-tail")
-        if digest_of(placement.scan(store.database))[0] != point.digest:
+        if not is_exact and digest_of(placement.scan(store.database))[0] != point.digest:
             raise OutOfReach(
                 "store version is no longer available",
                 task=spec.name,

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -408,6 +408,29 @@ class StoreServers:
                         "could not take a snapshot", pipeline=self.pipeline, task=task.spec.name, error=str(error)
                     )
         return taken
+
+    def hold_copies(self, names: Container[str]) -> None:
+        """Have the tasks with these names copy their stores locally, all at once."""
+        in_parallel(
+            [partial(self._act, "hold-copy", task) for task in self._assignments.all() if task.spec.name in names]
+        )
+
+    def upload_copies(self, names: Container[str]) -> None:
+        """Make snapshots of the held copies. Each server uploads one at a time, which leaves its other cores to batches."""
+
+        def upload(tasks: list[Assignment]) -> None:
+            for task in tasks:
+                self._act("upload-copy", task)
+
+        groups = self._by_server(task for task in self._assignments.all() if task.spec.name in names)
+        # In daemon threads, so that the driver can exit while object storage hangs.
+        uploads = [run_in_background("upload of snapshots", partial(upload, tasks)) for tasks in groups.values()]
+        for each in wait(uploads).done:
+            each.result()
+
+    def _act(self, action: str, task: Assignment) -> None:
+        server = self._server(task)
+        server.ask(partial(server.client.act, action, task=task.spec.name, epoch=task.epoch))
 
     def _has_committed_nothing(self, spec: TaskSpec) -> bool:
         """Whether the task is running and has never committed a batch, which is normal for a sink's task."""

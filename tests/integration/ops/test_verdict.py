@@ -57,6 +57,7 @@ def page(instance, key=overview.KEY):
         ("retrying", RETRYING, "Failing", "Query q is retrying: user code failed: KeyError: `a` (job.py:7) because="),
         ("retrying", "a trigger was split", "Failing", "A trigger was split"),
         ("waiting", "any words", "Waiting for input", "Any words"),
+        ("no-points", "any words", "Running, without new restore points", "Any words"),
         ("untrimmed", "any words", "Running, cannot trim a topic", "Any words"),
         ("split", "any words", "Running, with split triggers", "Any words"),
         ("failed-write", "any words", "Running, a write fails", "Any words"),

@@ -89,6 +89,30 @@ def taken(world: TaskWorld) -> list[int]:
     return world.repository.batches()
 
 
+def test_restore_points_take_the_place_of_the_servers_interval(world: TaskWorld, clock: Clock) -> None:
+    assert world.config is not None
+    world.open()
+    config = replace(world.config, interval_s=600)
+    snapshotter = Snapshotter(config, lambda: [world.running], clock=clock, expects_points=True)
+
+    def taken_after(seconds: float) -> list[int]:
+        snapshotter.take_due()
+        clock.now_s += seconds
+        snapshotter.take_due()
+        return taken(world)
+
+    world.commit(some(1))
+    assert [] == taken_after(610)
+    snapshotter.hold(world.running)
+    snapshotter.upload_held(world.running)
+    assert [0] == taken_after(5000)
+    # After a long pause too, a commit first waits for a point.
+    world.commit(some(2))
+    assert [0] == taken_after(610)
+    assert 610 == snapshotter.metrics(world.running)["age_s"]
+    assert [0, 1] == taken_after(300)
+
+
 def test_a_running_task_is_snapshotted_when_it_is_due_and_not_before(world: TaskWorld, clock: Clock, due: Make) -> None:
     snapshotter = due()
     snapshotter.take_due()

@@ -52,3 +52,12 @@ def test_an_unreadable_point_is_not_silently_passed_over(store, body, error):
     store.objects.put(store.entries()[-1].key, body)
     with pytest.raises(error):
         store.newest()
+
+
+def test_batch_numbers_that_kafka_has_lost_can_be_used_again(store):
+    for batch in (1, 2, 9):
+        store.put(point(batch))
+    store.undo(after=1, until=3)
+    store.forget_lost(after=1, before_ms=1005)
+    store.put(point(3))
+    assert [(1, False), (3, False), (9, False)] == [(entry.batch, entry.is_undone) for entry in store.entries()]

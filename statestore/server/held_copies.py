@@ -1,0 +1,73 @@
+"""Hard-link copies of tasks' stores that wait for their upload.
+
+A restore point needs all tasks at one batch. Its driver waits only for these copies, and never for object storage.
+"""
+
+from __future__ import annotations
+
+import shutil
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Container
+from pathlib import Path
+
+from statestore.errors import Unavailable
+from statestore.server.task import Task
+from statestore.snapshots.manifest import Manifest
+
+
+class HeldCopies:
+    """Holds at most one copy per task. Thread-safe."""
+
+    def __init__(self) -> None:
+        # By folder, which a reopened task shares with the `Task` object that it replaced.
+        self._held: dict[Path, tuple[Task, Manifest]] = {}
+        self._locks: defaultdict[Path, threading.Lock] = defaultdict(threading.Lock)
+
+    def hold(self, task: Task) -> None:
+        """Copy the task's committed version. Raises `Unavailable` if an earlier copy is being uploaded."""
+        folder = _held_folder(task)
+        # Long enough for the removal of a stale copy.
+        if not self._locks[folder].acquire(timeout=1.0):
+            raise Unavailable("the snapshot of an earlier restore point is still being uploaded", task=task.spec.name)
+        try:
+            self._remove(folder)
+            self._held[folder] = (task, task.copy(folder))
+        finally:
+            self._locks[folder].release()
+
+    def release(self, task: Task, upload: Callable[[Path, Manifest], object]) -> bool:
+        """Upload the task's copy and remove it; False if there is none. The copy stays if `upload` raises."""
+        folder = _held_folder(task)
+        with self._locks[folder]:
+            held = self._held.get(folder)
+            if held is None or held[0] is not task:
+                return False
+            upload(folder, held[1])
+            self._remove(folder)
+        return True
+
+    def remove_stale(self, task: Task) -> None:
+        """Remove the copy that a killed server has left."""
+        self._remove_unless_held(_held_folder(task), lambda: [task])
+
+    def remove_closed(self, open_tasks: Callable[[], Container[Task]]) -> None:
+        """Remove the copies of tasks that are no longer open."""
+        for folder in list(self._held):
+            self._remove_unless_held(folder, open_tasks)
+
+    def _remove_unless_held(self, folder: Path, owners: Callable[[], Container[Task]]) -> None:
+        if self._locks[folder].acquire(blocking=False):
+            try:
+                if folder not in self._held or self._held[folder][0] not in owners():
+                    self._remove(folder)
+            finally:
+                self._locks[folder].release()
+
+    def _remove(self, folder: Path) -> None:
+        self._held.pop(folder, None)
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _held_folder(task: Task) -> Path:
+    return task.spec.folder.with_name(f"{task.spec.folder.name}.held")
