@@ -104,7 +104,7 @@ class SourceTopic:
                 topic=found.name,
                 recorded_topic_id=recorded,
                 topic_id=found.topic_id,
-                hint="deploy the pipeline under another name to start over",
+                hint="to start over, deploy a script with `--replace --start-fresh QUERY`, or give a SQL query a new name",
             )
 
     def begins(self) -> dict[int, int]:

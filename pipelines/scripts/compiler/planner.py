@@ -26,7 +26,13 @@ from pipelines.plan.migration import stage_slots
 from pipelines.plan.stage import ADDED_STORES, APPENDED, FIRST_TRIGGER, Stage
 from pipelines.scripts.compiler.catalyst import compile_query, kafka_sources, reads_socket
 from pipelines.scripts.compiler.deployed_differences import replacement_differences, running_differences
-from pipelines.scripts.compiler.fresh_start import fresh_folder, fresh_notices, require_empty_file_sink, started_fresh
+from pipelines.scripts.compiler.fresh_start import (
+    abandoned_notices,
+    fresh_folder,
+    fresh_notices,
+    require_empty_file_sink,
+    started_fresh,
+)
 from pipelines.scripts.compiler.kafka_options import SERVERS, ignored_notices, java_sink_options, java_source_options
 from pipelines.scripts.compiler.lake import began_with_kafka_sink, engine_steps, keeps_checkpoint, stays_on_engine
 from pipelines.scripts.compiler.latest import LatestOffsets
@@ -169,7 +175,7 @@ class Planner:
             record = (
                 self._record(request, RunsOnSpark(_why_still_on_spark(known, request)), ()) if self._replaces else known
             )
-            return PlannedQuery(record, request.writer, None, (), is_new=False)
+            return PlannedQuery(record, request.writer, None, (), False, abandoned_notices(known, record))
         compiled = _compile(request)
         if compiled == STATELESS and stays_on_engine(request):
             compiled = compile_query(request, stateless_too=True)

@@ -56,7 +56,7 @@ def require_readable_state(script: Script, stages: Iterable[Stage]) -> None:
                     query=stage.query,
                     function=function,
                     **_versions(script),
-                    hint=f"install pyspark=={deployed_spark(script)}, or deploy the script under another name",
+                    hint=f"install pyspark=={deployed_spark(script)}, or deploy with `--replace --start-fresh {stage.query}`",
                 )
 
 
