@@ -134,6 +134,9 @@ SNAPSHOT_POINTS = (
     "snapshot.manifest-put",
     "snapshot.unpinned",
 )
+# While a driver takes a restore point, and between the deletion of points and that of their snapshots.
+TAKE_POINT_POINTS = ("point.held", "point.uploaded", "point.published")
+EXPIRE_POINT_POINTS = ("point.expired",)
 RESTORE_POINTS = (
     "restore.pinned",
     "restore.in-download",
@@ -308,6 +311,8 @@ ALL_POINTS = (
     *STORE_POINTS,
     *PROGRAM_POINTS,
     *SNAPSHOT_POINTS,
+    *TAKE_POINT_POINTS,
+    *EXPIRE_POINT_POINTS,
     *RESTORE_POINTS,
     *LOAD_COPY_POINTS,
     *LOAD_EXPIRE_POINTS,

@@ -471,12 +471,12 @@ class Settings(BaseSettings):
         "and a check fails if the estimate exceeds it. 0 is off.",
     )
     snapshot_interval_s: Annotated[float, Field(ge=0)] = Field(
-        600.0, description="Time between snapshots of a task that has new batches. 0 turns timed snapshots off."
+        600.0, description="Time between restore points of a query that has new batches. 0 turns timed snapshots off."
     )
     snapshot_changelog_records: _Count = Field(
         5_000_000, description="Also take a snapshot when a task's changelog has grown by this many records. 0 is off."
     )
-    snapshot_on_stop: bool = Field(True, description="Take a snapshot before a planned stop.")
+    snapshot_on_stop: bool = Field(True, description="Take snapshots and a restore point before a planned stop.")
     snapshot_keep: _Positive = Field(
         3, description="Garbage collection always keeps this many of each task's newest snapshots."
     )
@@ -487,8 +487,8 @@ class Settings(BaseSettings):
     )
     snapshot_stored_bytes_max: _Count = Field(
         0,
-        description="Garbage collection deletes a pipeline's oldest snapshots, despite `snapshot_retention_s`, until "
-        "the others fit this size. 0 is unlimited.",
+        description="Garbage collection thins a pipeline's restore points to one per hour, and then deletes the oldest, "
+        "despite `snapshot_retention_s`, until the snapshots fit this size. 0 is unlimited.",
     )
     snapshot_minimum_age_s: Annotated[float, Field(gt=0)] = Field(
         86_400.0,

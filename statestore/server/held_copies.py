@@ -7,13 +7,24 @@ from __future__ import annotations
 
 import shutil
 import threading
+import time
 from collections import defaultdict
 from collections.abc import Callable, Container
 from pathlib import Path
+from typing import NamedTuple
 
 from statestore.errors import Unavailable
 from statestore.server.task import Task
 from statestore.snapshots.manifest import Manifest
+
+
+class HeldCopy(NamedTuple):
+    """A copy in `folder`, its draft manifest, and how long it took to make."""
+
+    task: Task
+    folder: Path
+    manifest: Manifest
+    seconds: float
 
 
 class HeldCopies:
@@ -21,7 +32,7 @@ class HeldCopies:
 
     def __init__(self) -> None:
         # By folder, which a reopened task shares with the `Task` object that it replaced.
-        self._held: dict[Path, tuple[Task, Manifest]] = {}
+        self._held: dict[Path, HeldCopy] = {}
         self._locks: defaultdict[Path, threading.Lock] = defaultdict(threading.Lock)
 
     def hold(self, task: Task) -> None:
@@ -32,18 +43,20 @@ class HeldCopies:
             raise Unavailable("the snapshot of an earlier restore point is still being uploaded", task=task.spec.name)
         try:
             self._remove(folder)
-            self._held[folder] = (task, task.copy(folder))
+            started = time.monotonic()
+            manifest = task.copy(folder)
+            self._held[folder] = HeldCopy(task, folder, manifest, time.monotonic() - started)
         finally:
             self._locks[folder].release()
 
-    def release(self, task: Task, upload: Callable[[Path, Manifest], object]) -> bool:
+    def release(self, task: Task, upload: Callable[[HeldCopy], object]) -> bool:
         """Upload the task's copy and remove it; False if there is none. The copy stays if `upload` raises."""
         folder = _held_folder(task)
         with self._locks[folder]:
             held = self._held.get(folder)
-            if held is None or held[0] is not task:
+            if held is None or held.task is not task:
                 return False
-            upload(folder, held[1])
+            upload(held)
             self._remove(folder)
         return True
 
@@ -59,7 +72,7 @@ class HeldCopies:
     def _remove_unless_held(self, folder: Path, owners: Callable[[], Container[Task]]) -> None:
         if self._locks[folder].acquire(blocking=False):
             try:
-                if folder not in self._held or self._held[folder][0] not in owners():
+                if folder not in self._held or self._held[folder].task not in owners():
                     self._remove(folder)
             finally:
                 self._locks[folder].release()

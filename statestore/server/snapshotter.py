@@ -31,7 +31,7 @@ from statestore.failpoints import reach
 from statestore.recovery.rates import LOAD_RECORDS_MIN
 from statestore.runtime.clock import now_ms
 from statestore.server.estimates import RecoveryEstimates
-from statestore.server.held_copies import HeldCopies
+from statestore.server.held_copies import HeldCopies, HeldCopy
 from statestore.server.snapshot_budget import SnapshotBudget
 from statestore.server.task import Task, TaskState
 from statestore.snapshots.collect import Baseline, collect_garbage
@@ -154,10 +154,11 @@ class Snapshotter:
                 self._budget.spend(self._clock() - started)
 
     def _upload_held(self, task: Task, latest: _LatestSnapshot) -> bool:
-        def upload(folder: Path, manifest: Manifest) -> None:
+        def upload(copy: HeldCopy) -> None:
+            manifest = copy.manifest
             assert task.repository is not None
             if not task.repository.has_regular(manifest.batch, manifest.digest):
-                self._upload(folder, manifest, task, latest, started=self._clock())
+                self._upload(copy.folder, manifest, task, latest, started=self._clock() - copy.seconds)
                 self._collect_interim(task, latest, manifest.batch, None)
 
         return self._held.release(task, upload)
