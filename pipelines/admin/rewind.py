@@ -19,43 +19,44 @@ A script's results since the batch remain and are written again, as after restor
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
 from typing import Any, TypeVar
 
-import structlog
-
 from pipelines.admin.corrections import reference_corrections, result_partitions, row_corrections, window_corrections
+from pipelines.admin.rewind_offsets import offsets_again
+from pipelines.admin.rewind_offsets import ranges_of as ranges_of
 from pipelines.admin.stages import QueryRewrite, StageState, content_of, stages_of
 from pipelines.config.settings import Settings
 from pipelines.delivery.stage import DELIVERY
 from pipelines.engine.flow.table import ResultRecord, StoredFlowTable, stored_table
-from pipelines.metastore.deploy import DeployedStage, deployed_chains, require_unchanged
+from pipelines.metastore.deploy import DeployedStage, deployed_chains, log_of, require_unchanged
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan import ON_COMMIT, Query
 from pipelines.plan.query_lookup import find_query, script_names
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.sql_plan import sql_plan_of
-from pipelines.reads.as_of import PastVersion, common_batch, past_version, require_point_in_time_reads
+from pipelines.plan.stage import SCRIPT
+from pipelines.reads.as_of import PastVersion, common_batch, past_version, point_store, require_point_in_time_reads
 from pipelines.reads.expressions import Spark
-from statestore.errors import InvalidInput, RollforwardError, Unavailable, Unrecoverable
-from statestore.kafka.admin import Admin, is_same_id
+from statestore.errors import InvalidInput, RollforwardError, Unavailable
+from statestore.failpoints import reach
+from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
-from statestore.log.batch_log import PARTIAL, Planned, Range, slot_of
-from statestore.runtime.clock import now_ms
+from statestore.log.batch_log import PARTIAL, Planned, Range, undone_ends_record
+from statestore.log.undone_ends import Ends, in_order
 from statestore.server.rewrite import Correction
+from statestore.snapshots.points import PointStore
 
 Progress = Callable[[str, str], None]
 Done = TypeVar("Done")
-log = structlog.get_logger()
 _CLONE_HINT = "clone the pipeline at that batch instead"
 _READERS_HINT = f"drop the downstream queries and deploy them again afterwards, or {_CLONE_HINT}"
 _ON_SPARK_HINT = (
     "a query on Spark keeps its position in its checkpoint; to read its input again, give it a new queryName, "
     "checkpointLocation and startingOffsets, and deploy it with --replace"
 )
-_RESET_HINT = "start over with `rollforward reset`"
 
 
 @dataclass(frozen=True)
@@ -145,16 +146,8 @@ def rewind(
     `spark` is called only to correct a table whose last expressions Arrow does not cover.
     """
     stages, admin = stages_of(deployed, registry), Admin(settings.kafka_config())
-    first, name = stages[0], deployed.stage.query
-    if first.stage.kind == SQL_SINK:
-        hint = f"rewind the query that it copies, or run `rollforward reset {first.pipeline} --query {name}`"
-        raise InvalidInput("query cannot be rewound", query=name, reason="it writes a sink", hint=hint)
-    for each in stages:
-        require_point_in_time_reads(each, settings, store=False)
-        require_unchanged(each, admin)
-    if (sql := stages[-1].sql) is not None and not sql.stateless:
-        require_rewritable(sql, source_partitions=_partitions(sql.source.topic, admin))
-    require_no_reader(stages[-1], registry, hint=_READERS_HINT, except_of_tables=True)
+    name = deployed.stage.query
+    require_rewindable(stages, settings, registry, admin)
     with ExitStack() as stack:
         rewrite = stack.enter_context(closing(QueryRewrite(stages, settings)))
         if not dry_run:
@@ -175,28 +168,82 @@ def rewind(
         # A rewind deletes the windows that close after its batch, and only the replay brings them back.
         lacks_windows = table is not None and table.window is not None and versions[-1].may_be_undone()
         _require_results_again(versions[0], now, ranges, lacks_windows=lacks_windows)
-        ends = {r.slot: r.end for r in ranges}
-        again = sum(r.end - ends.get(r.slot, 0) for r in now.ranges)
         states = [StageState.of(version, settings) for version in versions]
         _require_delivered(versions[-1], states[-1])
         if dry_run:
             for version in versions:
                 if not version.deployed.stage.stateless:
                     version.check()
-            return Rewound(name, batch, None, again)
-        # Build all state before fencing the tasks, so that a failure here changes nothing.
-        contents = [content_of(version, version.deployed.stage.tasks) for version in versions]
-        planned = Planned(rewrite.batch, first.stage.fingerprint, ranges, floor=now.next_floor, cut=now.cut)
-        on_progress(name, "taking ownership of its tasks")
-        rewrite.own("rewind")
-        corrections = [] if table is None else _corrections(table, versions, rewrite, admin)
-        on_progress(name, "writing the changed keys")
-        written = []
-        for number, of_stage, its_plan in rewrite.last_first(planned):
-            results = corrections if number == len(stages) - 1 else []
-            written += states[number].commit(of_stage, stages[number], contents[number], its_plan, {}, results)
-        puts, deletes = sum(w.puts for w in written), sum(w.deletes for w in written)
-        return Rewound(name, batch, planned.batch, again, puts, deletes, len(corrections))
+            return Rewound(name, batch, None, offsets_again(now, ranges))
+        return commit_rewind(rewrite, versions, states, ranges, table, settings, on_progress)
+
+
+def require_rewindable(stages: Sequence[DeployedStage], settings: Settings, registry: Registry, admin: Admin) -> None:
+    """Raise `InvalidInput` or `Unrecoverable` if the query with these stages cannot be rewound to any batch."""
+    first, name = stages[0], stages[0].stage.query
+    if first.stage.kind == SQL_SINK:
+        hint = f"rewind the query that it copies, or run `rollforward reset {first.pipeline} --query {name}`"
+        raise InvalidInput("query cannot be rewound", query=name, reason="it writes a sink", hint=hint)
+    for each in stages:
+        require_point_in_time_reads(each, settings, store=False)
+        require_unchanged(each, admin)
+    if (sql := stages[-1].sql) is not None and not sql.stateless:
+        require_rewritable(sql, source_partitions=_partitions(sql.source.topic, admin))
+    require_no_reader(stages[-1], registry, hint=_READERS_HINT, except_of_tables=True)
+
+
+def commit_rewind(
+    rewrite: QueryRewrite,
+    versions: Sequence[PastVersion],
+    states: Sequence[StageState],
+    ranges: tuple[Range, ...],
+    table: StoredFlowTable | None,
+    settings: Settings,
+    on_progress: Progress,
+) -> Rewound:
+    """Commit each stage's past version and state as a new batch at the source offsets `ranges`, after `rewrite.take`."""
+    first, batch, now = versions[0].deployed, versions[0].cut.batch, rewrite.before[0]
+    assert now is not None
+    name, points = first.stage.query, point_store(first, settings)
+    # Build all state before fencing the tasks, so that a failure here changes nothing.
+    contents = [content_of(version, version.deployed.stage.tasks) for version in versions]
+    ends = _undone_ends(points, batch, now, ranges) if points is not None and first.stage.kind == SCRIPT else []
+    on_progress(name, "taking ownership of its tasks")
+    rewrite.own("rewind")
+    planned = Planned(
+        rewrite.batch,
+        first.stage.fingerprint,
+        ranges,
+        floor=now.next_floor,
+        cut=now.cut,
+        backfilled=now.next_backfilled,
+        undone_ends_at=log_of(first, settings).next_epoch() if ends else None,
+    )
+    corrections = [] if table is None else _corrections(table, versions, rewrite, Admin(settings.kafka_config()))
+    if points is not None:
+        points.undo(after=batch, until=planned.batch - 1)
+    reach("restore.points-undone")
+    on_progress(name, "writing the changed keys")
+    written = []
+    for number, of_stage, its_plan in rewrite.last_first(planned):
+        results = corrections if number == len(versions) - 1 else []
+        records = undone_ends_record(ends) if number == 0 else {}
+        deployed = versions[number].deployed
+        written += states[number].commit(of_stage, deployed, contents[number], its_plan, records, results)
+    puts, deletes = sum(w.puts for w in written), sum(w.deletes for w in written)
+    return Rewound(name, batch, planned.batch, offsets_again(now, ranges), puts, deletes, len(corrections))
+
+
+def _undone_ends(points: PointStore, batch: int, now: Planned, ranges: tuple[Range, ...]) -> list[Ends]:
+    """Where triggers end after a rewind to `batch`. The points that earlier rewinds have undone count too.
+
+    A replay covers days between two points of its own, so those would not be enough for a second rewind.
+    """
+    floor = now.floor_without_backfills
+    entries = [each for each in points.entries() if each.batch >= floor and (each.is_undone or each.batch > batch)]
+    later = ({int(slot): at for slot, at in point.stages[0].offsets.items()} for point in points.read_all(entries))
+    ends = in_order({r.slot: r.end for r in ranges}, later)
+    return ends if len(ends) > 1 else []
 
 
 def _corrections(
@@ -299,12 +346,20 @@ def require_no_reader(
     except_of_tables: accept a SQL query that reads only tables, if the same holds for its own readers. Its results
         depend only on the current rows.
     """
+    stage = deployed.stage
+    require_no_topic_reader(stage.output.topic, stage.query, registry, hint=hint, except_of_tables=except_of_tables)
+
+
+def require_no_topic_reader(
+    result_topic: str, query: str, registry: Registry, *, hint: str, except_of_tables: bool = False
+) -> None:
+    """`require_no_reader` for the query that writes this topic, on the engine or on Spark."""
     chains = [stages for row in registry.pipelines() for stages in deployed_chains(row).values()]
-    topics, readers = [deployed.stage.output.topic], list[str]()
+    topics, readers = [result_topic], list[str]()
     for topic in topics:
         for stages in chains:
             first, last = stages[0].stage, stages[-1].stage
-            if first.kind == SQL_SINK or all(source.topic != topic for source in first.inputs):
+            if first.kind == SQL_SINK or all(source.topic != topic for source in first.read_inputs.values()):
                 continue
             if not except_of_tables or (plan := sql_plan_of(last)) is None or plan.streams:
                 readers.append(f"{stages[0].pipeline}.{first.query}")
@@ -313,97 +368,7 @@ def require_no_reader(
     if readers:
         raise InvalidInput(
             "downstream queries would read the results twice",
-            query=deployed.stage.query,
+            query=query,
             readers=", ".join(dict.fromkeys(readers)),
             hint=hint,
         )
-
-
-def ranges_of(
-    version: PastVersion, now: Planned, admin: Admin, *, accepts_compaction: bool = False
-) -> tuple[Range, ...]:
-    """The source offsets at which a rewound query resumes reading, each as a range that starts and ends there.
-
-    Raises `InvalidInput` or `Unrecoverable` if later source records were deleted, or the topic was truncated or
-    recreated. With `accepts_compaction`, a source table's topic may have lost tombstones.
-    """
-    found: list[Range] = []
-    for number, source in enumerate(version.deployed.stage.inputs):
-        ranges = _input_ranges(version, now, admin, number, source.topic)
-        if not accepts_compaction:
-            starts = {r.partition: r.start for r in ranges}
-            spans = {r.partition: (starts[r.partition], r.end) for r in now.ranges if r.input == number}
-            _require_table_changes(version, admin, source.topic, spans)
-        found += ranges
-    return tuple(found)
-
-
-def _input_ranges(version: PastVersion, now: Planned, admin: Admin, number: int, source: str) -> tuple[Range, ...]:
-    found = admin.describe([source]).get(source)
-    recorded = {r.topic_id for r in now.ranges if r.input == number}
-    if found is None or not recorded or not all(is_same_id(each, found.topic_id) for each in recorded):
-        raise Unrecoverable(
-            "source topic is missing or was recreated, so the stored offsets are no longer valid",
-            topic=source,
-            hint="deploy the pipeline under another name",
-        )
-    by_slot = version.cut.ends()
-    ends = {p: by_slot.get(str(slot_of(number, p)), 0) for p in range(found.partitions)}
-    if version.cut.recorded() < now.cut:
-        raise InvalidInput(
-            "source topic was truncated after this batch, so the batch's offsets are no longer valid",
-            topic=source,
-            batch=version.cut.batch,
-            first=now.cut,
-            hint="choose a batch with changes, numbered `first` or later, or deploy the pipeline under another name",
-        )
-    begins = admin.begins(source, partitions=found.partitions)
-    gone = {p: begins[p] for p in begins if begins[p] > ends.get(p, 0)}
-    if gone:
-        partition, begin = next(iter(gone.items()))
-        raise InvalidInput(
-            "source records after this batch were deleted, so the query could not replay them",
-            topic=source,
-            partition=partition,
-            wanted=ends.get(partition, 0),
-            first=begin,
-            hint=f"choose a later batch, or {_RESET_HINT}",
-        )
-    # A partition that was added after the batch starts at offset 0.
-    return tuple(Range(source, found.topic_id, p, ends[p], ends[p], number) for p in sorted(begins))
-
-
-def _require_table_changes(
-    version: PastVersion, admin: Admin, topic: str, spans: Mapping[int, tuple[int, int]]
-) -> None:
-    """Raise `InvalidInput` if compaction may have removed a tombstone that the state of a past batch has yet to see.
-
-    `spans` are the offsets to read again, by partition. A gap in them may also be a transaction's marker, so it counts
-    only once the batch is older than the topic's settings protect.
-    """
-    plan = sql_plan_of(version.deployed.stage)
-    if plan is None or plan.stateless or topic not in plan.tables or not admin.is_compacted(topic):
-        return
-    configs, age_ms = admin.configs(topic), now_ms() - version.cut.committed_ms()
-    may_lack_tombstones = age_ms > int(configs["delete.retention.ms"])
-    may_lack_versions = bool(plan.streams) and age_ms > int(configs["min.compaction.lag.ms"])
-    reader = Reader(admin.config)
-    if not (may_lack_tombstones or may_lack_versions) or all(
-        sum(map(len, reader.read(topic, number, start=start, end=end))) == end - start
-        for number, (start, end) in spans.items()
-        if start < end
-    ):
-        return
-    if may_lack_tombstones:
-        raise InvalidInput(
-            "compaction may have removed deletions from a source table, so deleted rows could come back",
-            topic=topic,
-            batch=version.cut.batch,
-            hint=f"choose a batch that is younger than the topic's delete.retention.ms, or {_RESET_HINT}; "
-            "if no row has been deleted since, use `rollforward clone --accept-compaction`",
-        )
-    log.warning(
-        "compaction may have removed versions of a table's rows, so a stream may match other versions than before",
-        query=plan.query.name,
-        topic=topic,
-    )

@@ -92,6 +92,8 @@ class StageState:
                 for task in range(deployed.stage.tasks)
                 if (stream_progress := cut.stream_progress(task)) is not None
             }
+        if progress is None and version.point is not None:
+            progress = version.point.progress
         done: Done | None = cut.driver.finished if progress is None else Done(cut.batch, progress)
         if done is not None and done.batch != cut.batch and done.progress:
             done = log_of(deployed, settings).done_record(cut.batch)

@@ -1,0 +1,166 @@
+"""Takes a query on the engine back to a restore point, whatever Kafka has compacted since.
+
+It commits as a rewind to a batch does (`rewind.py`), and rejects the same queries. Unlike that, it can cross backfills.
+The checks are apart from the commit, because the caller restores the sink between them, and must then be able to finish.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from functools import cached_property
+
+from pipelines.admin.rewind import Progress, Rewound, commit_rewind, require_rewindable
+from pipelines.admin.rewind_backfills import backfills_since
+from pipelines.admin.rewind_offsets import QueryInputs, offsets_again
+from pipelines.admin.stages import QueryRewrite, StageState
+from pipelines.config.settings import Settings
+from pipelines.engine.flow.table import stored_table
+from pipelines.metastore.deploy import DeployedStage
+from pipelines.metastore.registry import Registry
+from pipelines.reads.as_of import PastVersion, past_version, point_store
+from pipelines.reads.expressions import Spark
+from statestore.errors import InvalidInput, RollforwardError, Unrecoverable
+from statestore.kafka.admin import Admin
+from statestore.kafka.reader import StableReader
+from statestore.log.batch_log import BatchesLog, Planned
+from statestore.snapshots.points import RestorePoint
+
+
+@dataclass(frozen=True)
+class RestoreCheck:
+    """What a restore would do.
+
+    backfills: the time ranges, in ms, whose backfills have to run again afterwards.
+    notes: why this query's input can differ from that of the first pass.
+    """
+
+    offsets_again: int
+    backfills: tuple[tuple[int, int], ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+class QueryRestore:
+    """Restores the query with these stages. `removes_rows` says that the caller takes its sink back too.
+
+    The checks keep what they have read, so a later check needs a new object.
+    """
+
+    def __init__(
+        self, stages: Sequence[DeployedStage], settings: Settings, registry: Registry, *, removes_rows: bool
+    ) -> None:
+        self._stages = stages
+        self._first = stages[0]
+        self._name = stages[0].stage.query
+        self._settings = settings
+        self._registry = registry
+        self._removes_rows = removes_rows
+        self._admin = Admin(settings.kafka_config())
+
+    def refusal(self, point: RestorePoint) -> RollforwardError | None:
+        """Why `check` would reject the point, as far as that is known without reading stores or source records."""
+        try:
+            self._require(point, reads=False)
+        except (InvalidInput, Unrecoverable) as error:
+            return error
+        return None
+
+    def check(self, point: RestorePoint) -> RestoreCheck:
+        """Raise `InvalidInput` or `Unrecoverable` if the query cannot go back to the point. It may be running."""
+        self._require(point, reads=True)
+        with ExitStack() as stack:
+            for version in self._versions(point, stack):
+                # Building proves the snapshot's contents, which must not turn out bad after the sink has lost its rows.
+                for task in () if version.deployed.stage.stateless else version.cut.tasks:
+                    version.task(task.spec)
+        inputs, offsets = self._inputs, point.stages[0].offsets
+        notes = [f"{topic} is compacted, so some of its records may be gone" for topic in inputs.compacted_streams()]
+        notes += [f"the deployed code does not read {topic} again" for topic in inputs.removed_since(offsets)]
+        backfills = backfills_since(self._registry, self._first.pipeline, self._name, point.at_ms)
+        return RestoreCheck(offsets_again(self._now, inputs.ranges(offsets)), backfills, tuple(notes))
+
+    def apply(
+        self, point: RestorePoint, *, on_progress: Progress = lambda _step, _detail: None, spark: Spark | None = None
+    ) -> Rewound:
+        """Take the stopped query back to a point that `check` has accepted, and mark the later points as undone.
+
+        Until the query runs, a repeat gives the same state. An unfinished batch and undelivered rows are discarded.
+        """
+        with ExitStack() as stack:
+            rewrite = stack.enter_context(closing(QueryRewrite(self._stages, self._settings)))
+            rewrite.take()
+            if (now := rewrite.before[0]) is None:
+                return Rewound(self._name, point.batch, None, 0)
+            ranges = QueryInputs(self._first.stage, now, self._admin).ranges(point.stages[0].offsets)
+            versions = self._versions(point, stack, on_progress)
+            states = [StageState.of(version, self._settings) for version in versions]
+            table = stored_table(self._stages[-1].stage, spark)
+            return commit_rewind(rewrite, versions, states, ranges, table, self._settings, on_progress)
+
+    def _versions(
+        self, point: RestorePoint, stack: ExitStack, on_progress: Progress = lambda _step, _detail: None
+    ) -> list[PastVersion]:
+        return [
+            stack.enter_context(past_version(each, self._settings, point=then, store=False, on_progress=on_progress))
+            for each, then in zip(self._stages, point.stages, strict=True)
+        ]
+
+    def _require(self, point: RestorePoint, *, reads: bool) -> None:
+        if self._query_refusal is not None:
+            raise self._query_refusal.with_traceback(None)
+        if why := self._why_not(point):
+            raise InvalidInput(
+                "query cannot be rewound to this restore point",
+                query=self._name,
+                batch=point.batch,
+                reason=why,
+                hint="choose a later time",
+            )
+        offsets = point.stages[0].offsets
+        self._inputs.require_records(offsets, point.batch, removes_rows=self._removes_rows)
+        self._inputs.require_table_changes(offsets, point.batch, point.at_ms, reads=reads)
+
+    def _why_not(self, point: RestorePoint) -> str:
+        now, batch = self._now, max(point.batch, 0)
+        if point.batch not in self._usable_batches:
+            return "the point has expired, or a rewind has undone it"
+        if point.batch > now.batch:
+            return "Kafka has lost the point's batch"
+        if batch < now.floor_without_backfills:
+            return (
+                f"batch {now.floor_without_backfills} was a reset, took corrected dead letters or followed the "
+                "truncation of a source, and replay would not reproduce its results"
+            )
+        if batch < now.next_floor and not self._undoes_backfills:
+            return f"batch {now.next_floor} was a backfill, and a rewind cannot take its corrections out of this sink"
+        return ""
+
+    @cached_property
+    def _query_refusal(self) -> RollforwardError | None:
+        try:
+            require_rewindable(self._stages, self._settings, self._registry, self._admin)
+        except (InvalidInput, Unrecoverable) as error:
+            return error
+        return None
+
+    @cached_property
+    def _usable_batches(self) -> set[int]:
+        points = point_store(self._first, self._settings)
+        return set() if points is None else {entry.batch for entry in points.entries() if not entry.is_undone}
+
+    @cached_property
+    def _undoes_backfills(self) -> bool:
+        return self._removes_rows or stored_table(self._stages[-1].stage, None) is not None
+
+    @cached_property
+    def _now(self) -> Planned:
+        # A crashed driver's open transaction must not block the check, and an aborted one must not count.
+        reader = StableReader(self._admin.config, self._admin)
+        return BatchesLog(reader, self._first.batches_topic, tasks=self._first.stage.tasks).planned() or Planned(
+            -1, "", ()
+        )
+
+    @cached_property
+    def _inputs(self) -> QueryInputs:
+        return QueryInputs(self._first.stage, self._now, self._admin)

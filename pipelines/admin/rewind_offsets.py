@@ -1,0 +1,149 @@
+"""The source offsets at which a query continues from a past batch, after a rewind or as a clone."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import structlog
+
+from pipelines.admin.rewind_input import TopicInput
+from pipelines.plan.sql_plan import sql_plan_of
+from pipelines.plan.stage import Stage
+from pipelines.reads.as_of import PastVersion
+from pipelines.sources.removed import removed_ranges
+from statestore.errors import InvalidInput, Unrecoverable
+from statestore.kafka.admin import Admin, is_same_id
+from statestore.kafka.reader import Reader
+from statestore.log.batch_log import Planned, Range, slot_of, split_slot
+from statestore.runtime.clock import now_ms
+
+log = structlog.get_logger()
+# Next offsets, keyed by slot as a string.
+Offsets = Mapping[str, int]
+
+
+class QueryInputs:
+    """The source topics of a query's first stage, whose newest batch is `now`. It can check many past batches."""
+
+    def __init__(self, stage: Stage, now: Planned, admin: Admin) -> None:
+        self._stage = stage
+        self._now = now
+        self._admin = admin
+        self._plan = sql_plan_of(stage)
+        self._topics = {number: TopicInput(admin, each.topic) for number, each in stage.read_inputs.items()}
+
+    def ranges(self, offsets: Offsets) -> tuple[Range, ...]:
+        """An empty range at each partition's offset. Raises `Unrecoverable` if a topic is missing or was recreated."""
+        read = [r for ranges in self._by_input(offsets).values() for r in ranges]
+        removed = removed_ranges(self._stage, {int(slot): at for slot, at in offsets.items()}, self._admin)
+        return tuple(sorted([*read, *removed], key=lambda r: r.slot))
+
+    def _by_input(self, offsets: Offsets) -> dict[int, list[Range]]:
+        """Leaves out a topic that the query has yet to begin. One that was added after `offsets` starts at 0."""
+        begun = _inputs_in(offsets) | {r.input for r in self._now.ranges}
+        by_input = {}
+        for number in sorted(begun & self._topics.keys()):
+            name, found = self._topics[number].name, self._topics[number].found
+            recorded = {r.topic_id for r in self._now.ranges if r.input == number}
+            if found is None or not all(is_same_id(each, found.topic_id) for each in recorded):
+                raise Unrecoverable(
+                    "source topic is missing or was recreated, so the stored offsets are no longer valid",
+                    topic=name,
+                    hint="deploy the pipeline under another name",
+                )
+            starts = [offsets.get(str(slot_of(number, p)), 0) for p in range(found.partitions)]
+            by_input[number] = [Range(name, found.topic_id, p, at, at, number) for p, at in enumerate(starts)]
+        return by_input
+
+    def removed_since(self, offsets: Offsets) -> list[str]:
+        """The topics that the query read at these offsets, and that its deployed code does not read."""
+        return [self._stage.inputs[number].topic for number in sorted(_inputs_in(offsets) - self._topics.keys())]
+
+    def compacted_streams(self) -> list[str]:
+        """The compacted topics of which the query needs every record."""
+        tables = () if self._plan is None else self._plan.tables
+        return [topic.name for topic in self._topics.values() if topic.name not in tables and topic.is_compacted]
+
+    def require_records(self, offsets: Offsets, batch: int, *, removes_rows: bool = False) -> None:
+        """Raise `InvalidInput` or `Unrecoverable` unless the records after the batch's `offsets` can be read again."""
+        for number, ranges in self._by_input(offsets).items():
+            if max(batch, 0) < self._now.cut:
+                raise InvalidInput(
+                    "source topic was truncated after this batch, so the batch's offsets are no longer valid",
+                    topic=self._topics[number].name,
+                    batch=batch,
+                    first=self._now.cut,
+                    hint="choose a batch with changes, numbered `first` or later, "
+                    "or deploy the pipeline under another name",
+                )
+            self._topics[number].require({r.partition: r.start for r in ranges}, removes_rows=removes_rows)
+        if removes_rows and (removed := self.removed_since(offsets)):
+            raise InvalidInput(
+                "the deployed code no longer reads a source topic, so it could not compute that topic's rows again",
+                topics=", ".join(removed),
+                hint="choose a time after the topic was removed, or deploy code that reads it",
+            )
+
+    def require_table_changes(self, offsets: Offsets, batch: int, at_ms: int, *, reads: bool = True) -> None:
+        """Raise `InvalidInput` if compaction may have removed a tombstone that the state of a past batch has yet to see.
+
+        A gap in a table's offsets may also be a transaction's marker, so it counts only once the batch is older than the
+        topic's settings protect. Unless it `reads` the topic, this assumes that there is a gap.
+        """
+        plan, age_ms = self._plan, now_ms() - at_ms
+        if plan is None or plan.stateless:
+            return
+        for number, topic in self._topics.items():
+            if topic.name not in plan.tables or not topic.is_compacted:
+                continue
+            may_lack_tombstones = age_ms > int(topic.configs["delete.retention.ms"])
+            may_lack_versions = reads and bool(plan.streams) and age_ms > int(topic.configs["min.compaction.lag.ms"])
+            if not (may_lack_tombstones or may_lack_versions) or not self._has_gap(number, offsets, reads=reads):
+                continue
+            if may_lack_tombstones:
+                raise InvalidInput(
+                    "compaction may have removed deletions from a source table, so deleted rows could come back",
+                    topic=topic.name,
+                    batch=batch,
+                    hint="choose a batch that is younger than the topic's delete.retention.ms, or start over with "
+                    "`rollforward reset`; if no row has been deleted since, use `rollforward clone --accept-compaction`",
+                )
+            log.warning(
+                "compaction may have removed versions of a table's rows, so a stream may match other versions than before",
+                query=plan.query.name,
+                topic=topic.name,
+            )
+
+    def _has_gap(self, number: int, offsets: Offsets, *, reads: bool) -> bool:
+        again = [(r, at) for r in self._now.ranges if r.input == number and (at := offsets.get(str(r.slot), 0)) < r.end]
+        if not reads:
+            return bool(again)
+        reader = Reader(self._admin.config)
+        return any(
+            sum(map(len, reader.read(r.topic, r.partition, start=at, end=r.end))) < r.end - at for r, at in again
+        )
+
+
+def _inputs_in(offsets: Offsets) -> set[int]:
+    return {split_slot(int(slot))[0] for slot in offsets}
+
+
+def ranges_of(
+    version: PastVersion, now: Planned, admin: Admin, *, accepts_compaction: bool = False
+) -> tuple[Range, ...]:
+    """The source offsets at which a rewound query resumes reading, each as a range that starts and ends there.
+
+    Raises `InvalidInput` or `Unrecoverable` if later source records were deleted, or the topic was truncated or
+    recreated. With `accepts_compaction`, a source table's topic may have lost tombstones.
+    """
+    inputs, cut = QueryInputs(version.deployed.stage, now, admin), version.cut
+    inputs.require_records(cut.ends(), cut.recorded())
+    if not accepts_compaction:
+        inputs.require_table_changes(cut.ends(), cut.batch, cut.committed_ms())
+    return inputs.ranges(cut.ends())
+
+
+def offsets_again(now: Planned, ranges: tuple[Range, ...]) -> int:
+    """How many source offsets a query whose newest batch is `now` reads again if it goes back to these ranges."""
+    ends = {r.slot: r.end for r in ranges}
+    return sum(r.end - ends.get(r.slot, r.end) for r in now.ranges)
