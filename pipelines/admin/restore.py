@@ -71,9 +71,8 @@ class QueryRestore:
         self._require(point, reads=True)
         with ExitStack() as stack:
             for version in self._versions(point, stack):
-                # Building proves the snapshot's contents, which must not turn out bad after the sink has lost its rows.
-                for task in () if version.deployed.stage.stateless else version.cut.tasks:
-                    version.task(task.spec)
+                if not version.deployed.stage.stateless:
+                    version.check()
         inputs, offsets = self._inputs, point.stages[0].offsets
         notes = [f"{topic} is compacted, so some of its records may be gone" for topic in inputs.compacted_streams()]
         notes += [f"the deployed code does not read {topic} again" for topic in inputs.removed_since(offsets)]

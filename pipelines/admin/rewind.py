@@ -222,7 +222,7 @@ def commit_rewind(
     corrections = [] if table is None else _corrections(table, versions, rewrite, Admin(settings.kafka_config()))
     if points is not None:
         points.undo(after=batch, until=planned.batch - 1)
-    reach("restore.points-undone")
+    reach("rewrite.points-undone")
     on_progress(name, "writing the changed keys")
     written = []
     for number, of_stage, its_plan in rewrite.last_first(planned):

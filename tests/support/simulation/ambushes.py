@@ -30,6 +30,7 @@ _BY_OPERATION = {
         [(KILL, _PARTLY_COMMITTED)],
     ],
     "rewind": _REWRITING,
+    "restore": [*_REWRITING, [(KILL, ["rewrite.points-undone", "rewrite.committed"])]],
     "reset": _REWRITING,
     "replace": [
         [(KILL, ["rewrite.between-stages"])],

@@ -9,6 +9,7 @@ from functools import partial
 
 import structlog
 
+from pipelines.admin import restore
 from pipelines.delivery.sql import parquet
 from pipelines.delivery.stage import DELIVERY
 from pipelines.metastore.statement import start_pipeline
@@ -233,6 +234,8 @@ def connect(world, folder):
     servers.connect(folder)
     snapshot_service.open_objects = lambda _config: world.snapshots
     parquet.open_objects = lambda _config: world.lake
+    # Backfill requests are in the database, which the simulation leaves out.
+    restore.backfills_since = lambda *_: ()
 
 
 def _checking(check):

@@ -9,9 +9,12 @@ from ops.actions import generation as generation_steps
 from ops.actions.rescale import RescalePlan, rescale
 from pipelines.admin import generation
 from pipelines.admin.reset import Target, reset
+from pipelines.admin.restore import QueryRestore
 from pipelines.admin.rewind import rewind
+from pipelines.admin.stages import abort_open
 from pipelines.metastore.deploy import deployed_chains, deployed_stages
 from pipelines.metastore.statement import start_pipeline, stop_pipeline
+from pipelines.reads.as_of import point_store
 from pipelines.script_runtime.queries.old_rows import require_recomputable
 from statestore.errors import InvalidInput
 from statestore.snapshots.collect import collect_garbage
@@ -42,6 +45,8 @@ class Operator:
         self.must_keep_rows = self.has_kept_rows = False
         self._history, self._metastore, self._supervisor = history, history.metastore, history.supervisor
         self._name = self._work = self._command = None
+        # The restore point of a rewind whose plan is stored.
+        self._point = None
         connect_commands(self._metastore, self._supervisor)
 
     @property
@@ -133,7 +138,7 @@ class Operator:
         self._stop()
         results = self._history.results
         if batches := [batch for batch in results.triggers_at if batch >= results.floor]:
-            results.going_to = SCHEDULER.random.choice(batches[-3:])
+            results.going_to, results.is_reset = SCHEDULER.random.choice(batches[-3:]), False
             try:
                 rewind(self._chain[0], settings, self._metastore, batch=results.going_to, at_ms=None)
                 require(results.going_to is None, "a rewind has returned without committing")
@@ -143,10 +148,43 @@ class Operator:
                     self._reset(settings)
         self._start()
 
+    def _restore(self, settings):
+        self._stop()
+        self._point = self._point or self._checked_point(settings)
+        if self._point is not None:
+            results = self._history.results
+            results.going_to, results.is_reset = self._point.batch, False
+            try:
+                done = QueryRestore(self._chain, settings, self._metastore, removes_rows=False).apply(self._point)
+                require(results.going_to is None or done.as_batch is None, "a restore has returned without committing")
+                self.done["restore that has committed"] += 1
+            except InvalidInput as error:
+                require(self._history.faults.has_damaged, f"a checked restore has failed: {error}")
+                self._reset(settings)
+        self._point = None
+        self._start()
+
+    def _checked_point(self, settings):
+        """Draw one of the query's points. None if there is none, or if it is rejected for a true reason."""
+        abort_open(self._chain, settings)
+        points, results = point_store(self._chain[0], settings), self._history.results
+        if not (entries := [each for each in points.entries() if not each.is_undone]):
+            return None
+        point = points.read(SCHEDULER.random.choice(entries))
+        is_before_reset = max(point.batch, 0) < results.floor
+        try:
+            QueryRestore(self._chain, settings, self._metastore, removes_rows=False).check(point)
+        except InvalidInput as error:
+            require(is_before_reset or self._history.faults.has_damaged, f"a restore was rejected: {error}")
+            return None
+        require(not is_before_reset, "a restore would cross a reset")
+        require(point.batch in results.triggers_at, "a point is undone, or within a trigger")
+        return point
+
     def _reset(self, settings):
         self._stop()
         results = self._history.results
-        results.going_to = -1
+        results.going_to, results.is_reset = -1, True
         reset(self._chain[0], settings, self._metastore, Target("earliest"), dry_run=False)
         require(results.going_to is None, "a reset has returned without committing")
         self._start()

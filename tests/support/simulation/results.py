@@ -11,13 +11,14 @@ class Results:
     """`triggers_at` has, for each batch that ended a trigger and was not undone, the records of all triggers up to it.
 
     floor: the oldest batch to which the query can be rewound.
-    going_to: the batch to which a command is about to take the query back.
+    going_to: the batch to which a command is about to take the query back; with `is_reset`, by a reset.
     """
 
     def __init__(self, workload):
         self.triggers_at = {-1: ()}
         self.floor = 0
         self.going_to = None
+        self.is_reset = False
         self._workload = workload
         self._outputs, self._dead_letters = [], []
         # The number, end offsets and time of the trigger that has begun, and the number of the one before.
@@ -78,7 +79,7 @@ class Results:
         self.triggers_at = {batch: each for batch, each in self.triggers_at.items() if batch <= self.going_to}
         self.triggers_at[planned["batch"]] = self.triggers
         require_equal(offsets_of(planned), self.ends, "the offsets after a rewind or reset")
-        if self.going_to < 0:
+        if self.is_reset:
             self.floor = planned["batch"]
             self._workload.check_reset()
         require_equal(planned["floor"], self.floor, "the oldest batch for a rewind")

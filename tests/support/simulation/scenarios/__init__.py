@@ -14,6 +14,7 @@ from tests.support.simulation.scenarios import (
     past,
     recovery,
     rescale,
+    restores,
     resume,
     standby,
     triggers,
@@ -37,6 +38,7 @@ ALL = [
         standby,
         past,
         old_logs,
+        restores,
     )
     for each in vars(module).values()
     for case in getattr(each, "cases", ())

@@ -102,6 +102,11 @@ class _Counts(Script):
         """Move the watermark past all earlier records."""
         self._append(0, {"number": len(self.sent), "key": "k0", "time": 2 * 10**12, "clears": False}, 10**12)
 
+    def send_next_day(self, count):
+        time_ms = 10**12 + 86_400_000 * len(self.sent)
+        for _ in range(count):
+            self._append(0, {"number": len(self.sent), "key": "k0", "time": time_ms, "clears": False}, 10**12)
+
     def expire_one_at_a_time(self):
         self._evicted_max = 1
 

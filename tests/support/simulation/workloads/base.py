@@ -30,7 +30,7 @@ class Record:
 class Workload:
     """`sent` are the source's records, and `table` has the newest committed value of each key of the topic `out`."""
 
-    operations = ("restart", "replace", "rescale", "rescale", "rewind", "reset", "collect")
+    operations = ("restart", "replace", "rescale", "rescale", "rewind", "restore", "restore", "reset", "collect")
     epilogues = ("changed_store", None)
     partition_counts = (1, 2, 2)
     dead_letter_topic = names.dead_letter_topic(NAME)

@@ -44,7 +44,7 @@ class Windows(_Sql):
     def __init__(self, history):
         super().__init__(history)
         if self._partitions > 1:
-            self.operations = tuple(each for each in self.operations if each != "rewind")
+            self.operations = tuple(each for each in self.operations if each not in ("rewind", "restore"))
 
     def _send(self, key):
         super()._send(key)
@@ -96,7 +96,7 @@ class Groups(_Sql):
 class Copies(_Sql):
     """A query without state copies a stream, and a second query delivers the copy to Parquet files."""
 
-    operations = ("restart", "replace", "rewind", "reset")
+    operations = ("restart", "replace", "rewind", "restore", "reset")
     epilogues = ("accepted_loss",)
     sql = f"""{_STREAM}
         CREATE STREAM q WITH (kafka_topic='out', sink='lake', sink_interval='1 second')

@@ -1,0 +1,65 @@
+"""Which source records a rewind can count on, and which backfills it undoes."""
+
+from contextlib import closing
+
+import pytest
+from confluent_kafka import Producer
+
+from pipelines.admin.rewind_backfills import backfills_since
+from pipelines.admin.rewind_input import TopicInput
+from pipelines.metastore.recomputes import Recomputes
+from pipelines.metastore.registry import Registry
+from statestore.errors import InvalidInput
+from statestore.kafka.admin import Admin
+from statestore.runtime.clock import now_ms
+from tests.support.waiting import await_
+
+HOUR, DAY = 3_600_000, 86_400_000
+
+
+@pytest.mark.parametrize(
+    ("configs", "first_safe", "reason"),
+    [
+        ({"retention.ms": str(DAY)}, 1, "about to expire"),
+        ({"cleanup.policy": "compact"}, 2, "is compacted"),
+        ({"cleanup.policy": "compact", "min.compaction.lag.ms": str(DAY), "retention.ms": "1"}, 1, "is compacted"),
+    ],
+)
+def test_rows_are_removed_only_if_their_records_will_last(settings, unique, configs, first_safe, reason):
+    admin = Admin(settings.kafka_config())
+    admin.create(unique, partitions=2, settings=configs)
+    producer = Producer({"bootstrap.servers": settings.bootstrap_servers})
+    for age_ms in (DAY - HOUR // 2, DAY - 2 * HOUR):
+        producer.produce(unique, b"v", str(age_ms), partition=1, timestamp=now_ms() - age_ms)
+    assert 0 == producer.flush(30)
+    topic = TopicInput(admin, unique)
+    topic.require({}, removes_rows=False)
+    topic.require({1: first_safe}, removes_rows=True)
+    with pytest.raises(InvalidInput, match=reason):
+        topic.require({1: first_safe - 1}, removes_rows=True)
+    with pytest.raises(InvalidInput, match="truncated"):
+        topic.require({1: 3}, removes_rows=False)
+
+
+def test_the_backfills_to_run_again_are_those_that_may_have_changed_the_querys_own_results(settings):
+    with closing(Registry(settings.metastore)) as registry:
+        requests = Recomputes(registry.engine)
+
+        def ask(start, query="q", *, dry_run=False, **options):
+            return requests.ask("p", query, from_ms=start, to_ms=start + 10, dry_run=dry_run, options=options)
+
+        def run(start, **options):
+            requests.slice_done(ask(start, **options), from_ms=start, to_ms=start + 10, batch=1, counts={})
+
+        run(0)
+        point_ms = now_ms() + 1
+        await_("the point's time", lambda: now_ms() > point_ms)
+        for start in (30, 20, 25):
+            run(start)
+        requests.failed(ask(50), "after its first corrections")
+        requests.take(requests.get(ask(70)))
+        ask(100)
+        run(110, dry_run=True)
+        run(120, destination="topic:other")
+        run(130, query="other")
+        assert ((20, 40), (50, 60), (70, 80)) == backfills_since(registry, "p", "q", point_ms)
