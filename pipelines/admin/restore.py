@@ -124,6 +124,8 @@ class QueryRestore:
         now, batch = self._now, max(point.batch, 0)
         if point.batch not in self._usable_batches:
             return "the point has expired, or a rewind has undone it"
+        if len(point.stages) != len(self._stages):
+            return "the query has had another kind of sink since"
         if point.batch > now.batch:
             return "Kafka has lost the point's batch"
         if batch < now.floor_without_backfills:

@@ -157,6 +157,45 @@ def test_a_dead_letter_counts_once_with_backfills_before_and_after_its_replay(wo
     assert [1030] == [row["total"] for row in job.rows()]
 
 
+@pytest.mark.full
+def test_a_sum_returns_to_a_point_after_compaction_with_code_that_stores_more(world, cleaner):
+    def sums(factor, *others):
+        return lambda values: values.selectExpr(f"int(v) * {factor} AS n").selectExpr("sum(n) AS total", *others)
+
+    job = world.job(sink="kafka", mode="complete")
+    job.deploy(sums(1))
+    job.hasten_compaction()
+    world.send(*"1234")
+    point = job.run_to_point()
+    job.deploy(sums(100))
+    for value in "567":
+        world.send(value)
+        job.run()
+    assert {"total": 1810} == job.rows()[-1]
+    assert job.await_compaction()
+    job.deploy(sums(1, "min(n) AS least"))
+    job.restore(point)
+    world.send("8")
+    job.run()
+    assert {"total": 36, "least": 5} == job.rows()[-1]
+
+
+def test_a_replay_keeps_ids_that_recur_days_apart(world):
+    def deduplicated(values):
+        rows = values.selectExpr("v", "left(v, 1) AS id", "timestamp_seconds(86400 * int(right(v, 1))) AS at")
+        return copied(rows.withWatermark("at", "1 hour").dropDuplicatesWithinWatermark(["id"]))
+
+    job, points = world.job(sink="kafka"), []
+    job.deploy(deduplicated)
+    for values in (["a1"], ["a1", "b2"], ["a3", "a3"], ["b4"]):
+        world.send(*values)
+        points.append(job.run_to_point())
+    job.restore(points[0])
+    world.send("a5")
+    job.run()
+    assert "a1 b2 a3 b4 b2 a3 b4 a5" == " ".join(row["v"] for row in job.rows())
+
+
 def test_old_values_never_get_new_names_or_types(world):
     job = world.job()
     job.deploy(payments("card", "ms"), as_in_0_4=True)

@@ -113,6 +113,17 @@ class Round:
 
 
 @dataclass(frozen=True)
+class BadDeploy:
+    """A version with a bug runs once on each list of `records`, and is then replaced and rewound.
+
+    Its last run has the `fault`.
+    """
+
+    records: list
+    fault: str
+
+
+@dataclass(frozen=True)
 class History:
     """With `has_backlog`, the engine splits each trigger, and a query on Spark's checkpoint uses Arrow."""
 
@@ -122,6 +133,7 @@ class History:
     has_backlog: bool
     is_compacted: bool
     rounds: list
+    bad_deploy: BadDeploy | None = None
 
     @property
     def is_rewritten(self):
@@ -162,7 +174,12 @@ def history_of(seed):
         rounds.append(Round(not is_here, event, change, version, records, fault, storage_fails, replays))
     if on_engine and route.endswith("R") and chance.random() < 0.2:
         rounds.append(replace(rounds[-1], event=chance.choice(list(STOPS)), change=""))
-    return History(sink, mode, on_engine, chance.random() < 0.4, on_engine and chance.random() < 0.5, rounds)
+    history = History(sink, mode, on_engine, chance.random() < 0.4, on_engine and chance.random() < 0.5, rounds)
+    if on_engine and route.endswith("R") and chance.random() < 0.7:
+        runs = [[_record(chance, len(rounds) + number) for _ in range(6)] for number in range(2)]
+        fault = chance.choice(["", chance.choice(_faults(query, sink, is_open=False))])
+        return replace(history, bad_deploy=BadDeploy(runs, fault))
+    return history
 
 
 def _weighted(chance, weights):

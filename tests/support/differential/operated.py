@@ -26,6 +26,8 @@ from ops.scripts.deploy import register_script
 from ops.scripts.spark_state import import_state
 from pipelines.admin.export_point import export_point
 from pipelines.admin.replay import replay
+from pipelines.admin.restore import QueryRestore
+from pipelines.admin.stages import abort_open
 from pipelines.delivery.hadoop import Folder
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
@@ -36,6 +38,7 @@ from pipelines.metastore.recomputes import DONE, Recomputes
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import drop_pipeline
 from pipelines.plan.replacement import by_query
+from pipelines.reads.as_of import point_store, snapshots_of
 from pipelines.reads.dead_letters import read_letters
 from pipelines.script_runtime.exporter import Exporter, ExportRequest
 from pipelines.script_runtime.hosting.intercept import intercept_queries
@@ -272,6 +275,24 @@ class OnRollforward(OnSpark):
 
     def snapshot(self):
         self._services.servers.snapshot()
+
+    def run_to_point(self):
+        """Run, and return the restore point that a driver takes at its stop."""
+        self.prepare()
+        revision = self.registry.pipeline(self.name).revision
+        self._services = replace(self._services, snapshots=snapshots_of(self.settings), revision=revision)
+        self.run()
+        self.snapshot()
+        self._services.stop_points[self.query_name]()
+        return point_store(self.stages()[0], self.settings).newest()
+
+    def restore(self, point):
+        """Take the query back, and leave its sink as it is."""
+        self.stop()
+        abort_open(self.stages(), self.settings)
+        query = QueryRestore(self.stages(), self.settings, self.registry, removes_rows=False)
+        query.check(point)
+        query.apply(point)
 
     def broken_storage(self):
         return _broken(self.settings.home / "snapshots", self.settings.home / "aside")

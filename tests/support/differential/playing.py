@@ -104,6 +104,30 @@ class Player:
             self._play(step)
             if step.replays:
                 self._replay()
+        if self._history.bad_deploy is not None:
+            self._undo(self._history.bad_deploy)
+
+    def _undo(self, bad_deploy):
+        """The replay must write the rows of a job that never had the bug, and that got the records run by run."""
+        ours, good = self._ours, self._ours.version
+        point, earlier = ours.run_to_point(), _without_batch_ids(self._reference)
+        ours.deploy(replace(good, condition="NOT key <=> 'a'"))
+        for records in bad_deploy.records:
+            self._world.send(*records)
+            self._twin.send(*records)
+            self._reference.run()
+            if bad_deploy.fault and records is bad_deploy.records[-1]:
+                self._run(ours, bad_deploy.fault)
+            else:
+                ours.run_to_point()
+        if self._history.is_compacted:
+            ours.await_compaction()
+        ours.deploy(good)
+        ours.restore(point)
+        written = _without_batch_ids(ours)
+        ours.run()
+        assert _without_batch_ids(self._reference) - earlier == _without_batch_ids(ours) - written
+        self.events["rewind"] += 1
 
     def _play(self, step):
         for world, job in ((self._world, self._job), (self._twin, self._reference)):
@@ -227,6 +251,10 @@ class Player:
         expected, found = self._reference.counted_rows(), self._job.counted_rows()
         assert expected == found, f"missing: {expected - found}, surplus: {found - expected}"
         self.events["compared row"] += found.total()
+
+
+def _without_batch_ids(job):
+    return Counter(repr(row | {"batch": None}) for row in job.rows())
 
 
 def _corrected(value):

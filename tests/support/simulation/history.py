@@ -45,6 +45,8 @@ _TICK_S = 0.2
 class History:
     """Holds the simulated world. Its machines' disks are in `folder`."""
 
+    takes_points = True
+
     def __init__(self, seed, folder):
         reset(seed)
         draw = self._random = SCHEDULER.random

@@ -12,6 +12,7 @@ from pipelines.driver.watchdog import Watchdog
 from pipelines.host.activity import Sample
 from pipelines.metastore.deploy import deployed_chains, deployed_stages, require_unchanged
 from pipelines.metastore.registry import STOPPED
+from pipelines.reads.as_of import snapshots_of
 from pipelines.script_runtime.queries.old_rows import discard_old_rows, discard_rows_of_other_builds
 from pipelines.script_runtime.queries.unfinished import find_unfinished
 from pipelines.spark.session import SparkStart
@@ -108,9 +109,11 @@ class Driver(Program):
         self._watch(services.servers)
         for query in self.queries:
             query.close()
-        if settings.snapshot_on_stop and self.stop_requests == 1:
+        if settings.snapshot_on_stop and self.stop_requests < 2:
             with suppress(Unavailable):
                 services.servers.snapshot()
+                for publish in services.stop_points.values():
+                    publish()
         services.servers.close()
 
     def abort(self):
@@ -130,7 +133,10 @@ class Driver(Program):
     def _services(self):
         servers = StoreServers.of(self.row.name, self.settings)
         Watchdog(servers, answer_timeout_s=self.settings.answer_timeout_s).start()
-        return Services(self.settings, servers, SparkStart(lambda: None))
+        snapshots = snapshots_of(self.settings) if self._history.takes_points else None
+        return Services(
+            self.settings, servers, SparkStart(lambda: None), snapshots=snapshots, revision=self.row.revision
+        )
 
     def _query(self, stages, services):
         return QueryDriver([(each, self._history.workload.runner(each.stage)) for each in stages], services)

@@ -12,7 +12,7 @@ from pipelines.admin.stages import abort_open
 from pipelines.metastore.statement import start_pipeline
 from pipelines.reads.as_of import point_store
 from statestore.errors import InvalidInput
-from statestore.failpoints import REWRITE_UNDO_POINTS, REWRITE_CHAIN_POINTS, REWRITE_POINTS
+from statestore.failpoints import REWRITE_CHAIN_POINTS, REWRITE_POINTS, REWRITE_UNDO_POINTS
 from statestore.log.batch_log import Recompute
 from tests.support.simulation.file_sink import delivered
 from tests.support.simulation.operations import connect_commands
@@ -20,6 +20,11 @@ from tests.support.simulation.programs import Program
 from tests.support.simulation.scenarios.world import kill, raises, scenario
 
 _TO_END = {"until_end": True}
+
+
+def _deploy(world, tasks=1, **shape):
+    world.takes_points = True
+    world.deploy(tasks, **shape)
 
 
 def _advance(world, count, mode=_TO_END):

@@ -134,7 +134,7 @@ class Sums(Windows):
 class World:
     """Stands in for a `History` towards the workload and the drivers."""
 
-    had_rivals = False
+    had_rivals = takes_points = False
     records_max = 1000
 
     def __init__(self, play, seed, folder):
