@@ -172,6 +172,8 @@ REWRITE_POINTS = (
 )
 # Reached only by a reset or rewind of a query with several stages.
 REWRITE_CHAIN_POINTS = ("rewrite.between-stages",)
+# Reached only by a rewind, before its first transaction.
+REWRITE_UNDO_POINTS = ("rewrite.points-undone",)
 # Of a driver that has a script's earlier version finish a batch: in the driver, then in that version's process.
 EARLIER_VERSION_POINTS = ("earlier.spawned", "earlier.finished")
 # Of a driver that discards an earlier version's undelivered rows. The points of a rewrite come between them.
@@ -321,6 +323,7 @@ ALL_POINTS = (
     *PAST_POINTS,
     *REWRITE_POINTS,
     *REWRITE_CHAIN_POINTS,
+    *REWRITE_UNDO_POINTS,
     *REPLACE_POINTS,
     *UNDELIVERED_POINTS,
     *EARLIER_VERSION_POINTS,
