@@ -14,8 +14,9 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
+from typing import Any
 
 from pipelines.driver.lockstep import Lockstep
 from pipelines.driver.stage import StageDriver
@@ -96,7 +97,7 @@ class QueryPoints:
 
     def take(self, reason: str) -> RestorePoint | None:
         """Take a point now, between batches, and wait for it. None if a trigger is in progress."""
-        self._finish_held()
+        self.flush()
         self._hold(reason)
         point = self._held
         self._store_held()
@@ -107,7 +108,7 @@ class QueryPoints:
         if not self._services.settings.snapshot_on_stop:
             return
         point = None
-        with self._reporting_failure():
+        with suppress(Fenced), self._reporting_failure():
             point = None if self._first.newest is None else self._describe(STOP)
         self._services.stop_points[self._first.stage.query] = partial(self._publish_last, point)
 
@@ -136,7 +137,7 @@ class QueryPoints:
 
     def _describe(self, reason: str) -> RestorePoint | None:
         """The query's version now; None if a part of a trigger is committed, or may be in the sink."""
-        first, last = self._first, self._stages[-1]
+        first = self._first
         batch, definition = first.done.batch, first.stage.definition
         repeats_spark_batch = batch < 0 and isinstance(definition, dict) and FIRST_TRIGGER in definition
         is_in_step = all(each.batch == each.done.batch == batch for each in self._stages[1:])
@@ -154,8 +155,16 @@ class QueryPoints:
             stages=stages,
             plans=tuple(each.version.plan if each.newest is None else each.newest.plan for each in self._stages),
             topics=tuple(each.deployed.batches_topic_id for each in self._stages),
-            sink=last.version.runner.mark() if isinstance(last.version.runner, SinkRunner) else None,
+            sink=self._sink_mark(),
         )
+
+    def _sink_mark(self) -> dict[str, Any] | None:
+        runner = self._stages[-1].version.runner
+        mark = runner.mark() if isinstance(runner, SinkRunner) else None
+        if mark is not None:
+            # While this process was paused, its successor may have written later rows.
+            self._first.batch_log.require_newest()
+        return mark
 
     def _hold(self, reason: str) -> None:
         if (point := self._describe(reason)) is not None:
@@ -189,13 +198,14 @@ class QueryPoints:
             self._publish(point)
         self._held, self._failures, self.warning = None, 0, ""
 
-    def _finish_held(self) -> None:
+    def flush(self) -> None:
+        """Wait for a point that is in progress, and try once more if it has failed."""
         if self._storing is not None:
             wait([self._storing])
         self._try_store()
 
     def _publish_last(self, point: RestorePoint | None) -> None:
-        self._finish_held()
+        self.flush()
         if point is not None:
             with self._reporting_failure():
                 self._publish(point)
@@ -230,7 +240,7 @@ class QueryPoints:
 
 def _position(driver: StageDriver) -> RollbackPoint:
     """Where a stage is after its last finished batch."""
-    tasks = tuple(map(TaskPoint.of_metrics, driver.tasks.running("a restore point is due")))
+    tasks = tuple(map(TaskPoint.of_metrics, driver.task_metrics("a restore point is due")))
     newest, done = driver.newest, driver.done
     if newest is not None and newest.batch > done.batch:
         return RollbackPoint.before(newest, done, tasks)

@@ -216,6 +216,10 @@ class StageDriver:
             undone_ends_at=newest.undone_ends_at if self.undone_ends else None,
         )
 
+    def task_metrics(self, cause: str) -> TaskMetrics:
+        """The tasks' metrics, between two batches. The servers are asked unless this driver has finished the newest."""
+        return self._done_metrics if self._done_metrics and self.batch == self.done.batch else self.tasks.running(cause)
+
     def task_points(self) -> tuple[TaskPoint, ...]:
         """Each task's last commit, between two batches. Empty if the stage has no state or no checksums."""
         if self.stage.stateless:

@@ -4,8 +4,8 @@
                  scan    key ranges in, their committed entries out
                  write   rows in (`staging.SCHEMA`), one acknowledgement when the attempt is complete
     do_action    open, close, commit-tasks, commit, commit-load, snapshot, figures, restoring, requests, ping, stored,
-                 hold-copy, upload-copy,
-                 download, drain, follow; describe-, verify- and delete-folder; delete-old, delete-standby
+                 download, drain, follow; describe-, verify- and delete-folder; delete-old, delete-standby;
+                 hold-copy, upload-copy
     do_get       entries of a store, for queries
 
 There is one process per core, because tasks in one process compete for the GIL. See `server/transport.py` for addresses
