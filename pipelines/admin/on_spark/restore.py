@@ -1,0 +1,150 @@
+"""Takes one query on Spark back to a restore point. The caller restores its sink first."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import Any
+
+from pipelines.admin.on_spark.points import (
+    READ_AGAIN_HINT,
+    SparkPosition,
+    TopicOffsets,
+    checkpoint_point_store,
+    kafka_offsets,
+    restorable_record,
+)
+from pipelines.admin.restore import RestoreCheck
+from pipelines.admin.rewind import Rewound, require_no_topic_reader
+from pipelines.admin.rewind_backfills import backfills_since
+from pipelines.admin.rewind_input import TopicInput
+from pipelines.config.settings import Settings
+from pipelines.metastore.positions import Position, record_position
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.scripts.deployment.definition import SourceKind
+from statestore.errors import InvalidInput, RollforwardError
+from statestore.failpoints import reach
+from statestore.kafka.admin import Admin, is_same_id
+from statestore.snapshots.points import RestorePoint
+
+# Takes a query's name, a function and arguments. It calls the function with the `FoundQuery` and those arguments.
+ScriptCall = Callable[..., Any]
+_KAFKA_NOTE = "Spark replays the records as one backlog, in a single batch unless the source sets maxOffsetsPerTrigger"
+_DELTA_NOTE = (
+    "Spark replays the table as one backlog, in batches of maxFilesPerTrigger; "
+    "do not VACUUM that table until the query has caught up"
+)
+_DIFFERENCES_NOTE = (
+    "the current time, static tables and what depends on batch boundaries can differ from the first pass"
+)
+
+
+class SparkRestore:
+    """The rewind of a query of the pipeline `row`, whose code will replay. It caches what Kafka has answered.
+
+    removes_rows: the caller restores the sink. Raises `InvalidInput` if no point of this query can be restored.
+    """
+
+    def __init__(
+        self, row: PipelineDefinition, query: str, settings: Settings, registry: Registry, *, removes_rows: bool
+    ) -> None:
+        self._row = row
+        self._record = restorable_record(row, query)
+        self._kinds = {kind for kind, _ in self._record.sources}
+        self._settings = settings
+        self._registry = registry
+        self._removes_rows = removes_rows
+        admin = Admin(settings.kafka_config())
+        self._input = cache(partial(TopicInput, admin))
+        self._ends = cache(admin.ends)
+
+    def refusal(self, point: RestorePoint) -> RollforwardError | None:
+        """Why the query cannot return to this point, as far as that shows without Spark."""
+        position = SparkPosition.from_json(point.position)
+        try:
+            self._require_same_sources(position)
+            if self._record.topic:
+                hint = "drop the downstream queries and deploy them again afterwards"
+                require_no_topic_reader(
+                    self._record.topic, point.query, self._registry, hint=hint, except_of_tables=True
+                )
+            for topic, offsets in kafka_offsets(position.offsets).items():
+                self._require_topic(topic, offsets, position.topic_ids.get(topic))
+        except InvalidInput as error:
+            return error
+        return None
+
+    def check(self, point: RestorePoint, call: ScriptCall) -> RestoreCheck:
+        """Say what a rewind to the point would do, or raise its refusal. It changes nothing, and the query may run."""
+        # Imported late, because it loads Spark.
+        from pipelines.admin.on_spark.in_script import check_position
+
+        if (refused := self.refusal(point)) is not None:
+            raise refused
+        position = SparkPosition.from_json(point.position)
+        starts = kafka_offsets(position.offsets)
+        ends = kafka_offsets(call(point.query, check_position, point.batch, position, self._removes_rows))
+        for topic in ends.keys() - starts.keys():
+            if topic in self._record.topics or SourceKind.PATTERN in self._kinds:
+                # Spark reads a topic that is new to a checkpoint from its beginning.
+                self._require_topic(topic, {}, None)
+            else:
+                del ends[topic]
+        notes = [_KAFKA_NOTE] if ends else []
+        if position.locations.tables:
+            notes.append(_DELTA_NOTE)
+        backfills = backfills_since(self._registry, self._row.name, point.query, point.at_ms)
+        return RestoreCheck(_offsets_between(starts, ends), backfills, (*notes, _DIFFERENCES_NOTE))
+
+    def apply(self, point: RestorePoint, call: ScriptCall) -> Rewound:
+        """Take the stopped query back. Until the query starts, this can be repeated, also after a kill."""
+        from pipelines.admin.on_spark.in_script import restore_position
+
+        position = SparkPosition.from_json(point.position)
+        batch, ends = call(point.query, restore_position, point.batch, position)
+        reach("spark-rewind.moved")
+        if (store := checkpoint_point_store(self._row, self._record, position.query_id, self._settings)) is not None:
+            store.undo(after=point.batch, until=batch)
+        reach("spark-rewind.undone")
+        starts = kafka_offsets(position.offsets)
+        # Otherwise the lag would stay at zero until the replay's first batch has ended.
+        offsets = {topic: {str(partition): at for partition, at in each.items()} for topic, each in starts.items()}
+        record_position(self._registry.engine, self._row, point.query, Position(time.time(), offsets))
+        return Rewound(point.query, point.batch, batch, _offsets_between(starts, kafka_offsets(ends)))
+
+    def _require_same_sources(self, position: SparkPosition) -> None:
+        if lost := _inputs(position.sources) - _inputs(self._record.sources):
+            raise InvalidInput(
+                "the deployed query no longer reads a source that it read at this point",
+                query=self._record.name,
+                sources=", ".join(sorted(lost)),
+                hint="choose a time after that change, or revert it first",
+            )
+
+    def _require_topic(self, topic: str, offsets: dict[int, int], topic_id: str | None) -> None:
+        source = self._input(topic)
+        if source.found is not None:
+            if topic_id is not None and not is_same_id(topic_id, source.found.topic_id):
+                message = "source topic was recreated, so the stored offsets are no longer valid"
+                raise InvalidInput(message, topic=topic, hint=READ_AGAIN_HINT)
+            if topic not in self._record.topics and SourceKind.PATTERN not in self._kinds:
+                # With `assign`, the query reads no other partitions.
+                offsets = self._ends(topic, partitions=source.found.partitions) | offsets
+        source.require(offsets, removes_rows=self._removes_rows)
+
+
+def _inputs(sources: Sequence[Sequence[str]]) -> set[str]:
+    """The topics, patterns, assignments and tables in a record's `sources`."""
+    found: set[str] = set()
+    for kind, value in sources:
+        found.update(map(str.strip, value.split(",")) if kind == SourceKind.SUBSCRIBE else [value])
+    return found
+
+
+def _offsets_between(starts: TopicOffsets, ends: TopicOffsets) -> int:
+    return sum(
+        max(0, end - starts.get(topic, {}).get(partition, 0))
+        for topic, partitions in ends.items()
+        for partition, end in partitions.items()
+    )
