@@ -342,6 +342,9 @@ class ScriptDriver(PipelineDriver):
     def _failed_writes(self) -> list[str]:
         return [each.warning for each in list(self._launcher.failed_writes.values())]
 
+    def _point_warnings(self) -> list[str]:
+        return super()._point_warnings() + [each.warning for each in list(self._launcher.spark_points.values())]
+
     def _is_unfenced(self) -> bool:
         return self._launcher.is_unfenced()
 

@@ -112,6 +112,7 @@ class Launcher:
         self.writes = WriteReports(row.name, script, self._settings)
         self.reports_writes = True
         self.failed_writes: dict[str, FailedWrites] = {}
+        self.spark_points: dict[str, SparkPoints] = {}
         self.lags = SparkLags(row, registry, self._settings)
         # The names of the environment variables on which the script's queries may depend.
         self.variables = set(script.variables)
@@ -330,6 +331,7 @@ class Launcher:
         points = None
         if location is not None and not planned.record.rewind_obstacle:
             points = SparkPoints(self._row, frame, planned, location, self._settings, self._secrets.masked)
+            self.spark_points[name] = points
             points.before_start()
         if own_agent():
             self._record_checkpoint(name, location)

@@ -30,12 +30,13 @@ from statestore.snapshots.points import INTERVAL, REPLACEMENT, STOP, PointStore,
 log = structlog.get_logger()
 _POLL_S = 1.0
 _RETRY_S = 30.0
+_FAILURES_SHOWN = 2
 # How long an outage of the storage may delay the query's start or end.
 _WAIT_S = 20.0
 
 
 class SparkPoints:
-    """The points of one run of a query, whose checkpoint is at `location`."""
+    """The points of one run of a query, whose checkpoint is at `location`. `warning` says why they keep failing."""
 
     def __init__(
         self,
@@ -46,6 +47,8 @@ class SparkPoints:
         settings: Settings,
         masked: Callable[[str], str],
     ) -> None:
+        self.warning = ""
+        self._failures = 0
         self._row = row
         self._frame = frame
         self._planned = planned
@@ -123,8 +126,13 @@ class SparkPoints:
                     self._take(reason, revision, last)
         except Exception as error:
             # A missing point must not stop the query.
-            self._log.warning("could not take a restore point", reason=reason, error=self._masked(cause_of(error)))
+            cause = self._masked(cause_of(error))
+            self._log.warning("could not take a restore point", reason=reason, error=cause)
+            self._failures += 1
+            if self._failures >= _FAILURES_SHOWN or reason == STOP:
+                self.warning = f"query {self._planned.record.name} gets no new restore points: {cause}"
             return False
+        self._failures, self.warning = 0, ""
         return True
 
     def _take(self, reason: str, revision: int, last: OffsetEntry) -> None:
