@@ -16,7 +16,7 @@ from pipelines.admin.script_query import FoundQuery
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.script_runtime.idle_script import IdleScript
-from pipelines.script_runtime.queries.locations import sink_and_state
+from pipelines.script_runtime.queries.locations import default_checkpoint, sink_and_state
 from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT
 from pipelines.scripts.spark_state.query import root_cause
 from pipelines.spark import child_process
@@ -63,7 +63,9 @@ class _Calls:
     def _checkpoint(self, query: str, state: str) -> str | None:
         """The location of Spark's checkpoint, from the `state` of the query's record."""
         if state.startswith(DEFAULT_CHECKPOINT):
-            return f"{state.removeprefix(DEFAULT_CHECKPOINT)}/{self._row.deployed_at * 1000:.0f}/{query}"
+            return default_checkpoint(
+                state.removeprefix(DEFAULT_CHECKPOINT), self._row.deployed_at, self._records[query]
+            )
         return state.removeprefix(_OWN_CHECKPOINT) if state.startswith(_OWN_CHECKPOINT) else None
 
 

@@ -21,7 +21,7 @@ from pipelines.delivery.file_log import FileLog, last_planned
 from pipelines.delivery.hadoop import Folder, in_parallel
 from pipelines.delivery.removed_files import REMOVED, Change, RemovedFiles, change_folder, kept_name
 from pipelines.delivery.restore.base import Mark, not_restorable
-from pipelines.delivery.sink_log import STAGED, SinkLog
+from pipelines.delivery.sink_log import LOG, STAGED, SinkLog
 from statestore.errors import Unavailable
 from statestore.failpoints import reach
 
@@ -107,6 +107,9 @@ class FileRestore:
         return _Difference(surplus, returning)
 
     def _newest_claim(self) -> tuple[int, dict[str, Any]]:
+        # Opening the log would create its folder, and Spark creates no table in a folder that has content.
+        if not self._folder.exists(LOG):
+            return -1, {}
         return FileLog(self._session, self._folder.url(), self._folder.options).newest_claim()
 
     def _require_only_writer(

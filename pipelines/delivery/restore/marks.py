@@ -8,9 +8,9 @@ from typing import Any
 from pyspark.sql import SparkSession
 
 from pipelines.delivery.base import without_secrets
-from pipelines.delivery.file_log import sink_target
 from pipelines.delivery.formats import CommitLog, sink_format
 from pipelines.delivery.hadoop import Folder, table_format
+from pipelines.delivery.local_paths import written_location
 from pipelines.delivery.restore.base import Restorable
 from pipelines.delivery.restore.delta import DeltaRestore
 from pipelines.delivery.restore.files import FileRestore
@@ -27,7 +27,7 @@ def restorable_target(session: SparkSession, writer: Writer) -> tuple[CommitLog,
     kind = sink_format(writer.format if writer.table is None else table_format(session, writer.table, writer.format))
     if not kind.can_restore or writer.output_mode != "append":
         return None
-    _, path = sink_target(session, writer)
+    path = written_location(session, writer.format, writer.options.get("path", ""), writer.table)
     return (kind.log, Folder(session, path, writer.options)) if path else None
 
 

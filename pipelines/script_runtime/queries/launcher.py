@@ -45,7 +45,12 @@ from pipelines.script_runtime.queries.exported import require_not_continued
 from pipelines.script_runtime.queries.input_counts import initial_offsets
 from pipelines.script_runtime.queries.lags import SparkLags
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
-from pipelines.script_runtime.queries.locations import default_checkpoints, require_shared_query, sink_and_state
+from pipelines.script_runtime.queries.locations import (
+    default_checkpoint,
+    default_checkpoints,
+    require_shared_query,
+    sink_and_state,
+)
 from pipelines.script_runtime.queries.old_rows import discard_rows_of_other_builds, query_build
 from pipelines.script_runtime.queries.redirects import redirected
 from pipelines.script_runtime.queries.running import EngineQuery, SparkQuery
@@ -121,7 +126,7 @@ class Launcher:
         # The queries that the deploy saw and that have not started yet, in order.
         self._expected = dict.fromkeys(query.name for query in script.queries if query.locations)
         self._has_batches, self._has_waited = bool(registry.newest_batches(row.name)), False
-        # A pipeline that is dropped and deployed again must not find the old one's checkpoints.
+        # A pipeline that is dropped and deployed again must not get the old one's query ids.
         self._deployment = f"{row.deployed_at * 1000:.0f}"
 
     def plan(self, frame: DataFrame, writer: Writer) -> PlannedQuery:
@@ -323,8 +328,8 @@ class Launcher:
         location = None
         if is_recoverable(writer):
             root = default_checkpoints(session, self._row.name, self._settings)
-            location = (
-                own_checkpoint(session, writer) or f"{root}/{self._deployment}/{name}{fresh_folder(planned.record)}"
+            location = own_checkpoint(session, writer) or default_checkpoint(
+                root, self._row.deployed_at, planned.record
             )
             require_no_skipping(session, writer, location)
             native.option("checkpointLocation", location)

@@ -13,9 +13,10 @@ from pipelines.delivery.local_paths import REMEDY, require_shared, unshared_path
 from pipelines.delivery.writes import capture
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.sources import has_state
+from pipelines.scripts.compiler.fresh_start import fresh_folder
 from pipelines.scripts.compiler.lineage import location_of
 from pipelines.scripts.compiler.planner import PlannedQuery, checkpoint_root, is_recoverable, own_checkpoint
-from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT
+from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT, QueryRecord
 from pipelines.scripts.deployment.notices import Notice
 from pipelines.spark.cluster import is_cluster
 
@@ -68,6 +69,11 @@ def default_checkpoints(session: SparkSession, pipeline: str, settings: Settings
     """The folder for the checkpoints of those queries that Spark runs and that have no location of their own."""
     root = session.conf.get("spark.sql.streaming.checkpointLocation", None)
     return f"{root}/{pipeline}" if root else checkpoint_root(settings, pipeline)
+
+
+def default_checkpoint(root: str, deployed_at: float, record: QueryRecord) -> str:
+    """A query's checkpoint in the folder `default_checkpoints`. Each deployment and fresh start has its own."""
+    return f"{root}/{deployed_at * 1000:.0f}/{record.name}{fresh_folder(record)}"
 
 
 def _written_by_executors(

@@ -207,3 +207,14 @@ def test_sparks_query_continues_in_a_partitioned_delta_table_that_goes_back_twic
     sink.check(mark)
     sink.restore(mark, "two")
     assert [1, 2] == numbers(session.table("restored_delta"))
+
+
+@pytest.mark.full
+def test_a_managed_table_goes_back_to_before_the_engine_created_it(session):
+    sink = EngineSink(session, "orc", "", table="created_later", options={})
+    mark = sink.mark()
+    sink.write([1])
+    assert mark["url"] == sink.mark()["url"]
+    assert [1] == removed_rows(sink, sink.restore(mark))
+    sink.write([2])
+    assert [2] == numbers(session.table("created_later"))
