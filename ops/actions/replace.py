@@ -18,10 +18,11 @@ from pipelines.metastore.pipeline_body import PipelineBody, empty_body
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from pipelines.metastore.replacement import sql_changes
+from pipelines.metastore.revisions import with_revert_step
 from pipelines.metastore.source_schemas import completed
 from pipelines.metastore.validate import find_body
 from pipelines.plan.replacement import QueryChange
-from statestore.errors import InvalidInput
+from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
 
 
@@ -72,9 +73,16 @@ def switch_driver(
         control.end_driver(registry, name)
         reach("replace.stopped")
     _delete_discarded(settings, registry, name)
-    if registry.pipeline(name).desired != RUNNING:
+    row = registry.pipeline(name)
+    if row.desired != RUNNING:
         return None
-    return control.launch(settings, registry, name, on_progress=on_progress)
+    try:
+        return control.launch(settings, registry, name, on_progress=on_progress)
+    except Unavailable as error:
+        if row.revisions[-1].number <= before.revision:
+            raise
+        hint = with_revert_step(error.hint, name, row.revisions)
+        raise Unavailable(error.message, **error.fields, hint=hint) from None
 
 
 def _delete_discarded(settings: Settings, registry: Registry, pipeline: str) -> None:

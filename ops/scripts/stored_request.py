@@ -8,10 +8,9 @@ from pathlib import Path
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.revisions import Revision
-from pipelines.scripts.deployment import shared_variables, stored_code, variables
+from pipelines.scripts.deployment import shared_variables, stored_code
 from pipelines.scripts.deployment.bundle import Bundle
 from pipelines.scripts.deployment.definition import Request, Script
-from pipelines.scripts.deployment.time_zone import TZ
 
 
 def stored_request(settings: Settings, registry: Registry, row: PipelineDefinition, revision: Revision) -> Request:
@@ -24,7 +23,8 @@ def stored_request(settings: Settings, registry: Registry, row: PipelineDefiniti
     return Request(
         row.name,
         Path(bundle.script),
-        variables=_deployed_variables(settings, row.name, Script.from_json(row.script)),
+        # As if named with --env, so that they outrank those of the shell in which someone reverts.
+        variables=shared_variables.deployed_variables(settings, row.name, Script.from_json(row.script)),
         replaces=True,
         options=bundle.options,
         notices=tuple(_changed_files(bundle, revision)),
@@ -34,15 +34,6 @@ def stored_request(settings: Settings, registry: Registry, row: PipelineDefiniti
         stored=bundle,
         reverts_to=revision.number,
     )
-
-
-def _deployed_variables(settings: Settings, pipeline: str, script: Script) -> dict[str, str]:
-    """The values that a driver would get here. They outrank those of the shell in which someone reverts."""
-    # The definition has the time zone.
-    names = [name for name in script.variables if name != TZ]
-    shared = shared_variables.load(settings, pipeline, script.code) if names else None
-    values = shared or variables.load(settings.home, pipeline, script.code, names)
-    return {name: value for name, value in values.items() if name != TZ}
 
 
 def _changed_files(bundle: Bundle, revision: Revision) -> Iterator[str]:

@@ -44,10 +44,11 @@ from pipelines.script_runtime.queries.locations import check_batch_writes
 from pipelines.script_runtime.queries.old_rows import discard_old_rows
 from pipelines.script_runtime.queries.redirects import redirect_writes
 from pipelines.script_runtime.queries.restarted import RestartedQueries
-from pipelines.scripts.deployment import shared_variables, stored_code, variables
+from pipelines.scripts.deployment import stored_code, variables
 from pipelines.scripts.deployment.definition import Packages, Script, ScriptFailed
 from pipelines.scripts.deployment.lake_packages import is_lake_package
-from pipelines.scripts.deployment.time_zone import TZ, local_zone, use_zone
+from pipelines.scripts.deployment.shared_variables import deployed_variables
+from pipelines.scripts.deployment.time_zone import local_zone, use_zone
 from pipelines.spark import jvm
 from pipelines.spark.background import run_in_background, warm_up_in_background
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
@@ -62,16 +63,6 @@ _GRACE_S = 5.0
 # A script that starts no query for this long is considered to be waiting.
 _QUIET_S = 10.0
 _TAKEOVER_S = 90.0
-
-
-def deployed_variables(settings: Settings, pipeline: str, script: Script) -> dict[str, str]:
-    """The script's variables. Shared ones come first: a later deploy on another machine may have changed them."""
-    zone = {TZ: script.time_zone} if script.time_zone and TZ in script.variables else {}
-    names = set(script.variables) - zone.keys()
-    shared = shared_variables.load(settings, pipeline, script.code) if names else None
-    if shared is not None and shared.keys() >= names:
-        return shared | zone
-    return variables.load(settings.home, pipeline, script.code, sorted(names)) | zone
 
 
 class ScriptDriver(PipelineDriver):

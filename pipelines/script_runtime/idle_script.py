@@ -16,7 +16,6 @@ from pipelines.config.settings import Settings
 from pipelines.delivery.writer import Writer
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.script_runtime.driver import deployed_variables
 from pipelines.script_runtime.hosting import program, service_environment
 from pipelines.script_runtime.hosting.context import ScriptContext
 from pipelines.script_runtime.hosting.deletions import Deletions
@@ -28,6 +27,7 @@ from pipelines.script_runtime.queries.redirects import redirect_writes, redirect
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner
 from pipelines.scripts.deployment import stored_code
 from pipelines.scripts.deployment.definition import Script
+from pipelines.scripts.deployment.shared_variables import deployed_variables
 from pipelines.scripts.deployment.time_zone import use_zone
 from pipelines.scripts.deployment.variables import Secrets
 from statestore.errors import RollforwardError

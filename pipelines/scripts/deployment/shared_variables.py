@@ -17,6 +17,9 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from pipelines.config.settings import OFF, Settings
+from pipelines.scripts.deployment.definition import Script
+from pipelines.scripts.deployment.time_zone import TZ
+from pipelines.scripts.deployment.variables import load as load_local
 from statestore.errors import InvalidConfig
 from statestore.objects.base import ObjectMissing, ObjectStore
 from statestore.objects.open import open_objects
@@ -58,6 +61,16 @@ def load(settings: Settings, pipeline: str, code: str) -> dict[str, str] | None:
     except (InvalidTag, ValueError):
         hint = "use the variables_key of the deploy, or repeat the deploy with this one"
         raise WrongKey("the script's stored variables cannot be decrypted", pipeline=pipeline, hint=hint) from None
+
+
+def deployed_variables(settings: Settings, pipeline: str, script: Script) -> dict[str, str]:
+    """The script's variables. Shared ones come first: a later deploy on another machine may have changed them."""
+    zone = {TZ: script.time_zone} if script.time_zone and TZ in script.variables else {}
+    names = set(script.variables) - zone.keys()
+    shared = load(settings, pipeline, script.code) if names else None
+    if shared is not None and shared.keys() >= names:
+        return shared | zone
+    return load_local(settings.home, pipeline, script.code, sorted(names)) | zone
 
 
 def delete(settings: Settings, pipeline: str) -> None:

@@ -5,9 +5,11 @@ import json
 import shutil
 from contextlib import closing
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
+from ops.actions.replace import switch_driver
 from ops.project.apply import UNCHANGED, apply_entry
 from ops.project.manifest import Entry
 from ops.scripts.stored_request import stored_request
@@ -15,11 +17,11 @@ from ops.undo.revert import plan_revert, revert, store_revert
 from pipelines.metastore.command import CODE
 from pipelines.metastore.embedded import deploy, execute, metastore
 from pipelines.metastore.registry import Registry
-from pipelines.metastore.statement import Job, deploy_job, drop_pipeline, sql_statement
+from pipelines.metastore.statement import Job, deploy_job, drop_pipeline, sql_statement, start_pipeline
 from pipelines.scripts.deployment import variables
 from pipelines.scripts.deployment.bundle import FILES
 from pipelines.scripts.deployment.definition import Script
-from statestore.errors import InvalidConfig, InvalidInput
+from statestore.errors import InvalidConfig, InvalidInput, Unavailable
 from tests.integration.pipelines.scripts.test_stored_code import ARGUMENT, PLAIN, SECRET, elsewhere, readable
 from tests.integration.pipelines.scripts.test_stored_code import deploy as deploy_bundle
 from tests.support.scripts import ScriptWorld
@@ -116,6 +118,18 @@ def test_the_plan_has_the_checks_of_a_replacement(world, settings, unique):
     world.admin.await_gone(unique)
     with pytest.raises(InvalidConfig, match="source topic does not exist"):
         world.plan()
+
+
+def test_a_replacement_whose_driver_does_not_start_names_the_revert(world, settings, unique, monkeypatch):
+    world.deploy_sql(1)
+    before = world.registry.pipeline(unique)
+    execute(start_pipeline(unique), settings)
+    world.deploy_sql(2)
+    monkeypatch.setattr("ops.drivers.control.launch", Mock(side_effect=Unavailable("driver did not start")))
+    with pytest.raises(
+        Unavailable, match=f"did not start; hint: go back to revision 1 with `rollforward revert {unique}`"
+    ):
+        switch_driver(settings, world.registry, before)
 
 
 def test_a_query_of_the_shell_is_reverted_by_a_statement(world, settings, unique):
