@@ -26,6 +26,7 @@ from ops.mailbox import tables
 from ops.mailbox.tables import RequestRow
 from ops.observability import top
 from ops.scripts.export_state import export_state
+from ops.undo.plan import Request
 from pipelines.config.names import require_name
 from pipelines.config.settings import Settings
 from pipelines.metastore.agents import find_assignment
@@ -131,6 +132,26 @@ def _export(call: Call, *, query: str | None, location: str) -> dict[str, Any]:
     return export_state(call.settings, call.registry, call.pipeline, query, location, call.on_progress)
 
 
+def _plan_rewind(call: Call, **request: Any) -> dict[str, Any]:
+    # Imported late, like the next two, so that an agent loads the engine only for a rewind.
+    from ops.undo.rewind import preview
+
+    return preview(call.settings, call.registry, call.pipeline, Request(**request), call.on_progress).to_json()
+
+
+def _rewind(call: Call, *, request_id: str, **request: Any) -> dict[str, Any]:
+    from ops.undo.rewind import restore_here
+
+    wanted = Request(**request)
+    return restore_here(call.settings, call.registry, call.pipeline, wanted, request_id, call.on_progress).to_json()
+
+
+def _abandon_rewind(call: Call) -> bool:
+    from ops.undo.rewind import abandon
+
+    return abandon(call.settings, call.registry, call.pipeline)
+
+
 def _delete(call: Call) -> None:
     if call.registry.find(call.pipeline) is not None:
         raise InvalidInput("a pipeline of this name is deployed, so its files are kept", pipeline=call.pipeline)
@@ -154,6 +175,9 @@ _ACTIONS: dict[str, Callable[..., Any]] = {
     tables.VERIFY: _verify,
     tables.SNAPSHOT: _snapshot,
     tables.EXPORT: _export,
+    tables.PLAN_REWIND: _plan_rewind,
+    tables.REWIND: _rewind,
+    tables.ABANDON_REWIND: _abandon_rewind,
     tables.DELETE: _delete,
     tables.DELETE_OLD: _delete_old,
     tables.DOCTOR: _doctor,

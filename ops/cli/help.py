@@ -14,7 +14,7 @@ PANELS = {
     "Write and deploy": ("demo", "init", "test", "compare", "apply", "sql", "produce"),
     "Run and watch": ("stop", "run", "logs", "top", "dead-letters", "incidents"),
     "Diagnose and repair": ("doctor", "runbook", "verify", "drift", "recover", "snapshot", "snapshots"),
-    "Reprocess": ("backfill", "schedule", "reset", "archive", "bootstrap"),
+    "Reprocess": ("backfill", "schedule", "rewind", "reset", "archive", "bootstrap"),
     "Change a pipeline": ("revert", "rescale", "clone", "export-state", "drop"),
     "Run the service": ("serve", "agent", "servers", "metastore", "acls"),
 }

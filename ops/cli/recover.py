@@ -40,8 +40,8 @@ def recover(
     Use it when the driver is dead or hung, or a store is lost. The state is restored to the last commit. Written rows
     stay. If a task cannot be restored, the command shows why each strategy fails, starts nothing, and exits with 1.
 
-    To rewind, stop the pipeline and add --at or --to-batch. Do that when everything since a known time is wrong. State
-    and offsets go back to that point. SQL tables are corrected. Streams and scripts write the later rows again. The
+    To undo a bad deploy, use `rewind`. Here, --at and --to-batch take a stopped pipeline's state and offsets to exactly
+    that batch, and remove no rows. SQL tables are corrected. Streams and scripts write the later rows again. The
     table of a plain aggregation or projection is corrected only as the pipeline catches up.
     """
     require_one(to_batch, at)

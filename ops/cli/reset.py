@@ -62,7 +62,7 @@ def reset(
     Use it when all state is wrong, or the input must start elsewhere. The state is deleted. SQL tables get tombstones.
     Streams and scripts keep their rows, and repeat those whose input is read again.
 
-    To keep the state up to a point, rewind with `recover --at`. To correct one time range, use `backfill`.
+    To keep the state up to a point, use `rewind`. To correct one time range, use `backfill`.
     """
     from ops.actions.reset import reset_all
 

@@ -55,17 +55,20 @@ def snapshot(pipeline: PipelineName, json: Json = False) -> None:
 
 
 def list_(pipeline: PipelineName, json: Json = False) -> None:
-    """List a pipeline's snapshots by task, oldest first."""
+    """List a pipeline's snapshots by task, oldest first, and show how far back a rewind reaches."""
     from ops.actions.snapshots import list_all
+    from ops.undo.reach import reach_of
 
     settings = settings_of_here()
     with registry_of(settings) as registry:
-        found = list_all(registry.pipeline(pipeline), settings)
+        row = registry.pipeline(pipeline)
+        found, reach = list_all(row, settings), reach_of(settings, registry, row)
     if json:
-        answer({"pipeline": pipeline, "snapshots": found})
+        answer({"pipeline": pipeline, "snapshots": found, "rewind": reach.to_json()})
         return
     if not found:
         say(f"No snapshots yet. Take one with: rollforward snapshot {pipeline}")
+        say(reach.text)
         return
     table(
         ("task", "batch", "taken", "bytes", "new bytes", "files", "problem"),
@@ -77,6 +80,7 @@ def list_(pipeline: PipelineName, json: Json = False) -> None:
             for s in found
         ],
     )
+    say(reach.text)
 
 
 def gc(

@@ -14,7 +14,7 @@ from statestore.snapshots.manifest import HistoryEntry, SnapshotFile
 BATCHES_PER_SNAPSHOT = 25
 # A record and a marker, in the changelog.
 OFFSETS_PER_BATCH = 2
-_BATCH_MS = 600_000 // BATCHES_PER_SNAPSHOT
+BATCH_MS = 600_000 // BATCHES_PER_SNAPSHOT
 
 
 def advanced(commit, batches):
@@ -30,13 +30,13 @@ def write_snapshots(spec, repository, commit, batches):
     """
     objects, layout = repository.objects, repository.layout
     objects.delete([each.key for each in repository.manifests().values()])
-    began_ms = int(time.time() * 1000) - batches * _BATCH_MS
+    began_ms = int(time.time() * 1000) - batches * BATCH_MS
     copy, hashes, stored = spec.folder.with_name(f"{spec.folder.name}.copy"), FileHashes(), set()
 
     def step(number):
         then = advanced(commit, number)
         offsets = {name: at.offset for name, at in then.stores.items()}
-        return HistoryEntry(then.batch, offsets, began_ms + number * _BATCH_MS, then.ends, then.order, then.notes)
+        return HistoryEntry(then.batch, offsets, began_ms + number * BATCH_MS, then.ends, then.order, then.notes)
 
     with closing(TaskDatabase(spec.folder, [spec.store.name], RocksConfig())) as store:
         for last in range(BATCHES_PER_SNAPSHOT, batches + 1, BATCHES_PER_SNAPSHOT):

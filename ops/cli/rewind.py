@@ -1,0 +1,132 @@
+"""`rewind`: take a pipeline's state, offsets and tables back to a restore point."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ops.cli import schedule
+from ops.cli.context import settings_of_here
+from ops.cli.options import Json, PipelineName
+from ops.cli.past import time_ms
+from ops.machine.registry import registry_of
+from ops.terminal.output import answer, confirm, progress, say
+from statestore.runtime.logs import only_warnings
+
+if TYPE_CHECKING:
+    from ops.undo.plan import Request, RewindPlan
+
+
+def register(app: typer.Typer) -> None:
+    """Add the `rewind` command to the CLI."""
+    app.command(
+        epilog='[bold]rollforward rewind orders --at "2026-03-01 14:00" --dry-run[/]\n\n'
+        "[bold]rollforward rewind orders --before-revision 8 --revert[/]\n\n"
+        "Without --at or --before-revision, it finishes a rewind that was interrupted."
+    )(rewind)
+
+
+def rewind(
+    pipeline: PipelineName,
+    at: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="Use the newest restore point up to this time: 2026-03-01T12:00:00 (UTC), or -90 for 90 seconds ago.",
+        ),
+    ] = None,
+    before_revision: Annotated[
+        int | None, typer.Option(metavar="REVISION", min=1, help="Go back to the deploy of this revision.")
+    ] = None,
+    revert: Annotated[
+        bool, typer.Option("--revert", help="With --before-revision: also deploy the code from before it.")
+    ] = False,
+    allow_repeats: Annotated[
+        bool, typer.Option("--allow-repeats", help="Accept that a sink which cannot be restored gets rows twice.")
+    ] = False,
+    abandon: Annotated[
+        bool, typer.Option("--abandon", help="Release a pipeline whose rewind cannot be finished.")
+    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plan and change nothing.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    json: Json = False,
+) -> None:
+    """Take a pipeline back to a restore point, so that it processes its input again from there.
+
+    Use it when everything since a known time is wrong. State and offsets go back to that point. Delta appends and files
+    are removed, and SQL tables are corrected. Other sinks get the later rows again.
+
+    It stops the pipeline, and starts it again if it was running. It keeps the deployed code, so fix or revert that first.
+    """
+    from ops.undo.plan import Request
+
+    request = Request(time_ms(at), before_revision, revert, allow_repeats)
+    if json and not (yes or dry_run):
+        raise typer.BadParameter("--json cannot ask for confirmation; add --yes")
+    if abandon and (request.has_target or dry_run):
+        raise typer.BadParameter("--abandon cannot be combined with --at, --before-revision or --dry-run")
+    with only_warnings():
+        if abandon:
+            _abandon(pipeline, yes=yes, json=json)
+        elif dry_run:
+            _show(_preview(pipeline, request), json=json)
+        else:
+            _rewind(pipeline, request, yes=yes, json=json)
+
+
+def _preview(pipeline: str, request: Request) -> RewindPlan:
+    from ops.undo.rewind import preview
+
+    settings = settings_of_here()
+    with registry_of(settings) as registry, progress(f"Planning the rewind of {pipeline}") as on_progress:
+        return preview(settings, registry, pipeline, request, on_progress)
+
+
+def _show(plan: RewindPlan, *, json: bool) -> None:
+    if json:
+        answer({**plan.to_json(), "dry_run": True})
+        return
+    say("\n".join(plan.lines()))
+    if plan.repeats and not plan.request.allow_repeats:
+        say(f"This rewind needs --allow-repeats, for {', '.join(plan.repeats)}.")
+    say("Nothing was changed.")
+
+
+def _rewind(pipeline: str, request: Request, *, yes: bool, json: bool) -> None:
+    from ops.undo.rewind import rewind as carry_out
+
+    if not yes:
+        plan = _preview(pipeline, request)
+        say("\n".join(plan.lines()))
+        plan.require_accepted()
+        confirm(f"Rewind {pipeline}?")
+    settings = settings_of_here()
+    with registry_of(settings) as registry, progress(f"Rewinding {pipeline}") as on_progress:
+        result = carry_out(settings, registry, pipeline, request, on_progress)
+    dagster = "" if result.plan.reverts_to is None else schedule.reload_dagster(settings)
+    if json:
+        answer({**result.to_json(), "dry_run": False})
+        return
+    # A backfill may have finished since the preview.
+    if yes or any(each.backfills for each in result.plan.queries):
+        say("\n".join(result.plan.lines()))
+    say("\n".join(result.lines()))
+    if dagster:
+        say(f"Dagster {dagster}")
+
+
+def _abandon(pipeline: str, *, yes: bool, json: bool) -> None:
+    from ops.undo.rewind import abandon
+
+    if not yes:
+        confirm(f"The sinks of {pipeline} may then lack rows. Abandon its rewind?")
+    settings = settings_of_here()
+    with registry_of(settings) as registry:
+        is_partial = abandon(settings, registry, pipeline)
+    if json:
+        answer({"pipeline": pipeline, "abandoned": True, "partly_rewound": is_partial})
+    elif is_partial:
+        say(f"{pipeline} is stopped, and may be partly rewound. Rewind it again, or repair its sinks with a backfill.")
+    else:
+        say(f"The rewind had changed nothing. Next: rollforward start {pipeline}")

@@ -1,0 +1,109 @@
+"""Chooses each query's restore point, and runs all checks of a rewind. It changes nothing."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Collection, Iterator, Sequence
+
+from ops.actions.replace import current_body
+from ops.actions.script_process import ScriptProcess
+from ops.machine.environment import Progress
+from ops.terminal.output import timestamp
+from ops.undo.plan import Request, RewindPlan
+from ops.undo.queries import RewindableQuery, queries_of
+from ops.undo.revert import RevertPlan
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_chains
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.replacement import retired_stages
+from statestore.errors import InvalidInput
+from statestore.runtime.clock import now_ms
+from statestore.snapshots.points import PointEntry
+
+# The caller's clock may be ahead of this machine's.
+_SKEW_MS = 60_000
+
+
+def require_possible(row: PipelineDefinition, request: Request) -> None:
+    """The checks that need only the definition. Raises `InvalidInput`."""
+    if row.next_queries:
+        hint = f"finish it first; see `rollforward status {row.name}`"
+        raise InvalidInput("a rescale or an import of the pipeline is unfinished", pipeline=row.name, hint=hint)
+    if request.at_ms is not None and request.at_ms > now_ms() + _SKEW_MS:
+        raise InvalidInput("the time is in the future", at=request.text, hint="a time without an offset is in UTC")
+    if request.before_revision is not None and not 1 < request.before_revision <= row.revision:
+        raise InvalidInput(
+            "no replacement of the pipeline has this revision",
+            pipeline=row.name,
+            revision=request.before_revision,
+            hint=f"`rollforward status {row.name}` lists the revisions",
+        )
+
+
+def plan_rewind(
+    settings: Settings,
+    registry: Registry,
+    script: ScriptProcess,
+    request: Request,
+    revert: RevertPlan | None,
+    on_progress: Progress,
+) -> RewindPlan:
+    """Plan the rewind for `script.row`, the definition that will replay. Raises the first reason against it."""
+    row, queries = script.row, queries_of(settings, registry, script.row)
+    points = choose_points([each for each in queries.values() if each.has_run()], request)
+    plans = []
+    for name, entry in points.items():
+        on_progress(name, "checking its input, state and sink")
+        plans.append(queries[name].check(queries[name].read(entry), script))
+    notes = [f"It keeps the deployed code, revision {row.revision}."] if revert is None else revert.lines()
+    notes += _left_out(settings, registry, row, queries.keys() - points.keys())
+    reverts_to = revert.target.number if revert is not None and revert.is_needed else None
+    return RewindPlan(uuid.uuid4().hex, row.name, request, tuple(plans), reverts_to, tuple(notes))
+
+
+def choose_points(queries: Sequence[RewindableQuery], request: Request) -> dict[str, PointEntry]:
+    """Each query's newest point that is early enough. One that was added later goes back to its start."""
+    if not queries:
+        raise InvalidInput("the pipeline has not run yet", hint="there is nothing to rewind")
+    earlier = {query.name: [each for each in query.points if _is_early_enough(each, request)] for query in queries}
+    chosen = {}
+    for query in queries:
+        if earlier[query.name]:
+            chosen[query.name] = earlier[query.name][-1]
+        elif query.points and query.points[0].batch < 0 and any(earlier.values()):
+            chosen[query.name] = query.points[0]
+        else:
+            raise no_point(query)
+    return chosen
+
+
+def no_point(query: RewindableQuery) -> InvalidInput:
+    """The error for a query that has no point, or none that is early enough."""
+    if not query.points:
+        hint = "a driver takes one at each snapshot interval, and when it stops"
+        return InvalidInput("query has no restore point yet", query=query.name, hint=hint)
+    return InvalidInput(
+        "query has no restore point that early",
+        query=query.name,
+        oldest=time_after(query.points[0].at_ms),
+        hint=f"`rollforward snapshots list {query.row.name}` shows how far back a rewind reaches",
+    )
+
+
+def time_after(at_ms: int) -> str:
+    """A point's time, rounded up to the second, so that `--at` with it finds the point."""
+    return f"{timestamp(at_ms + 999)} UTC"
+
+
+def _is_early_enough(point: PointEntry, request: Request) -> bool:
+    if request.before_revision is not None:
+        return point.revision < request.before_revision
+    return request.at_ms is not None and point.at_ms <= request.at_ms
+
+
+def _left_out(settings: Settings, registry: Registry, row: PipelineDefinition, new: Collection[str]) -> Iterator[str]:
+    for name in sorted(new):
+        yield f"Query {name} has not run yet, so it is not rewound."
+    known = {*retired_stages(current_body(settings, registry, row.name)), *deployed_chains(registry.pipeline(row.name))}
+    for name in sorted(known - deployed_chains(row).keys()):
+        yield f"Query {name} is not rewound, because a replacement removes it. Its state and its rows stay."

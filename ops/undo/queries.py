@@ -1,0 +1,98 @@
+"""One interface for rewinding a pipeline's queries, whether they run on the engine or on Spark."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+
+from ops.actions.rewind_sinks import check_sink
+from ops.actions.script_process import ScriptProcess
+from ops.machine.environment import Progress
+from ops.machine.testing import session
+from ops.undo.plan import QueryPlan
+from pipelines.admin.on_spark.points import spark_point_store
+from pipelines.admin.on_spark.restore import SparkRestore
+from pipelines.admin.restore import QueryRestore
+from pipelines.config.settings import Settings
+from pipelines.delivery.restore.plan import SinkPlan, sql_sink_plan
+from pipelines.metastore.deploy import DeployedStage, deployed_chains, log_of
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.plan.sink import SQL_SINK
+from pipelines.plan.sql_plan import result_query
+from pipelines.reads.as_of import point_store
+from statestore.errors import InvalidInput
+from statestore.snapshots.points import PointEntry, PointStore, RestorePoint
+
+
+@dataclass(frozen=True)
+class RewindableQuery:
+    """A query of the definition `row`, whose code will replay. One on Spark has no `stages`."""
+
+    settings: Settings
+    registry: Registry
+    row: PipelineDefinition
+    name: str
+    stages: list[DeployedStage]
+
+    @cached_property
+    def _store(self) -> PointStore | None:
+        if not self.stages:
+            return spark_point_store(self.row, self.name, self.settings)
+        # A revert that is only checked has created no topics.
+        return point_store(self.stages[0], self.settings) if self.stages[0].batches_topic_id else None
+
+    @cached_property
+    def points(self) -> list[PointEntry]:
+        """The points that no rewind has undone, oldest first. Raises `InvalidInput` if the query can have none."""
+        return [] if self._store is None else [each for each in self._store.entries() if not each.is_undone]
+
+    def read(self, entry: PointEntry) -> RestorePoint:
+        """Read one of the `points`."""
+        assert self._store is not None
+        return self._store.read(entry)
+
+    def has_run(self) -> bool:
+        """Whether it may have read or written anything."""
+        if self.points:
+            return True
+        if not self.stages:
+            return bool(self.registry.last_batches(self.row.name, self.name, limit=1))
+        return self._store is not None and log_of(self.stages[0], self.settings).planned() is not None
+
+    def restore(self, *, removes_rows: bool) -> QueryRestore | SparkRestore:
+        """The engine's own checks and steps. They keep what they have read."""
+        if self.stages:
+            return QueryRestore(self.stages, self.settings, self.registry, removes_rows=removes_rows)
+        return SparkRestore(self.row, self.name, self.settings, self.registry, removes_rows=removes_rows)
+
+    def check(self, point: RestorePoint, script: ScriptProcess) -> QueryPlan:
+        """What a rewind to the point would do. Raises the reason if it is not possible."""
+        sink = self._sink_plan(point, script)
+        restore = self.restore(removes_rows=sink.removes_rows)
+        found = restore.check(point) if isinstance(restore, QueryRestore) else restore.check(point, script.call)
+        return QueryPlan(point, sink, found.offsets_again, found.backfills, found.notes)
+
+    def apply(self, plan: QueryPlan, script: ScriptProcess, on_progress: Progress) -> None:
+        """Take its state and offsets back, after its sink. This can be repeated until the query runs."""
+        restore = self.restore(removes_rows=plan.sink.removes_rows)
+        if isinstance(restore, QueryRestore):
+            restore.apply(plan.point, on_progress=on_progress, spark=session)
+        else:
+            restore.apply(plan.point, script.call)
+
+    def _sink_plan(self, point: RestorePoint, script: ScriptProcess) -> SinkPlan:
+        if self.row.script is not None:
+            return check_sink(script, self.registry, self.name, point.sink)
+        query = result_query(self.stages[-1].stage)
+        assert query is not None
+        return sql_sink_plan(query.output_topic, is_table=query.changelog or not query.stateless)
+
+
+def queries_of(settings: Settings, registry: Registry, row: PipelineDefinition) -> dict[str, RewindableQuery]:
+    """The pipeline's queries by name, without SQL sinks, which follow theirs. Raises `InvalidInput` without snapshots."""
+    if settings.snapshot_config() is None:
+        hint = "set snapshot_url; `rollforward recover --at` reaches as far back as Kafka's logs"
+        raise InvalidInput("snapshots are turned off, so there are no restore points", hint=hint)
+    chains = {name: stages for name, stages in deployed_chains(row).items() if stages[0].stage.kind != SQL_SINK}
+    names = list(chains) if row.script is None else [each["name"] for each in row.script["queries"]]
+    return {name: RewindableQuery(settings, registry, row, name, chains.get(name, [])) for name in names}

@@ -1,0 +1,89 @@
+"""How far back a rewind of a pipeline would be accepted, as far as that shows without Spark and without building a store."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+from ops.actions.rewind_sinks import require_no_stream
+from ops.undo.planner import no_point, time_after
+from ops.undo.queries import RewindableQuery, queries_of
+from pipelines.config.settings import Settings
+from pipelines.metastore.embedded import with_short_timeout
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.scripts.deployment.definition import Script
+from statestore.errors import RollforwardError, Unavailable
+from statestore.snapshots.points import PointEntry
+
+
+@dataclass(frozen=True)
+class Reach:
+    """The earliest time that a rewind accepts; None if it accepts none, or if that is not known.
+
+    `reason` says why there is none, or why older restore points are rejected.
+    """
+
+    earliest_ms: int | None
+    reason: str = ""
+    is_known: bool = True
+
+    @property
+    def text(self) -> str:
+        """The reach in a sentence or two."""
+        if not self.is_known:
+            return f"The reach of a rewind is unknown: {self.reason}."
+        if self.earliest_ms is None:
+            return f"A rewind is not possible: {self.reason}."
+        limit = f" Older restore points are rejected: {self.reason}." if self.reason else ""
+        return f"A rewind reaches back to {time_after(self.earliest_ms)}.{limit}"
+
+    def to_json(self) -> dict[str, Any]:
+        return {"earliest_ms": self.earliest_ms, "reason": self.reason or None, "text": self.text}
+
+
+def reach_of(settings: Settings, registry: Registry, row: PipelineDefinition) -> Reach:
+    """The pipeline's reach. For each query it lists the points, and reads about ten of a week's."""
+    if settings.agent and not settings.snapshot_url:
+        return Reach(None, "the restore points are on the agent's disk; set snapshot_url", is_known=False)
+    try:
+        row.require_no_rewind()
+        queries = queries_of(with_short_timeout(settings), registry, row).values()
+        oldest = [_oldest_accepted(query) for query in queries if query.has_run()]
+    except RollforwardError as error:
+        return Reach(None, _reason(error), is_known=not isinstance(error, Unavailable))
+    if not oldest:
+        return Reach(None, "the pipeline has not run yet")
+    # A query that can go back to its start does not limit the others.
+    limits = [(point.at_ms, reason) for point, reason in oldest if point.batch >= 0 or reason]
+    return Reach(*max(limits)) if limits else Reach(min(point.at_ms for point, _ in oldest))
+
+
+def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
+    """The oldest point that the query can go back to, and what rules out the one before it. Raises if there is none."""
+    restore = cache(query.restore)
+
+    @cache
+    def refusal(entry: PointEntry) -> RollforwardError | None:
+        point = query.read(entry)
+        return restore(removes_rows=point.sink is not None).refusal(point)
+
+    if not (points := query.points):
+        raise no_point(query)
+    if (error := refusal(points[-1])) is not None:
+        raise error
+    if query.row.script is not None and query.read(points[-1]).sink is not None:
+        (record,) = (each for each in Script.from_json(query.row.script).queries if each.name == query.name)
+        for location in record.outputs:
+            require_no_stream(query.registry, query.name, location)
+    # What rules out a point also rules out the older ones.
+    first = bisect_left(points, True, key=lambda entry: refusal(entry) is None)
+    error = refusal(points[first - 1]) if first else None
+    return points[first], "" if error is None else _reason(error)
+
+
+def _reason(error: RollforwardError) -> str:
+    about = ", ".join(f"{name} {error.fields[name]}" for name in ("query", "topic") if name in error.fields)
+    reason = str(error.fields.get("reason", error.message))
+    return f"{reason} ({about})" if about else reason

@@ -1,0 +1,239 @@
+"""Takes all queries of a pipeline, with their sinks, back to restore points. It runs on the pipeline's agent, if any.
+
+    1 check    while the pipeline runs, so that a rejected rewind costs no downtime
+    2 stop     from here on, the metastore lets nothing start or redefine the pipeline
+    3 check    again, since the driver has gone on. An error still releases the pipeline
+    4 store    the plan
+    5 revert   the code, if that was requested
+    6 restore  each sink, and then each query's state and offsets
+    7 end      release the pipeline, and start it if it was running
+
+A rewind that finds a stored plan repeats the steps from 5 on, all of which are idempotent.
+"""
+
+from __future__ import annotations
+
+import uuid
+from dataclasses import replace
+
+import structlog
+
+from ops.actions.rewind_sinks import restore_sink
+from ops.actions.script_process import ScriptProcess
+from ops.drivers import control
+from ops.machine.environment import Progress
+from ops.mailbox import client, tables
+from ops.undo.attempt import Attempt, locked
+from ops.undo.plan import Request, RewindPlan, RewindResult
+from ops.undo.planner import plan_rewind, require_possible
+from ops.undo.queries import queries_of
+from ops.undo.revert import RevertPlan, plan_revert, store_revert
+from pipelines.admin.stages import abort_open
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_stages
+from pipelines.metastore.embedded import require_current
+from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
+from statestore.errors import InvalidInput, RollforwardError, Unavailable
+from statestore.failpoints import reach
+
+log = structlog.get_logger()
+
+
+def preview(
+    settings: Settings,
+    registry: Registry,
+    pipeline: str,
+    request: Request,
+    on_progress: Progress = lambda _step, _detail: None,
+) -> RewindPlan:
+    """What `rewind` would do. Changes nothing, and raises the same errors, except that it accepts repeated rows."""
+    require_current(settings)
+    row = registry.pipeline(pipeline)
+    request, stored = _continued(row, request)
+    if stored is not None:
+        return stored
+    if settings.agent:
+        action, fields = tables.PLAN_REWIND, request.to_json()
+        return RewindPlan.from_json(client.ask_group(registry, settings.agent, action, pipeline, on_progress, **fields))
+    revert = _checked_revert(settings, registry, row, request, on_progress)
+    with _script_after(revert, row, settings, on_progress) as script:
+        return plan_rewind(settings, registry, script, request, revert, on_progress)
+
+
+def rewind(
+    settings: Settings,
+    registry: Registry,
+    pipeline: str,
+    request: Request,
+    on_progress: Progress = lambda _step, _detail: None,
+) -> RewindResult:
+    """Rewind the pipeline, or finish its interrupted rewind. Raises `InvalidInput` if it is rejected."""
+    request_id = uuid.uuid4().hex
+    if settings.agent:
+        fields = {"request_id": request_id, **request.to_json()}
+        name = registry.pipeline(pipeline).name
+        answer = client.ask_group(registry, settings.agent, tables.REWIND, name, on_progress, **fields)
+        result = RewindResult.from_json(answer)
+    else:
+        result = restore_here(settings, registry, pipeline, request, request_id, on_progress)
+    try:
+        return replace(result, pid=_launch_if_wanted(settings, registry, pipeline, on_progress))
+    except Unavailable as error:
+        message = f"the pipeline is rewound, but is not running: {error.message}"
+        raise Unavailable(message, **error.fields, hint=error.hint) from error
+
+
+def restore_here(
+    settings: Settings, registry: Registry, pipeline: str, request: Request, request_id: str, on_progress: Progress
+) -> RewindResult:
+    """All of a rewind except the launch of the new driver. Repeating a `request_id` never rewinds a second time."""
+    with locked(settings, registry, pipeline) as row:
+        request, plan = _continued(row, request)
+        revert = _checked_revert(settings, registry, row, request, on_progress, plan)
+        attempt = Attempt(settings, registry, row, request_id)
+        with _script_after(revert, row, settings, on_progress) as script:
+
+            def checked() -> RewindPlan:
+                found = plan_rewind(settings, registry, script, request, revert, on_progress)
+                found.require_accepted()
+                return found
+
+            if row.desired == RUNNING or (row.rewind is None and control.is_running(settings, registry, pipeline)):
+                checked()
+            attempt.begin(request)
+            try:
+                reach("rewind.begun")
+                _stop(settings, registry, row, attempt, on_progress)
+                reach("rewind.stopped")
+                if plan is None:
+                    plan = checked()
+                    attempt.store(plan)
+                reach("rewind.planned")
+                if revert is not None:
+                    store_revert(settings, registry, revert)
+                    reach("rewind.reverted")
+                removed = _restore(settings, registry, plan, attempt, script, on_progress)
+            except (Exception, KeyboardInterrupt):
+                attempt.give_up()
+                _resume_after_error(settings, registry, pipeline, on_progress)
+                raise
+        attempt.end()
+        reach("rewind.ended")
+    return RewindResult(plan, removed)
+
+
+def abandon(settings: Settings, registry: Registry, pipeline: str) -> bool:
+    """Release a pipeline whose rewind cannot be finished, and leave it stopped.
+
+    Returns whether the plan was stored, so that sinks and offsets may no longer match.
+    """
+    if settings.agent:
+        name = registry.pipeline(pipeline).name
+        return bool(client.ask_group(registry, settings.agent, tables.ABANDON_REWIND, name, lambda *_: None))
+    with locked(settings, registry, pipeline) as row:
+        request, plan = _continued(row, Request())
+        attempt = Attempt(settings, registry, row, uuid.uuid4().hex)
+        attempt.begin(request)
+        control.stop(settings, registry, pipeline)
+        attempt.end()
+    return plan is not None
+
+
+def _continued(row: PipelineDefinition, request: Request) -> tuple[Request, RewindPlan | None]:
+    """The request to carry out, which may be that of the unfinished rewind, and its plan if that is stored."""
+    if row.rewind is not None and row.rewind["plan"] is not None:
+        plan = RewindPlan.from_json(row.rewind["plan"])
+        if request.has_target and replace(request, allow_repeats=plan.request.allow_repeats) != plan.request:
+            hint = f"finish it first, with `rollforward rewind {row.name}`"
+            raise InvalidInput("another rewind is unfinished", pipeline=row.name, to=plan.request.text, hint=hint)
+        return plan.request, plan
+    if not request.has_target:
+        if row.rewind is None:
+            hint = "to begin one, give --at or --before-revision"
+            raise InvalidInput("the pipeline has no unfinished rewind", pipeline=row.name, hint=hint)
+        begun = Request(**row.rewind["request"])
+        request = replace(begun, allow_repeats=begun.allow_repeats or request.allow_repeats)
+    require_possible(row, request)
+    return request, None
+
+
+def _checked_revert(
+    settings: Settings,
+    registry: Registry,
+    row: PipelineDefinition,
+    request: Request,
+    on_progress: Progress,
+    stored: RewindPlan | None = None,
+) -> RevertPlan | None:
+    """The revert that is still to be done, if there is one."""
+    if not request.reverts or (stored is not None and not stored.awaits_revert(row)):
+        return None
+    on_progress(row.name, "checking the earlier code")
+    # The rewind discards undelivered rows, so they need not be computable again.
+    return plan_revert(settings, registry, row.name, before=request.before_revision, keeps_undelivered=True)
+
+
+def _script_after(
+    revert: RevertPlan | None, row: PipelineDefinition, settings: Settings, on_progress: Progress
+) -> ScriptProcess:
+    """The process for the code that will replay. It starts only if a sink or a query needs Spark."""
+    if revert is None or revert.after is None:
+        return ScriptProcess(settings, row, on_progress)
+    variables = None if revert.script is None else revert.script[1].variables
+    return ScriptProcess(settings, revert.after, on_progress, variables)
+
+
+def _stop(
+    settings: Settings, registry: Registry, row: PipelineDefinition, attempt: Attempt, on_progress: Progress
+) -> None:
+    on_progress(row.name, "stopping after the current batch")
+    attempt.require_newest()
+    control.end_running(settings, registry, row.name, on_progress=on_progress)
+    if _query_names(attempt.require_newest()) != _query_names(row):
+        hint = "repeat the command"
+        raise Unavailable("the script has started another query during the check", pipeline=row.name, hint=hint)
+    abort_open(deployed_stages(row), settings)
+
+
+def _query_names(row: PipelineDefinition) -> set[str]:
+    return {each["name"] for each in (row.script or {}).get("queries", ())}
+
+
+def _restore(
+    settings: Settings,
+    registry: Registry,
+    plan: RewindPlan,
+    attempt: Attempt,
+    script: ScriptProcess,
+    on_progress: Progress,
+) -> dict[str, str]:
+    """Restore the sinks and the queries. Returns, by query, how to read the removed rows."""
+    removed = {}
+    for each in plan.queries:
+        if each.sink.removes_rows:
+            on_progress(each.query, "removing the later rows from its sink")
+            attempt.require_newest()
+            removed[each.query] = restore_sink(script, each.query, each.point.sink, plan.id)
+            reach("rewind.sink-restored")
+    for each in plan.queries:
+        on_progress(each.query, "restoring its state and offsets")
+        queries_of(settings, registry, attempt.require_newest())[each.query].apply(each, script, on_progress)
+        reach("rewind.query-restored")
+    return removed
+
+
+def _launch_if_wanted(settings: Settings, registry: Registry, pipeline: str, on_progress: Progress) -> int | None:
+    if registry.pipeline(pipeline).desired != RUNNING:
+        return None
+    on_progress(pipeline, "starting")
+    return control.launch(settings, registry, pipeline, on_progress=on_progress)
+
+
+def _resume_after_error(settings: Settings, registry: Registry, pipeline: str, on_progress: Progress) -> None:
+    if registry.pipeline(pipeline).rewind is not None:
+        log.error("the rewind is unfinished", pipeline=pipeline, hint=f"finish it with `rollforward rewind {pipeline}`")
+        return
+    try:
+        _launch_if_wanted(settings, registry, pipeline, on_progress)
+    except RollforwardError as error:
+        log.error("could not start the pipeline again", pipeline=pipeline, error=str(error))

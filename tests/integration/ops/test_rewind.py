@@ -1,0 +1,229 @@
+"""The rewind of a whole pipeline, with SQL queries. `tests/release/age/test_undo.py` has the scripts."""
+
+import json
+import signal
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from ops.actions.reset import reset_all
+from ops.drivers import control
+from ops.drivers.claims import observe
+from ops.drivers.restarts import Action
+from ops.drivers.supervision import Observer, decide
+from ops.observability.verdict import Health, verdicts
+from ops.undo.attempt import Attempt, locked
+from ops.undo.plan import Request
+from ops.undo.reach import reach_of
+from ops.undo.rewind import abandon, preview, rewind
+from pipelines.admin.reset import EARLIEST, Target
+from pipelines.metastore.embedded import deploy, execute, metastore, require_current, set_desired_state
+from pipelines.metastore.registry import RUNNING, STOPPED, Registry
+from pipelines.metastore.statement import BEGIN, GenerationStep, change_generation, describe_pipeline
+from pipelines.run import run_pipeline
+from statestore.errors import Fenced, InvalidInput, Unavailable
+from statestore.failpoints import PIPELINE_REWIND_POINTS, arm
+from statestore.runtime.clock import now_ms
+from tests.support.agent import AgentWorld
+from tests.support.rewinding import at_point, killed_at, require_held
+from tests.support.scripts import ScriptWorld
+
+SQL = """
+CREATE STREAM sales (shop STRING, amount BIGINT) WITH (kafka_topic='{topic}', value_format='json');
+CREATE TABLE totals AS SELECT shop, SUM(amount) AS total FROM sales {bug} GROUP BY shop;
+CREATE STREAM copied AS SELECT amount FROM sales;
+"""
+BUG = "WHERE amount < 6"
+UNDO = Request(before_revision=2, reverts=True, allow_repeats=True)
+# SQL has no sink from which rows are removed.
+STEPS = [point for point in PIPELINE_REWIND_POINTS[:-1] if point != "rewind.sink-restored"]
+
+
+class Shop(ScriptWorld):
+    def __init__(self, settings, name, folder):
+        super().__init__(settings.model_copy(update={"tasks": 1}), name, folder)
+        self.target = self.settings, self.registry, name
+        self.deploy_sql()
+
+    @property
+    def row(self):
+        return self.registry.pipeline(self.name)
+
+    def deploy_sql(self, bug=""):
+        deploy(SQL.format(topic=self.name, bug=bug), self.name, self.settings, self.registry, replaces=True)
+
+    def sell(self, *amounts):
+        self.send(*(json.dumps({"shop": "a", "amount": amount}) for amount in amounts))
+
+    def total(self):
+        records = self.records(f"{self.name}-totals")
+        return json.loads(records[-1].value)["TOTAL"] if records else None
+
+    def run_with_a_bug(self):
+        self.sell(1, 2, 3, 4)
+        self.run_until_end()
+        self.deploy_sql(BUG)
+        self.sell(5, 6, 7)
+        self.run_until_end()
+        assert 15 == self.total()
+
+    def begin(self, request_id="first"):
+        attempt = Attempt(self.settings, self.registry, self.row, request_id)
+        attempt.begin(Request(at_ms=1))
+        return attempt
+
+    def close(self):
+        control.end_drivers_of(self.settings.home, timeout_s=0)
+        self.registry.close()
+
+
+@pytest.fixture
+def shop(settings, unique, tmp_path):
+    with closing(Shop(settings, unique, tmp_path / "project")) as made:
+        yield made
+
+
+def test_nothing_starts_or_changes_a_pipeline_until_its_rewind_ends(shop, tmp_path):
+    settings, registry, name = shop.target
+    attempt = shop.begin()
+    for blocked in (
+        partial(control.launch, *shop.target),
+        partial(run_pipeline, name, settings, until_end=True),
+        partial(shop.deploy_sql, BUG),
+        partial(reset_all, registry, settings, name, None, Target(EARLIEST), dry_run=False),
+        partial(execute, change_generation(name, GenerationStep(BEGIN)), settings),
+    ):
+        with pytest.raises(InvalidInput, match="rewind of the pipeline is unfinished"):
+            blocked()
+    execute(describe_pipeline(name, [], None, starts=True), settings)
+    situation = observe(settings, registry, {name: shop.row.deployed_at})[name]
+    assert Action.WAIT is decide(situation, Observer(seen_s=1000)).action
+
+    with metastore(settings) as opened:
+        opened.checkpoint()
+    elsewhere = settings.model_copy(update={"metastore_url": f"sqlite:///{tmp_path / 'new.db'}"})
+    require_current(elsewhere)
+    with closing(Registry(elsewhere.metastore)) as rebuilt:
+        require_held(elsewhere, rebuilt, name)
+    attempt.end()
+    assert (RUNNING, None) == (shop.row.desired, shop.row.rewind)
+
+
+def test_only_one_of_two_rewinds_goes_on(shop):
+    settings, registry, name = shop.target
+    set_desired_state(name, RUNNING, settings, registry)
+    with locked(*shop.target), pytest.raises(Unavailable, match="another command is rewinding"):
+        rewind(*shop.target, Request(at_ms=1))
+    late = Attempt(settings, registry, shop.row, "late")
+    first = shop.begin()
+    with pytest.raises(Unavailable, match="changed while its rewind was planned"):
+        late.begin(Request(at_ms=2))
+    second = shop.begin("second")
+    for step in (first.require_newest, first.end):
+        with pytest.raises(Fenced):
+            step()
+    first.give_up()
+    control.stop(*shop.target)
+    second.end()
+    assert STOPPED == shop.row.desired
+    with pytest.raises(InvalidInput, match="already ended"):
+        shop.begin("second")
+
+
+@pytest.mark.parametrize(
+    ("wanted", "message"),
+    [
+        (Request(), "no unfinished rewind"),
+        (Request(at_ms=2**42), "in the future"),
+        (Request(before_revision=2), "no replacement"),
+        (Request(at_ms=1), "has not run yet"),
+    ],
+)
+def test_a_rejected_rewind_does_not_hold_the_pipeline(shop, wanted, message):
+    with pytest.raises(InvalidInput, match=message):
+        rewind(*shop.target, wanted)
+    assert shop.row.rewind is None
+
+
+def test_an_undo_that_is_killed_at_every_step_ends_with_the_right_total(shop, points):
+    shop.run_with_a_bug()
+    after_bug = Request(at_ms=now_ms())
+    with pytest.raises(InvalidInput, match=r"would come twice.*copied"):
+        rewind(*shop.target, replace(UNDO, allow_repeats=False))
+    assert {2} == {each.point.revision for each in preview(*shop.target, after_bug).queries}
+    for point in STEPS:
+        with killed_at(points, point):
+            rewind(*shop.target, UNDO)
+        require_held(*shop.target)
+    with pytest.raises(InvalidInput, match="another rewind is unfinished"):
+        rewind(*shop.target, after_bug)
+    with at_point(points, STEPS[-1], Unavailable("an outage")), pytest.raises(Unavailable):
+        rewind(*shop.target, Request())
+    assert Health.FAILING is verdicts(shop.settings, shop.registry)[shop.name].health
+
+    result = rewind(*shop.target, Request())
+    assert (None, STOPPED, 3) == (result.pid, shop.row.desired, shop.row.revision)
+    shop.sell(8)
+    shop.run_until_end()
+    assert 36 == shop.total()
+    assert {1} == {each.point.revision for each in preview(*shop.target, after_bug).queries}, "an undone point"
+
+
+@pytest.mark.full
+def test_input_that_expires_limits_the_reach_and_is_noticed_after_the_stop(shop, points):
+    settings, registry, name = shop.target
+    shop.run_with_a_bug()
+    with killed_at(points, "rewind.planned"):
+        rewind(*shop.target, UNDO)
+    assert abandon(*shop.target)
+    assert "" == reach_of(settings, registry, shop.row).reason
+
+    def expire():
+        shop.admin.trim(name, 0, before=4)
+
+    control.start(*shop.target)
+    with at_point(points, "rewind.stopped", lambda _: expire()), pytest.raises(InvalidInput, match="were deleted"):
+        rewind(*shop.target, UNDO)
+    seen = control.status(registry, name)
+    assert (RUNNING, None, 2) == (seen.state, shop.row.rewind, shop.row.revision)
+
+    reach = json.loads(shop.command("snapshots", "list", name, "--json").stdout)["rewind"]
+    assert "were deleted" in reach["reason"]
+    assert 2 == len(preview(*shop.target, Request(at_ms=reach["earliest_ms"])).queries)
+    with pytest.raises(InvalidInput, match="were deleted"):
+        rewind(*shop.target, Request(at_ms=reach["earliest_ms"] - 1, allow_repeats=True))
+    assert seen.pid == control.status(registry, name).pid
+
+
+@pytest.mark.full
+def test_an_agent_that_is_killed_at_every_step_finishes_the_undo(settings, unique, tmp_path):
+    with (
+        closing(AgentWorld(settings, tmp_path)) as agent,
+        closing(Shop(agent.settings, unique, tmp_path / "project")) as shop,
+    ):
+        agent.start()
+        shop.sell(1, 2, 3, 4)
+        control.start(*shop.target)
+        agent.await_("the first total", lambda: shop.total() == 10)
+        control.stop(*shop.target)
+        shop.deploy_sql(BUG)
+        shop.sell(5, 6, 7)
+        control.start(*shop.target)
+        agent.await_("the wrong total", lambda: shop.total() == 15)
+
+        words = ("rewind", unique, "--before-revision", "2", "--revert")
+        assert "needs --allow-repeats, for copied" in agent.command(*words, "--dry-run")
+        assert "Query totals goes back to" in agent.command(*words, "--allow-repeats", code=1)
+        assert (2, None) == (shop.row.revision, shop.row.rewind), "it was not confirmed"
+        for point in STEPS:
+            arm(agent.points, point)
+        command = agent.container("ops.cli.main", *words, "--allow-repeats", "--yes", "--json")
+        for _ in STEPS:
+            assert -signal.SIGKILL == agent.process.wait(120), agent.tail()
+            require_held(*shop.target)
+            agent.start(wait=False)
+        assert [json.loads(command.communicate(timeout=120)[0])["pid"]] == agent.drivers()
+        shop.sell(8)
+        agent.await_("the right total", lambda: shop.total() == 36)
