@@ -51,7 +51,7 @@ class Process:
     late_column: the position of the stream's event-time column, if late rows are dropped.
     output_time: the position of the output's event-time column, if later operators have a watermark on it.
     exposes_time: whether the processor can read the current time even if the query has no `timeMode`.
-    deleted: the names that its `init` passes to `deleteIfExists`.
+    deleted: the names that its `init` passes to `deleteIfExists`, or that only an earlier version declared.
     """
 
     name: str

@@ -133,7 +133,8 @@ def _cut(child: Plan, cutter: Cutter, call: _Call, output: list[Attribute]) -> F
         call.processors[0].close()
     except Exception as error:
         raise InvalidInput("the processor's init failed", error=f"{type(error).__name__}: {error}") from error
-    dropped = dict(_dropped(cutter.deployed_stage(name), declared))
+    undeclared = dict(_undeclared(cutter.deployed_stage(name), declared))
+    dropped = [key for key, each in undeclared.items() if each.is_deleted]
     by_name = {key: replace(each, is_deleted=key in declared.deleted) for key, each in declared.variables.items()}
     inputs, static = [_struct(call.columns)], []
     if call.initial is not None:
@@ -146,7 +147,7 @@ def _cut(child: Plan, cutter: Cutter, call: _Call, output: list[Attribute]) -> F
     operator = Process(
         name=name,
         processor=call.processors[1],
-        variables=by_name | dropped,
+        variables=by_name | undeclared,
         form=call.form,
         key=_struct(call.keys),
         key_types=feed.schema.types[: len(call.keys)],
@@ -156,7 +157,7 @@ def _cut(child: Plan, cutter: Cutter, call: _Call, output: list[Attribute]) -> F
         time_mode=call.time_mode,
         watermarks=watermarks,
         late_column=time if call.time_mode == EVENT_TIME else None,
-        deleted=frozenset(declared.deleted),
+        deleted=frozenset(declared.deleted | undeclared.keys()),
         **call.options,
     )
     variables = sorted(operator.variables.values(), key=lambda each: each.store)
@@ -209,20 +210,19 @@ def _stored_variable(fields: Mapping[str, Any], deployed: Stage) -> Variable:
     return replace(variable, ttl_ms=int(any(expiry_store(variable) == each.name for each in deployed.stores)))
 
 
-def _dropped(deployed: Stage | None, declared: Declarations) -> Iterator[tuple[str, Variable]]:
-    """The deployed variables that this version or an earlier one has deleted, and no longer declares.
+def _undeclared(deployed: Stage | None, declared: Declarations) -> Iterator[tuple[str, Variable]]:
+    """The deployed variables that this version no longer declares. As on Spark, only `deleteIfExists` empties one.
 
-    Their stores stay in the stage, empty, so that its state schema is the same and the other variables keep their state.
+    Their stores stay in the stage, so that its state schema is the same and the other variables keep their state.
     """
     if deployed is None:
         return
     stored = definition_of(deployed).get("processor", {})
     for each in (*stored.get("variables", ()), *stored.get("dropped", ())):
         name = each["name"]
-        # The version before the one that added a variable does not know it, and a revert goes back to that.
-        is_gone = each in stored.get("dropped", ()) or each["store"] in definition_of(deployed).get(ADDED_STORES, ())
-        if name not in declared.variables and (name in declared.deleted or is_gone):
-            yield name, replace(_stored_variable(each, deployed), is_deleted=True)
+        if name not in declared.variables:
+            is_deleted = name in declared.deleted or each in stored.get("dropped", ())
+            yield name, replace(_stored_variable(each, deployed), is_deleted=is_deleted)
 
 
 def described(operator: Process, dropped: Collection[str] = ()) -> dict[str, Any]:
