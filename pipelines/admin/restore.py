@@ -1,6 +1,8 @@
 """Takes a query on the engine back to a restore point, whatever Kafka has compacted since.
 
-It commits as a rewind to a batch does (`rewind.py`), and rejects the same queries. Unlike that, it can cross backfills.
+It commits as a rewind to a batch does (`rewind.py`), and rejects the same queries. Unlike that, it corrects the table of a
+single-stage aggregation too, and can cross backfills.
+
 The checks are apart from the commit, because the caller restores the sink between them, and must then be able to finish.
 """
 
@@ -11,6 +13,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import cached_property
 
+from pipelines.admin.aggregation_corrections import AggregationTable
 from pipelines.admin.rewind import Progress, Rewound, commit_rewind, require_rewindable
 from pipelines.admin.rewind_backfills import backfills_since
 from pipelines.admin.rewind_offsets import QueryInputs, offsets_again
@@ -94,7 +97,8 @@ class QueryRestore:
             ranges = QueryInputs(self._first.stage, now, self._admin).ranges(point.stages[0].offsets)
             versions = self._versions(point, stack, on_progress)
             states = [StageState.of(version, self._settings) for version in versions]
-            table = stored_table(self._stages[-1].stage, spark)
+            last = versions[-1]
+            table = AggregationTable(last, spark) if self._is_aggregation else stored_table(last.deployed.stage, spark)
             return commit_rewind(rewrite, versions, states, ranges, table, self._settings, on_progress)
 
     def _versions(
@@ -150,9 +154,14 @@ class QueryRestore:
         points = point_store(self._first, self._settings)
         return set() if points is None else {entry.batch for entry in points.entries() if not entry.is_undone}
 
+    @property
+    def _is_aggregation(self) -> bool:
+        """Whether the query is a SQL aggregation of a single stage."""
+        return self._first.sql is not None and not self._first.stage.stateless
+
     @cached_property
     def _undoes_backfills(self) -> bool:
-        return self._removes_rows or stored_table(self._stages[-1].stage, None) is not None
+        return self._removes_rows or self._is_aggregation or stored_table(self._stages[-1].stage, None) is not None
 
     @cached_property
     def _now(self) -> Planned:

@@ -24,6 +24,7 @@ from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
 from typing import Any, TypeVar
 
+from pipelines.admin.aggregation_corrections import AggregationTable
 from pipelines.admin.corrections import reference_corrections, result_partitions, row_corrections, window_corrections
 from pipelines.admin.rewind_offsets import offsets_again
 from pipelines.admin.rewind_offsets import ranges_of as ranges_of
@@ -197,7 +198,7 @@ def commit_rewind(
     versions: Sequence[PastVersion],
     states: Sequence[StageState],
     ranges: tuple[Range, ...],
-    table: StoredFlowTable | None,
+    table: StoredFlowTable | AggregationTable | None,
     settings: Settings,
     on_progress: Progress,
 ) -> Rewound:
@@ -247,9 +248,9 @@ def _undone_ends(points: PointStore, batch: int, now: Planned, ranges: tuple[Ran
 
 
 def _corrections(
-    table: StoredFlowTable, versions: Sequence[PastVersion], rewrite: QueryRewrite, admin: Admin
+    table: StoredFlowTable | AggregationTable, versions: Sequence[PastVersion], rewrite: QueryRewrite, admin: Admin
 ) -> list[Correction]:
-    """The records that take a flow's result table back to the stages' `versions`.
+    """The records that take a SQL query's result table back to the stages' `versions`.
 
     The query's tasks must be fenced, so that the stores and the topic no longer change.
     """
@@ -257,6 +258,8 @@ def _corrections(
     partitions = _partitions(topic, admin)
     if not partitions:
         raise Unavailable("result topic does not exist", topic=topic, hint="create it again, and reset the query")
+    if isinstance(table, AggregationTable):
+        return table.corrections(rewrite, admin, partitions)
     if table.window is not None:
         reader, begins = Reader(admin.config), admin.begins(topic, partitions=partitions)
         chunks = (chunk for number, begin in begins.items() for chunk in reader.read(topic, number, start=begin))

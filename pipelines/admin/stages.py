@@ -174,6 +174,10 @@ class QueryRewrite:
                     hint="stop the pipeline and try again",
                 )
 
+    def entries(self, stage: int, task: int) -> Iterator[Entry]:
+        """The committed entries of a task of the stage at this index. Call `own` first."""
+        return self._rewrites[stage].entries(task)
+
     def stores(self, stage: int) -> list[Stores]:
         """The committed named stores of each task of the stage at this index. Call `own` first."""
         rewrite = self._rewrites[stage]

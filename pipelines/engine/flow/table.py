@@ -86,7 +86,7 @@ class StoredFlowTable:
         assert isinstance(operator, FlowOperator)
         self._step = operator.step
         self._program = replace(program, branches=(), steps=tuple(steps))
-        self._executor = _Executor(self._program, 1, stage.output.topic, spark)
+        self._executor = ResultExecutor(self._program, 1, stage.output.topic, spark)
 
     @cached_property
     def is_repeatable(self) -> bool:
@@ -192,7 +192,7 @@ def _copied(expression: str) -> str:
     return name
 
 
-class _Executor(LocalExecutor):
+class ResultExecutor(LocalExecutor):
     """Runs the steps after a stage's operator on given rows, over empty state."""
 
     def staged(self, rows: pa.RecordBatch, batch: Batch) -> list[pa.RecordBatch]:
