@@ -7,10 +7,14 @@ from confluent_kafka import Producer
 
 from pipelines.admin.rewind_backfills import backfills_since
 from pipelines.admin.rewind_input import TopicInput
+from pipelines.admin.rewind_offsets import QueryInputs
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import Registry
+from pipelines.plan.stage import SCRIPT, Stage, StageInput, StageOutput
+from pipelines.plan.subscriptions import Subscriptions
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
+from statestore.log.batch_log import Planned, Range
 from statestore.runtime.clock import now_ms
 from tests.support.waiting import await_
 
@@ -39,6 +43,19 @@ def test_rows_are_removed_only_if_their_records_will_last(settings, unique, conf
         topic.require({1: first_safe - 1}, removes_rows=True)
     with pytest.raises(InvalidInput, match="truncated"):
         topic.require({1: 3}, removes_rows=False)
+
+
+def test_offsets_stay_with_their_topics_when_one_is_removed_and_others_are_added(settings, unique):
+    admin, names = Admin(settings.kafka_config()), [f"{unique}_{each}" for each in ("removed", "added", "unread")]
+    topics = admin.create_all({name: (1, {}) for name in names})
+    removed, added = (topics[name] for name in names[:2])
+    definition = Subscriptions(names, [[1, 2]], {0: (0, removed.topic_id)}, has_changed=True).to_definition()
+    stage = Stage("q", "q", SCRIPT, definition, tuple(map(StageInput, names)), StageOutput("out"), 1)
+    inputs = QueryInputs(stage, Planned(9, "", (Range(added.name, added.topic_id, 0, 3, 3, 1),)), admin)
+    assert [(removed.name, 0, 5), (added.name, 1, 0)] == [(r.topic, r.input, r.end) for r in inputs.ranges({"0": 5})]
+    inputs.require_records({"0": 5}, 1)
+    with pytest.raises(InvalidInput, match=f"no longer reads a source topic.*{removed.name}"):
+        inputs.require_records({"0": 5}, 1, removes_rows=True)
 
 
 def test_the_backfills_to_run_again_are_those_that_may_have_changed_the_querys_own_results(settings):
