@@ -35,6 +35,7 @@ from ops.dagster.replacing import replace_pipeline
 from ops.dagster.rescaling import rescale_pipeline
 from ops.dagster.resetting import RESET_JOBS
 from ops.dagster.snapshots import observe_snapshots, snapshot_assets
+from ops.dagster.undoing import revert_pipeline, rewind_pipeline
 from ops.dagster.verification import verify_pipeline
 from ops.machine.environment import settings_now
 from pipelines.config.settings import FILE, Settings
@@ -49,6 +50,8 @@ ALL_JOBS = [
     apply_project,
     replace_pipeline,
     rescale_pipeline,
+    revert_pipeline,
+    rewind_pipeline,
     old_runs.delete_old_runs,
     scheduled_backfill,
 ]

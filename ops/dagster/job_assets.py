@@ -5,18 +5,17 @@ job with the configuration filled in. That needs no job per pipeline, which keep
 """
 
 # No `from __future__ import annotations`: Dagster needs evaluated annotations to find the context and config.
-import json
 from collections.abc import Iterator, Sequence
-from urllib.parse import quote
 
 import dagster as dg
 from pydantic import Field
 
-from ops.dagster import markdown, status
+from ops.dagster import status
 from ops.dagster.catalogue import program_metadata
 from ops.dagster.deployed import Deployed, current, deployed
 from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.jobs import RECOVER_OP, START_TIMEOUT, STOP_OP, start_driver
+from ops.dagster.links import REWIND_JOB, REWIND_OP, launchpad_link, revisions_entry
 from ops.dagster.maintenance import SNAPSHOT_OP, snapshot_pipelines
 from ops.dagster.replacing import REPLACE_OP, replace_pipeline
 from ops.dagster.rescaling import RESCALE_OP, rescale_pipeline
@@ -77,13 +76,6 @@ def job_assets(pipelines: Sequence[Deployed]) -> list[dg.AssetsDefinition]:
     return [start_pipelines]
 
 
-def launchpad_link(job: str, op: str, config: dict[str, object]) -> str:
-    """The path of a job's launchpad with the op's configuration filled in. Dagster finds the code location itself."""
-    fields = "".join(f"      {name}: {json.dumps(value)}\n" for name, value in config.items())
-    document = f"ops:\n  {op}:\n    config:\n{fields}"
-    return f"/guess/{job}/playground/setup?config={quote(document, safe='')}"
-
-
 def _spec(pipeline: Deployed) -> dg.AssetSpec:
     one: dict[str, object] = {"pipeline": pipeline.name}
     stop = launchpad_link(STOP_JOB, STOP_OP, one)
@@ -94,6 +86,7 @@ def _spec(pipeline: Deployed) -> dg.AssetSpec:
     replace = launchpad_link(replace_pipeline.name, REPLACE_OP, one)
     tasks = max((stage.tasks for stage in pipeline.stages if not stage.stateless), default=1)
     rescale = launchpad_link(rescale_pipeline.name, RESCALE_OP, {**one, "tasks": tasks, "dry_run": False})
+    rewind = launchpad_link(REWIND_JOB, REWIND_OP, {**one, "at": ""})
     operations = {
         "stop": f"[Stop]({stop}) it after the current batch.",
         "recover": f"[Recover]({recover}) it: replace a failed driver and restore its stores.",
@@ -101,8 +94,8 @@ def _spec(pipeline: Deployed) -> dg.AssetSpec:
         "verify": f"[Verify]({verify}) its stores against what was committed.",
         "rescale": f"[Rescale]({rescale}) it: enter another number of `tasks`.",
         "replace": f"[Replace]({replace}) its code by the project's, or [Preview]({preview}) what that would do.",
+        "rewind": f"[Rewind]({rewind}) it: enter a time as `at`. A preview comes first.",
     }
-    revisions = [(each.number, each.time_text, each.summary) for each in reversed(pipeline.revisions)]
     return dg.AssetSpec(
         pipeline.outline.keys.job,
         # The catalog shows a description as plain text, and on the asset's page it would push the status down.
@@ -114,7 +107,7 @@ def _spec(pipeline: Deployed) -> dg.AssetSpec:
             **{label: dg.MetadataValue.md(text) for label, text in operations.items()},
             "code": program_metadata(pipeline.outline.program),
             status.REVISION: pipeline.revision,
-            "revisions": dg.MetadataValue.md(markdown.table(("revision", "deployed at", "code"), revisions)),
+            status.REVISIONS: revisions_entry(pipeline),
             "deployed at": dg.MetadataValue.timestamp(pipeline.deployed_at),
         },
     )

@@ -28,12 +28,16 @@ from ops.dagster.reported import (
 )
 from ops.dagster.versions import batch_materializations
 from ops.machine.environment import settings_now
+from ops.observability.reaches import Reaches
 from ops.observability.verdict import NEVER_STARTED, Verdict, verdicts
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry
 
 # Between one and two ticks, so that lag is reported by every second one.
 LAG_EVERY_S = 6.0
+# A rewind's reach comes with the next event, or by itself after this long.
+REACH_EVERY_S = 60.0
+_REACHES = Reaches()
 
 
 @dg.sensor(
@@ -61,6 +65,7 @@ def tick(
     with opened(settings) as registry:
         pipelines = displayable_pipelines(registry)
         batches = newest_batches(registry, pipelines)
+        reaches = {deployment: reach.text for deployment, reach in _REACHES.get(settings).items()}
         found = judge(settings, registry)
         keys = [pipeline.outline.keys for pipeline in pipelines]
         assets = [key for k in keys for key in (k.job, *k.tables.values(), *k.stores.values())]
@@ -74,7 +79,8 @@ def tick(
             verdict = found[pipeline.name]
             job, letters = pipeline.outline.keys.job, pipeline.outline.keys.dead_letters
             check = checks.get(dg.AssetCheckKey(job, status.CHECK))
-            yield from _job_events(pipeline, verdict, reported[job], check, now)
+            reach = reaches.get((pipeline.name, pipeline.deployed_at), "")
+            yield from _job_events(pipeline, verdict, reach, reported[job], check, now)
             if pipeline.outline.has_stages and verdict.dead_letters is not None:
                 check = checks.get(dg.AssetCheckKey(letters, dead_letters.CHECK))
                 yield from _check_events(letters, dead_letters.check_fields(settings, verdict), check)
@@ -88,15 +94,17 @@ def tick(
 
 
 def _job_events(
-    pipeline: Deployed, verdict: Verdict, last: Reported, check: CheckResult | None, now: float
+    pipeline: Deployed, verdict: Verdict, reach: str, last: Reported, check: CheckResult | None, now: float
 ) -> Iterator[AssetEvent]:
     key = pipeline.outline.keys.job
-    event = materialization(pipeline, key, verdict.state.value, status.job_metadata(pipeline, verdict))
+    event = materialization(pipeline, key, verdict.state.value, status.job_metadata(pipeline, verdict, reach))
     values = {label: entry.value for label, entry in event.metadata.items()}
     differing = {label for label in {*values, *last.values} if values.get(label) != last.values.get(label)}
     changed = bool(differing & {status.STATUS, status.STATE, status.DETAIL, status.ERROR, status.REVISION})
     # The seconds change at every tick, and their rounded text in `behind` less and less often.
-    lag_is_due = bool(differing - {status.LAG_SECONDS}) and now - last.at >= LAG_EVERY_S
+    # The links always differ with the component, which renames their jobs.
+    lag_is_due = bool(differing - {status.LAG_SECONDS, status.UNDO, status.REACH}) and now - last.at >= LAG_EVERY_S
+    changed |= status.REACH in differing and now - last.at >= REACH_EVERY_S
     # Dagster hides a check without a run that is stored in the same second as a run's materialization.
     after_run = check is not None and check.in_run
     # Dagster's own "Never materialized" is right for a pipeline that never ran.

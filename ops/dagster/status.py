@@ -12,6 +12,7 @@ import dagster as dg
 
 from ops.dagster import markdown
 from ops.dagster.deployed import Deployed
+from ops.dagster.links import revisions_entry, undo_entry
 from ops.dagster.reported_failures import ReportedFailures
 from ops.dagster.runs import PIPELINE_TAG, RECOVER_JOB, UNFINISHED
 from ops.drivers.driver_status import STOPPING, standbys_of, standbys_text
@@ -27,6 +28,7 @@ CHECK = "running"
 ERROR = "error"
 STATUS, STATE, DETAIL, LAG, LAG_SECONDS = "status", "state", "detail", "lag", "lag seconds"
 REVISION, RUNNING_REVISION = "revision", "running revision"
+REVISIONS, UNDO, REACH = "revisions", "undo", "rewind reach"
 ICONS = {Health.FAILING: "🔴", Health.WARNING: "🟡", Health.STOPPED: "⚫", Health.OK: "🟢"}
 # Dagster hides Markdown of 1,000 characters or more behind a link, and escaping may double the length.
 _CAUSE_CHARS_MAX = 300
@@ -53,17 +55,19 @@ def cause_markdown(verdict: Verdict) -> str:
     return markdown.text(cause.replace("`", '"'))
 
 
-def job_metadata(pipeline: Deployed, verdict: Verdict) -> dict[str, Any]:
+def job_metadata(pipeline: Deployed, verdict: Verdict, reach: str = "") -> dict[str, Any]:
     """The metadata of the job asset's materialization. Its first entry is the verdict, with the cause.
 
     `revision` is that of the deployed code, and `running revision` that of the driver, which is older during a
-    replacement.
+    replacement. What names a revision is here, because a deploy does not reload the definitions of a user's Dagster.
     """
     lag, driver = verdict.lag, verdict.driver
     status = f"{ICONS[verdict.health]} **{verdict.headline}.** {cause_markdown(verdict)}"
     metadata = {
         STATUS: dg.MetadataValue.md(status),
         ERROR: _error_block(verdict),
+        UNDO: undo_entry(pipeline),
+        REACH: reach or None,
         "behind": verdict.lag_text,
         "recovery": verdict.recovery or None,
         **{f"query {query.query}": _event_time(query) for query in lag.queries},
@@ -75,6 +79,7 @@ def job_metadata(pipeline: Deployed, verdict: Verdict) -> dict[str, Any]:
         "lag is unknown": lag.error if lag.offsets is None else None,
         REVISION: pipeline.revision,
         RUNNING_REVISION: driver and driver.revision,
+        REVISIONS: revisions_entry(pipeline),
         "pid": driver and str(driver.pid),
         "agent": (driver and driver.agent) or None,
         "standbys": standbys_text(standbys_of(driver)) or None,

@@ -16,6 +16,7 @@ from starlette.responses import HTMLResponse
 
 from infra.stack import Stack
 from ops.machine.environment import settings_now
+from ops.observability.reaches import Reaches
 from ops.observability.report_text import timeline
 from ops.status_page.causes import public_cause, short_cause
 from ops.status_page.history import Window
@@ -95,6 +96,7 @@ class StatusPage:
     def __init__(self, settings: Callable[[], Settings]) -> None:
         self._settings = settings
         self._snapshots = SnapshotTimes()
+        self._reaches = Reaches()
         self._lock = threading.Lock()
         self._read_at = -math.inf
         self._reading: tuple[Window | None, list[PipelineRow], str] = (None, [], "")
@@ -112,7 +114,7 @@ class StatusPage:
         try:
             settings = self._settings()
             with closing(Registry(settings.metastore)) as registry:
-                return *read_rows(settings, registry, self._snapshots), ""
+                return *read_rows(settings, registry, self._snapshots, self._reaches), ""
         except SQLAlchemyError as error:
             log.warning("could not read the pipelines' status", error=str(unavailable(error)))
             return None, [], _DATABASE_DOWN

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from ops.observability.lag import readable_definitions
+from ops.observability.reaches import Reaches
 from ops.observability.top import RATE_S
 from ops.observability.verdict import NEVER_STARTED, Health, Verdict, verdicts
 from ops.status_page.charts import Chart, chart
@@ -15,6 +17,9 @@ from ops.terminal.output import duration, timestamp
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
+
+if TYPE_CHECKING:
+    from ops.undo.reach import Reach
 
 # The lag chart has room for at least this much input, so that the usual lag of a fraction of a second looks small.
 _LAG_SCALE_S = 10.0
@@ -31,6 +36,20 @@ class PipelineRow:
     deployed_at: float = 0.0
     snapshot: str = "unknown"
     job: str | None = None
+    reach: Reach | None = None
+
+    @property
+    def reach_text(self) -> str:
+        """How far back a rewind would be accepted, in a few words; empty until that has been read."""
+        if self.reach is None:
+            return ""
+        if self.reach.earliest_ms is None:
+            return "no rewind" if self.reach.is_known else "rewind unknown"
+        seconds = max(0.0, self.window.end - self.reach.earliest_ms / 1000)
+        hours = int(seconds // 3600)
+        if hours >= 48:
+            return f"can rewind {hours // 24} days"
+        return f"can rewind {hours} h" if hours else f"can rewind {duration(seconds)}"
 
     @property
     def silent_s(self) -> float | None:
@@ -71,11 +90,14 @@ class PipelineRow:
         return "?view=events" if has_cause else ""
 
 
-def read_rows(settings: Settings, registry: Registry, snapshots: SnapshotTimes) -> tuple[Window, list[PipelineRow]]:
+def read_rows(
+    settings: Settings, registry: Registry, snapshots: SnapshotTimes, reaches: Reaches
+) -> tuple[Window, list[PipelineRow]]:
     """The charts' time range, and all pipelines, most urgent first."""
     found = verdicts(settings, registry)
     definitions = {row.name: row for row in readable_definitions(registry, found)[0]}
     times = snapshots.get(settings, list(definitions.values()))
+    known_reaches = reaches.get(settings)
     with registry.engine.connect() as connection:
         window = read_window(connection, time.time())
         histories = read_histories(connection, list(definitions.values()), window)
@@ -87,7 +109,8 @@ def read_rows(settings: Settings, registry: Registry, snapshots: SnapshotTimes) 
             job = _job(row)
         except Exception:  # A corrupt definition may raise anything. Its pipeline is listed without a link.
             job = None
-        rows.append(PipelineRow(found[name], window, histories[name], newest, row.deployed_at, snapshot, job))
+        reach = known_reaches.get((name, row.deployed_at))
+        rows.append(PipelineRow(found[name], window, histories[name], newest, row.deployed_at, snapshot, job, reach))
     return window, sorted(rows, key=lambda row: (list(Health).index(row.verdict.health), row.verdict.pipeline))
 
 

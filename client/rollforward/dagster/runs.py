@@ -137,7 +137,7 @@ def _execute(
         elif "tags" in line:
             tag_run(context, line["tags"])
         elif "output" in line and "job" in request:
-            context.add_output_metadata(dg.deserialize_value(line["output"]))
+            context.add_output_metadata(service.output(line["output"]))
         elif "failure" in line:
             raise dg.Failure(line["failure"], dg.deserialize_value(line["metadata"]), allow_retries=False)
         elif "success" in line:

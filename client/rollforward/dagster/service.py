@@ -50,6 +50,10 @@ class Service:
         """A check of the project, as the service names it."""
         return {"asset": self.path(key.asset_key), "name": key.name}
 
+    def output(self, serialized: str) -> dict[str, Any]:
+        """The metadata of a job's output, with links to the project's jobs and assets."""
+        return self._links.in_metadata(dg.deserialize_value(serialized))
+
     def event(self, serialized: str) -> AssetEvent | None:
         """An event of the service under the project's key; None if the loaded definitions lack its asset."""
         event = dg.deserialize_value(serialized)

@@ -255,4 +255,5 @@ def test_each_link_of_a_job_asset_holds_a_complete_configuration(world, name):
         "Rescale": "rescale_pipeline",
         "Replace": "replace_pipeline",
         "Preview": "replace_pipeline",
+        "Rewind": "rewind_pipeline",
     }

@@ -15,10 +15,11 @@ from fastapi.testclient import TestClient
 from ops.dagster.deployed import deployed
 from ops.drivers.restarts import Restarts
 from ops.machine.environment import settings_now
+from ops.observability import background
 from ops.observability.lag import PipelineLag, QueryLag
 from ops.observability.verdict import Health, Verdict
 from ops.routes.page_routes import page_routes
-from ops.status_page import history, page, snapshot_times
+from ops.status_page import history, page
 from ops.status_page.causes import short_cause
 from ops.status_page.charts import chart
 from ops.status_page.history import History, Window, read_histories, read_window
@@ -225,7 +226,7 @@ def test_numbers_are_compact(number, text):
 
 
 def test_the_snapshot_is_the_newest_of_any_task(world, monkeypatch):
-    monkeypatch.setattr(snapshot_times, "_WAIT_S", None)
+    monkeypatch.setattr(background, "_WAIT_S", None)
     world.deploy("sales")
     assert "none none" in shown().text
     [stage] = deployed_stages(world.registry.pipeline("sales"))
@@ -248,7 +249,7 @@ def test_storage_that_hangs_is_listed_once_and_does_not_block_the_page(world, mo
         raise Unavailable("no answer")
 
     monkeypatch.setattr("statestore.objects.local.LocalObjects.list", hang)
-    monkeypatch.setattr(snapshot_times, "_WAIT_S", 0)
+    monkeypatch.setattr(background, "_WAIT_S", 0)
     monkeypatch.setattr(page, "REUSE_S", 0)
     world.deploy("sales")
     status_page = page.StatusPage(settings_now)

@@ -1,0 +1,187 @@
+"""The jobs that rewind a pipeline and revert its code.
+
+A run is a preview unless `confirm` repeats the pipeline's name. The preview's plan links to the run that carries it out.
+"""
+
+# No `from __future__ import annotations`: Dagster needs evaluated annotations to find the config.
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Any
+
+import dagster as dg
+from pydantic import Field
+
+from ops.dagster import markdown
+from ops.dagster.deployed import current
+from ops.dagster.failure import as_dagster_failure
+from ops.dagster.links import REVERT_JOB, REVERT_OP, REWIND_JOB, REWIND_OP, launchpad_link
+from ops.dagster.project import reload_location
+from ops.dagster.run_launcher import require_lasting_machine
+from ops.dagster.runs import progress_log, tag_run
+from ops.machine.environment import settings_now
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from statestore.errors import InvalidInput
+
+# The time of a rewind grows with the state.
+_TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": "86400"}
+_AN_EXAMPLE = '"2026-03-01 14:00"'
+
+
+class ConfirmedConfig(dg.Config):
+    """Options of a job that shows a preview until it is confirmed."""
+
+    pipeline: str = Field(description="Name of a deployed pipeline.")
+    confirm: str = Field(default="", description="Repeat the pipeline's name to go ahead. Empty for a preview.")
+    previewed_revision: int = Field(default=0, description="Fail if the pipeline no longer has this revision.")
+
+
+class RevertConfig(ConfirmedConfig):
+    """Options of the job that reverts a pipeline's code."""
+
+    to: int = Field(default=0, description="A revision that the job asset lists. 0 for the previous one.")
+    keep_undelivered: bool = Field(
+        default=False, description="Go ahead even if a script cannot compute its undelivered rows again."
+    )
+
+
+class RewindConfig(ConfirmedConfig):
+    """Options of the job that rewinds a pipeline. Without a time or a revision, it finishes an interrupted rewind."""
+
+    at: str = Field(
+        default="", description=f"The time to go back to, as in {_AN_EXAMPLE}. UTC, unless it has an offset."
+    )
+    before_revision: int = Field(default=0, description="Go back to the deploy of this revision, instead of a time.")
+    revert: bool = Field(default=False, description="Also deploy the code from before `before_revision`.")
+    allow_repeats: bool = Field(default=False, description="Accept sinks that get the later rows twice.")
+
+
+@dg.op(name=REVERT_OP, description="Gives a pipeline an earlier revision's code, and keeps its offsets and state.")
+def revert_op(context: dg.OpExecutionContext, config: RevertConfig) -> dict[str, Any]:
+    """Revert the pipeline, or preview that. A revert that would be rejected fails the preview too."""
+    # Loading the definitions must not load Kafka's library.
+    from ops.undo.revert import plan_revert, revert
+
+    name, settings = config.pipeline, settings_now()
+    with as_dagster_failure(), current(settings) as registry:
+        row = _pipeline(registry, config)
+        plan = plan_revert(settings, registry, name, to=config.to or None, keeps_undelivered=config.keep_undelivered)
+        if not config.confirm:
+            link = launchpad_link(REVERT_JOB, REVERT_OP, _confirmed(config, row, to=plan.target.number))
+            _report_preview(context, plan.lines(), f"[Confirm the revert]({link})")
+            return plan.to_json()
+        with _changing(context, settings, registry, row):
+            revision = revert(settings, registry, plan, progress_log(context)).revision
+    _report(context, "unchanged" if revision == row.revision else "reverted", plan.lines())
+    return {**plan.to_json(), "revision": revision}
+
+
+@dg.op(name=REWIND_OP, description="Takes a pipeline's state, offsets and tables back to a restore point.")
+def rewind_op(context: dg.OpExecutionContext, config: RewindConfig) -> dict[str, Any]:
+    """Rewind the pipeline, or preview that. A rewind that would be rejected fails the preview too."""
+    from ops.undo.plan import Request
+    from ops.undo.rewind import preview, rewind
+
+    name, settings, on_progress = config.pipeline, settings_now(), progress_log(context)
+    with as_dagster_failure(), current(settings) as registry:
+        row = _pipeline(registry, config)
+        request = Request(_time_ms(config.at), config.before_revision or None, config.revert, config.allow_repeats)
+        if not request.has_target and row.rewind is None:
+            raise InvalidInput("the rewind has no target", hint=f"set `at`, as in {_AN_EXAMPLE}, or `before_revision`")
+        if not config.confirm:
+            plan = preview(settings, registry, name, request, on_progress)
+            link = launchpad_link(REWIND_JOB, REWIND_OP, _confirmed(config, row, allow_repeats=bool(plan.repeats)))
+            twice = f", and write the later rows of {markdown.text(', '.join(plan.repeats))} twice"
+            _report_preview(context, plan.lines(), f"[Confirm the rewind{twice if plan.repeats else ''}]({link})")
+            return plan.to_json()
+        with _changing(context, settings, registry, row):
+            done = rewind(settings, registry, name, request, on_progress)
+    _report(context, "rewound", [*done.plan.lines(), *done.lines()])
+    return done.to_json()
+
+
+def _pipeline(registry: Registry, config: ConfirmedConfig) -> PipelineDefinition:
+    """The run's pipeline. Raises `InvalidInput` if the run has a confirmation that does not fit it."""
+    row = registry.pipeline(config.pipeline)
+    if config.confirm not in ("", row.name):
+        raise InvalidInput("confirm is not the pipeline's name", pipeline=row.name, hint="leave it empty for a preview")
+    # An unfinished rewind may have made the new revision itself.
+    if config.previewed_revision not in (0, row.revision) and row.rewind is None:
+        raise InvalidInput(
+            "the pipeline has changed since the preview",
+            previewed_revision=config.previewed_revision,
+            revision=row.revision,
+            hint="see its job asset, and make a new preview",
+        )
+    return row
+
+
+def _time_ms(text: str) -> int | None:
+    """Unlike the command, this takes no relative time, which would move between the preview and its confirmation."""
+    if not text:
+        return None
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        raise InvalidInput("`at` is not a time", at=text[:80], hint=f"write it as in {_AN_EXAMPLE}") from None
+    return int(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1000)
+
+
+def _confirmed(config: ConfirmedConfig, row: PipelineDefinition, **planned: object) -> dict[str, object]:
+    """The configuration that carries out what a preview has shown."""
+    fields = {**config.model_dump(), **planned, "confirm": row.name, "previewed_revision": row.revision}
+    return {name: value for name, value in fields.items() if value}
+
+
+@contextmanager
+def _changing(
+    context: dg.OpExecutionContext, settings: Settings, registry: Registry, row: PipelineDefinition
+) -> Iterator[None]:
+    """Keep the sensors away from the pipeline, and afterwards show any new revision."""
+    if row.is_wanted:
+        require_lasting_machine(context.instance)
+    tag_run(context, row.name)
+    try:
+        yield
+    finally:
+        # The code is deployed even if a later step has failed.
+        if (revision := registry.pipeline(row.name).revision) != row.revision:
+            context.log.info(f"Revision {revision} of {row.name} is deployed")
+            reload_location(context, settings)
+
+
+def _report_preview(context: dg.OpExecutionContext, lines: Sequence[str], link: str) -> None:
+    _report(context, "preview", lines, f"Nothing has changed yet. **{link}**")
+    context.log.warning(
+        "This is a preview, and nothing was changed. To go ahead, open `plan` below and follow its link."
+    )
+
+
+def _report(context: dg.OpExecutionContext, result: str, lines: Sequence[str], footer: str = "") -> None:
+    """Log the plan, and attach it as Markdown. Its indented lines become list items."""
+    context.log.info("\n".join(lines))
+    blocks = [markdown.bullets([line]) if line.startswith(" ") else markdown.text(line) for line in lines]
+    context.add_output_metadata({"result": result, "plan": dg.MetadataValue.md("\n\n".join([*blocks, footer]))})
+
+
+@dg.job(
+    name=REVERT_JOB,
+    executor_def=dg.in_process_executor,
+    tags=_TAGS,
+    description="Gives a pipeline its earlier code, like `rollforward revert`. Without `confirm`, it shows a preview.",
+)
+def revert_pipeline() -> None:
+    """The Dagster job that reverts one pipeline's code."""
+    revert_op()
+
+
+@dg.job(
+    name=REWIND_JOB,
+    executor_def=dg.in_process_executor,
+    tags=_TAGS,
+    description="Takes a pipeline back in time, like `rollforward rewind`. Without `confirm`, it shows a preview.",
+)
+def rewind_pipeline() -> None:
+    """The Dagster job that rewinds one pipeline."""
+    rewind_op()
