@@ -296,7 +296,7 @@ def _rewinding(row: PipelineDefinition, cause: str, kafka: str) -> _Outcome:
     if row.rewind is None:
         return None
     is_stuck = row.rewind["has_failed"] or time.time() - row.rewind["began_at"] > REWINDING_S_MAX
-    return Health.FAILING if is_stuck else Health.WARNING, "Rewind unfinished", f"{cause} {kafka}"
+    return Health.FAILING if is_stuck else Health.WARNING, "In an unfinished rewind", f"{cause} {kafka}"
 
 
 def _not_wanted(seen: PipelineStatus, state: str, cause: str, kafka: str) -> _Outcome:

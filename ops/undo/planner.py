@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Collection, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from ops.actions.replace import current_body
 from ops.actions.script_process import ScriptProcess
@@ -11,7 +12,6 @@ from ops.machine.environment import Progress
 from ops.terminal.output import timestamp
 from ops.undo.plan import Request, RewindPlan
 from ops.undo.queries import RewindableQuery, queries_of
-from ops.undo.revert import RevertPlan
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
@@ -19,6 +19,10 @@ from pipelines.metastore.replacement import retired_stages
 from statestore.errors import InvalidInput
 from statestore.runtime.clock import now_ms
 from statestore.snapshots.points import PointEntry
+
+if TYPE_CHECKING:
+    # It loads Spark, which the status page does without.
+    from ops.undo.revert import RevertPlan
 
 # The caller's clock may be ahead of this machine's.
 _SKEW_MS = 60_000

@@ -35,5 +35,5 @@ def require_held(settings, registry, name):
     with pytest.raises(InvalidInput, match="rewind of the pipeline is unfinished"):
         control.start(settings, registry, name)
     verdict = verdicts(settings, registry, [name])[name]
-    assert "Rewind unfinished" == verdict.headline
+    assert "In an unfinished rewind" == verdict.headline
     assert f"`rollforward rewind {name}`" in verdict.cause

@@ -29,6 +29,7 @@ from statestore.runtime.clock import now_ms
 from tests.support.agent import AgentWorld
 from tests.support.rewinding import at_point, killed_at, require_held
 from tests.support.scripts import ScriptWorld
+from tests.support.waiting import await_
 
 SQL = """
 CREATE STREAM sales (shop STRING, amount BIGINT) WITH (kafka_topic='{topic}', value_format='json');
@@ -66,8 +67,9 @@ class Shop(ScriptWorld):
         self.run_until_end()
         self.deploy_sql(BUG)
         self.sell(5, 6, 7)
-        self.run_until_end()
-        assert 15 == self.total()
+        control.start(*self.target)
+        await_("the bug", lambda: (self.total(), len(self.records(f"{self.name}-copied"))) == (15, 7))
+        control.stop(*self.target)
 
     def begin(self, request_id="first"):
         attempt = Attempt(self.settings, self.registry, self.row, request_id)

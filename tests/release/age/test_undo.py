@@ -75,7 +75,7 @@ class Job(ScriptWorld):
 
     def await_(self, what, found):
         log = control.driver_log(self.settings, self.name)
-        await_(what, found, every_s=1, tail=lambda: log.read_text()[-4000:])
+        await_(what, found, 300, every_s=1, tail=lambda: log.read_text()[-4000:])
 
     def sums(self):
         return {each.key.decode(): int(each.value) for each in self.records(f"{self.name}-sums")}
@@ -125,12 +125,12 @@ def test_a_running_sum_and_a_delta_table_return_to_before_a_revision(settings, u
         job.command(*undo, code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points))
         assert 4 == len(job.table("rows"))
         assert "rewind of the pipeline is unfinished" in job.command("start", unique, code=1).stderr
-        print(job.command("status", unique).stdout)
+        assert "is in an unfinished rewind" in job.command("status", unique).stdout
         print(job.command(*undo).stdout)
         job.send("8")
         await_total(36)
         assert list(range(1, 9)) == [n for _, n in job.table("rows")]
-        print(job.command("snapshots", "list", unique).stdout)
+        assert "A rewind reaches back to" in job.command("snapshots", "list", unique).stdout
 
 
 class Sales(Job):
@@ -175,7 +175,13 @@ class Sales(Job):
         parsed = rows_of(map(pq.read_table, listed_files(self.folder / "parsed")))
         return {"sums": self.sums(), "firsts": self.table("firsts"), "parsed": parsed, "newest": self.table("newest")}
 
-    def run_day(self, day, bad_days):
+    def run_days(self, days, bad_days):
+        control.start(*self.target)
+        for day in days:
+            self._run_day(day, bad_days)
+        control.stop(*self.target)
+
+    def _run_day(self, day, bad_days):
         """Wait for the day's rows, and for a restore point after them."""
         self.send_day(day)
         self.await_(f"day {day}", lambda: self.written() == self.expected(bad_days))
@@ -192,12 +198,10 @@ def test_four_year_old_queries_lose_a_bug_despite_a_kill_at_every_step(tmp_path,
     java = {"java_home": machine.java_home, "class_archive": machine.class_archive}
     with own_broker(tmp_path / "stack") as stack:
         # A day passes in seconds here.
-        settings = settings_for(tmp_path / "home", stack.broker.address, snapshot_interval_s=2, **java)
+        settings = settings_for(tmp_path / "home", stack.broker.address, snapshot_interval_s=2, tasks=2, **java)
         with closing(Sales(settings, tmp_path / "project")) as job:
             job.deploy_with(1)
-            job.send_day(0)
-            job.run_until_end()
-            assert job.expected() == job.written()
+            job.run_days([0], bad_days=())
             with quick_compiler():
                 make_old(stack, settings, job.registry, job.name)
             write_points(settings, job.row)
@@ -218,10 +222,7 @@ def run_the_bug(job):
     bad_days = (1, 2, 3)
     job.hasten_compaction()
     job.deploy_with(100)
-    control.start(*job.target)
-    for day in bad_days:
-        job.run_day(day, bad_days)
-    control.stop(*job.target)
+    job.run_days(bad_days, bad_days)
     for query in ("sums", "firsts"):
         job.await_compaction(query)
 
@@ -229,7 +230,7 @@ def run_the_bug(job):
 def kill_at_every_step(job, request, points):
     steps = [("rewind.begun", 0), ("rewind.stopped", 0), ("rewind.planned", 0)]
     steps += [("rewind.sink-restored", sink) for sink in range(2)]
-    steps += [("restore.points-undone", 0), ("rewrite.between-stages", 0), ("spark-rewind.moved", 0)]
+    steps += [("rewrite.points-undone", 0), ("rewrite.between-stages", 0), ("spark-rewind.moved", 0)]
     steps += [("rewind.query-restored", query) for query in range(4)]
     for point, passes in steps:
         with killed_at(points, point, passes):
