@@ -30,7 +30,7 @@ records = spark.readStream.format("kafka").load(**kafka, subscribe=topic, starti
 orders = records.select(F.from_json(F.col("value").cast("string"), "at TIMESTAMP, amount LONG").alias("o")).select("o.*")
 valid = orders.where("CONDITION").withWatermark("at", "1 hour")
 totals = valid.groupBy(F.window("at", "1 hour")).agg(F.sum("amount").alias("total"))
-rows = totals.selectExpr("string(long(window.start)) AS key", "string(total) AS value")
+rows = totals.selectExpr("string(bigint(window.start)) AS key", "string(total) AS value")
 rows.writeStream.format("kafka").outputMode("update").start(**kafka, topic=topic + "-totals", queryName="hourly")
 spark.streams.awaitAnyTermination()
 """
