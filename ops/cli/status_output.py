@@ -133,5 +133,5 @@ def _notes(pipeline: PipelineDetails) -> Iterator[str]:
         if verdict.lag.late_records:
             yield f"List the late rows and their backfill with: rollforward dead-letters {name} --late"
     for change in (pipeline.pending_change, pipeline.suggested_rescale):
-        if change is not None and change.text not in verdict.cause:
+        if change is not None and not (verdict.health in _URGENT and change.text in verdict.cause):
             yield change.text

@@ -74,8 +74,12 @@ class Job(ScriptWorld):
         self.deploy("--replace", *LAUNCH_LINE, *self._flags)
 
     def await_(self, what, found):
+        def is_found():
+            assert not (failure := control.status(self.registry, self.name).needs_recovery), failure
+            return found()
+
         log = control.driver_log(self.settings, self.name)
-        await_(what, found, 300, every_s=1, tail=lambda: log.read_text()[-4000:])
+        await_(what, is_found, 300, every_s=1, tail=lambda: log.read_text()[-4000:])
 
     def sums(self):
         return {each.key.decode(): int(each.value) for each in self.records(f"{self.name}-sums")}
