@@ -220,7 +220,9 @@ class SinkLog:
 
     def _write(self, name: str, content: bytes) -> None:
         """Create a file so that it appears complete or not at all."""
-        stream = open_log(self._session, self._folder).fileManager().createAtomic(self._folder.path(name), True)
+        manager, path = open_log(self._session, self._folder).fileManager(), self._folder.path(name)
+        manager.mkdirs(path.getParent())
+        stream = manager.createAtomic(path, True)
         try:
             stream.write(content)
         except BaseException:
