@@ -80,7 +80,7 @@ Idempotent = Annotated[
     list[str] | None,
     typer.Option(
         metavar="QUERY[=KEY,...]",
-        help="Declare that the query's foreachBatch function upserts, so that backfills call it. "
+        help="Declare that the query's foreachBatch function upserts, so that backfills and rewinds call it again. "
         "With the columns of its key, it gets only each key's last row.",
     ),
 ]

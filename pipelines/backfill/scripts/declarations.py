@@ -73,10 +73,12 @@ def require_declared(script: Script, queries: Sequence[QueryRecord]) -> list[str
     _require_distinct(destinations, queries)
     plans = {query.name: query.backfill for query in queries}
     keys = by_query(upsert_keys(script.idempotent), queries)
+    # A query that streams from a table has no backfills, but its rewind needs the declaration.
+    for_rewinds = {query.name for query in queries if query.tables and query.sink.startswith("foreachBatch")}
     for name in plans.keys() & keys.keys():
         if name in destinations:
             raise InvalidInput("a query takes --idempotent or --backfill-into, not both", query=name)
-        if plans[name]["method"] != FUNCTION:
+        if plans[name]["method"] != FUNCTION and name not in for_rewinds:
             raise _rejected("--idempotent", name, plans[name]["reason"] or "it is corrected in place without that")
     for name in plans.keys() & destinations.keys():
         if not plans[name].get("destination"):
@@ -90,6 +92,8 @@ def require_declared(script: Script, queries: Sequence[QueryRecord]) -> list[str
 
 
 def _what_is_sent(query: str, plan: Mapping[str, Any]) -> str:
+    if plan["method"] != FUNCTION:
+        return f"{query} cannot be backfilled, so --idempotent only lets a rewind send its function old rows again"
     if key := ", ".join(plan.get("key", ())):
         return f"a backfill of {query} sends its function only the last row of each key ({key}), and no earlier rows"
     if plan.get("sends_groups"):

@@ -71,7 +71,8 @@ class Job(ScriptWorld):
 
     def deploy_with(self, factor):
         self.write("job.py", self._code.replace("FACTOR = 1", f"FACTOR = {factor}"))
-        self.deploy("--replace", *LAUNCH_LINE, *self._flags)
+        words = ("deploy", "-p", self.name, "--replace", *LAUNCH_LINE, *self._flags, "job.py")
+        self.command(*words, cwd=self.folder, **self.variables)
 
     def await_(self, what, found):
         def is_found():
