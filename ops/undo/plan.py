@@ -13,7 +13,9 @@ from pipelines.metastore.registry import PipelineDefinition
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import RestorePoint
 
-_DIFFERENCES = "The replay can differ from the first pass in late rows, the current time and static tables."
+_DIFFERENCES = (
+    "The replay can differ from the first pass in batch boundaries, late rows, the current time and static tables."
+)
 
 
 @dataclass(frozen=True)
@@ -106,6 +108,7 @@ class RewindPlan:
 
     reverts_to: the revision whose code it deploys; None if it keeps the deployed code.
     notes: sentences about the code, and about queries that are left as they are.
+    removed: for each query whose sink has been restored so far, how to read the rows that were taken out.
     """
 
     id: str
@@ -114,6 +117,12 @@ class RewindPlan:
     queries: tuple[QueryPlan, ...]
     reverts_to: int | None = None
     notes: tuple[str, ...] = ()
+    removed: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def pending_removals(self) -> list[QueryPlan]:
+        """The queries whose sinks have yet to be restored."""
+        return [each for each in self.queries if each.sink.removes_rows and each.query not in self.removed]
 
     @property
     def repeats(self) -> list[str]:
@@ -156,6 +165,7 @@ class RewindPlan:
             "queries": [each.to_json() for each in self.queries],
             "repeats": self.repeats,
             "reverts_to": self.reverts_to,
+            "removed": dict(self.removed),
             "notes": list(self.notes),
         }
 
@@ -168,29 +178,27 @@ class RewindPlan:
             tuple(map(QueryPlan.from_json, stored["queries"])),
             stored["reverts_to"],
             tuple(stored["notes"]),
+            stored["removed"],
         )
 
 
 @dataclass(frozen=True)
 class RewindResult:
-    """A finished rewind. `removed` says, by query, how to read the rows that it has taken out of the sink.
-
-    `pid` is the new driver's; None if the pipeline stays stopped.
-    """
+    """A finished rewind. `pid` is the new driver's; None if the pipeline stays stopped."""
 
     plan: RewindPlan
-    removed: Mapping[str, str] = field(default_factory=dict)
     pid: int | None = None
 
     def lines(self) -> list[str]:
         """The outcome in sentences."""
         name = self.plan.pipeline
         state = f"Next: rollforward start {name}" if self.pid is None else f"It is running again (driver {self.pid})."
-        return [*(f"Query {query}: {text}." for query, text in self.removed.items()), f"Rewound {name}. {state}"]
+        removed = (f"Query {query}: {text}." for query, text in self.plan.removed.items())
+        return [*removed, f"Rewound {name}. {state}"]
 
     def to_json(self) -> dict[str, Any]:
-        return {**self.plan.to_json(), "removed": dict(self.removed), "pid": self.pid}
+        return {**self.plan.to_json(), "pid": self.pid}
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> RewindResult:
-        return cls(RewindPlan.from_json(stored), stored["removed"], stored["pid"])
+        return cls(RewindPlan.from_json(stored), stored["pid"])

@@ -67,7 +67,10 @@ class RewindableQuery:
 
     def check(self, point: RestorePoint, script: ScriptProcess) -> QueryPlan:
         """What a rewind to the point would do. Raises the reason if it is not possible."""
-        sink = self._sink_plan(point, script)
+        return self.check_replay(point, self._sink_plan(point, script), script)
+
+    def check_replay(self, point: RestorePoint, sink: SinkPlan, script: ScriptProcess) -> QueryPlan:
+        """The part of `check` that is about the input and the state."""
         restore = self.restore(removes_rows=sink.removes_rows)
         found = restore.check(point) if isinstance(restore, QueryRestore) else restore.check(point, script.call)
         return QueryPlan(point, sink, found.offsets_again, found.backfills, found.notes)

@@ -22,12 +22,14 @@ from statestore.snapshots.points import PointEntry
 class Reach:
     """The earliest time that a rewind accepts; None if it accepts none, or if that is not known.
 
-    `reason` says why there is none, or why older restore points are rejected.
+    `reason` says why there is none, or why older restore points are rejected. With `has_tables`, the rewind also
+    depends on tables or folders, which have not been read.
     """
 
     earliest_ms: int | None
     reason: str = ""
     is_known: bool = True
+    has_tables: bool = False
 
     @property
     def text(self) -> str:
@@ -37,7 +39,8 @@ class Reach:
         if self.earliest_ms is None:
             return f"A rewind is not possible: {self.reason}."
         limit = f" Older restore points are rejected: {self.reason}." if self.reason else ""
-        return f"A rewind reaches back to {time_after(self.earliest_ms)}.{limit}"
+        tables = " Tables are not checked here for other writers or VACUUM; a dry run does that." * self.has_tables
+        return f"A rewind reaches back to {time_after(self.earliest_ms)}.{limit}{tables}"
 
     def to_json(self) -> dict[str, Any]:
         return {"earliest_ms": self.earliest_ms, "reason": self.reason or None, "text": self.text}
@@ -57,7 +60,9 @@ def reach_of(settings: Settings, registry: Registry, row: PipelineDefinition) ->
         return Reach(None, "the pipeline has not run yet")
     # A query that can go back to its start does not limit the others.
     limits = [(point.at_ms, reason) for point, reason in oldest if point.batch >= 0 or reason]
-    return Reach(*max(limits)) if limits else Reach(min(point.at_ms for point, _ in oldest))
+    earliest_ms, reason = max(limits, default=(min(point.at_ms for point, _ in oldest), ""))
+    records = () if row.script is None else Script.from_json(row.script).queries
+    return Reach(earliest_ms, reason, has_tables=any(each.tables or each.outputs for each in records))
 
 
 def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:

@@ -8,7 +8,8 @@
     6 restore  each sink, and then each query's state and offsets
     7 end      release the pipeline, and start it if it was running
 
-A rewind that finds a stored plan repeats the steps from 5 on, all of which are idempotent.
+A rewind that finds a stored plan repeats the steps from 5 on, all of which are idempotent. It may come days later, so
+it first checks again that the rows which it has yet to remove can be computed again.
 """
 
 from __future__ import annotations
@@ -108,18 +109,20 @@ def restore_here(
                 if plan is None:
                     plan = checked()
                     attempt.store(plan)
+                else:
+                    _require_replayable(settings, registry, plan, script)
                 reach("rewind.planned")
                 if revert is not None:
                     store_revert(settings, registry, revert)
                     reach("rewind.reverted")
-                removed = _restore(settings, registry, plan, attempt, script, on_progress)
+                plan = _restore(settings, registry, plan, attempt, script, on_progress)
             except (Exception, KeyboardInterrupt):
                 attempt.give_up()
                 _resume_after_error(settings, registry, pipeline, on_progress)
                 raise
         attempt.end()
         reach("rewind.ended")
-    return RewindResult(plan, removed)
+    return RewindResult(plan)
 
 
 def abandon(settings: Settings, registry: Registry, pipeline: str) -> bool:
@@ -199,6 +202,15 @@ def _query_names(row: PipelineDefinition) -> set[str]:
     return {each["name"] for each in (row.script or {}).get("queries", ())}
 
 
+def _require_replayable(settings: Settings, registry: Registry, plan: RewindPlan, script: ScriptProcess) -> None:
+    for each in plan.pending_removals:
+        try:
+            queries_of(settings, registry, script.row)[each.query].check_replay(each.point, each.sink, script)
+        except InvalidInput as error:
+            hint = f"remove the cause and repeat the command, or run `rollforward rewind {plan.pipeline} --abandon`"
+            raise InvalidInput(error.message, **error.fields, hint=hint) from error
+
+
 def _restore(
     settings: Settings,
     registry: Registry,
@@ -206,20 +218,20 @@ def _restore(
     attempt: Attempt,
     script: ScriptProcess,
     on_progress: Progress,
-) -> dict[str, str]:
-    """Restore the sinks and the queries. Returns, by query, how to read the removed rows."""
-    removed = {}
-    for each in plan.queries:
-        if each.sink.removes_rows:
-            on_progress(each.query, "removing the later rows from its sink")
-            attempt.require_newest()
-            removed[each.query] = restore_sink(script, each.query, each.point.sink, plan.id)
-            reach("rewind.sink-restored")
+) -> RewindPlan:
+    """Restore the sinks and the queries. Returns the plan with what was removed."""
+    for each in plan.pending_removals:
+        on_progress(each.query, "removing the later rows from its sink")
+        attempt.require_newest()
+        removed = restore_sink(script, each.query, each.point.sink, plan.id)
+        reach("rewind.sink-restored")
+        plan = replace(plan, removed={**plan.removed, each.query: removed})
+        attempt.store(plan)
     for each in plan.queries:
         on_progress(each.query, "restoring its state and offsets")
         queries_of(settings, registry, attempt.require_newest())[each.query].apply(each, script, on_progress)
         reach("rewind.query-restored")
-    return removed
+    return plan
 
 
 def _launch_if_wanted(settings: Settings, registry: Registry, pipeline: str, on_progress: Progress) -> int | None:

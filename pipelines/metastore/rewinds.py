@@ -1,7 +1,7 @@
 """The record of an unfinished rewind, which is stored with the pipeline's desired state, and the statements about it.
 
     begin   stops the pipeline, or takes the rewind over from an earlier attempt
-    plan    stores the plan. Nothing has been changed before this step
+    plan    stores the plan, before the first change and after each restored sink
     fail    notes that the attempt has ended with an error
     end     removes the record, and marks the pipeline as running if it was
 

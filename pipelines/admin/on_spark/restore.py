@@ -35,9 +35,6 @@ _DELTA_NOTE = (
     "Spark replays the table as one backlog, in batches of maxFilesPerTrigger; "
     "do not VACUUM that table until the query has caught up"
 )
-_DIFFERENCES_NOTE = (
-    "the current time, static tables and what depends on batch boundaries can differ from the first pass"
-)
 
 
 class SparkRestore:
@@ -95,7 +92,7 @@ class SparkRestore:
         if position.locations.tables:
             notes.append(_DELTA_NOTE)
         backfills = backfills_since(self._registry, self._row.name, point.query, point.at_ms)
-        return RestoreCheck(_offsets_between(starts, ends), backfills, (*notes, _DIFFERENCES_NOTE))
+        return RestoreCheck(_offsets_between(starts, ends), backfills, tuple(notes))
 
     def apply(self, point: RestorePoint, call: ScriptCall) -> Rewound:
         """Take the stopped query back. Until the query starts, this can be repeated, also after a kill."""

@@ -18,6 +18,7 @@ from ops.undo.queries import queries_of
 from ops.undo.rewind import rewind
 from pipelines.metastore.deploy import deployed_chains, deployed_stages, log_of
 from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE
+from statestore.errors import InvalidInput
 from statestore.failpoints import arm
 from statestore.kafka.producer import TransactionalProducer
 from statestore.runtime.clock import now_ms
@@ -89,6 +90,10 @@ class Job(ScriptWorld):
         exists = any((self.folder / name).glob("_delta_log/*.json"))
         return rows_of([read_delta(self.folder / name)] if exists else [])
 
+    def set_cleanup_policy(self, policy):
+        self.admin.configure(self.name, {"cleanup.policy": policy})
+        await_("the new policy", lambda: self.admin.configs(self.name)["cleanup.policy"] == policy)
+
     def hasten_compaction(self):
         for stage in deployed_stages(self.row):
             for topic in self.admin.describe([stage.batches_topic, stage.changelog_topic]):
@@ -126,16 +131,23 @@ def test_a_running_sum_and_a_delta_table_return_to_before_a_revision(settings, u
         job.await_compaction("sums")
 
         undo = ("rewind", unique, "--before-revision", "2", "--revert", "--yes")
-        arm(points, "rewind.sink-restored")
+        for point in ("rewind.reverted", "rewind.sink-restored"):
+            arm(points, point)
+        job.command(*undo, code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points))
+        job.set_cleanup_policy("compact")
+        with pytest.raises(InvalidInput, match="source topic is compacted"):
+            rewind(*job.target, Request())
+        assert 7 == len(job.table("rows"))
+        job.set_cleanup_policy("delete")
         job.command(*undo, code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points))
         assert 4 == len(job.table("rows"))
         assert "rewind of the pipeline is unfinished" in job.command("start", unique, code=1).stderr
-        assert "is in an unfinished rewind" in job.command("status", unique).stdout
+        require_held(*job.target)
         print(job.command(*undo).stdout)
         job.send("8")
         await_total(36)
         assert list(range(1, 9)) == [n for _, n in job.table("rows")]
-        assert "A rewind reaches back to" in job.command("snapshots", "list", unique).stdout
+        assert "Tables are not checked" in job.command("snapshots", "list", unique).stdout
 
 
 class Sales(Job):
@@ -243,8 +255,9 @@ def kill_at_every_step(job, request, points):
         require_held(*job.target)
     with killed_at(points, "rewind.ended"):
         rewind(*job.target, request)
+    assert {FIRST_DAY_S // DAY_S} == {at // DAY_S for sink in ("firsts", "parsed") for _, at, _ in job.written()[sink]}
     # The user cannot tell that it had finished.
     result = rewind(*job.target, request)
-    print("\n".join((*result.plan.lines(), *result.lines())))
+    assert {0} == {each.offsets_again for each in result.plan.queries}
     effects = {each.query: each.sink.effect for each in result.plan.queries}
     assert {"sums": "resent", "firsts": "removed", "parsed": "removed", "newest": "resent"} == effects
