@@ -68,7 +68,8 @@ class _Changing:
         if version.sink == "function":
             writer = result.writeStream.foreachBatch(callback or self._save)
         elif version.sink == "kafka":
-            if type(self) is ChangingOnSpark:
+            # Spark's sink needs its topic. A replacement creates the next one of the engine's own sink.
+            if type(self) is ChangingOnSpark or version.target != "next":
                 Admin(self.settings.kafka_config()).create(f"{self.name}_{version.target}", partitions=1, settings={})
             writer = result.selectExpr("to_json(struct(*)) AS value").writeStream.format("kafka")
             writer = writer.options(**self._kafka, topic=f"{self.name}_{version.target}")

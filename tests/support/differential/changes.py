@@ -104,7 +104,7 @@ HISTORIES = {
     ),
     "sinks": (
         Version(counts, sink="kafka", mode="update"),
-        change("Change the topic of a Kafka sink", target="two"),
+        change("Change the topic of a Kafka sink", target="next"),
         change(FROM_KAFKA, sink="function"),
         change(TO_KAFKA, sink="kafka"),
     ),
