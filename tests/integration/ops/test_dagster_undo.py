@@ -14,7 +14,8 @@ from ops.dagster.reported import latest
 from ops.dagster.undoing import revert_pipeline, rewind_pipeline
 from ops.observability import background, reaches
 from ops.undo.reach import Reach
-from pipelines.metastore.embedded import deploy
+from pipelines.metastore.embedded import deploy, set_desired_state
+from pipelines.metastore.registry import STOPPED
 from tests import ROOT
 from tests.integration.ops.test_dagster_jobs import failure, run
 from tests.support.ops import component_project
@@ -32,6 +33,8 @@ def pipeline(settings, unique, monkeypatch):
     monkeypatch.setattr(reaches, "PAUSE_S_MIN", 3_600)
     monkeypatch.setattr(live, "_REACHES", reaches.Reaches())
     with closing(Counting(settings, unique, monkeypatch)) as made:
+        # Otherwise a revert starts a driver that outlives the test.
+        set_desired_state(unique, STOPPED, settings, made.registry)
         yield made
 
 

@@ -56,6 +56,8 @@ class Orders(ScriptWorld):
         await_("the newest window", lambda: starts[-1] in self.totals(), 300, every_s=1)
 
     def totals(self):
+        driver = self.registry.driver(self.name)
+        assert "failed" != driver.state, driver.error
         return {int(each.key): int(each.value) for each in self.records(f"{self.name}-totals")}
 
 
