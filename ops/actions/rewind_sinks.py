@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from ops.actions.rewind_readers import require_no_stream
 from ops.actions.script_process import ScriptProcess
 from pipelines.backfill.scripts.declarations import upsert_keys
 from pipelines.delivery.restore.base import Mark
 from pipelines.delivery.restore.plan import Effect, SinkPlan, unrestored_plan
 from pipelines.metastore.registry import Registry
 from pipelines.scripts.deployment.definition import Script
-from statestore.errors import InvalidInput
 
 _OUTSIDE_STREAMS = "a job outside Rollforward that streams from this sink fails at the removal, or gets the rows twice"
 
@@ -38,7 +38,7 @@ def check_sink(script: ScriptProcess, registry: Registry, query: str, mark: Mark
         changed = f"the sink has changed: at the point the query appended to {mark['url']}, which is left as it is"
         return replace(unrestored, warnings=(changed, *unrestored.warnings))
     location, text = checked
-    require_no_stream(registry, query, location)
+    require_no_stream(registry, script.row, query, location)
     return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS,))
 
 
@@ -47,22 +47,3 @@ def restore_sink(script: ScriptProcess, query: str, mark: Mark, rewind_id: str) 
     from pipelines.admin.restore_sink import restore_marked
 
     return script.call(query, restore_marked, mark, rewind_id)
-
-
-def require_no_stream(registry: Registry, query: str, location: str) -> None:
-    """Raise `InvalidInput` if a deployed query streams from the sink of `query` at `location`, or from a part of it."""
-    readers = [
-        f"{row.name}.{each.name}"
-        for row in registry.pipelines()
-        if row.script is not None
-        for each in Script.from_json(row.script).queries
-        if any(f"{table}/".startswith(f"{location}/") for table in each.tables)
-    ]
-    if readers:
-        raise InvalidInput(
-            "other queries stream from the sink, and would fail at the removal or read its rows twice",
-            query=query,
-            sink=location,
-            readers=", ".join(readers),
-            hint="drop these queries, rewind, and deploy them with new checkpoints and empty sinks",
-        )

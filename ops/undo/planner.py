@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from typing import TYPE_CHECKING
 
 from ops.actions.replace import current_body
 from ops.actions.script_process import ScriptProcess
+from ops.actions.unseen_queries import records_of, require_started
 from ops.machine.environment import Progress
 from ops.terminal.output import timestamp
 from ops.undo.plan import Request, RewindPlan
@@ -54,13 +55,14 @@ def plan_rewind(
 ) -> RewindPlan:
     """Plan the rewind for `script.row`, the definition that will replay. Raises the first reason against it."""
     row, queries = script.row, queries_of(settings, registry, script.row)
+    require_started(registry, row)
     points = choose_points([each for each in queries.values() if each.has_run()], request)
     plans = []
     for name, entry in points.items():
         on_progress(name, "checking its input, state and sink")
         plans.append(queries[name].check(queries[name].read(entry), script))
     notes = [f"It keeps the deployed code, revision {row.revision}."] if revert is None else revert.lines()
-    notes += _left_out(settings, registry, row, queries.keys() - points.keys())
+    notes += _left_out(settings, registry, row, queries.keys(), points.keys())
     reverts_to = revert.target.number if revert is not None and revert.is_needed else None
     return RewindPlan(uuid.uuid4().hex, row.name, request, tuple(plans), reverts_to, tuple(notes))
 
@@ -105,9 +107,13 @@ def _is_early_enough(point: PointEntry, request: Request) -> bool:
     return request.at_ms is not None and point.at_ms <= request.at_ms
 
 
-def _left_out(settings: Settings, registry: Registry, row: PipelineDefinition, new: Collection[str]) -> Iterator[str]:
-    for name in sorted(new):
+def _left_out(
+    settings: Settings, registry: Registry, row: PipelineDefinition, queries: Set[str], rewound: Set[str]
+) -> Iterator[str]:
+    for name in sorted(queries - rewound):
         yield f"Query {name} has not run yet, so it is not rewound."
     known = {*retired_stages(current_body(settings, registry, row.name)), *deployed_chains(registry.pipeline(row.name))}
-    for name in sorted(known - deployed_chains(row).keys()):
-        yield f"Query {name} is not rewound, because a replacement removes it. Its state and its rows stay."
+    known.update(each.name for each in records_of(row))
+    unless = "" if row.script is None else " If the script still starts it, rewind again once it has."
+    for name in sorted(known - deployed_chains(row).keys() - queries):
+        yield f"Query {name} is not rewound, because a replacement removes it. Its state and its rows stay.{unless}"

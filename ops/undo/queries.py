@@ -5,14 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cached_property
 
+from ops.actions.rewind_readers import with_spark_readers
 from ops.actions.rewind_sinks import check_sink
 from ops.actions.script_process import ScriptProcess
+from ops.actions.unseen_queries import records_of, started_queries
 from ops.machine.environment import Progress
 from ops.machine.testing import session
 from ops.undo.plan import QueryPlan
 from pipelines.admin.on_spark.points import spark_point_store
 from pipelines.admin.on_spark.restore import SparkRestore
 from pipelines.admin.restore import QueryRestore
+from pipelines.admin.rewind_backfills import backfill_refusal
 from pipelines.config.settings import Settings
 from pipelines.delivery.restore.plan import SinkPlan, sql_sink_plan
 from pipelines.metastore.deploy import DeployedStage, deployed_chains, log_of
@@ -20,6 +23,7 @@ from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.sql_plan import result_query
 from pipelines.reads.as_of import point_store
+from pipelines.scripts.deployment.definition import QueryRecord
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import PointEntry, PointStore, RestorePoint
 
@@ -46,6 +50,11 @@ class RewindableQuery:
         """The points that no rewind has undone, oldest first. Raises `InvalidInput` if the query can have none."""
         return [] if self._store is None else [each for each in self._store.entries() if not each.is_undone]
 
+    @cached_property
+    def record(self) -> QueryRecord:
+        """The record of a script's query."""
+        return next(each for each in records_of(self.row) if each.name == self.name)
+
     def read(self, entry: PointEntry) -> RestorePoint:
         """Read one of the `points`."""
         assert self._store is not None
@@ -62,7 +71,7 @@ class RewindableQuery:
     def restore(self, *, removes_rows: bool) -> QueryRestore | SparkRestore:
         """The engine's own checks and steps. They keep what they have read."""
         if self.stages:
-            return QueryRestore(self.stages, self.settings, self.registry, removes_rows=removes_rows)
+            return QueryRestore(self.stages, self.settings, self.registry, removes_rows=removes_rows, row=self.row)
         return SparkRestore(self.row, self.name, self.settings, self.registry, removes_rows=removes_rows)
 
     def check(self, point: RestorePoint, script: ScriptProcess) -> QueryPlan:
@@ -73,7 +82,13 @@ class RewindableQuery:
         """The part of `check` that is about the input and the state."""
         restore = self.restore(removes_rows=sink.removes_rows)
         found = restore.check(point) if isinstance(restore, QueryRestore) else restore.check(point, script.call)
+        if sink.removes_rows and (refusal := self.backfill_refusal(point)) is not None:
+            raise refusal
         return QueryPlan(point, sink, found.offsets_again, found.backfills, found.notes)
+
+    def backfill_refusal(self, point: RestorePoint) -> InvalidInput | None:
+        """Why the rows that backfills have added since the point must not be removed, if there is a reason."""
+        return backfill_refusal(self.settings, self.registry, self.row.name, self.record, point.at_ms)
 
     def apply(self, plan: QueryPlan, script: ScriptProcess, on_progress: Progress) -> None:
         """Take its state and offsets back, after its sink. This can be repeated until the query runs."""
@@ -85,10 +100,14 @@ class RewindableQuery:
 
     def _sink_plan(self, point: RestorePoint, script: ScriptProcess) -> SinkPlan:
         if self.row.script is not None:
-            return check_sink(script, self.registry, self.name, point.sink)
-        query = result_query(self.stages[-1].stage)
-        assert query is not None
-        return sql_sink_plan(query.output_topic, is_table=query.changelog or not query.stateless)
+            topic = self.record.topic
+            plan = check_sink(script, self.registry, self.name, point.sink)
+        else:
+            query = result_query(self.stages[-1].stage)
+            assert query is not None
+            topic = query.output_topic
+            plan = sql_sink_plan(topic, is_table=query.changelog or not query.stateless)
+        return with_spark_readers(self.registry, self.row, plan, topic) if topic else plan
 
 
 def queries_of(settings: Settings, registry: Registry, row: PipelineDefinition) -> dict[str, RewindableQuery]:
@@ -97,5 +116,5 @@ def queries_of(settings: Settings, registry: Registry, row: PipelineDefinition) 
         hint = "set snapshot_url; `rollforward recover --at` reaches as far back as Kafka's logs"
         raise InvalidInput("snapshots are turned off, so there are no restore points", hint=hint)
     chains = {name: stages for name, stages in deployed_chains(row).items() if stages[0].stage.kind != SQL_SINK}
-    names = list(chains) if row.script is None else [each["name"] for each in row.script["queries"]]
+    names = list(chains) if row.script is None else started_queries(row)
     return {name: RewindableQuery(settings, registry, row, name, chains.get(name, [])) for name in names}

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from ops.actions.rewind_sinks import require_no_stream
+from ops.actions.rewind_readers import require_no_stream
+from ops.actions.unseen_queries import records_of, require_started
 from ops.undo.planner import no_point, time_after
 from ops.undo.queries import RewindableQuery, queries_of
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.scripts.deployment.definition import Script
 from statestore.errors import RollforwardError, Unavailable
 from statestore.snapshots.points import PointEntry
 
@@ -52,6 +52,7 @@ def reach_of(settings: Settings, registry: Registry, row: PipelineDefinition) ->
         return Reach(None, "the restore points are on the agent's disk; set snapshot_url", is_known=False)
     try:
         row.require_no_rewind()
+        require_started(registry, row)
         queries = queries_of(with_short_timeout(settings), registry, row).values()
         oldest = [_oldest_accepted(query) for query in queries if query.has_run()]
     except RollforwardError as error:
@@ -61,8 +62,7 @@ def reach_of(settings: Settings, registry: Registry, row: PipelineDefinition) ->
     # A query that can go back to its start does not limit the others.
     limits = [(point.at_ms, reason) for point, reason in oldest if point.batch >= 0 or reason]
     earliest_ms, reason = max(limits, default=(min(point.at_ms for point, _ in oldest), ""))
-    records = () if row.script is None else Script.from_json(row.script).queries
-    return Reach(earliest_ms, reason, has_tables=any(each.tables or each.outputs for each in records))
+    return Reach(earliest_ms, reason, has_tables=any(each.tables or each.outputs for each in records_of(row)))
 
 
 def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
@@ -72,16 +72,17 @@ def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
     @cache
     def refusal(entry: PointEntry) -> RollforwardError | None:
         point = query.read(entry)
-        return restore(removes_rows=point.sink is not None).refusal(point)
+        if point.sink is None:
+            return restore(removes_rows=False).refusal(point)
+        return restore(removes_rows=True).refusal(point) or query.backfill_refusal(point)
 
     if not (points := query.points):
         raise no_point(query)
     if (error := refusal(points[-1])) is not None:
         raise error
     if query.row.script is not None and query.read(points[-1]).sink is not None:
-        (record,) = (each for each in Script.from_json(query.row.script).queries if each.name == query.name)
-        for location in record.outputs:
-            require_no_stream(query.registry, query.name, location)
+        for location in query.record.outputs:
+            require_no_stream(query.registry, query.row, query.name, location)
     # What rules out a point also rules out the older ones.
     first = bisect_left(points, True, key=lambda entry: refusal(entry) is None)
     error = refusal(points[first - 1]) if first else None

@@ -21,6 +21,7 @@ import structlog
 
 from ops.actions.rewind_sinks import restore_sink
 from ops.actions.script_process import ScriptProcess
+from ops.actions.unseen_queries import started_queries
 from ops.drivers import control
 from ops.machine.environment import Progress
 from ops.mailbox import client, tables
@@ -192,14 +193,10 @@ def _stop(
     on_progress(row.name, "stopping after the current batch")
     attempt.require_newest()
     control.end_running(settings, registry, row.name, on_progress=on_progress)
-    if _query_names(attempt.require_newest()) != _query_names(row):
+    if started_queries(attempt.require_newest()) != started_queries(row):
         hint = "repeat the command"
         raise Unavailable("the script has started another query during the check", pipeline=row.name, hint=hint)
     abort_open(deployed_stages(row), settings)
-
-
-def _query_names(row: PipelineDefinition) -> set[str]:
-    return {each["name"] for each in (row.script or {}).get("queries", ())}
 
 
 def _require_replayable(settings: Settings, registry: Registry, plan: RewindPlan, script: ScriptProcess) -> None:

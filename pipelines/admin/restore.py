@@ -21,7 +21,7 @@ from pipelines.admin.stages import QueryRewrite, StageState
 from pipelines.config.settings import Settings
 from pipelines.engine.flow.table import stored_table
 from pipelines.metastore.deploy import DeployedStage
-from pipelines.metastore.registry import Registry
+from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.reads.as_of import PastVersion, past_version, point_store
 from pipelines.reads.expressions import Spark
 from statestore.errors import InvalidInput, RollforwardError, Unrecoverable
@@ -47,17 +47,25 @@ class RestoreCheck:
 class QueryRestore:
     """Restores the query with these stages. `removes_rows` says that the caller takes its sink back too.
 
-    The checks keep what they have read, so a later check needs a new object.
+    The checks keep what they have read, so a later check needs a new object. `row` is the definition that will replay,
+    which a revert may not have stored yet.
     """
 
     def __init__(
-        self, stages: Sequence[DeployedStage], settings: Settings, registry: Registry, *, removes_rows: bool
+        self,
+        stages: Sequence[DeployedStage],
+        settings: Settings,
+        registry: Registry,
+        *,
+        removes_rows: bool,
+        row: PipelineDefinition | None = None,
     ) -> None:
         self._stages = stages
         self._first = stages[0]
         self._name = stages[0].stage.query
         self._settings = settings
         self._registry = registry
+        self._row = row
         self._removes_rows = removes_rows
         self._admin = Admin(settings.kafka_config())
 
@@ -144,7 +152,7 @@ class QueryRestore:
     @cached_property
     def _query_refusal(self) -> RollforwardError | None:
         try:
-            require_rewindable(self._stages, self._settings, self._registry, self._admin)
+            require_rewindable(self._stages, self._settings, self._registry, self._admin, self._row)
         except (InvalidInput, Unrecoverable) as error:
             return error
         return None

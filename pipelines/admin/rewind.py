@@ -179,7 +179,13 @@ def rewind(
         return commit_rewind(rewrite, versions, states, ranges, table, settings, on_progress)
 
 
-def require_rewindable(stages: Sequence[DeployedStage], settings: Settings, registry: Registry, admin: Admin) -> None:
+def require_rewindable(
+    stages: Sequence[DeployedStage],
+    settings: Settings,
+    registry: Registry,
+    admin: Admin,
+    row: PipelineDefinition | None = None,
+) -> None:
     """Raise `InvalidInput` or `Unrecoverable` if the query with these stages cannot be rewound to any batch."""
     first, name = stages[0], stages[0].stage.query
     if first.stage.kind == SQL_SINK:
@@ -190,7 +196,8 @@ def require_rewindable(stages: Sequence[DeployedStage], settings: Settings, regi
         require_unchanged(each, admin)
     if (sql := stages[-1].sql) is not None and not sql.stateless:
         require_rewritable(sql, source_partitions=_partitions(sql.source.topic, admin))
-    require_no_reader(stages[-1], registry, hint=_READERS_HINT, except_of_tables=True)
+    topic = stages[-1].stage.output.topic
+    require_no_topic_reader(topic, name, registry, hint=_READERS_HINT, except_of_tables=True, row=row)
 
 
 def commit_rewind(
@@ -354,10 +361,20 @@ def require_no_reader(
 
 
 def require_no_topic_reader(
-    result_topic: str, query: str, registry: Registry, *, hint: str, except_of_tables: bool = False
+    result_topic: str,
+    query: str,
+    registry: Registry,
+    *,
+    hint: str,
+    except_of_tables: bool = False,
+    row: PipelineDefinition | None = None,
 ) -> None:
-    """`require_no_reader` for the query that writes this topic, on the engine or on Spark."""
-    chains = [stages for row in registry.pipelines() for stages in deployed_chains(row).values()]
+    """`require_no_reader` for the query that writes this topic, on the engine or on Spark.
+
+    row: counts in place of its pipeline's stored definition.
+    """
+    rows = (row if row is not None and each.name == row.name else each for each in registry.pipelines())
+    chains = [stages for each in rows for stages in deployed_chains(each).values()]
     topics, readers = [result_topic], list[str]()
     for topic in topics:
         for stages in chains:

@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
+from pipelines.config.settings import Settings
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import Registry
+from pipelines.scripts.deployment.definition import QueryRecord
+from pipelines.sources.deleted_records import first_offsets
+from pipelines.sources.topic import SourceTopic
+from statestore.errors import InvalidInput
 
 
 def backfills_since(registry: Registry, pipeline: str, query: str, at_ms: int) -> tuple[tuple[int, int], ...]:
@@ -19,3 +26,32 @@ def backfills_since(registry: Registry, pipeline: str, query: str, at_ms: int) -
         else:
             merged.append((from_ms, to_ms))
     return tuple(merged)
+
+
+def backfill_refusal(
+    settings: Settings, registry: Registry, pipeline: str, query: QueryRecord, at_ms: int
+) -> InvalidInput | None:
+    """The error if a backfill has added older rows to the sink since `at_ms`, and their records may be gone by now.
+
+    The replay does not reach those records, so only the same backfill could bring the rows back.
+    """
+    rows = Recomputes(registry.engine).active_since(pipeline, query.name, since=at_ms / 1000)
+    adding = [row for row in rows if row.counts.get("added") and not row.options.get("destination")]
+    oldest = min(adding, key=lambda row: row.from_ms, default=None)
+    if oldest is None or oldest.from_ms >= at_ms:
+        return None
+    for topic in query.topics:
+        source = SourceTopic(topic, settings.kafka_config(), accept_loss=False, archive=settings.archive_config())
+        source.refresh_metadata()
+        try:
+            first_offsets(query.name, source, source.begins(), oldest.from_ms)
+        except InvalidInput:
+            ran_at = datetime.fromtimestamp(oldest.finished_at or oldest.asked_at, UTC)
+            return InvalidInput(
+                "a later backfill has added rows whose source records may be gone, so they could not be computed again",
+                query=query.name,
+                topic=topic,
+                backfilled_at=ran_at.isoformat(timespec="seconds"),
+                hint="choose a time after that backfill, and correct the earlier rows with `rollforward backfill`",
+            )
+    return None

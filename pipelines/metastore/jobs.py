@@ -31,7 +31,7 @@ from pipelines.metastore.pipeline_body import (
     stages_of,
 )
 from pipelines.metastore.replacement import next_revision, require_compatible, stage_changes, with_changes
-from pipelines.metastore.revisions import code_name, revisions_of, with_history
+from pipelines.metastore.revisions import code_name, revisions_of, with_history, with_unseen_queries
 from pipelines.metastore.statement import DEPLOY_JOB, SPARK_CHECKPOINT, Job, Statement
 from pipelines.metastore.validate import (
     DESIRED,
@@ -91,7 +91,11 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
     kept = [{**query, **reported.get(query["name"], {})} for query in body["script"]["queries"]]
     script = {**body["script"], "queries": [*kept, *added]}
     script = _redeployed(script, job.script) if statement.kind == DEPLOY_JOB else _with_learned(script, job.script)
-    if not changes and script == body["script"]:
+    before = body
+    if statement.kind != DEPLOY_JOB:
+        unseen = [*added, *(query for query in job.script["queries"] if query.get("has_started"))]
+        body = with_unseen_queries(body, [query["name"] for query in unseen])
+    if not changes and script == body["script"] and body is before:
         return Accepted(())
     names = tuple(query["name"] for query in added)
     written = [query["topic"] for query in added if query["topic"]]

@@ -85,6 +85,7 @@ class HistoryEntry(TypedDict):
     file: NotRequired[str]
     reverts_to: NotRequired[int]
     declared: NotRequired[dict[str, Any]]
+    unseen_queries: NotRequired[list[str]]
 
 
 class PipelineBody(TypedDict):

@@ -33,6 +33,7 @@ class Revision:
     file: the script's name; empty for SQL.
     reverts_to: the revision whose code it has deployed again.
     declared: the script's declarations for backfills, as they were when it was replaced.
+    unseen_queries: those that a driver has started with this code, and that its deploy has not seen.
     """
 
     number: int
@@ -41,6 +42,7 @@ class Revision:
     file: str = ""
     reverts_to: int | None = None
     declared: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    unseen_queries: tuple[str, ...] = ()
 
     @property
     def time_text(self) -> str:
@@ -73,13 +75,14 @@ def revisions_of(body: PipelineBody) -> tuple[Revision, ...]:
             file=each.get("file", ""),
             reverts_to=each.get("reverts_to"),
             declared=each.get("declared", {}),
+            unseen_queries=tuple(each.get("unseen_queries", ())),
         )
         for each in history_of(body)
     )
 
 
 def history_of(body: PipelineBody) -> list[HistoryEntry]:
-    """The stored form of `revisions_of`. A definition has none before its second revision, or from before 0.7.0."""
+    """The stored form of `revisions_of`. A first revision may have none, and one from before 0.7.0 has none."""
     return body.get("history") or [_entry(body, body["deployed_at"] if revision_of(body) == 1 else None)]
 
 
@@ -91,8 +94,19 @@ def with_history(*, old: PipelineBody, new: PipelineBody, reverts_to: int | None
     added = _entry(new, time.time())
     if reverts_to is not None:
         added["reverts_to"] = reverts_to
+        if unseen := next((each.unseen_queries for each in revisions_of(old) if each.number == reverts_to), ()):
+            added["unseen_queries"] = list(unseen)
     kept = [*others, replaced][-REVISIONS_KEPT:]
     return {**new, "history": [*kept, added]}
+
+
+def with_unseen_queries(body: PipelineBody, names: Iterable[str]) -> PipelineBody:
+    """The definition with these among the `unseen_queries` of its deployed revision."""
+    *others, deployed = history_of(body)
+    known = deployed.get("unseen_queries", [])
+    if not (added := [name for name in names if name not in known]):
+        return body
+    return {**body, "history": [*others, {**deployed, "unseen_queries": [*known, *added]}]}
 
 
 def kept_sql(pipeline: str, replaced_sql: str, new: PipelineBody, stored: Iterable[str]) -> list[Change]:

@@ -64,7 +64,7 @@ class SparkRestore:
             if self._record.topic:
                 hint = "drop the downstream queries and deploy them again afterwards"
                 require_no_topic_reader(
-                    self._record.topic, point.query, self._registry, hint=hint, except_of_tables=True
+                    self._record.topic, point.query, self._registry, hint=hint, except_of_tables=True, row=self._row
                 )
             for topic, offsets in kafka_offsets(position.offsets).items():
                 self._require_topic(topic, offsets, position.topic_ids.get(topic))

@@ -125,6 +125,11 @@ class Launcher:
         self._local: set[str] = set()
         # The queries that the deploy saw and that have not started yet, in order.
         self._expected = dict.fromkeys(query.name for query in script.queries if query.locations)
+        # The known queries of which the metastore cannot tell yet whether this revision starts them.
+        self._unconfirmed = {query.name for query in script.queries} - {
+            *self._expected,
+            *row.revisions[-1].unseen_queries,
+        }
         self._has_batches, self._has_waited = bool(registry.newest_batches(row.name)), False
         # A pipeline that is dropped and deployed again must not get the old one's query ids.
         self._deployment = f"{row.deployed_at * 1000:.0f}"
@@ -158,6 +163,9 @@ class Launcher:
             self._report_locations(frame, planned)
             self.writes.report_differences(record)
             self.writes.report_rewind_obstacle(record)
+            if record.name in self._unconfirmed:
+                self._unconfirmed.remove(record.name)
+                self.writes.report_start(record.name)
         log.info("starting query", query=record.name, engine=record.engine, guarantee=record.guarantee)
         query = self._on_spark(frame, planned, native) if planned.compiled is None else self._on_engine(frame, planned)
         self.backfills.find_start(frame, planned, lambda: query.isActive)

@@ -70,6 +70,10 @@ class WriteReports:
             self._records[record.name] = replace(known, rewind_obstacle=record.rewind_obstacle)
             self._put(record.name, rewind_obstacle=record.rewind_obstacle)
 
+    def report_start(self, query: str) -> None:
+        """Queue a report that the script has started a known query which its deploy has not seen."""
+        self._put(query, has_started=True)
+
     def report_output(self, query: str, location: str) -> None:
         """Add the location of a `foreachBatch` function's write, if it has one, to the query's `outputs`."""
         known = self._records[query]

@@ -174,6 +174,18 @@ def test_an_undo_that_is_killed_at_every_step_ends_with_the_right_total(shop, po
 
 
 @pytest.mark.full
+def test_an_undo_counts_the_readers_that_the_earlier_code_has(shop):
+    shop.sell(1)
+    shop.run_until_end()
+    reader = "CREATE STREAM again AS SELECT amount FROM copied;"
+    deploy(SQL.format(topic=shop.name, bug="") + reader, shop.name, shop.settings, shop.registry, replaces=True)
+    assert {"totals", "copied"} == {each.query for each in preview(*shop.target, UNDO).queries}
+    shop.deploy_sql()
+    with pytest.raises(InvalidInput, match=r"read the results twice.*again"):
+        preview(*shop.target, replace(UNDO, before_revision=3))
+
+
+@pytest.mark.full
 def test_input_that_expires_limits_the_reach_and_is_noticed_after_the_stop(shop, points):
     settings, registry, name = shop.target
     shop.run_with_a_bug()

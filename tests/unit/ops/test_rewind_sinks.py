@@ -6,17 +6,21 @@ from types import SimpleNamespace
 
 import pytest
 
-from ops.actions.rewind_sinks import check_sink, require_no_stream
+from ops.actions.rewind_readers import require_no_stream, with_spark_readers
+from ops.actions.rewind_sinks import check_sink
 from ops.actions.script_process import ScriptProcess
 from pipelines.delivery.removed_files import Change
-from pipelines.delivery.restore.plan import Effect, SinkPlan
+from pipelines.delivery.restore.plan import Effect, SinkPlan, sql_sink_plan
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from statestore.errors import InvalidInput
+
+WRITER = SimpleNamespace(name="other", script=None, revisions=[None])
 
 
 def row_of(idempotent=(), **fields):
     record = replace(QueryRecord("q", SPARK, "", "", "", "", ""), **fields)
-    return SimpleNamespace(name="p", script=Script("job.py", "", queries=(record,), idempotent=idempotent).to_json())
+    script = Script("job.py", "", queries=(record,), idempotent=idempotent)
+    return SimpleNamespace(name="p", script=script.to_json(), revisions=[None])
 
 
 def plan_of(**fields):
@@ -52,11 +56,28 @@ def test_a_functions_plan_lists_its_targets_and_warns_of_merges(declared, repeat
 
 @pytest.mark.parametrize("source", ["s3://lake/orders", "s3://lake/orders/day=1"])
 def test_a_query_that_streams_from_the_sink_is_named(source):
-    registry = SimpleNamespace(pipelines=lambda: [SimpleNamespace(script=None), row_of(sources=(("table", source),))])
-    require_no_stream(registry, "writer", "s3://lake/order")
+    registry = SimpleNamespace(pipelines=lambda: [WRITER, row_of(sources=(("table", source),))])
+    require_no_stream(registry, WRITER, "writer", "s3://lake/order")
+    require_no_stream(registry, row_of(), "after a revert that removes the reader", "s3://lake/orders")
     with pytest.raises(InvalidInput, match="stream from the sink") as raised:
-        require_no_stream(registry, "writer", "s3://lake/orders")
+        require_no_stream(registry, WRITER, "writer", "s3://lake/orders")
     assert "p.q" == raised.value.fields["readers"]
+
+
+@pytest.mark.parametrize(
+    "reads",
+    [
+        {"topics": ("totals",)},
+        {"sources": (("subscribepattern", "tot.*"),)},
+        {"sources": (("assign", '{"totals":[0]}'),)},
+    ],
+)
+def test_results_come_twice_for_a_query_on_spark_that_reads_their_topic(reads):
+    registry = SimpleNamespace(pipelines=lambda: [WRITER, row_of(**reads)])
+    corrected = sql_sink_plan("totals", is_table=True)
+    assert corrected == with_spark_readers(registry, WRITER, corrected, "subtotals")
+    plan = with_spark_readers(registry, WRITER, corrected, "totals")
+    assert plan.needs_allow_repeats and plan.warnings[0].endswith("p.q")
 
 
 def test_undone_changes_leave_the_appended_files_in_their_order():

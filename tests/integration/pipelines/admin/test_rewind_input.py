@@ -5,13 +5,14 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Producer
 
-from pipelines.admin.rewind_backfills import backfills_since
+from pipelines.admin.rewind_backfills import backfill_refusal, backfills_since
 from pipelines.admin.rewind_input import TopicInput
 from pipelines.admin.rewind_offsets import QueryInputs
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import Registry
 from pipelines.plan.stage import SCRIPT, Stage, StageInput, StageOutput
 from pipelines.plan.subscriptions import Subscriptions
+from pipelines.scripts.deployment.definition import SPARK, QueryRecord
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import Planned, Range
@@ -80,3 +81,27 @@ def test_the_backfills_to_run_again_are_those_that_may_have_changed_the_querys_o
         run(120, destination="topic:other")
         run(130, query="other")
         assert ((20, 40), (50, 60), (70, 80)) == backfills_since(registry, "p", "q", point_ms)
+
+
+def test_backfilled_rows_are_removed_only_while_their_records_exist(settings, unique):
+    admin = Admin(settings.kafka_config())
+    admin.create(unique, partitions=1, settings={"retention.ms": str(7 * DAY)})
+    producer = Producer({"bootstrap.servers": settings.bootstrap_servers})
+    producer.produce(unique, b"v")
+    assert 0 == producer.flush(30)
+    query = QueryRecord("q", SPARK, "", "", "", "", "", topics=(unique,))
+    with closing(Registry(settings.metastore)) as registry:
+        requests = Recomputes(registry.engine)
+
+        def refusal_after(pipeline, *, days_ago, added):
+            times = {"from_ms": now_ms() - days_ago * DAY, "to_ms": now_ms()}
+            request = requests.ask(pipeline, "q", dry_run=False, **times)
+            requests.slice_done(request, batch=1, counts={"added": added}, **times)
+            return backfill_refusal(settings, registry, pipeline, query, now_ms() - DAY)
+
+        assert refusal_after("whole", days_ago=8, added=1) is None
+        admin.trim(unique, 0, before=1)
+        assert refusal_after("p", days_ago=6, added=1) is None
+        assert refusal_after("p", days_ago=8, added=0) is None
+        assert "could not be computed again" in str(refusal_after("p", days_ago=8, added=1))
+        assert backfill_refusal(settings, registry, "p", query, now_ms() + 1) is None

@@ -1,0 +1,50 @@
+"""Decides about the queries that a deploy has not seen: the script has lost them, or starts them after its first wait.
+
+Only a driver can tell which, by starting one. Until then the definition lacks such a query on the engine. It keeps the
+record of one on Spark for good, and that query's rows must not be removed unless it will run again.
+"""
+
+from __future__ import annotations
+
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.scripts.deployment.definition import QueryRecord, Script
+from statestore.errors import InvalidInput
+
+
+def records_of(row: PipelineDefinition) -> tuple[QueryRecord, ...]:
+    """All records of a script's queries; none for SQL."""
+    return () if row.script is None else Script.from_json(row.script).queries
+
+
+def started_queries(row: PipelineDefinition) -> list[str]:
+    """The queries that the deployed script is known to start."""
+    unseen = row.revisions[-1].unseen_queries
+    return [
+        each.name
+        for each in records_of(row)
+        if each.stages or each.locations or each.name in unseen or row.revision == 1
+    ]
+
+
+def possible_queries(row: PipelineDefinition) -> list[QueryRecord]:
+    """The records without those of queries that a replacement has evidently removed."""
+    if len(row.revisions) == 1:
+        return list(records_of(row))
+    names = {*started_queries(row), *row.revisions[-2].unseen_queries}
+    return [each for each in records_of(row) if each.name in names]
+
+
+def require_started(registry: Registry, row: PipelineDefinition) -> None:
+    """Raise `InvalidInput` if the script has yet to start a query again, which a rewind would leave with its wrong rows."""
+    revision, driver = row.revisions[-1], registry.driver(row.name)
+    if revision.reverts_to is None and driver is not None and driver.revision is not None:
+        # The code that ran last is the best evidence for code that has not run.
+        revision = next((each for each in reversed(row.revisions) if each.number <= driver.revision), revision)
+    if missing := sorted(set(revision.unseen_queries) - set(started_queries(row))):
+        is_deployed = row.revision == registry.pipeline(row.name).revision
+        revert = "" if is_deployed else f"run `rollforward revert {row.name} --to {revision.reverts_to}`, "
+        raise InvalidInput(
+            "a query that starts after the script's first wait cannot be rewound until the new revision has started it",
+            query=", ".join(missing),
+            hint=f"{revert}let the pipeline run up to that query, and then rewind",
+        )
