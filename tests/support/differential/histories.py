@@ -175,7 +175,9 @@ def history_of(seed):
     if on_engine and route.endswith("R") and chance.random() < 0.2:
         rounds.append(replace(rounds[-1], event=chance.choice(list(STOPS)), change=""))
     history = History(sink, mode, on_engine, chance.random() < 0.4, on_engine and chance.random() < 0.5, rounds)
-    if on_engine and route.endswith("R") and chance.random() < 0.7:
+    # Once the log of its file sink was deleted, Spark itself fails at the tenth batch, where it compacts that log.
+    has_lost_log = sink in ("parquet", "json") and any(each.event in DELETIONS for each in rounds)
+    if on_engine and route.endswith("R") and not has_lost_log and chance.random() < 0.7:
         runs = [[_record(chance, len(rounds) + number) for _ in range(6)] for number in range(2)]
         fault = chance.choice(["", chance.choice(_faults(query, sink, is_open=False))])
         return replace(history, bad_deploy=BadDeploy(runs, fault))
