@@ -101,6 +101,8 @@ class ReplayReader:
         self._topic, self._stage, self._batches_topic_id = names.replay_topic(pipeline), stage, batches_topic_id
         self._admin, self._kafka = admin, kafka
         self._inputs = {each.topic: number for number, each in enumerate(stage.inputs)}
+        # A topic that has moved between sources also has a removed input.
+        self._inputs |= {each.topic: number for number, each in stage.read_inputs.items()}
         # By topic id, an offset before which nothing waits for this stage.
         self._passed: dict[str, int] = {}
         self._polled_at, self._has_warned = -_POLL_S, False
