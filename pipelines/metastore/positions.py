@@ -23,12 +23,14 @@ class Position:
     offsets: the next offset to read, by Kafka topic and partition.
     read_until: the query has processed all that was written to its tables before this Unix time; None if unknown.
     behind: the input that the trigger left unread, if Spark reports it.
+    fresh_at_ms: as in the query's record. `at` cannot tell, because a driver still runs while a fresh start is deployed.
     """
 
     at: float = 0.0
     offsets: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     read_until: float | None = None
     behind: int | None = None
+    fresh_at_ms: int = 0
 
 
 class PositionRow(Base):
@@ -44,7 +46,9 @@ class PositionRow(Base):
 def record_position(engine: Engine, row: PipelineDefinition, query: str, position: Position) -> None:
     """Replace the stored position of a query of this pipeline."""
     key = {"pipeline": row.name, "query": query}
-    values = {"deployed_at": row.deployed_at, "position": asdict(position)}
+    # Releases before 0.7.0 cannot read a position with `fresh_at_ms`.
+    fields = {name: value for name, value in asdict(position).items() if value or name != "fresh_at_ms"}
+    values = {"deployed_at": row.deployed_at, "position": fields}
     if not execute_alone(engine, update(PositionRow).filter_by(**key).values(values)):
         execute_alone(engine, insert(PositionRow).values({**key, **values}))
 

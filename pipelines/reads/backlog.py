@@ -193,8 +193,8 @@ class BacklogReader(StableReader):
 
 def with_report(position: Position, query: QueryRecord, report: BatchRow | None) -> Position:
     """The position of a query on Spark, advanced by its newest batch report unless that is older."""
-    if position.at * 1000 < query.fresh_at_ms:
-        position = Position(query.fresh_at_ms / 1000)
+    if position.fresh_at_ms != query.fresh_at_ms:
+        return Position()
     if report is None or report.finished_at < position.at:
         return position
     offsets = {topic: dict(ends) for topic, ends in position.offsets.items()}

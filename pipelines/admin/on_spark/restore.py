@@ -107,7 +107,8 @@ class SparkRestore:
         starts = kafka_offsets(position.offsets)
         # Otherwise the lag would stay at zero until the replay's first batch has ended.
         offsets = {topic: {str(partition): at for partition, at in each.items()} for topic, each in starts.items()}
-        record_position(self._registry.engine, self._row, point.query, Position(time.time(), offsets))
+        restored = Position(time.time(), offsets, fresh_at_ms=self._record.fresh_at_ms)
+        record_position(self._registry.engine, self._row, point.query, restored)
         return Rewound(point.query, point.batch, batch, _offsets_between(starts, kafka_offsets(ends)))
 
     def _require_same_sources(self, position: SparkPosition) -> None:

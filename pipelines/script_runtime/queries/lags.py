@@ -10,6 +10,7 @@ import re
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from datetime import datetime
 from functools import cached_property
 from typing import Any
@@ -25,7 +26,7 @@ from pipelines.metastore.positions import Position, read_positions, record_posit
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.reads.backlog import BacklogReader, with_report
 from pipelines.script_runtime.queries.live import LiveQuery
-from pipelines.scripts.deployment.definition import SourceKind
+from pipelines.scripts.deployment.definition import QueryRecord, SourceKind
 from statestore.errors import text_of
 
 log = structlog.get_logger()
@@ -82,10 +83,15 @@ class SparkLags:
         progress = json.loads(last.json)
         before = self._positions.get(name, Position())
         if _ended_at(progress) != before.at:
-            self._positions[name] = _position(progress, _read_until(query, session, progress, before))
+            position = _position(progress, _read_until(query, session, progress, before))
+            self._positions[name] = replace(position, fresh_at_ms=query.record.fresh_at_ms)
         if self._positions[name] != self._stored.get(name):
             record_position(self._registry.engine, self._row, name, self._positions[name])
             self._stored[name] = self._positions[name]
+
+    def awaits_fresh_start(self, record: QueryRecord) -> bool:
+        """Whether the query has started fresh and has ended no trigger since. Its reports are then the old query's."""
+        return self._positions.get(record.name, Position()).fresh_at_ms < record.fresh_at_ms
 
     def measure(self, name: str) -> Mapping[str, int]:
         """The query's lag by partition or upstream query; empty if it is unknown, or if the query has ended."""

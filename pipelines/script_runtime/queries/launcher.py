@@ -401,10 +401,10 @@ class Launcher:
     def _first_offsets(self, record: QueryRecord) -> Ends:
         """The offsets that `startingOffsets=latest` stands for in a query that Spark's own streaming engine runs.
 
-        Empty once the query has run a batch: Spark then chooses, as it does without Rollforward. After a fresh start,
-        the reports may be the old query's.
+        Empty once the query has run a batch: Spark then chooses, as it does without Rollforward.
         """
-        if not record.fresh_at_ms and self._registry.last_batches(self._row.name, record.name, limit=1):
+        has_reports = bool(self._registry.last_batches(self._row.name, record.name, limit=1))
+        if has_reports and not self.lags.awaits_fresh_start(record):
             return {}
         if record.latest_offsets is not None:
             return dict(record.latest_offsets)
