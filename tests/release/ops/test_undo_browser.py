@@ -129,6 +129,7 @@ def test_a_bad_revision_is_undone_by_clicks(orders, ui, tmp_path):
     ui.picture(tmp_path / "job.png", height=1400)
     page.get_by_role("link", name="Undo revision 2").click()
     plan = ui.text_of_run(launch(ui, "SUCCESS"), "plan")
+    # The source of docs/images/undo.png.
     plan.screenshot(path=tmp_path / "undo.png")
     page.screenshot(path=tmp_path / "preview.png")
     assert "gets the code of revision 1" in plan.inner_text()
