@@ -6,11 +6,11 @@ from dataclasses import replace
 
 from ops.actions.rewind_readers import require_no_stream
 from ops.actions.script_process import ScriptProcess
-from pipelines.backfill.scripts.declarations import upsert_keys
+from pipelines.backfill.scripts.declarations import by_query, upsert_keys
 from pipelines.delivery.restore.base import Mark
 from pipelines.delivery.restore.plan import Effect, SinkPlan, unrestored_plan
 from pipelines.metastore.registry import Registry
-from pipelines.scripts.deployment.definition import Script
+from pipelines.scripts.deployment.definition import QueryRecord, Script
 
 _OUTSIDE_STREAMS = "a job outside Rollforward that streams from this sink fails at the removal, or gets the rows twice"
 
@@ -26,7 +26,7 @@ def check_sink(script: ScriptProcess, registry: Registry, query: str, mark: Mark
     unrestored = unrestored_plan(
         record.current[0],
         record.output_mode,
-        is_idempotent=query in upsert_keys(deployed.idempotent),
+        is_idempotent=_is_idempotent(deployed, record),
         targets=list(dict.fromkeys(f"{kind} {target}" for kind, target, *_ in record.writes)),
     )
     if mark is None:
@@ -40,6 +40,16 @@ def check_sink(script: ScriptProcess, registry: Registry, query: str, mark: Mark
     location, text = checked
     require_no_stream(registry, script.row, query, location)
     return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS,))
+
+
+def _is_idempotent(script: Script, record: QueryRecord) -> bool:
+    """Whether the query's function is declared idempotent, and none of its writes has shown otherwise."""
+    if record.name not in by_query(upsert_keys(script.idempotent), script.queries):
+        return False
+    # Imported late, because it loads Spark.
+    from pipelines.backfill.scripts.function import appended_target
+
+    return not appended_target(record)
 
 
 def restore_sink(script: ScriptProcess, query: str, mark: Mark, rewind_id: str) -> str:

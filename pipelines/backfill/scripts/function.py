@@ -59,12 +59,19 @@ class ChangingTarget(NotIdempotent):
     """The function has named two targets for the same rows. Neither write was made."""
 
 
-def require_idempotent(function: object, record: QueryRecord) -> None:
-    """Raise `NotIdempotent` if the function's source, or a write of its live calls, rules out a backfill."""
+def appended_target(record: QueryRecord) -> str:
+    """A target to which the query's function was seen to append; empty if there is none."""
     for kind, target, guarantee, _ in record.writes:
         appends = target in record.plain_appends if guarantee == AT_LEAST_ONCE else guarantee != IDEMPOTENT
         if kind in APPENDING and appends:
-            raise NotIdempotent.of(record, f"appends to {target}")
+            return target
+    return ""
+
+
+def require_idempotent(function: object, record: QueryRecord) -> None:
+    """Raise `NotIdempotent` if the function's source, or a write of its live calls, rules out a backfill."""
+    if target := appended_target(record):
+        raise NotIdempotent.of(record, f"appends to {target}")
     for position, (each, tree) in enumerate(_definitions(function, set())):
         if "txnversion" in ast.unparse(tree).lower():
             raise NotIdempotent.of(record, _OWN_VERSION)

@@ -25,6 +25,7 @@ from statestore.failpoints import reach
 from statestore.runtime.clock import now_ms
 
 _NOTE_SETTING = "spark.databricks.delta.commitInfo.userMetadata"
+_NOTHING = "no rows had to be removed"
 _LOG_CLEANED = "Delta has deleted that part of its log (delta.logRetentionDuration)"
 
 
@@ -86,9 +87,11 @@ class DeltaRestore:
         version = next((number for number, commit in commits.items() if commit.note == note), None)
         if version is None:
             if not any(commit.changes_rows for commit in commits.values()):
-                return "no rows had to be removed"
+                return _NOTHING
             self._require_removable(now)
             actions = self._actions(mark, commits, now, spared=self._foreign_appends(mark, owner, commits))
+            if not actions:
+                return _NOTHING
             option = self._java.scala.Option
             operation = getattr(self._delta, "DeltaOperations$Restore")(option.apply(mark["version"]), option.empty())
             reach("sink.before-restore")

@@ -48,10 +48,16 @@ def test_a_sink_without_a_mark_is_classified_without_spark(sink, mode, effect):
 
 @pytest.mark.parametrize(("declared", "repeats"), [((), True), (("other",), True), (("q=id",), False)])
 def test_a_functions_plan_lists_its_targets_and_warns_of_merges(declared, repeats):
-    plan = plan_of(sink="foreachBatch save", idempotent=declared, writes=(("delta", "/lake/a", "exactly-once", ""),))
+    plan = plan_of(sink="foreachBatch save", idempotent=declared, writes=(("delta", "/lake/a", "idempotent", ""),))
     warnings = "\n".join(plan.warnings)
     assert repeats == plan.needs_allow_repeats == ("run_once" in warnings)
     assert "delta /lake/a" in warnings and "MERGE that only inserts" in warnings
+
+
+def test_a_declaration_counts_under_the_scripts_name_unless_the_function_appends():
+    declared = {"sink": "foreachBatch save", "query_name": "Orders-EU", "idempotent": ("Orders-EU",)}
+    assert not plan_of(**declared).needs_allow_repeats
+    assert plan_of(**declared, writes=(("delta", "/lake/a", "exactly-once", ""),)).needs_allow_repeats
 
 
 @pytest.mark.parametrize("source", ["s3://lake/orders", "s3://lake/orders/day=1"])

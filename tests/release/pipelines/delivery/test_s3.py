@@ -120,6 +120,7 @@ def test_a_killed_restore_across_a_backfill_is_finished(session, s3proxy, kill_a
     sink.backfill(8)
     kill_at(point, lambda: sink.restore(mark))
     sink.restore(mark)
+    assert "no rows had to be removed" == sink.restore(mark, "two")
     sink.write([14])
     assert [5, 7, 14] == sink.rows()
     assert kind == "delta" or 2 == len(data_files(s3proxy.bucket_folder / unique))
