@@ -17,9 +17,10 @@ _LATER = "choose a later time"
 class TopicInput:
     """One source topic. It asks Kafka for each fact once, so it can check many restore points."""
 
-    def __init__(self, admin: Admin, topic: str) -> None:
+    def __init__(self, admin: Admin, topic: str, *, can_reset: bool = True) -> None:
         self.name = topic
         self._admin = admin
+        self._can_reset = can_reset
 
     @cached_property
     def found(self) -> Topic | None:
@@ -51,7 +52,7 @@ class TopicInput:
             self._begins,
             offsets,
             "source records after this batch were deleted, so the query could not replay them",
-            f"{_LATER}, or start over with `rollforward reset`",
+            f"{_LATER}, or start over with `rollforward reset`" if self._can_reset else _LATER,
         )
         if removes_rows:
             self._require_from(

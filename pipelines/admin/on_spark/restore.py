@@ -53,7 +53,7 @@ class SparkRestore:
         self._registry = registry
         self._removes_rows = removes_rows
         admin = Admin(settings.kafka_config())
-        self._input = cache(partial(TopicInput, admin))
+        self._input = cache(partial(TopicInput, admin, can_reset=False))
         self._ends = cache(admin.ends)
 
     def refusal(self, point: RestorePoint) -> RollforwardError | None:
