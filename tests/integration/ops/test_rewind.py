@@ -149,6 +149,7 @@ def test_a_rejected_rewind_does_not_hold_the_pipeline(shop, wanted, message):
     assert shop.row.rewind is None
 
 
+@pytest.mark.full
 def test_an_undo_that_is_killed_at_every_step_ends_with_the_right_total(shop, points):
     shop.run_with_a_bug()
     after_bug = Request(at_ms=now_ms())

@@ -143,7 +143,7 @@ def test_a_running_sum_and_a_delta_table_return_to_before_a_revision(settings, u
         assert 4 == len(job.table("rows"))
         assert "rewind of the pipeline is unfinished" in job.command("start", unique, code=1).stderr
         require_held(*job.target)
-        print(job.command(*undo).stdout)
+        assert "can be read with VERSION AS OF" in job.command(*undo).stdout
         job.send("8")
         await_total(36)
         assert list(range(1, 9)) == [n for _, n in job.table("rows")]
