@@ -160,7 +160,7 @@ HISTORIES = {
         change(
             "Change the columns that enter a join of two streams", FAILS, FRESH, steps=joined(extra=["id * 2 AS more"])
         ),
-        change("Change an inner join to an outer join", CONTINUES, FRESH, steps=joined(how="leftOuter")),
+        change("Change an inner join to an outer join", FAILS, FRESH, steps=joined(how="leftOuter")),
     ),
     "processors": (
         Version(processed(), mode="update"),

@@ -46,7 +46,7 @@ from pipelines.script_runtime.queries.launcher import Launcher
 from pipelines.script_runtime.queries.live import Queries
 from pipelines.script_runtime.queries.old_rows import discard_old_rows
 from pipelines.scripts.compiler.planner import Planner
-from pipelines.scripts.deployment.bundle import Bundle
+from pipelines.scripts.deployment.bundle import MAIN, Bundle
 from pipelines.scripts.deployment.definition import STATE, Inspection, Request, Script
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.scripts.spark_state.exportable import why_not_exportable
@@ -191,6 +191,7 @@ class OnRollforward(OnSpark):
         super().__init__(*arguments, **options)
         self.registry = Registry(self.settings.metastore)
         self._services = None
+        self._text = ""
         self._exits = ExitStack()
 
     def _definition(self):
@@ -210,7 +211,10 @@ class OnRollforward(OnSpark):
         if same_code:
             self.change_variable(version)
         before = self.registry.find(self.name)
-        script = Script("job.py", uuid.uuid4().hex * 2, variables=tuple(self.variables), tasks=2, start_from=start_from)
+        if not same_code:
+            self._text = f"# {uuid.uuid4()}"
+        bundle = Bundle({MAIN: self._text.encode()}, (), "job.py", "/", {})
+        script = Script("job.py", bundle.fingerprint, variables=tuple(self.variables), tasks=2, start_from=start_from)
         stored, replaces, imports = {}, before is not None, start_from == STATE
         if replaces:
             deployed = Script.from_json(before.script)
@@ -234,7 +238,7 @@ class OnRollforward(OnSpark):
             importer = ScriptImport(request, self.settings, None, stored, Importing(spool=spool))
             importer.add(script, frame, planned)
             script = replace(script, queries=(planned.record,))
-            archive = Bundle({}, (), script.file, "/", {}).packed()
+            archive = bundle.packed()
             found = Inspection(
                 script, planned.stages, archive, self.variables, (), imports=importer.run(script_sets_tz=True)
             )

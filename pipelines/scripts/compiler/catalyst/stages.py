@@ -21,7 +21,7 @@ from pipelines.operators.base import BatchTime, TaskContext
 from pipelines.operators.canonical import encode_keys
 from pipelines.operators.columns import KEY
 from pipelines.operators.event_time import Measured, note_maxima
-from pipelines.plan.stage import SCRIPT, NamedStore, Stage, StageInput, StageOutput, fingerprint_of
+from pipelines.plan.stage import ADDED_STORES, SCRIPT, NamedStore, Stage, StageInput, StageOutput, fingerprint_of
 from pipelines.plan.subscriptions import READ, Subscriptions
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.cutter import Cutter
@@ -215,7 +215,7 @@ class Layout:
                 details |= self._numbers.to_definition()
             if number == 1 and any(node.stores for node in self._cutter.nodes):
                 details["key"] = keys_fingerprint(jvm.analyzed(request.frame))
-            state = [[node.stores, node.state] for node in draft.nodes if node.state is not None]
+            state = [[_first_stores(node), node.state] for node in draft.nodes if node.state is not None]
             stage = Stage(
                 name=name,
                 query=request.name,
@@ -252,6 +252,11 @@ class Layout:
                 operators.append(TimedOperator(node.watermarks, sources, node.delayed or (lambda _: 0), evicts))
         is_max = str(setting("spark.sql.streaming.multipleWatermarkPolicy")).lower() == "max"
         return WatermarkClock(delays_ms, tuple(operators), max if is_max else min, self._cutter.watermark_ids)
+
+
+def _first_stores(node: Node) -> list[str]:
+    """The stores that are part of the state schema: not those that a replacement has added."""
+    return [store for store in node.stores if store not in node.details.get(ADDED_STORES, ())]
 
 
 def _sources_of(nodes: Sequence[Node]) -> list[Source]:

@@ -1,0 +1,253 @@
+"""Changes between restarts: `--replace` gives Spark's rows or refuses, and `--start-fresh` begins again."""
+
+import shutil
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import PySparkException
+
+from ops.actions.replace import switch_driver
+from ops.actions.reset import reset_all
+from ops.machine.environment import script_jars
+from pipelines.admin.clone import clone
+from pipelines.admin.clone_script import ScriptOptions
+from pipelines.admin.reset import Target
+from pipelines.reads.as_of import point_store
+from pipelines.reads.backlog import BacklogReader
+from statestore import failpoints
+from statestore.errors import InvalidInput
+from tests.support.chains import Killed
+from tests.support.differential.changed_jobs import (
+    LOSSY,
+    ChangingOnRollforward,
+    ChangingOnSpark,
+    Topics,
+    Version,
+    counts,
+    plain,
+    unique_by,
+)
+from tests.support.differential.changes import CONTINUES, FAILS, HISTORIES
+from tests.support.differential.playing import World
+from tests.support.differential.session import start_comparison_session
+
+ROCKSDB = "org.apache.spark.sql.execution.streaming.state.RocksDBStateStoreProvider"
+
+
+@pytest.fixture(scope="module")
+def session(machine, tmp_path_factory):
+    options = {"spark.sql.codegen.wholeStage": "false", "spark.sql.streaming.stateStore.providerClass": ROCKSDB}
+    return start_comparison_session(machine, tmp_path_factory.mktemp("spark"), script_jars([]), options)
+
+
+@pytest.fixture
+def world(session, defaults, unique, tmp_path):
+    with ExitStack() as exits:
+        yield World(session, defaults, unique, tmp_path, exits)
+
+
+@pytest.fixture
+def topics(world):
+    return Topics(world)
+
+
+@pytest.fixture
+def ours(world, topics):
+    return world.job(ChangingOnRollforward)
+
+
+def after(job, version, **options):
+    job.deploy(version, **options)
+    return job.new_rows()
+
+
+def counting(letters, **fields):
+    return Version(counts, (letters,), LOSSY, mode="update", **fields)
+
+
+def lag(job):
+    return BacklogReader(job.settings.kafka_config(), job.registry).backlogs(job.registry.pipeline(job.name), {})["q"]
+
+
+def on_spark(job, version):
+    """What Spark does, and its new rows or its error. A sink that can no longer be read is a failure too."""
+    try:
+        return CONTINUES, after(job, version)
+    except (PySparkException, Py4JJavaError) as error:
+        return FAILS, str(error)[:400]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("history", HISTORIES)
+def test_a_change_does_what_the_manual_says(world, topics, ours, history, subtests):
+    stock, (version, *changes) = world.job(ChangingOnSpark, "stock"), HISTORIES[history]
+    topics.send("abc", 1, 2)
+    if history == "sources":
+        world.admin.trim_all(topics.name("c"), {0: 1})
+    assert after(stock, version) == after(ours, version) != []
+    for number, change in enumerate(changes, 2):
+        with subtests.test(change.row):
+            changed, job = replace(version, **change.fields), stock
+            topics.send("abc", number, number + 1)
+            if change.refusal:
+                job = world.job(ChangingOnSpark, f"copy{number}")
+                shutil.copytree(stock.checkpoint, job.checkpoint)
+            outcome, expected = on_spark(job, changed)
+            print(f"{change.row}: {outcome}: {expected}")
+            if change.refusal:
+                with pytest.raises(InvalidInput, match=change.refusal):
+                    ours.deploy(changed)
+            else:
+                rows, version = after(ours, changed), changed
+                assert rows
+                assert outcome == FAILS or expected == rows
+            assert change.on_spark == outcome
+
+
+@pytest.mark.full
+def test_a_rewind_crosses_added_and_removed_topics(topics, ours):
+    topics.send("abc", 1, 2)
+    assert [("a", 2), ("b", 2)] == after(ours, counting("ab"))
+    point = ours.run_to_point()
+    topics.send("abc", 3)
+    assert [("b", 3), ("c", 3)] == after(ours, counting("cb"))
+    ours.restore(point)
+    # The fix brings the topic back, whose first records are in the state.
+    assert {"a": 3, "b": 3, "c": 3} == dict(after(ours, counting("cba")))
+    ours.deploy(counting("cb"))
+    topics.delete("a")
+    ours.restore(point)
+    assert {"b": 3, "c": 3} == dict(ours.new_rows())
+    assert point_store(ours.stages()[0], ours.settings).entries()
+    ours.deploy(counting("cb"), fresh=True)
+    assert [] == point_store(ours.stages()[0], ours.settings).entries()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("point", ["driver.planned", "delivery.before-write"])
+def test_an_unfinished_trigger_keeps_its_topics(world, topics, ours, point):
+    jobs = world.job(ChangingOnSpark, "stock"), ours
+    topics.send("abc", 1)
+    for job in jobs:
+        after(job, counting("ab"))
+    topics.send("abc", 2)
+    for job in jobs:
+        job.run_killed(point)
+    topics.send("abc", 3)
+    for job in jobs:
+        after(job, counting("cb"))
+        assert [[("a", 2), ("b", 2)], [("b", 3), ("c", 3)]] == job.batches[1:]
+
+
+@pytest.mark.full
+def test_a_removed_topic_may_be_deleted(world, topics, ours):
+    topics.send("abc", 1)
+    after(ours, counting("ab"))
+    topics.send("abc", 2)
+    ours.run_killed("delivery.before-write")
+    ours.deploy(counting("cb"))
+    topics.delete("a")
+    assert {f"{topics.name('b')}-0": 1, f"{topics.name('c')}-0": 2} == lag(ours).parts
+    assert [("b", 2), ("c", 2)] == ours.new_rows()
+    assert 0 == lag(ours).offsets
+    ours.stop()
+    reset_all(ours.registry, ours.settings, ours.name, None, Target("earliest"), dry_run=False)
+    assert [("b", 2), ("c", 2)] == ours.new_rows()
+    ours.export()
+    topics.send("c", 3)
+    assert [("c", 3)] == after(world.job(ChangingOnSpark), replace(counting("cb"), options={}))
+
+
+@pytest.mark.full
+def test_a_clone_has_the_input_numbers_of_its_original(world, topics, ours):
+    topics.send("abc", 1)
+    ours.deploy(counting("a"))
+    after(ours, counting("ab"), fresh=True)
+    after(ours, counting("cb"))
+    topics.delete("a")
+    row, copy = ours.registry.pipeline(ours.name), world.job(ChangingOnRollforward, "copy")
+    options = ScriptOptions(allows_custom_writes=True)
+    clone(row, copy.name, ours.settings, ours.registry, batch=None, at_ms=None, options=options)
+    copy.version = ours.version
+    topics.send("bc", 2)
+    assert [("b", 2), ("c", 2)] == copy.new_rows()
+
+
+@pytest.mark.full
+def test_a_backfill_reads_the_present_topics(topics, ours):
+    version = Version(lambda rows: rows.dropDuplicates(["id", "kind", "time"]), ("ab",), LOSSY, "parquet")
+    topics.send("abc", 1)
+    after(ours, version)
+    after(ours, replace(version, sources=("cb",)))
+    topics.delete("a")
+    ours.backfill(0, 3_600_000)
+    assert [(1, "b"), (1, "c")] == sorted(row[:2] for row in ours.rows())
+
+
+@pytest.mark.full
+def test_a_function_takes_over_from_a_kafka_sink_through_kills(topics, ours):
+    topics.send("a", 1)
+    after(ours, counting("a", sink="kafka"))
+    topics.send("a", 2)
+    ours.run_killed("driver.planned")
+    ours.deploy(counting("a"))
+    ours.run_killed("chain.joining")
+    ours.run_killed("delivery.before-write")
+    assert [("a", 2)] == after(ours, counting("a"))
+
+
+def test_a_fresh_start_on_the_engine_has_new_state_and_the_sink_skips_nothing(world, topics, ours):
+    old = Version(unique_by("id"), sink="parquet")
+    new = replace(old, steps=unique_by("id", "kind"), checkpoint="new")
+    topics.send("a", 1, 2)
+    after(ours, old)
+    before, stages = ours.registry.pipeline(ours.name), ours.stages()
+    with pytest.raises(InvalidInput) as refused:
+        ours.deploy(new)
+    assert refused.value.hint.startswith("deploy with `--replace --start-fresh q`")
+    ours.deploy(new, fresh=True)
+    failpoints.arm(Path(failpoints.FOLDER), "replace.stored")
+    with pytest.raises(Killed):
+        switch_driver(ours.settings, ours.registry, before)
+    assert 2 == lag(ours).offsets
+    assert [(1, "a"), (2, "a")] == ours.new_rows()
+    old_topics = [stages[0].changelog_topic, stages[0].stage.output.topic, *(each.batches_topic for each in stages)]
+    assert 4 == len(world.admin.describe(old_topics))
+    switch_driver(ours.settings, ours.registry, before)
+    assert {} == world.admin.describe(old_topics)
+    with pytest.raises(InvalidInput, match="cannot continue"):
+        ours.deploy(old)
+    topics.send("a", 2, 3)
+    assert [(3, "a")] == after(ours, new)
+
+
+@pytest.mark.full
+def test_a_fresh_start_on_spark_never_returns_to_an_old_checkpoint(topics, ours):
+    old = Version(plain)
+    topics.send("a", 1)
+    after(ours, old)
+    topics.send("a", 2)
+    assert [(1, "a"), (2, "a")] == after(ours, old, fresh=True)
+    topics.send("a", 3)
+    assert [(3, "a")] == after(ours, old)
+    ours.deploy(replace(old, checkpoint="new", options={"startingOffsets": "latest"}), fresh=True)
+    topics.send("a", 4)
+    assert [(4, "a")] == ours.new_rows()
+    assert Path(f"{ours.checkpoint}new", "offsets").exists()
+    assert 4 == len(after(ours, old))
+
+
+@pytest.mark.full
+def test_a_fresh_start_may_change_the_engine(topics, ours):
+    stateless = Version(plain, sink="parquet")
+    topics.send("a", 1, 1)
+    after(ours, stateless)
+    with pytest.raises(InvalidInput, match="Spark would skip"):
+        ours.deploy(stateless, fresh=True)
+    assert [(1, "a")] == after(ours, replace(stateless, steps=unique_by("id")), fresh=True)
+    assert ours.stages()
+    assert [(1, "a")] * 2 == after(ours, replace(stateless, target="two"), fresh=True)
+    assert not ours.stages()
