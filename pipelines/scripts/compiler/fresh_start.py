@@ -54,6 +54,23 @@ def fresh_folder(record: QueryRecord) -> str:
     return f"/_fresh-{record.fresh_at_ms}" if record.fresh_at_ms else ""
 
 
+def require_not_discarded(
+    session: SparkSession, query: str, location: str | None, users: Iterable[QueryRecord]
+) -> None:
+    """Raise `InvalidInput` if a new query would continue from a checkpoint that a fresh start has discarded.
+
+    users: the deployed queries that name the same location, such as this one before it was renamed.
+    """
+    for record in users:
+        folder = fresh_folder(record)
+        if location and folder and _has_checkpoint(session, location.rstrip("/") + folder):
+            raise InvalidInput(
+                f"the checkpointLocation is that of {record.name}, which has started fresh in a subfolder of it",
+                query=query,
+                hint=f"to continue from {record.name}, append {folder} to the location; or choose a new one",
+            )
+
+
 def require_empty_file_sink(session: SparkSession, writer: Writer, query: str) -> None:
     """Raise `InvalidInput` if Spark's file sink would skip the batches of a query on a new checkpoint."""
     kind, path = sink_target(session, writer)

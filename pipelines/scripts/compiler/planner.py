@@ -31,6 +31,7 @@ from pipelines.scripts.compiler.fresh_start import (
     fresh_folder,
     fresh_notices,
     require_empty_file_sink,
+    require_not_discarded,
     started_fresh,
 )
 from pipelines.scripts.compiler.kafka_options import SERVERS, ignored_notices, java_sink_options, java_source_options
@@ -44,7 +45,7 @@ from pipelines.scripts.compiler.start_report import StartReport
 from pipelines.scripts.compiler.stateless import describe_steps
 from pipelines.scripts.compiler.task_counts import definition_of
 from pipelines.scripts.compiler.task_slots import TaskSlots
-from pipelines.scripts.compiler.topic_changes import require_no_loss
+from pipelines.scripts.compiler.topic_changes import require_no_loss, require_same_topics
 from pipelines.scripts.deployment.definition import (
     CHECKPOINT,
     EXACTLY_ONCE,
@@ -167,6 +168,10 @@ class Planner:
         )
         if name in self._fresh:
             return self._plan_fresh(request, known)
+        if known is None and not stored:
+            location = _location_hash(session, writer)
+            users = (record for record in self._records.values() if record.checkpoint == location)
+            require_not_discarded(session, name, own_checkpoint(session, writer), users)
         if known is not None and not self._replaces:
             self._require_guarantee(name, known.guarantee, known.guarantee_reason)
         # A query stays on Spark, where its checkpoint is, even if a later release could run it.
@@ -188,12 +193,23 @@ class Planner:
             start = () if known or stored else self._start_report(request, is_restart=is_restart).on_spark()
             return PlannedQuery(self._record(request, compiled, ()), writer, None, (), True, start)
         if stored:
-            require_no_loss(stored[0], compiled, self._admin, is_revert=self._is_revert)
+            self._check_topics(request, compiled, known)
         stages, start = self._new_stages(request, compiled, is_restart=is_restart)
         start = self._kept_state(request) if known or stored else start
         record = replace(self._record(request, compiled, stages), differences=self._differences(request, compiled))
         notices = (*start, *_notices(request, compiled, record, is_new=known is None))
         return PlannedQuery(record, writer, compiled, stages, True, notices)
+
+    def _check_topics(self, request: QueryRequest, compiled: CompiledQuery, known: QueryRecord | None) -> None:
+        """Raise unless the deployed query may continue with the topics of this version."""
+        writer = request.writer
+        location = checkpoint_hash(writer)
+        is_recognised = writer.query_name or (location and known is not None and known.checkpoint == location)
+        if not (is_recognised or self._is_revert):
+            had_other_sink = known is not None and not known.sink.lower().startswith("kafka")
+            to_kafka = writer.format.lower() == "kafka" and request.is_service_kafka(writer.options.get(SERVERS, ""))
+            require_same_topics(request.deployed, compiled, gains_kafka_sink=had_other_sink and to_kafka)
+        require_no_loss(request.deployed[0], compiled, self._admin, is_revert=self._is_revert)
 
     def _plan_fresh(self, request: QueryRequest, known: QueryRecord | None) -> PlannedQuery:
         session, compiled = request.frame.sparkSession, _compile(request)

@@ -1,8 +1,10 @@
-"""Applies `failOnDataLoss` to the topics that a replacement adds or removes. Spark would fail only when it runs."""
+"""Checks the topics that a replacement changes. It applies `failOnDataLoss`, for which Spark fails only when it runs."""
 
 from __future__ import annotations
 
-from pipelines.plan.stage import Stage
+from collections.abc import Sequence
+
+from pipelines.plan.stage import SCRIPT, Stage
 from pipelines.plan.subscriptions import Subscriptions
 from pipelines.scripts.compiler.query import CompiledQuery
 from statestore.errors import InvalidConfig, InvalidInput
@@ -12,6 +14,23 @@ from statestore.kafka.admin import Admin
 def accepts_loss(compiled: CompiledQuery) -> bool:
     """Whether all sources of the query set `failOnDataLoss` to false."""
     return not any(_fails_on_loss(compiled, number) for number in range(len(compiled.source_options)))
+
+
+def require_same_topics(deployed: Sequence[Stage], compiled: CompiledQuery, *, gains_kafka_sink: bool) -> None:
+    """Raise `InvalidInput` if a query that is known only by its position has other topics: it may be another query."""
+    if gains_kafka_sink or _topics(deployed) != _topics([stage for stage, _ in compiled.stages]):
+        name = deployed[0].query
+        raise InvalidInput(
+            "a query without a name reads or writes other topics than the deployed one at its position",
+            query=name,
+            hint=f'add queryName("{name}") to the query that is to keep that state, and give the others names too; '
+            f"or add --start-fresh {name}",
+        )
+
+
+def _topics(stages: Sequence[Stage]) -> tuple[list[str], list[str]]:
+    read = sorted(each.topic for each in stages[0].read_inputs.values())
+    return read, [each.output.topic for each in stages if each.kind == SCRIPT and not each.output.internal]
 
 
 def require_no_loss(deployed: Stage, compiled: CompiledQuery, admin: Admin, *, is_revert: bool) -> None:

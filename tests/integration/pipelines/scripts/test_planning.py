@@ -144,6 +144,41 @@ def test_an_empty_location_is_rejected_if_the_start_needs_it_and_otherwise_shown
     ]
 
 
+def test_a_query_that_is_known_only_by_its_position_cannot_change_its_topics(world, tmp_path):
+    def planned(earlier, topic, **options):
+        found = world.run(earlier, replaces=bool(earlier))
+        world.write_to(world.read(), topic).start(**options)
+        return found
+
+    first = planned([], "eu")
+    with pytest.raises(InvalidInput, match=r'at its position.*queryName\("query_1"\)'):
+        planned(first, "us")
+    location = {"checkpointLocation": str(tmp_path / "q")}
+    for (continued,) in (
+        planned(first, "eu"),
+        planned(first, "us", queryName="query_1"),
+        planned(planned([], "eu", **location), "us", **location),
+    ):
+        assert "query_1" == continued.record.name
+
+
+def test_a_renamed_query_does_not_return_to_the_checkpoint_from_before_a_fresh_start(world, tmp_path):
+    def start(name, location):
+        world.read().writeStream.format("noop").start(queryName=name, checkpointLocation=str(tmp_path / location))
+
+    first = world.run()
+    start("old", "q")
+    record = replace(first[0].record, fresh_at_ms=7, old_checkpoints=(first[0].record.checkpoint,))
+    (tmp_path / "q/_fresh-7").mkdir(parents=True)
+    (tmp_path / "q/_fresh-7/metadata").write_text('{"id": "0"}')
+    world.run([replace(first[0], record=record)], replaces=True)
+    with pytest.raises(InvalidInput, match="append /_fresh-7 to the location"):
+        start("new", "q")
+    renamed = world.run([replace(first[0], record=record)], replaces=True)
+    start("new", "q/_fresh-7")
+    assert renamed[0].record.state.endswith("q/_fresh-7")
+
+
 def test_a_changed_location_is_reported_with_the_flag_that_starts_afresh(world, script_spark, tmp_path):
     def notices(location, **mode):
         planned = world.run(first, **mode)
