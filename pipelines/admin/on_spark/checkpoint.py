@@ -6,7 +6,7 @@ sources for the range between its last two batches.
 
     1 offsets/N      Spark cannot start now, because batch N - 1 is missing
     2 empty batches up to N in a file sink's log, whose ids must be consecutive
-    3 commits/N - 1 and commits/N
+    3 commits/N and then commits/N - 1, so that the last commit always has its offsets
     4 offsets/N - 1  Spark can start again
 """
 
@@ -19,7 +19,7 @@ from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.admin.on_spark.points import DeltaSource, Locations
+from pipelines.admin.on_spark.points import DeltaSource, Locations, kafka_offsets
 from pipelines.delivery.file_log import FileLog, sink_target
 from pipelines.delivery.guarantees import is_file_format
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder
@@ -74,6 +74,19 @@ class StatelessCheckpoint:
         """The last planned batch. There must be one."""
         return self._entry(self._files.numbers("offsets")[-1])
 
+    def before_first_batch(self) -> OffsetEntry | None:
+        """The starting offsets as batch -1, once a batch is planned. None unless all sources are Kafka, which stores them."""
+        last = self.planned()
+        starts = []
+        for number, line in enumerate(last.offsets):
+            # Version 2 of the log puts the source's name first.
+            label = line.partition("{")[0]
+            name = f"sources/{label.removesuffix(':') or number}/0"
+            if not kafka_offsets([line]) or not self._files.exists(name):
+                return None
+            starts.append(label + self._files.lines(name)[-1])
+        return OffsetEntry(-1, last.version, {}, starts)
+
     def newest_revision(self, deployment: str) -> int | None:
         """The highest revision of this deployment that has recorded its start here."""
         return max(self._files.numbers(f"{_REVISIONS}/{deployment}"), default=None)
@@ -103,8 +116,8 @@ class StatelessCheckpoint:
             for empty in range(sink_log.last() + 1, number + 1):
                 sink_log.add(empty, ())
                 reach("spark-rewind.sink-padded")
-        self._create(f"commits/{number - 1}", commit)
         self._create(f"commits/{number}", commit)
+        self._create(f"commits/{number - 1}", commit)
         self._create(f"offsets/{number - 1}", entry)
         return number
 

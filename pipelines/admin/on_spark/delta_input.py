@@ -105,7 +105,8 @@ def _require_versions(
         # The stream is within the table's content at that version, so it does not read that commit.
         del commits[first]
     for version, commit in sorted(commits.items()):
-        if version < end["reservoirVersion"] and commit.stops_stream(source.flags):
+        was_read = version < end["reservoirVersion"] or (version == end["reservoirVersion"] and end["index"] >= 0)
+        if was_read and commit.stops_stream(source.flags):
             raise _refusal(source, f"version {version} changed or deleted rows, which would stop the deployed query")
     paths = _files_at_risk(commits.values(), source.flags, is_initial=start["isStartingVersion"])
     if not all(in_parallel(lambda path: _exists(session, folder, path), paths)):

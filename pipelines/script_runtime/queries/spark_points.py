@@ -25,7 +25,7 @@ from pipelines.spark.background import run_in_background
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.runtime.clock import now_ms
-from statestore.snapshots.points import INTERVAL, REPLACEMENT, STOP, PointStore, RestorePoint
+from statestore.snapshots.points import INTERVAL, REPLACEMENT, START, STOP, PointStore, RestorePoint
 
 log = structlog.get_logger()
 _POLL_S = 1.0
@@ -63,6 +63,8 @@ class SparkPoints:
         # The batch and the time of the newest point.
         self._batch = -1
         self._at_ms = 0
+        # When the query started on a new checkpoint, until that has its point.
+        self._first_start_ms: int | None = None
         self._lock = threading.Lock()
         self._ended = threading.Event()
         self._log = log.bind(query=planned.record.name)
@@ -71,6 +73,7 @@ class SparkPoints:
         """At a revision's first start, take the point that its predecessor has missed if it was killed."""
         last = self._checkpoint.committed()
         if last is None:
+            self._first_start_ms = now_ms()
             return
         previous = self._checkpoint.newest_revision(self._deployment)
         if previous is None:
@@ -136,12 +139,20 @@ class SparkPoints:
         return True
 
     def _take(self, reason: str, revision: int, last: OffsetEntry) -> None:
-        record, writer, settings = self._planned.record, self._planned.writer, self._settings
-        at_ms, query_id = now_ms(), self._checkpoint.query_id()
-        store = self._open_store(query_id)
+        at_ms = now_ms()
+        query_id = self._checkpoint.query_id()
+        self._open_store(query_id)
+        # It gets one attempt: after a backfill the sink may no longer show its start, which must not block later points.
+        started_ms, self._first_start_ms = self._first_start_ms, None
+        if started_ms is not None and (start := self._checkpoint.before_first_batch()) is not None:
+            self._put(query_id, start, START, revision=0, at_ms=started_ms)
         # Right after a rewind, the query is at the point that it went back to.
-        if last.batch <= self._batch or last.rewound_to is not None:
-            return
+        if last.batch > self._batch and last.rewound_to is None:
+            self._put(query_id, last, reason, revision=revision, at_ms=at_ms)
+            self._batch, self._at_ms = last.batch, at_ms
+
+    def _put(self, query_id: str, last: OffsetEntry, reason: str, *, revision: int, at_ms: int) -> None:
+        record, writer, settings = self._planned.record, self._planned.writer, self._settings
         session = self._frame.sparkSession
         sink = mark_sink(session, writer, query_id, retention_s=settings.snapshot_retention_s, batch=last.batch)
         names = list(kafka_offsets(last.offsets))
@@ -154,10 +165,9 @@ class SparkPoints:
             locations_of(self._frame, writer, self._location).masked(lambda url: self._masked(without_secrets(url))),
         )
         reach("spark-point.before-put")
-        store.put(
+        self._open_store(query_id).put(
             RestorePoint(record.name, at_ms, last.batch, revision, reason, position=position.to_json(), sink=sink)
         )
-        self._batch, self._at_ms = last.batch, at_ms
 
     def _open_store(self, query_id: str) -> PointStore:
         if self._store is None:
