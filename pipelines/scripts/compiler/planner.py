@@ -183,7 +183,8 @@ class Planner:
             return PlannedQuery(record, request.writer, None, (), False, abandoned_notices(known, record))
         compiled = _compile(request)
         if compiled == STATELESS and stays_on_engine(request):
-            compiled = compile_query(request, stateless_too=True)
+            # It keeps its delivery stage, even if its sink is Kafka again.
+            compiled = compile_query(replace(request, uses_spark_sink=True), stateless_too=True)
         if known is not None and not self._replaces:
             compiled = _require_same(name, compiled, stored)
             record = replace(known, differences=self._differences(request, compiled))

@@ -251,3 +251,10 @@ def test_a_fresh_start_may_change_the_engine(topics, ours):
     assert ours.stages()
     assert [(1, "a")] * 2 == after(ours, replace(stateless, target="two"), fresh=True)
     assert not ours.stages()
+
+
+@pytest.mark.full
+def test_a_query_without_state_can_return_to_its_kafka_sink(topics, ours):
+    for number, sink in enumerate(("kafka", "parquet", "kafka")):
+        topics.send("a", number)
+        assert [(number, "a")] == after(ours, Version(plain, sink=sink))
