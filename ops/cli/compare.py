@@ -66,7 +66,7 @@ def compare(
         str | None,
         typer.Option(
             *("--pipeline", "-p", "--time-column", "--backfill-cron", "--backfill-lookback", "--backfill-timezone"),
-            *("--backfill-query", "--idempotent", "--backfill-into"),
+            *("--backfill-query", "--idempotent", "--backfill-into", "--start-fresh"),
             hidden=True,
             help="Ignored.",
         ),
