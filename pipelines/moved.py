@@ -9,6 +9,7 @@ MOVED = {
     "pipelines.backfill.scripts.sink_log": "pipelines.delivery.sink_log",
     "pipelines.child_environment": "pipelines.host.child_environment",
     "pipelines.clone": "pipelines.admin.clone",
+    "pipelines.compare.later_queries": "pipelines.script_runtime.hosting.later_queries",
     "pipelines.consistent": "pipelines.reads.consistent",
     "pipelines.console.values": "pipelines.loading.insert_values",
     "pipelines.console.written": "pipelines.loading.written",
