@@ -31,7 +31,7 @@ def status(
     the oldest unread record. If a pipeline needs attention, its cause and the next step follow the table.
 
     Notes below the tables estimate the recovery from a lost disk, count dead letters by reason, name an unfinished
-    rescale or import, and suggest more tasks where too few limit throughput.
+    rescale or import, and suggest another number of tasks where that would help.
     """
     settings = settings_of_here()
     stack = stack_of(settings).status()
@@ -73,7 +73,7 @@ def _read(settings: Settings, registry: Registry, only: str | None) -> list[Pipe
     from ops.drivers.recovery_status import recovery_json
     from ops.observability.details import PipelineDetails
     from ops.observability.verdict import verdicts
-    from ops.rescaling.advice import suggest_rescale
+    from ops.rescaling.advice import suggest_one_task, suggest_rescale
     from ops.rescaling.pending import pending_change
 
     rows = registry.pipelines() if only is None else [registry.pipeline(only)]
@@ -89,6 +89,7 @@ def _read(settings: Settings, registry: Registry, only: str | None) -> list[Pipe
             pending_change=pending_change(row),
             suggested_rescale=suggest_rescale(settings, registry, row),
             revisions=row.revisions,
+            suggested_one_task=suggest_one_task(settings, registry, row),
         )
         for row, seen in zip(rows, statuses, strict=True)
         # A pipeline may have been dropped in between.

@@ -132,6 +132,6 @@ def _notes(pipeline: PipelineDetails) -> Iterator[str]:
         yield letters_text(name, sum(pipeline.letters.values()), pipeline.letters)
         if verdict.lag.late_records:
             yield f"List the late rows and their backfill with: rollforward dead-letters {name} --late"
-    for change in (pipeline.pending_change, pipeline.suggested_rescale):
+    for change in (pipeline.pending_change, pipeline.suggested_rescale, pipeline.suggested_one_task):
         if change is not None and not (verdict.health in _URGENT and change.text in verdict.cause):
             yield change.text

@@ -24,12 +24,14 @@ class PipelineDetails:
     pending_change: PendingChange | None
     suggested_rescale: Suggestion | None
     revisions: Sequence[Revision] = ()
+    suggested_one_task: Suggestion | None = None
 
     def to_json(self) -> dict[str, Any]:
         return {
             **self.status.to_json(),
             "pending_change": self.pending_change and self.pending_change.to_json(),
             "suggested_rescale": self.suggested_rescale and self.suggested_rescale.to_json(),
+            "suggested_one_task": self.suggested_one_task and self.suggested_one_task.to_json(),
             "dead_letters": None if self.letters is None else sum(self.letters.values()),
             "dead_letter_reasons": self.letters or {},
             **self.verdict.lag.to_json(),

@@ -1,10 +1,12 @@
-"""Decides from a pipeline's recorded batches whether more tasks would raise its throughput.
+"""Decides from a pipeline's recorded batches whether more tasks would raise its throughput, or one would cost less.
 
 A task runs on one core at a time, and a query's stages run one after the other. So the tasks are the limit if
 
     1 the query has computed batches for nearly all of the last two minutes,
     2 its backlog would not be gone within five more, and
     3 the tasks of the pipeline's busy queries leave at least a third of Spark's cores unused.
+
+A light batch costs CPU time per task, not per record. That matters on a machine with more pipelines than cores.
 
 Batch metrics cannot show how evenly keys are spread, or what other pipelines take from the same machine.
 """
@@ -32,6 +34,8 @@ _BUSY_MIN = 0.8
 _CATCH_UP_MAX_S = 300.0
 _CORES_USED_MAX = 2 / 3
 _TASKS_PER_CORE = 2
+# One task handles many times this rate, and copies this much state in seconds.
+_LIGHT_RECORDS_PER_S, _LIGHT_STATE_BYTES = 1_000, 100 << 20
 
 
 @dataclass(frozen=True)
@@ -53,11 +57,8 @@ def suggest_rescale(settings: Settings, registry: Registry, row: PipelineDefinit
     if driver is None or driver.state != "running" or not control.is_alive(driver):
         return None
     cores = spark_cores(settings, None if control.is_elsewhere(driver) else math.ceil(Limits().cores()))
-    chains: dict[str, list[Stage]] = {}
-    for stage in (stage_from_json(each["plan"]) for each in row.queries):
-        chains.setdefault(stage.query, []).append(stage)
     used, limited = 0.0, dict[str, int]()
-    for name, stages in chains.items():
+    for name, stages in _chains(row).items():
         batches = _recent(registry.last_batches(row.name, name, limit=_ROWS), driver.started_at)
         busy, tasks = _busy_share(batches), max(stage.tasks for stage in stages)
         used += busy * tasks
@@ -72,6 +73,53 @@ def suggest_rescale(settings: Settings, registry: Registry, row: PipelineDefinit
         f"`rollforward rescale {row.name} --tasks {wanted} --dry-run`."
     )
     return Suggestion(tuple(limited), cores, wanted, text)
+
+
+def suggest_one_task(settings: Settings, registry: Registry, row: PipelineDefinition) -> Suggestion | None:
+    """Advise one task for a light pipeline on a machine that runs more pipelines than it has cores; otherwise None."""
+    driver = registry.driver(row.name)
+    if driver is None or driver.state != "running" or not control.is_alive(driver):
+        return None
+    rates = {}
+    for name, stages in _chains(row).items():
+        batches = _recent(registry.last_batches(row.name, name, limit=_ROWS), driver.started_at)
+        if not _is_light(batches, settings):
+            return None
+        if len(batches) > _BATCHES_MIN and any(stage.tasks > 1 and not stage.stateless for stage in stages):
+            rates[name] = _rate(batches)
+    cores = spark_cores(settings, None if control.is_elsewhere(driver) else math.ceil(Limits().cores()))
+    if not rates or _pipelines_on(registry, driver.host) <= cores:
+        return None
+    text = (
+        f"The input of {', '.join(rates)} is light (at most {math.ceil(max(rates.values())):,} records/s in the last two "
+        "minutes), and its machine runs more pipelines than it has cores. If that is its usual rate, `tasks = 1` makes "
+        f"each batch cheaper: `rollforward rescale {row.name} --tasks 1 --dry-run`. A rewind cannot cross a rescale."
+    )
+    return Suggestion(tuple(rates), cores, 1, text)
+
+
+def _chains(row: PipelineDefinition) -> dict[str, list[Stage]]:
+    """Each query's stages."""
+    chains: dict[str, list[Stage]] = {}
+    for stage in (stage_from_json(each["plan"]) for each in row.queries):
+        chains.setdefault(stage.query, []).append(stage)
+    return chains
+
+
+def _pipelines_on(registry: Registry, host: str) -> int:
+    return sum(driver.host == host and control.is_alive(driver) for driver in registry.drivers().values())
+
+
+def _rate(batches: Sequence[BatchRow]) -> float:
+    """The records per second since the first of these batches ended."""
+    return sum(batch.records for batch in batches[1:]) / (time.time() - batches[0].finished_at)
+
+
+def _is_light(batches: Sequence[BatchRow], settings: Settings) -> bool:
+    """Whether these batches show a low rate, no backlog and little state."""
+    if not batches or _rate(batches) > _LIGHT_RECORDS_PER_S:
+        return False
+    return batches[-1].lag <= settings.small_batch_records and batches[-1].state_bytes <= _LIGHT_STATE_BYTES
 
 
 def _recent(newest_first: Sequence[BatchRow], started_at: float) -> list[BatchRow]:

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from ops.actions.rescale import RescalePlan
 from ops.cli.main import app
 from ops.rescaling import estimate
-from ops.rescaling.advice import suggest_rescale
+from ops.rescaling.advice import suggest_one_task, suggest_rescale
 from ops.rescaling.plan import Proposal
 from pipelines.config.cores import spark_cores
 from pipelines.config.settings import Settings
@@ -108,6 +108,42 @@ def test_no_rescale_is_suggested_where_it_would_not_help(registry, monkeypatch, 
     row = define(registry, entries(4, query))
     run(registry, monkeypatch, **batches)
     assert suggest_rescale(Settings(spark_master=master), registry, row) is None
+
+
+LIGHT = {"seconds": 0.1, "records": 2000, "lag": 20, "machine": 1}
+
+
+def run_beside_another(registry, monkeypatch, **batches):
+    run(registry, monkeypatch, **{**LIGHT, **batches})
+    registry.driver_started(
+        "other", pid=os.getpid(), process_started=started_of(os.getpid()), host=socket.gethostname()
+    )
+
+
+def test_status_suggests_one_task_for_a_light_pipeline_on_a_crowded_machine(registry, monkeypatch):
+    define(registry, entries(4))
+    run_beside_another(registry, monkeypatch)
+    text, found = status()
+    assert "at most 200 records/s" in text and "rollforward rescale p --tasks 1 " in text
+    assert (["q"], 1) == tuple(found["suggested_one_task"][name] for name in ("queries", "tasks"))
+    assert found["suggested_rescale"] is None
+
+
+@pytest.mark.parametrize(
+    ("tasks", "query", "batches"),
+    [
+        pytest.param(1, COUNTS, {}, id="has one task"),
+        pytest.param(4, COUNTS, {"machine": 2}, id="a core for each pipeline"),
+        pytest.param(4, COUNTS, {"records": 20_000}, id="a higher rate"),
+        pytest.param(4, COUNTS, {"lag": 10**6}, id="a backlog"),
+        pytest.param(4, COUNTS, {"for_s": 60}, id="batches of an earlier driver"),
+        pytest.param(4, COPY, {}, id="stateless"),
+    ],
+)
+def test_one_task_is_not_suggested_where_it_would_not_help(registry, monkeypatch, tasks, query, batches):
+    row = define(registry, entries(tasks, query))
+    run_beside_another(registry, monkeypatch, **batches)
+    assert suggest_one_task(Settings(), registry, row) is None
 
 
 def test_the_cores_are_those_that_the_settings_give_spark():
