@@ -23,9 +23,11 @@ from statestore.runtime.clock import Deadline
 from statestore.runtime.limits import Limits
 
 log = structlog.get_logger()
-_POLL_S, _MEASURE_S = 0.1, 5.0
+_POLL_S, _POLL_S_MAX, _MEASURE_S = 0.1, 2.0, 5.0
+# Above what one core can allocate and fill.
+_BYTES_PER_CORE_S = 4 << 30
 # The kernel visits every page for a measurement, so many pipelines are measured less often.
-_MEASURE_CORES = 0.02
+_MEASURE_CORES, _AMPLE_MEASURE_CORES = 0.02, 0.005
 # The reserve holds the kernel's own memory, and what a pipeline allocates between two polls.
 _RESERVE_SHARE, _RESERVE_BYTES_MAX = 0.1, 512 << 20
 # Growth counts from the last time that this many reserves were free.
@@ -37,20 +39,23 @@ class MemoryGuard:
 
     sizes: the bytes that each pipeline's processes used at the last measurement.
     capacity_bytes: what all pipelines together may use; None before the first measurement.
+    pause_s: the time until the next check. It is too short for the pipelines to allocate the free memory.
     """
 
     def __init__(self, home: Path, limits: Limits) -> None:
         self.sizes: dict[str, int] = {}
         self.capacity_bytes: int | None = None
+        self.pause_s = _POLL_S
         self._home = home
         self._limits = limits
+        self._bytes_per_s = _BYTES_PER_CORE_S * limits.cores()
         self._measurement = Deadline(0)
         self._growth = Growth()
         self._is_filled_by_others = False
 
     def run(self, stop: threading.Event) -> None:
         """Check the memory until `stop` is set."""
-        while not stop.wait(_POLL_S):
+        while not stop.wait(self.pause_s):
             try:
                 self.check()
             except (psutil.Error, OSError) as error:
@@ -62,17 +67,21 @@ class MemoryGuard:
         memory = self._limits.memory()
         reserve = min(int(memory.limit_bytes * _RESERVE_SHARE), _RESERVE_BYTES_MAX)
         is_full = memory.is_hard and memory.free_bytes < reserve
+        is_ample = memory.free_bytes >= _AMPLE_RESERVES * reserve
+        fill_s = (memory.free_bytes - reserve) / self._bytes_per_s if memory.is_hard else _POLL_S_MAX
+        self.pause_s = min(max(fill_s, _POLL_S), _POLL_S_MAX)
         is_urgent = is_full and not self._is_filled_by_others
         if not (is_urgent or self._measurement.has_passed):
             return
         began = time.thread_time()
         usages = _measure(self._home)
-        self._measurement = Deadline(max(_MEASURE_S, (time.thread_time() - began) / _MEASURE_CORES))
+        cores = _AMPLE_MEASURE_CORES if is_ample else _MEASURE_CORES
+        self._measurement = Deadline(max(_MEASURE_S, (time.thread_time() - began) / cores))
         total = sum(usage.size_bytes for usage in usages)
         self.sizes = {usage.pipeline: usage.size_bytes for usage in usages}
         self.capacity_bytes = total + memory.free_bytes - reserve
         self._is_filled_by_others = is_full and total <= memory.used_bytes / 2
-        self._growth.observe(usages, is_ample=memory.free_bytes >= _AMPLE_RESERVES * reserve)
+        self._growth.observe(usages, is_ample=is_ample)
         if is_full and not self._is_filled_by_others:
             self._kill(self._growth.choose_victim(usages, noise_bytes=reserve // 2), memory.limit_bytes)
 

@@ -106,6 +106,16 @@ def test_a_start_that_does_not_fit_fails_with_that_cause(container):
     assert runs(running.pid)
 
 
+@pytest.mark.parametrize(("gib_per_s", "used_mib", "pause_s"), [(0.01, 0, 2.0), (1 / 16, 58, 0.5), (1 / 16, 89, 0.1)])
+def test_the_next_check_comes_before_the_free_memory_can_be_allocated(
+    container, monkeypatch, gib_per_s, used_mib, pause_s
+):
+    monkeypatch.setattr("ops.agent.memory._BYTES_PER_CORE_S", gib_per_s * 2**30 / container.limits.cores())
+    container.guard = MemoryGuard(container.settings.home, container.limits)
+    container.check(used_mib)
+    assert pause_s == pytest.approx(container.guard.pause_s)
+
+
 def test_no_pipeline_is_killed_for_the_memory_of_other_programs(container):
     driver = container.start("p", 0)
     container.check(99)
