@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from pipelines.admin.aggregation_corrections import AggregationTable
+from pipelines.admin.replay_ends import ReplayEnds, expires_duplicates, replay_ends, undone_points
 from pipelines.admin.rewind import Progress, Rewound, commit_rewind, require_rewindable
 from pipelines.admin.rewind_backfills import backfills_since
 from pipelines.admin.rewind_offsets import QueryInputs, offsets_again
@@ -22,6 +23,8 @@ from pipelines.config.settings import Settings
 from pipelines.engine.flow.table import stored_table
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.plan.stage import SCRIPT
+from pipelines.plan.subscriptions import Subscriptions
 from pipelines.reads.as_of import PastVersion, past_version, point_store
 from pipelines.reads.expressions import Spark
 from statestore.errors import InvalidInput, RollforwardError, Unrecoverable
@@ -87,8 +90,15 @@ class QueryRestore:
         inputs, offsets = self._inputs, point.stages[0].offsets
         notes = [f"{topic} is compacted, so some of its records may be gone" for topic in inputs.compacted_streams()]
         notes += [f"the deployed code does not read {topic} again" for topic in inputs.removed_since(offsets)]
+        notes += self._replay_ends(point).notes
         backfills = backfills_since(self._registry, self._first.pipeline, self._name, point.at_ms)
         return RestoreCheck(offsets_again(self._now, inputs.ranges(offsets)), backfills, tuple(notes))
+
+    def require_input(self, point: RestorePoint, *, reads: bool = True) -> None:
+        """The part of `check` that is about the source records. It also works after an interrupted `apply`."""
+        offsets = point.stages[0].offsets
+        self._inputs.require_records(offsets, point.batch, removes_rows=self._removes_rows)
+        self._inputs.require_table_changes(offsets, point.batch, point.at_ms, reads=reads)
 
     def apply(
         self, point: RestorePoint, *, on_progress: Progress = lambda _step, _detail: None, spark: Spark | None = None
@@ -128,9 +138,17 @@ class QueryRestore:
                 reason=why,
                 hint="choose a later time",
             )
-        offsets = point.stages[0].offsets
-        self._inputs.require_records(offsets, point.batch, removes_rows=self._removes_rows)
-        self._inputs.require_table_changes(offsets, point.batch, point.at_ms, reads=reads)
+        self.require_input(point, reads=reads)
+        if expires_duplicates([each.stage for each in self._stages]):
+            self._replay_ends(point).require_unmerged(self._name)
+
+    def _replay_ends(self, point: RestorePoint) -> ReplayEnds:
+        """Reads the later points only if the query's topics have ever changed. Otherwise none is merged."""
+        stage, points = self._first.stage, point_store(self._first, self._settings)
+        if points is None or stage.kind != SCRIPT or not Subscriptions.of(stage).has_changed:
+            return ReplayEnds()
+        ranges = self._inputs.ranges(point.stages[0].offsets)
+        return replay_ends(stage, ranges, undone_points(points, point.batch, self._now))
 
     def _why_not(self, point: RestorePoint) -> str:
         now, batch = self._now, max(point.batch, 0)

@@ -26,6 +26,7 @@ from typing import Any, TypeVar
 
 from pipelines.admin.aggregation_corrections import AggregationTable
 from pipelines.admin.corrections import reference_corrections, result_partitions, row_corrections, window_corrections
+from pipelines.admin.replay_ends import replay_ends, undone_points
 from pipelines.admin.rewind_offsets import offsets_again
 from pipelines.admin.rewind_offsets import ranges_of as ranges_of
 from pipelines.admin.stages import QueryRewrite, StageState, content_of, stages_of
@@ -46,9 +47,7 @@ from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import PARTIAL, Planned, Range, undone_ends_record
-from statestore.log.undone_ends import Ends, in_order
 from statestore.server.rewrite import Correction
-from statestore.snapshots.points import PointStore
 
 Progress = Callable[[str, str], None]
 Done = TypeVar("Done")
@@ -215,7 +214,8 @@ def commit_rewind(
     name, points = first.stage.query, point_store(first, settings)
     # Build all state before fencing the tasks, so that a failure here changes nothing.
     contents = [content_of(version, version.deployed.stage.tasks) for version in versions]
-    ends = _undone_ends(points, batch, now, ranges) if points is not None and first.stage.kind == SCRIPT else []
+    undone = undone_points(points, batch, now) if points is not None and first.stage.kind == SCRIPT else []
+    ends = replay_ends(first.stage, ranges, undone).ends
     on_progress(name, "taking ownership of its tasks")
     rewrite.own("rewind")
     planned = Planned(
@@ -240,18 +240,6 @@ def commit_rewind(
         written += states[number].commit(of_stage, deployed, contents[number], its_plan, records, results)
     puts, deletes = sum(w.puts for w in written), sum(w.deletes for w in written)
     return Rewound(name, batch, planned.batch, offsets_again(now, ranges), puts, deletes, len(corrections))
-
-
-def _undone_ends(points: PointStore, batch: int, now: Planned, ranges: tuple[Range, ...]) -> list[Ends]:
-    """Where triggers end after a rewind to `batch`. The points that earlier rewinds have undone count too.
-
-    A replay covers days between two points of its own, so those would not be enough for a second rewind.
-    """
-    floor = now.floor_without_backfills
-    entries = [each for each in points.entries() if each.batch >= floor and (each.is_undone or each.batch > batch)]
-    later = ({int(slot): at for slot, at in point.stages[0].offsets.items()} for point in points.read_all(entries))
-    ends = in_order({r.slot: r.end for r in ranges}, later)
-    return ends if len(ends) > 1 else []
 
 
 def _corrections(

@@ -14,7 +14,7 @@ from pipelines.sources.removed import removed_ranges
 from statestore.errors import InvalidInput, Unrecoverable
 from statestore.kafka.admin import Admin, is_same_id
 from statestore.kafka.reader import Reader
-from statestore.log.batch_log import Planned, Range, slot_of, split_slot
+from statestore.log.batch_log import Planned, Range, inputs_in, slot_of
 from statestore.runtime.clock import now_ms
 
 log = structlog.get_logger()
@@ -125,7 +125,7 @@ class QueryInputs:
 
 
 def _inputs_in(offsets: Offsets) -> set[int]:
-    return {split_slot(int(slot))[0] for slot in offsets}
+    return inputs_in(map(int, offsets))
 
 
 def ranges_of(

@@ -31,7 +31,7 @@ from pipelines.sources.replays import ReplayReader
 from pipelines.sources.time_alignment import TimeCut
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
-from statestore.log.batch_log import Done, Planned, QueryBuild, Range, Recompute, TaskPoint
+from statestore.log.batch_log import Done, Planned, QueryBuild, Range, Recompute, TaskPoint, inputs_in
 from statestore.runtime.clock import now_ms
 
 log = structlog.get_logger()
@@ -160,7 +160,7 @@ class StageDriver:
             self._advance_to(past.planned)
             self.sources.require_same(past.planned)
             self.sources.tombstones.resume(past.planned, self.done)
-            self.undone_ends = self.batch_log.undone_ends(past.planned)
+            self.undone_ends = self._usable(self.batch_log.undone_ends(past.planned))
         self.log.info("took ownership of the query", newest_batch=self.batch, done=self.done.batch)
         self.services.servers.assign(self.deployed.task_specs(self._settings.states), epoch)
 
@@ -215,6 +215,13 @@ class StageDriver:
             backfilled=newest.next_backfilled,
             undone_ends_at=newest.undone_ends_at if self.undone_ends else None,
         )
+
+    def _usable(self, undone_ends: list[dict[int, int]]) -> list[dict[int, int]]:
+        """None of these ends if a topic was added after the rewind. It would wait for them, and its rows would be late."""
+        if undone_ends and self.stage.read_inputs.keys() - inputs_in(undone_ends[0]):
+            self.log.warning("a topic was added after the rewind, so the rest of the replay is one backlog")
+            return []
+        return undone_ends
 
     def task_metrics(self, cause: str) -> TaskMetrics:
         """The tasks' metrics, between two batches. The servers are asked unless this driver has finished the newest."""

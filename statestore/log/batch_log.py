@@ -29,7 +29,7 @@ of older versions are read with defaults.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
 from itertools import chain, pairwise
@@ -73,6 +73,11 @@ def slot_of(number: int, partition: int) -> int:
 def split_slot(slot: int) -> tuple[int, int]:
     """Decode the integer that identifies an input partition into the input topic's index and the partition number."""
     return divmod(slot, _SLOTS_PER_INPUT)
+
+
+def inputs_in(slots: Iterable[int]) -> set[int]:
+    """The indexes of the input topics to which these input partitions belong."""
+    return {split_slot(slot)[0] for slot in slots}
 
 
 def slot_label(slot: int) -> str:
