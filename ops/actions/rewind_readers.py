@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import replace
+from fnmatch import fnmatchcase
 
 from ops.actions.unseen_queries import possible_queries
 from pipelines.delivery.restore.plan import Effect, SinkPlan
@@ -18,7 +19,7 @@ def require_no_stream(registry: Registry, row: PipelineDefinition, query: str, l
     """Raise `InvalidInput` if a query streams from the sink of `query` at `location`, or from a part of it."""
 
     def streams(record: QueryRecord) -> bool:
-        return any(f"{table}/".startswith(f"{location}/") for table in record.tables)
+        return any(_overlaps(table, location) for table in record.tables)
 
     if readers := _readers(registry, row, streams):
         raise InvalidInput(
@@ -28,6 +29,22 @@ def require_no_stream(registry: Registry, row: PipelineDefinition, query: str, l
             readers=readers,
             hint="drop these queries, rewind, and deploy them with new checkpoints and empty sinks",
         )
+
+
+def _overlaps(source: str, sink: str) -> bool:
+    """Whether a source, which may be a glob, names the sink, a part of it, or a folder of which it is a partition."""
+    patterns, names = source.split("/"), sink.split("/")
+    is_partition = all("=" in name for name in names[len(patterns) :])
+    return is_partition and all(map(_matches, patterns, names))
+
+
+def _matches(pattern: str, name: str) -> bool:
+    """Whether one part of Hadoop's glob matches a folder's name."""
+    if pattern == name:
+        return True
+    if (group := re.search(r"\{([^{}]*)\}", pattern)) is None:
+        return fnmatchcase(name, pattern.replace("[^", "[!"))
+    return any(_matches(pattern[: group.start()] + each + pattern[group.end() :], name) for each in group[1].split(","))
 
 
 def with_spark_readers(registry: Registry, row: PipelineDefinition, plan: SinkPlan, topic: str) -> SinkPlan:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from ops.actions.rewind_readers import require_no_stream
@@ -9,25 +10,43 @@ from ops.actions.script_process import ScriptProcess
 from pipelines.backfill.scripts.declarations import by_query, upsert_keys
 from pipelines.delivery.restore.base import Mark
 from pipelines.delivery.restore.plan import Effect, SinkPlan, unrestored_plan
+from pipelines.metastore.pipeline_body import PipelineBody
 from pipelines.metastore.registry import Registry
+from pipelines.plan.stage import Stage
 from pipelines.scripts.deployment.definition import QueryRecord, Script
 
 _OUTSIDE_STREAMS = "a job outside Rollforward that streams from this sink fails at the removal, or gets the rows twice"
+# How the names of a deduplication's stores begin. It is the only state of update mode that never updates a row.
+_DEDUPLICATION = "deduplicate-"
 
 
-def check_sink(script: ScriptProcess, registry: Registry, query: str, mark: Mark | None) -> SinkPlan:
-    """The plan for a query's sink, given its mark at the point. It changes nothing, and needs Spark only with a mark.
+def check_sink(
+    script: ScriptProcess,
+    registry: Registry,
+    query: str,
+    mark: Mark | None,
+    *,
+    stages: Sequence[Stage] = (),
+    versions: Sequence[QueryRecord] = (),
+) -> SinkPlan:
+    """The plan for a query's sink, given its mark at the point. It changes nothing.
+
+    stages: the query's, if it runs on the engine.
+    versions: its `stored_records`.
 
     Raises `InvalidInput` if the sink's rows would have to be removed, and cannot be.
     """
     assert script.row.script is not None
     deployed = Script.from_json(script.row.script)
     record = next(each for each in deployed.queries if each.name == query)
+    # A replacement begins without the writes that were seen, and its code may not have run yet.
+    seen = [record] if record.writes else versions
     unrestored = unrestored_plan(
         record.current[0],
         record.output_mode,
-        is_idempotent=_is_idempotent(deployed, record),
-        targets=list(dict.fromkeys(f"{kind} {target}" for kind, target, *_ in record.writes)),
+        updates_rows=any(not store.name.startswith(_DEDUPLICATION) for stage in stages for store in stage.stores),
+        is_idempotent=_is_idempotent(script, deployed, record, seen),
+        targets=list(dict.fromkeys(f"{kind} {target}" for each in seen for kind, target, *_ in each.writes)),
     )
     if mark is None:
         return unrestored
@@ -42,14 +61,24 @@ def check_sink(script: ScriptProcess, registry: Registry, query: str, mark: Mark
     return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS,))
 
 
-def _is_idempotent(script: Script, record: QueryRecord) -> bool:
-    """Whether the query's function is declared idempotent, and none of its writes has shown otherwise."""
-    if record.name not in by_query(upsert_keys(script.idempotent), script.queries):
+def stored_records(body: PipelineBody, query: str) -> list[QueryRecord]:
+    """The query's records in the deployed script, and in the replaced ones that the definition still has."""
+    scripts = [body["script"], *(each["script"] for each in body.get("earlier", ()))]
+    return [each for script in scripts for each in Script.from_json(script).queries if each.name == query]
+
+
+def _is_idempotent(script: ScriptProcess, deployed: Script, record: QueryRecord, seen: Sequence[QueryRecord]) -> bool:
+    """Whether the query's function is declared idempotent, and neither its source nor a `seen` write shows otherwise."""
+    if record.name not in by_query(upsert_keys(deployed.idempotent), deployed.queries):
         return False
-    # Imported late, because it loads Spark.
+    # Imported late, because they load Spark.
+    from pipelines.admin.restore_sink import repeats_writes
     from pipelines.backfill.scripts.function import appended_target
 
-    return not appended_target(record)
+    if any(map(appended_target, seen)):
+        return False
+    # A deploy reads the function's source only for a backfill, which a query that streams from a table cannot have.
+    return not (record.tables and script.call(record.name, repeats_writes))
 
 
 def restore_sink(script: ScriptProcess, query: str, mark: Mark, rewind_id: str) -> str:

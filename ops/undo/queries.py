@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cached_property
 
+from ops.actions.replace import current_body
 from ops.actions.rewind_readers import with_spark_readers
-from ops.actions.rewind_sinks import check_sink
+from ops.actions.rewind_sinks import check_sink, stored_records
 from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, started_queries
 from ops.machine.environment import Progress
@@ -86,6 +87,14 @@ class RewindableQuery:
             raise refusal
         return QueryPlan(point, sink, found.offsets_again, found.backfills, found.notes)
 
+    def require_input(self, point: RestorePoint, script: ScriptProcess) -> None:
+        """Raise the reason if input after the point is gone. The query may already be back there, wholly or in part."""
+        restore = self.restore(removes_rows=False)
+        if isinstance(restore, QueryRestore):
+            restore.require_input(point)
+        else:
+            restore.check(point, script.call)
+
     def backfill_refusal(self, point: RestorePoint) -> InvalidInput | None:
         """Why the rows that backfills have added since the point must not be removed, if there is a reason."""
         return backfill_refusal(self.settings, self.registry, self.row.name, self.record, point.at_ms)
@@ -101,7 +110,9 @@ class RewindableQuery:
     def _sink_plan(self, point: RestorePoint, script: ScriptProcess) -> SinkPlan:
         if self.row.script is not None:
             topic = self.record.topic
-            plan = check_sink(script, self.registry, self.name, point.sink)
+            stages = [each.stage for each in self.stages]
+            versions = stored_records(current_body(self.settings, self.registry, self.row.name), self.name)
+            plan = check_sink(script, self.registry, self.name, point.sink, stages=stages, versions=versions)
         else:
             query = result_query(self.stages[-1].stage)
             assert query is not None

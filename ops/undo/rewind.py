@@ -9,12 +9,13 @@
     7 end      release the pipeline, and start it if it was running
 
 A rewind that finds a stored plan repeats the steps from 5 on, all of which are idempotent. It may come days later, so
-it first checks again that the rows which it has yet to remove can be computed again.
+it first checks the input of every query again.
 """
 
 from __future__ import annotations
 
 import uuid
+from collections.abc import Sequence
 from dataclasses import replace
 
 import structlog
@@ -26,7 +27,7 @@ from ops.drivers import control
 from ops.machine.environment import Progress
 from ops.mailbox import client, tables
 from ops.undo.attempt import Attempt, locked
-from ops.undo.plan import Request, RewindPlan, RewindResult
+from ops.undo.plan import QueryPlan, Request, RewindPlan, RewindResult
 from ops.undo.planner import plan_rewind, require_possible
 from ops.undo.queries import queries_of
 from ops.undo.revert import RevertPlan, plan_revert, store_revert
@@ -35,7 +36,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import require_current
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
-from statestore.errors import InvalidInput, RollforwardError, Unavailable
+from statestore.errors import InvalidInput, RollforwardError, Unavailable, Unrecoverable
 from statestore.failpoints import reach
 
 log = structlog.get_logger()
@@ -111,7 +112,7 @@ def restore_here(
                     plan = checked()
                     attempt.store(plan)
                 else:
-                    _require_replayable(settings, registry, plan, script)
+                    _require_replayable(settings, registry, plan, attempt, script, on_progress)
                 reach("rewind.planned")
                 if revert is not None:
                     store_revert(settings, registry, revert)
@@ -199,13 +200,27 @@ def _stop(
     abort_open(deployed_stages(row), settings)
 
 
-def _require_replayable(settings: Settings, registry: Registry, plan: RewindPlan, script: ScriptProcess) -> None:
-    for each in plan.pending_removals:
-        try:
-            queries_of(settings, registry, script.row)[each.query].check_replay(each.point, each.sink, script)
-        except InvalidInput as error:
-            hint = f"remove the cause and repeat the command, or run `rollforward rewind {plan.pipeline} --abandon`"
-            raise InvalidInput(error.message, **error.fields, hint=hint) from error
+def _require_replayable(
+    settings: Settings,
+    registry: Registry,
+    plan: RewindPlan,
+    attempt: Attempt,
+    script: ScriptProcess,
+    on_progress: Progress,
+) -> None:
+    queries, pending = queries_of(settings, registry, script.row), plan.pending_removals
+    try:
+        for each in plan.queries:
+            if each in pending:
+                queries[each.query].check_replay(each.point, each.sink, script)
+            else:
+                queries[each.query].require_input(each.point, script)
+    except (InvalidInput, Unrecoverable) as error:
+        # Only their replay brings the removed rows back, also if the rewind is abandoned now.
+        emptied = [each for each in plan.queries if each.query in plan.removed]
+        _restore_queries(settings, registry, emptied, attempt, script, on_progress)
+        hint = f"remove the cause and repeat the command, or run `rollforward rewind {plan.pipeline} --abandon`"
+        raise type(error)(error.message, **error.fields, hint=hint) from error
 
 
 def _restore(
@@ -224,11 +239,22 @@ def _restore(
         reach("rewind.sink-restored")
         plan = replace(plan, removed={**plan.removed, each.query: removed})
         attempt.store(plan)
-    for each in plan.queries:
+    _restore_queries(settings, registry, plan.queries, attempt, script, on_progress)
+    return plan
+
+
+def _restore_queries(
+    settings: Settings,
+    registry: Registry,
+    plans: Sequence[QueryPlan],
+    attempt: Attempt,
+    script: ScriptProcess,
+    on_progress: Progress,
+) -> None:
+    for each in plans:
         on_progress(each.query, "restoring its state and offsets")
         queries_of(settings, registry, attempt.require_newest())[each.query].apply(each, script, on_progress)
         reach("rewind.query-restored")
-    return plan
 
 
 def _launch_if_wanted(settings: Settings, registry: Registry, pipeline: str, on_progress: Progress) -> int | None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from pipelines.admin.script_query import FoundQuery
+from pipelines.backfill.scripts.appends import only_appends
+from pipelines.backfill.scripts.function import NotIdempotent, require_idempotent
 from pipelines.delivery.formats import CommitLog
 from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.restore.base import Mark, Restorable
@@ -25,6 +27,19 @@ def restore_marked(found: FoundQuery, mark: Mark, rewind_id: str) -> str:
         # The stored plan holds, even if the script has chosen another path since it was checked.
         folder = _current_folder(found, mark) or Folder(found.session, mark["url"])
         return _sink(found, mark, folder).restore(mark, _owner(found), found.checkpoint, rewind_id)
+
+
+def repeats_writes(found: FoundQuery) -> bool:
+    """Whether the source of the query's function shows that it appends, or relies on batch ids not to write twice."""
+    if found.frame is None or found.planned is None:
+        return False
+    function = found.planned.writer.function
+    try:
+        require_idempotent(function, found.record)
+    except NotIdempotent:
+        return True
+    with jvm.active(found.session):
+        return only_appends(found.frame, function)
 
 
 def _current_folder(found: FoundQuery, mark: Mark) -> Folder | None:

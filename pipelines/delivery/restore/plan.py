@@ -9,7 +9,7 @@ from typing import Any
 
 from pipelines.delivery.formats import sink_format
 
-_RESENT = "results are sent again; keys that were written only after the point, and not in the replay, remain"
+_RESENT = "results are sent again; a key that the replay does not write keeps its last value, even a wrong one"
 _REPEATED = "rows written after the point stay, and the replay writes them a second time"
 _MERGE = "a MERGE that only inserts, or that updates only for a newer time, ignores the corrected rows"
 _NEW_IDS = "the replay has new batch ids, so exactly-once appends, run_once and a MERGE that adds are all repeated"
@@ -58,10 +58,13 @@ def sql_sink_plan(topic: str, *, is_table: bool) -> SinkPlan:
     return SinkPlan(Effect.REPEATED, f"kafka {topic}", _REPEATED)
 
 
-def unrestored_plan(sink: str, output_mode: str, *, is_idempotent: bool, targets: Sequence[str]) -> SinkPlan:
+def unrestored_plan(
+    sink: str, output_mode: str, *, updates_rows: bool, is_idempotent: bool, targets: Sequence[str]
+) -> SinkPlan:
     """The plan for a script's sink from which nothing is removed.
 
     sink: as `describe_sink` gives it.
+    updates_rows: the query's later rows can supersede earlier ones. Without that, update mode only appends.
     is_idempotent: its function is declared so. `targets` are where that was seen to write.
     """
     name = sink.partition(" ")[0].lower()
@@ -70,7 +73,7 @@ def unrestored_plan(sink: str, output_mode: str, *, is_idempotent: bool, targets
         if is_idempotent:
             return SinkPlan(Effect.RESENT, sink, _RESENT, (*known, _MERGE))
         return SinkPlan(Effect.REPEATED, sink, _REPEATED, (*known, _NEW_IDS, _MERGE))
-    if sink_format(name).keeps_last_value and output_mode != "append":
+    if sink_format(name).keeps_last_value and output_mode != "append" and updates_rows:
         return SinkPlan(Effect.RESENT, sink, _RESENT)
     if output_mode == "complete" and (name == "table" or sink_format(name).is_table):
         return SinkPlan(Effect.RESENT, sink, "the replay's first batch replaces all rows of the table")

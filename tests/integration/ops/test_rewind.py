@@ -213,6 +213,20 @@ def test_input_that_expires_limits_the_reach_and_is_noticed_after_the_stop(shop,
 
 
 @pytest.mark.full
+def test_a_resumed_rewind_keeps_the_state_if_its_input_has_expired(shop, points):
+    shop.run_with_a_bug()
+    with killed_at(points, "rewind.reverted"):
+        rewind(*shop.target, UNDO)
+    shop.admin.trim(shop.name, 0, before=4)
+    assert "were deleted" in shop.command("rewind", shop.name, "--yes", code=1).stderr
+    require_held(*shop.target)
+    abandon(*shop.target)
+    shop.sell(8)
+    shop.run_until_end()
+    assert 23 == shop.total()
+
+
+@pytest.mark.full
 def test_an_agent_that_is_killed_at_every_step_finishes_the_undo(settings, unique, tmp_path):
     with (
         closing(AgentWorld(settings, tmp_path)) as agent,

@@ -1,16 +1,18 @@
 """What a rewind's plan says of each sink, and how changes of a file sink are undone."""
 
 import random
+from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from ops.actions.rewind_readers import require_no_stream, with_spark_readers
-from ops.actions.rewind_sinks import check_sink
+from ops.actions.rewind_sinks import check_sink, stored_records
 from ops.actions.script_process import ScriptProcess
 from pipelines.delivery.removed_files import Change
 from pipelines.delivery.restore.plan import Effect, SinkPlan, sql_sink_plan
+from pipelines.plan.stage import NamedStore
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from statestore.errors import InvalidInput
 
@@ -23,8 +25,9 @@ def row_of(idempotent=(), **fields):
     return SimpleNamespace(name="p", script=script.to_json(), revisions=[None])
 
 
-def plan_of(**fields):
-    return check_sink(ScriptProcess(None, row_of(**fields), print), None, "q", None)
+def plan_of(stores=("aggregate-1",), versions=(), **fields):
+    stages = [SimpleNamespace(stores=tuple(map(NamedStore, stores)))]
+    return check_sink(ScriptProcess(None, row_of(**fields), print), None, "q", None, stages=stages, versions=versions)
 
 
 @pytest.mark.parametrize(
@@ -46,6 +49,17 @@ def test_a_sink_without_a_mark_is_classified_without_spark(sink, mode, effect):
     assert plan == SinkPlan.from_json(plan.to_json())
 
 
+@pytest.mark.parametrize("stores", [(), ("deduplicate-1", "deduplicate-1-expiry")])
+def test_update_mode_without_updates_appends_to_kafka(stores):
+    assert plan_of(stores, sink="kafka events", output_mode="update").needs_allow_repeats
+
+
+def test_the_plan_warns_of_outside_streams_if_it_removes_rows():
+    script = SimpleNamespace(row=row_of(sink="delta /lake/a"), call=lambda *_: ("file:///lake/a", "rows are removed"))
+    plan = check_sink(script, SimpleNamespace(pipelines=list), "q", {"url": "file:/lake/a"})
+    assert plan.removes_rows and "a job outside Rollforward" in plan.warnings[0]
+
+
 @pytest.mark.parametrize(("declared", "repeats"), [((), True), (("other",), True), (("q=id",), False)])
 def test_a_functions_plan_lists_its_targets_and_warns_of_merges(declared, repeats):
     plan = plan_of(sink="foreachBatch save", idempotent=declared, writes=(("delta", "/lake/a", "idempotent", ""),))
@@ -58,6 +72,40 @@ def test_a_declaration_counts_under_the_scripts_name_unless_the_function_appends
     declared = {"sink": "foreachBatch save", "query_name": "Orders-EU", "idempotent": ("Orders-EU",)}
     assert not plan_of(**declared).needs_allow_repeats
     assert plan_of(**declared, writes=(("delta", "/lake/a", "exactly-once", ""),)).needs_allow_repeats
+
+
+def test_an_append_of_replaced_code_counts_until_the_new_code_has_written():
+    declared = {"sink": "foreachBatch save", "idempotent": ("q",)}
+    replaced = row_of(**declared, writes=(("delta", "/lake/a", "exactly-once", ""),))
+    versions = stored_records({"script": row_of(**declared).script, "earlier": [{"script": replaced.script}]}, "q")
+    plan = plan_of(versions=versions, **declared)
+    assert plan.needs_allow_repeats and "delta /lake/a" in plan.warnings[0]
+    merges = (("delta", "/lake/a", "idempotent", ""),)
+    assert not plan_of(versions=versions, **declared, writes=merges).needs_allow_repeats
+
+
+@pytest.mark.parametrize("appends", [True, False])
+def test_the_source_of_a_function_that_streams_from_a_table_is_checked(appends):
+    row = row_of(("q",), sink="foreachBatch save", sources=(("table", "s3://lake/orders"),))
+    assert appends == check_sink(SimpleNamespace(row=row, call=lambda *_: appends), None, "q", None).needs_allow_repeats
+
+
+@pytest.mark.parametrize(
+    ("source", "sink", "is_read"),
+    [
+        ("s3://lake/orders", "s3://lake/orders/region=eu", True),
+        ("s3://lake/*/orders", "s3://lake/eu/orders", True),
+        ("s3://lake/{eu,us-*}/orders/*", "s3://lake/us-east/orders", True),
+        ("s3://lake/orders[1]", "s3://lake/orders[1]", True),
+        ("s3://lake/[^e]u", "s3://lake/eu", False),
+        ("s3://lake/in/*.json", "s3://lake/in/parsed", False),
+        ("s3://lake/in", "s3://lake/in/parsed", False),
+    ],
+)
+def test_a_stream_may_read_the_sink_through_a_glob_or_as_a_partition(source, sink, is_read):
+    registry = SimpleNamespace(pipelines=lambda: [WRITER, row_of(sources=(("table", source),))])
+    with pytest.raises(InvalidInput, match="stream from the sink") if is_read else nullcontext():
+        require_no_stream(registry, WRITER, "writer", sink)
 
 
 @pytest.mark.parametrize("source", ["s3://lake/orders", "s3://lake/orders/day=1"])

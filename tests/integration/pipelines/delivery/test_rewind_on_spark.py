@@ -9,6 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.errors import StreamingQueryException
 
+from pipelines.admin.restore_sink import repeats_writes
 from pipelines.delivery.writer import Writer
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.reads.backlog import BacklogReader
@@ -164,6 +165,27 @@ def test_a_function_gets_no_batch_id_twice(job_of, log_version):
 
     assert (job.checkpoint / "offsets/4").read_text().startswith(f"v{log_version}")
     assert [(0, [1]), (1, [200]), (4, [1, 2])] == calls
+
+
+@pytest.mark.full
+def test_a_functions_source_shows_that_it_would_write_twice(job_of, tmp_path):
+    path = str(tmp_path / "rows")
+
+    def appends(frame, _batch_id):
+        frame.write.mode("append").parquet(path)
+
+    def appends_once_per_id(frame, batch_id):
+        frame.write.option("txnVersion", batch_id).mode("append").parquet(path)
+
+    def overwrites(frame, _batch_id):
+        frame.write.mode("overwrite").parquet(path)
+
+    job = job_of(overwrites)
+    for function in (overwrites, appends, appends_once_per_id):
+        job.sink = function
+        job.run()
+        job.replace(writes=(), plain_appends=())
+        assert (function is not overwrites) == job.call(QUERY, repeats_writes)
 
 
 def test_a_point_is_refused_if_its_kafka_input_or_its_checkpoint_is_gone(job_of):

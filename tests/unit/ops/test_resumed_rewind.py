@@ -1,0 +1,25 @@
+"""What a resumed rewind does if input has expired meanwhile."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from ops.undo import rewind
+from ops.undo.plan import QueryPlan, Request, RewindPlan
+from pipelines.delivery.restore.plan import Effect, SinkPlan
+from statestore.errors import InvalidInput
+from statestore.snapshots.points import STOP, RestorePoint
+
+EFFECTS = {"emptied": Effect.REMOVED, "pending": Effect.REMOVED, "sums": Effect.RESENT}
+
+
+@pytest.mark.parametrize("expired", EFFECTS)
+def test_it_fails_and_takes_back_only_the_queries_that_have_lost_rows(monkeypatch, expired):
+    plans = [QueryPlan(RestorePoint(name, 0, 0, 1, STOP), SinkPlan(each, "", ""), 1) for name, each in EFFECTS.items()]
+    plan = RewindPlan("id", "p", Request(at_ms=0), tuple(plans), removed={"emptied": "VERSION AS OF 3"})
+    queries = {name: Mock() for name in EFFECTS}
+    queries[expired].check_replay.side_effect = queries[expired].require_input.side_effect = InvalidInput("deleted")
+    monkeypatch.setattr(rewind, "queries_of", lambda *_: queries)
+    with pytest.raises(InvalidInput, match=r"deleted.*--abandon"):
+        rewind._require_replayable(None, None, plan, Mock(), Mock(), Mock())
+    assert ["emptied"] == [name for name, query in queries.items() if query.apply.called]
