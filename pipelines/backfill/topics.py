@@ -127,7 +127,7 @@ class KafkaTopics:
         if not self._admin.describe([topic]):
             if not create:
                 return None
-            partitions = self.sources.topics[0].topic.partitions
+            partitions = next(iter(self.sources.read.values())).topic.partitions
             self._admin.create(topic, partitions=partitions, settings=_DESTINATION, replication=self._replication)
         configs = self._admin.configs(topic)
         retention_ms = int(configs.get("retention.ms", -1))

@@ -30,6 +30,7 @@ from pipelines.metastore.pipeline_body import (
     revision_of,
     stages_of,
 )
+from pipelines.metastore.removed_topics import with_removed_topics
 from pipelines.metastore.replacement import next_revision, require_compatible, stage_changes, with_changes
 from pipelines.metastore.revisions import code_name, revisions_of, with_history, with_unseen_queries
 from pipelines.metastore.statement import DEPLOY_JOB, SPARK_CHECKPOINT, Job, Statement
@@ -91,6 +92,7 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
     kept = [{**query, **reported.get(query["name"], {})} for query in body["script"]["queries"]]
     script = {**body["script"], "queries": [*kept, *added]}
     script = _redeployed(script, job.script) if statement.kind == DEPLOY_JOB else _with_learned(script, job.script)
+    script = with_removed_topics(body, script, resources.topic_id)
     before = body
     if statement.kind != DEPLOY_JOB:
         unseen = [*added, *(query for query in job.script["queries"] if query.get("has_started"))]
@@ -251,6 +253,7 @@ def _replaced(
     earlier.append({"script": old["script"], "queries": old["queries"], "revision": revision_of(old)})
     earlier = [each for each in earlier if each["script"]["code"] != job.script["code"]]
     script = {**_with_learned(without_starts(job.script, fresh), old["script"]), "queries": records}
+    script = with_removed_topics(old, script, resources.topic_id, fresh)
     body = next_revision({**body, "sources": _sources(read), "script": script, "earlier": earlier})
     body["replacement"] = {"revision": revision_of(body), "keeps_undelivered": job.keeps_undelivered}
     has_same_stages = all(entry in all_entries(body) for entry in all_entries(without_state(old, fresh)))

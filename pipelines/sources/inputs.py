@@ -18,7 +18,7 @@ from pipelines.sources.time_order import SortedPart, TimeOrder
 from pipelines.sources.timestamp_search import Timed, TimesAhead
 from pipelines.sources.tombstones import TombstoneCheck
 from pipelines.sources.topic import SourceTopic
-from statestore.kafka.admin import Admin
+from statestore.kafka.admin import Admin, is_same_id
 from statestore.kafka.offsets import OffsetsGone
 from statestore.log.batch_log import Planned, Range, slot_of, split_slot
 from statestore.runtime.clock import now_ms
@@ -87,9 +87,11 @@ class StageSources:
 
     def include_removed(self, planned: Planned) -> None:
         """Also read the topics of this batch that a replacement has removed since, until `exclude_removed`."""
-        for number in removed_topics(self._stage, (r.input for r in planned.ranges), self._admin):
-            self.topics[number].refresh_metadata()
-            self.read = {**self.read, number: self.topics[number]}
+        for number, topic in removed_topics(self._stage, (r.input for r in planned.ranges), self._admin).items():
+            # It may have been recreated before its removal.
+            if all(is_same_id(r.topic_id, topic.topic_id) for r in planned.ranges if r.input == number):
+                self.topics[number].refresh_metadata()
+                self.read = {**self.read, number: self.topics[number]}
 
     def exclude_removed(self) -> None:
         """Read only the topics that the stage subscribes to."""

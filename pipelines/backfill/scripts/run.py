@@ -31,6 +31,7 @@ from pipelines.backfill.scripts.jdbc import JdbcSink
 from pipelines.backfill.scripts.keyed import Keyed
 from pipelines.backfill.scripts.keyed_results import GroupResults, InRange, local_boundaries
 from pipelines.backfill.scripts.recompute import FailingRows, Recomputation
+from pipelines.backfill.scripts.removed_results import RemovedResults
 from pipelines.backfill.scripts.slices import Sink, Slice
 from pipelines.backfill.scripts.source_times import SourceTimes
 from pipelines.backfill.scripts.spool import Spool
@@ -76,6 +77,8 @@ def script_backfill(query: ScriptQuery, around: Surroundings, request: Request, 
     if found.reads_tables and not options.current_tables:
         hint = "add --current-tables to join with its rows of today"
         raise InvalidInput("the query joins a static table, whose earlier rows are not known", hint=hint)
+    if not options.destination:
+        RemovedResults.of(query, found).require_none_from(request.from_ms // 1000)
     # A backfill in place leaves out some dead letters, so it has an index of its own.
     times = SourceTimes(live, found.trace, found.traced, (found.plan.time_column, bool(options.destination)))
     with closing(scratch_database(live.folder)) as database:
@@ -190,6 +193,8 @@ class _Backfill:
         around, dry_run, counts = self._around, self._request.dry_run, Counter[str]()
         compared = [name for at, name in enumerate(self._query.frame.columns) if at not in self._found.volatile]
         boundaries = Boundaries(session, self._time, sink.as_stored, sink.margin_s)
+        # A destination has the rows of earlier backfills.
+        require_removable = RemovedResults.of(self._query, self._found).require_none_from
         for seconds in spool.slices(_PAGES_PER_SLICE * self._live.page, boundaries.at_or_after):
             with ExitStack() as stack:
                 if is_live:
@@ -198,7 +203,7 @@ class _Backfill:
                     stack.enter_context(around.held())
                     scratch.shadow.catch_up()
                 earliest_s = spool.earliest_s if is_live and scratch.is_whole else None
-                part = Slice(seconds, self._time, compared, dry_run, earliest_s, around.fence)
+                part = Slice(seconds, self._time, compared, dry_run, earliest_s, around.fence, require_removable)
                 wanted = stack.enter_context(spool.frame(range(seconds.start - sink.margin_s, seconds.stop)))
                 with jvm.active(session):
                     found = sink.replace(wanted, part)

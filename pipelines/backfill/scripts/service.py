@@ -193,7 +193,8 @@ class ScriptBackfills:
         """The script with what a later deploy of the same code may have declared."""
         stored = self._registry.pipeline(self._row.name).script
         now = self._script if stored is None else Script.from_json(stored)
-        return replace(self._script, **{name: getattr(now, name) for name in (*BACKFILL_FIELDS, "queries")})
+        fields = (*BACKFILL_FIELDS, "queries", "removed_topics")
+        return replace(self._script, **{name: getattr(now, name) for name in fields})
 
     def _written_topics(self) -> list[str]:
         queries = [query for row in self._registry.pipelines() for query in (row.script or {}).get("queries", ())]

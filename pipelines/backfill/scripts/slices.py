@@ -28,6 +28,7 @@ class Slice:
     compared: the names of the columns by which two rows are equal.
     earliest_s: the time of the query's earliest result, if that is known.
     fence: raises `Fenced` if another driver has taken over.
+    require_removable: gets the time of the oldest surplus row, and raises `InvalidInput` if that must stay.
     """
 
     seconds: range
@@ -36,6 +37,7 @@ class Slice:
     dry_run: bool = False
     earliest_s: int | None = None
     fence: Callable[[], None] = lambda: None
+    require_removable: Callable[[int], None] = lambda _time_s: None
 
     @property
     def condition(self) -> str:
@@ -108,6 +110,7 @@ class Difference:
         if found["outside"]:
             raise InvalidInput("the sink does not store the time column exactly enough", column=part.time.name)
         if self.removed:
+            part.require_removable(found["oldest"])
             require_recomputable(found["oldest"], part.earliest_s)
 
     @property

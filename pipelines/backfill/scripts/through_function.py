@@ -17,6 +17,7 @@ from pipelines.backfill.scripts.function import BatchFunction
 from pipelines.backfill.scripts.last_rows import LastRows, has_key
 from pipelines.backfill.scripts.origins import with_origins
 from pipelines.backfill.scripts.recompute import FailingRows, Recomputation
+from pipelines.backfill.scripts.removed_results import RemovedResults
 from pipelines.backfill.scripts.resend import Resend
 from pipelines.backfill.scripts.resend_keys import ResendKeys
 from pipelines.backfill.scripts.source_times import SourceTimes, starts_at
@@ -110,6 +111,7 @@ class FunctionBackfill:
 
     def _start_of_repair(self, from_s: int) -> int | None:
         try:
+            RemovedResults.of(self._query, self._found).require_none_from(from_s)
             from_ms = self._times.first_merge_ms(range(from_s, NEVER))
             if from_ms is not None:
                 starts_at(self._live, from_ms)

@@ -225,6 +225,7 @@ class Script:
     exports: the query, the location and the query id of each checkpoint that was exported to Spark.
     idempotent: the queries whose function may get the same rows again, each as QUERY or QUERY=KEY[,KEY].
     destinations: where backfills write, by query.
+    removed_topics: by query, each topic that it no longer reads, with the topic's id and the time of its removal in ms.
     """
 
     file: str
@@ -245,11 +246,13 @@ class Script:
     exports: tuple[tuple[str, str, str], ...] = ()
     idempotent: tuple[str, ...] = ()
     destinations: Mapping[str, str] = field(default_factory=dict, hash=False)
+    removed_topics: Mapping[str, tuple[tuple[str, str, int], ...]] = field(default_factory=dict, hash=False)
 
     def to_json(self) -> dict[str, Any]:
         """The script as JSON, as the metastore returns it: with lists for tuples."""
         plain: dict[str, Any] = json.loads(json.dumps(asdict(self)))
-        for optional in ("cloning", *BACKFILL_FIELDS, "time_zone", "first_checkpoints", "spark_version", "exports"):
+        learned = ("time_zone", "first_checkpoints", "spark_version", "exports", "removed_topics")
+        for optional in ("cloning", *BACKFILL_FIELDS, *learned):
             if not plain[optional]:
                 del plain[optional]
         for query in plain["queries"]:

@@ -1,6 +1,7 @@
 """Changes between restarts: `--replace` gives Spark's rows or refuses, and `--start-fresh` begins again."""
 
 import shutil
+import time
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +16,7 @@ from ops.machine.environment import script_jars
 from pipelines.admin.clone import clone
 from pipelines.admin.clone_script import ScriptOptions
 from pipelines.admin.reset import Target
+from pipelines.backfill.scripts.time_column import DAY_S
 from pipelines.reads.as_of import point_store
 from pipelines.reads.backlog import BacklogReader
 from statestore import failpoints
@@ -177,14 +179,36 @@ def test_a_clone_has_the_input_numbers_of_its_original(world, topics, ours):
 
 
 @pytest.mark.full
-def test_a_backfill_reads_the_present_topics(topics, ours):
-    version = Version(lambda rows: rows.dropDuplicates(["id", "kind", "time"]), ("ab",), LOSSY, "parquet")
+@pytest.mark.parametrize(
+    "steps", [lambda rows: rows.dropDuplicates(["id", "kind", "time"]), lambda rows: rows], ids=["engine", "Spark"]
+)
+def test_a_backfill_does_not_delete_the_rows_of_a_removed_topic(topics, ours, tmp_path, steps):
+    version, folder = Version(steps, ("ab",), LOSSY, "parquet"), f"parquet:{tmp_path}/copy"
+    later = int(time.time()) // DAY_S + 3
     topics.send("abc", 1)
     after(ours, version)
-    after(ours, replace(version, sources=("cb",)))
+    assert [""] == ours.backfill_errors((0, folder))
+    topics.send("b", later * DAY_S)
+    # This version leaves out the later row, which a backfill then adds.
+    after(ours, replace(version, sources=("cb",), steps=lambda rows: steps(rows.where("id = 1"))))
+    ours.deploy(replace(version, sources=("cb",)))
     topics.delete("a")
-    ours.backfill(0, 3_600_000)
-    assert [(1, "b"), (1, "c")] == sorted(row[:2] for row in ours.rows())
+    in_place, into_old, *others = ours.backfill_errors((0, ""), (0, folder), (0, f"{ours.name}_new"), (later, ""))
+    assert "no longer reads" in in_place
+    assert "no longer reads" in into_old
+    assert ["", ""] == others
+    assert [(1, "a"), (1, "b"), (1, "c"), (later * DAY_S, "b")] == sorted(row[:2] for row in ours.rows())
+    assert 2 == ours.session.read.parquet(f"{tmp_path}/copy").count()
+
+
+@pytest.mark.full
+def test_removing_a_recreated_topic_repairs_the_query(world, topics, ours):
+    topics.send("ab", 1)
+    after(ours, counting("ab"))
+    topics.delete("a")
+    world.admin.create(topics.name("a"), partitions=1, settings={})
+    topics.send("b", 2)
+    assert [("b", 2)] == after(ours, counting("b"))
 
 
 @pytest.mark.full

@@ -6,9 +6,12 @@ from dataclasses import dataclass, field
 
 from confluent_kafka import Producer
 
+from pipelines.metastore.recomputes import Recomputes
+from pipelines.plan.periods import DAY_MS
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from tests.support.differential.operated import OnRollforward, OnSpark
+from tests.support.waiting import await_
 
 LOSSY = {"failOnDataLoss": "false"}
 
@@ -112,7 +115,19 @@ class ChangingOnSpark(_Changing, OnSpark):
 
 
 class ChangingOnRollforward(_Changing, OnRollforward):
-    pass
+    def backfill_errors(self, *requests):
+        """Run these backfills, each a day's number since 1970 and a destination. The error of a good one is empty."""
+        rows, errors = Recomputes(self.registry.engine), []
+        with self._driver() as launcher:
+            launcher.backfills.is_requested = lambda _query: True
+            self._writer(self.version).start()
+            for day, destination in requests:
+                bounds = {"from_ms": day * DAY_MS, "to_ms": (day + 1) * DAY_MS}
+                options = {"destination": destination}
+                asked = rows.ask(self.name, self.query_name, **bounds, dry_run=False, options=options)
+                await_("the backfill", lambda asked=asked: rows.get(asked).finished_at)
+                errors.append(rows.get(asked).error or "")
+        return errors
 
 
 def counts(rows):
