@@ -192,13 +192,15 @@ def dry_run_script(request: Request, settings: Settings, registry: Registry) -> 
 def _fresh_names(request: Request, deployed: Script | None, stored: Iterable[str]) -> tuple[str, ...]:
     """The pipeline's names of the queries that are to start fresh. `stored` has those with stages, even if removed."""
     known = sorted({*stored, *(query.name for query in (deployed.queries if deployed else ()))})
-    found = tuple(
-        find_query(each, script_names(deployed.to_json() if deployed else None)) for each in request.start_fresh
-    )
+    names = script_names(deployed.to_json() if deployed else None)
+    found = tuple(find_query(each, names) for each in request.start_fresh)
     for given, name in zip(request.start_fresh, found, strict=True):
         if name not in known:
             hint = f"use one of {', '.join(known)}" if known else "deploy without it"
             raise InvalidInput("--start-fresh names no deployed query", query=given, hint=hint)
+        if other := next((each for each, own in names.items() if own == given and each != name), None):
+            hint = f"write {other} for the query that the script calls so, or {names.get(name) or name} for the other"
+            raise InvalidInput("--start-fresh could mean two queries", query=given, hint=hint)
     return found
 
 

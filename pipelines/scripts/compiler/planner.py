@@ -205,7 +205,8 @@ class Planner:
         """Raise unless the deployed query may continue with the topics of this version."""
         writer = request.writer
         location = checkpoint_hash(writer)
-        is_recognised = writer.query_name or (location and known is not None and known.checkpoint == location)
+        has_name = writer.query_name and self.names.is_distinct(writer.query_name)
+        is_recognised = has_name or (location and known is not None and known.checkpoint == location)
         if not (is_recognised or self._is_revert):
             had_other_sink = known is not None and not known.sink.lower().startswith("kafka")
             to_kafka = writer.format.lower() == "kafka" and request.is_service_kafka(writer.options.get(SERVERS, ""))

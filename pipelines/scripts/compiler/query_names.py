@@ -5,14 +5,19 @@ has the plain name, and each later one the name with the start of the location's
 
 A name that has had only one location keeps its state if a later run or version begins with another, which may just be
 a temporary folder. Once it has had two, each location has its own state.
+
+Several `queryName`s may have one plain name, as all without a Latin letter or digit do. They are numbered in the order of
+their first start, and keep those numbers.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 
 from pipelines.plan.query_lookup import plain_name
 from pipelines.scripts.deployment.definition import QueryRecord
+from statestore.errors import InvalidInput
 
 _HASH_LENGTH = 8
 
@@ -48,15 +53,21 @@ class QueryNames:
         plain, _, suffix = name.rpartition("_")
         return plain in self.first_checkpoints and len(suffix) == _HASH_LENGTH
 
+    def is_distinct(self, query_name: str) -> bool:
+        """Whether a started query has its name because of this `queryName`, and not because of its position."""
+        name = self._plain[query_name]
+        return name in (self._registered(query_name), re.sub(r"\W+", "_", query_name.lower()).strip("_"))
+
+    def _registered(self, query_name: str) -> str | None:
+        return next((record.name for record in self._records.values() if record.query_name == query_name), None)
+
     @property
     def _taken(self) -> set[str]:
         return {*self._given.values(), *self._plain.values()}
 
     def _named(self, query_name: str, checkpoint: str) -> str:
         if query_name not in self._plain:
-            word = plain_name(query_name)
-            candidates = [word, *(f"{word}_{number}" for number in range(2, len(self._taken) + 3))]
-            self._plain[query_name] = next(name for name in candidates if name not in self._taken)
+            self._plain[query_name] = self._plain_name(query_name)
         plain = self._plain[query_name]
         for (_, earlier), name in self._given.items():
             if name == plain:
@@ -64,6 +75,19 @@ class QueryNames:
         if self.first_checkpoints.get(plain, checkpoint) == checkpoint:
             return plain
         return f"{plain}_{checkpoint[:_HASH_LENGTH]:0<{_HASH_LENGTH}}"
+
+    def _plain_name(self, query_name: str) -> str:
+        if (registered := self._registered(query_name)) is None:
+            word = plain_name(query_name)
+            candidates = [word, *(f"{word}_{number}" for number in range(2, len(self._taken) + 3))]
+            return next(name for name in candidates if name not in self._taken)
+        if registered in self._taken:
+            raise InvalidInput(
+                "a new query would get the state of a deployed one, because their names are too much alike",
+                query=registered,
+                hint="start the new query last, or give it a queryName with other Latin letters or digits",
+            )
+        return registered
 
     def _unnamed(self, checkpoint: str, sink: str, ended: Sequence[QueryRecord]) -> str:
         """An unnamed query is recognised by its checkpoint, or else by its position."""

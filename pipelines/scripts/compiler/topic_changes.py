@@ -21,7 +21,7 @@ def require_same_topics(deployed: Sequence[Stage], compiled: CompiledQuery, *, g
     if gains_kafka_sink or _topics(deployed) != _topics([stage for stage, _ in compiled.stages]):
         name = deployed[0].query
         raise InvalidInput(
-            "a query without a name reads or writes other topics than the deployed one at its position",
+            "a query without a distinct name reads or writes other topics than the deployed one at its position",
             query=name,
             hint=f'add queryName("{name}") to the query that is to keep that state, and give the others names too; '
             f"or add --start-fresh {name}",

@@ -162,6 +162,18 @@ def test_a_query_that_is_known_only_by_its_position_cannot_change_its_topics(wor
         assert "query_1" == continued.record.name
 
 
+def test_a_query_does_not_continue_another_whose_name_has_the_same_latin_letters(world):
+    def planned(earlier, name, topic):
+        found = world.run(earlier, replaces=bool(earlier))
+        world.write_to(world.read(), topic).start(queryName=name)
+        return found
+
+    first = planned([], "注文", "orders")
+    assert "query" == planned(first, "注文", "new_orders")[0].record.name
+    with pytest.raises(InvalidInput, match="at its position"):
+        planned(first, "顧客", "customers")
+
+
 def test_a_renamed_query_does_not_return_to_the_checkpoint_from_before_a_fresh_start(world, tmp_path):
     def start(name, location):
         world.read().writeStream.format("noop").start(queryName=name, checkpointLocation=str(tmp_path / location))
