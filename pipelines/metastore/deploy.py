@@ -408,7 +408,8 @@ def require_unchanged(deployed: DeployedStage, admin: Admin) -> None:
                 "topic is missing" if topic not in found else "topic was deleted and recreated",
                 topic=topic,
                 recorded_topic_id=topic_id,
-                hint="restore it from a backup, or deploy the pipeline under another name",
+                hint="restore it from a backup; to start over, deploy a script with `--replace --start-fresh QUERY`, "
+                "or SQL under another name",
             )
 
 

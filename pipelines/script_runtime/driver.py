@@ -176,7 +176,7 @@ class ScriptDriver(PipelineDriver):
             raise InvalidConfig(
                 "the script asks for packages that it did not name when it was deployed",
                 packages=", ".join(sorted(missing)),
-                hint="restore its environment variables and configuration files, or deploy it under another name",
+                hint="restore its environment variables and configuration files, or deploy it with --replace",
             )
         return self._settings.spark_jars
 
