@@ -227,6 +227,8 @@ RESCALE_POINTS = ("rescale.stopped", "rescale.before-start")
 IMPORT_POINTS = ("import.in-read", "import.registered", "import.delivery-moved")
 # In the process that exports a query's state to Spark. The last comes before each move that publishes the checkpoint.
 EXPORT_POINTS = ("export.read", "export.written", "export.in-publish")
+# In an API server.
+OPERATION_POINTS = ("operation.stored", "operation.done")
 CLONE_POINTS = ("clone.deployed", "clone.marked")
 ROLLBACK_POINTS = ("rollback.before-delete",)
 # In the order of a metastore statement. The next two groups are for checkpointing and restoring the command log.
@@ -336,6 +338,7 @@ ALL_POINTS = (
     *PROMOTE_POINTS,
     *IMPORT_POINTS,
     *EXPORT_POINTS,
+    *OPERATION_POINTS,
     *CLONE_POINTS,
     *GENERATION_POINTS,
     *RESCALE_POINTS,

@@ -1,6 +1,6 @@
 """A client for `rollforward serve`, and the exceptions that a job can raise.
 
-The Dagster component and IO manager are in `rollforward.dagster`.
+The Dagster component and IO manager are in `rollforward.dagster`, and the Airflow provider is in `rollforward.airflow`.
 """
 
 from importlib import import_module
@@ -9,9 +9,19 @@ from typing import TYPE_CHECKING, Any
 from rollforward.errors import BadRecord, RetryLater
 
 if TYPE_CHECKING:
-    from rollforward.client import Client, RollforwardError, TableStream
+    from rollforward.client import Client, OperationFailed, RollforwardError, TableStream
+    from rollforward.operations import Operation, Report
 
-__all__ = ["BadRecord", "Client", "RetryLater", "RollforwardError", "TableStream"]
+__all__ = [
+    "BadRecord",
+    "Client",
+    "Operation",
+    "OperationFailed",
+    "Report",
+    "RetryLater",
+    "RollforwardError",
+    "TableStream",
+]
 
 
 def __getattr__(name: str) -> Any:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import Iterator
+import time
+import uuid
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
@@ -14,12 +17,15 @@ import pyarrow as pa
 import requests
 import urllib3
 
+from rollforward.operations import Operation, Report
+
 if TYPE_CHECKING:
     import pandas as pd
 
 URL_VARIABLE, TOKEN_VARIABLE = "ROLLFORWARD_API_URL", "ROLLFORWARD_API_TOKEN"
 DEFAULT_URL = "http://127.0.0.1:8088"
 BATCH_METADATA = "rollforward.batch"
+_POLL_S = 1.0
 
 
 class RollforwardError(Exception):
@@ -28,6 +34,23 @@ class RollforwardError(Exception):
     def __init__(self, message: str, status: int | None = None) -> None:
         super().__init__(message)
         self.status = status
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether the server, or a proxy in front of it, may answer the same request later."""
+        return self.status in (None, 429, 502, 503, 504)
+
+
+class OperationFailed(RollforwardError):
+    """The `operation` has failed or was interrupted."""
+
+    def __init__(self, operation: Operation) -> None:
+        outcome = "was interrupted" if operation.state == "interrupted" else "has failed"
+        super().__init__(f"the {operation.kind} of {operation.pipeline} {outcome}: {operation.error}", 200)
+        self.operation = operation
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.operation,)
 
 
 @dataclass(frozen=True)
@@ -46,12 +69,18 @@ class Client:
     """`url` and `token` default to ROLLFORWARD_API_URL and ROLLFORWARD_API_TOKEN.
 
     `timeout_s` is the longest silence of the server. It reads a whole table before it sends the first row.
+
+    The methods that begin an operation wait for its end, unless `wait` is False, and raise `OperationFailed`. They
+    continue through an outage of the server of up to `outage_s`. A call with the `key` of an earlier one joins its operation.
     """
 
-    def __init__(self, url: str | None = None, token: str | None = None, *, timeout_s: float = 600) -> None:
+    def __init__(
+        self, url: str | None = None, token: str | None = None, *, timeout_s: float = 600, outage_s: float = 300
+    ) -> None:
         self.url = (url or os.environ.get(URL_VARIABLE) or DEFAULT_URL).rstrip("/")
         self._token = (token or os.environ.get(TOKEN_VARIABLE, "")).strip()
         self._timeout_s = timeout_s
+        self._outage_s = outage_s
         if not self._token or not (self._token.isascii() and self._token.isprintable()):
             raise RollforwardError(f"no valid token: pass the server's token, or set {TOKEN_VARIABLE}")
 
@@ -99,9 +128,130 @@ class Client:
         frame.attrs[BATCH_METADATA] = int(found.schema.metadata[BATCH_METADATA.encode()])
         return frame
 
+    def report(self, pipeline: str, query: str | None = None) -> Report:
+        """The pipeline's health, and the last commit of each query or of this one."""
+        path = f"/pipelines/{quote(pipeline, safe='')}/report"
+        return Report.from_json(self.request("GET", path, params={"query": query}).json())
+
+    def start(self, pipeline: str, *, key: str = "", wait: bool = True) -> Operation:
+        """Start the pipeline. This succeeds once every query has made progress."""
+        return self.begin(pipeline, {"kind": "start"}, key=key, wait=wait)
+
+    def stop(self, pipeline: str, *, key: str = "", wait: bool = True) -> Operation:
+        """Stop the pipeline after its current batch."""
+        return self.begin(pipeline, {"kind": "stop"}, key=key, wait=wait)
+
+    def snapshot(self, pipeline: str, *, key: str = "", wait: bool = True) -> Operation:
+        """Take a snapshot of every task of a running pipeline."""
+        return self.begin(pipeline, {"kind": "snapshot"}, key=key, wait=wait)
+
+    def recover(self, pipeline: str, *, key: str = "", wait: bool = True) -> Operation:
+        """Restart the pipeline from its last commit. This succeeds once every query has made progress."""
+        return self.begin(pipeline, {"kind": "recover"}, key=key, wait=wait)
+
+    def backfill(
+        self,
+        pipeline: str,
+        start: datetime,
+        end: datetime,
+        *,
+        query: str | None = None,
+        all: bool = False,
+        dry_run: bool = False,
+        into: str = "",
+        time_column: str = "",
+        current_tables: bool = False,
+        timeout_s: float = 3600,
+        key: str = "",
+        wait: bool = True,
+    ) -> Operation:
+        """Recompute the results from `start` up to `end`, as `rollforward backfill` does. Naive times are in UTC."""
+        request = {
+            "kind": "backfill",
+            "start": start.isoformat(),
+            "end": end.isoformat(),
+            "query": query,
+            "all": all,
+            "dry_run": dry_run,
+            "into": into,
+            "time_column": time_column,
+            "current_tables": current_tables,
+            "timeout_s": timeout_s,
+        }
+        return self.begin(pipeline, request, key=key, wait=wait)
+
+    def rewind(
+        self,
+        pipeline: str,
+        *,
+        at: datetime | None = None,
+        before_revision: int | None = None,
+        revert: bool = False,
+        allow_repeats: bool = False,
+        dry_run: bool = False,
+        key: str = "",
+        wait: bool = True,
+    ) -> Operation:
+        """Go back to a restore point, as `rollforward rewind --yes` does. A naive time is in UTC."""
+        target = {"at": at and at.isoformat(), "before_revision": before_revision}
+        request = {"kind": "rewind", **target, "revert": revert, "allow_repeats": allow_repeats, "dry_run": dry_run}
+        return self.begin(pipeline, request, key=key, wait=wait)
+
+    def revert(
+        self,
+        pipeline: str,
+        *,
+        to: int | None = None,
+        keep_undelivered: bool = False,
+        dry_run: bool = False,
+        key: str = "",
+        wait: bool = True,
+    ) -> Operation:
+        """Deploy the code of the revision `to`, by default that of the previous one."""
+        request = {"kind": "revert", "to": to, "keep_undelivered": keep_undelivered, "dry_run": dry_run}
+        return self.begin(pipeline, request, key=key, wait=wait)
+
+    def begin(self, pipeline: str, request: dict[str, Any], *, key: str = "", wait: bool = True) -> Operation:
+        """Begin the operation that this body of `POST /pipelines/{name}/operations` describes."""
+        path, headers = (
+            f"/pipelines/{quote(pipeline, safe='')}/operations",
+            {"Idempotency-Key": quote(key) or uuid.uuid4().hex},
+        )
+        operation = self._retried(
+            lambda: Operation.from_json(self.request("POST", path, headers=headers, json=request).json())
+        )
+        return self.wait(operation) if wait else operation
+
+    def operation(self, pipeline: str, id: str) -> Operation:
+        """The operation's state now."""
+        path = f"/pipelines/{quote(pipeline, safe='')}/operations/{quote(id, safe='')}"
+        return Operation.from_json(self.request("GET", path).json())
+
+    def wait(self, operation: Operation, on_progress: Callable[[str], None] = lambda _: None) -> Operation:
+        """Wait until the operation has succeeded. `on_progress` gets each new text of its progress."""
+        pipeline, id, shown = operation.pipeline, operation.id, ""
+        while operation.is_running:
+            if operation.progress != shown:
+                on_progress(shown := operation.progress)
+            time.sleep(_POLL_S)
+            operation = self._retried(lambda: self.operation(pipeline, id))
+        if not operation.has_succeeded:
+            raise OperationFailed(operation)
+        return operation
+
+    def _retried(self, call: Callable[[], Operation]) -> Operation:
+        deadline = time.monotonic() + self._outage_s
+        while True:
+            try:
+                return call()
+            except RollforwardError as error:
+                if not error.is_temporary or time.monotonic() >= deadline:
+                    raise
+            time.sleep(_POLL_S)
+
     def request(self, method: str, path: str, **options: Any) -> requests.Response:
         """Call any route of the API. `options` are those of `requests`. Raises `RollforwardError` unless it succeeds."""
-        headers = {"Authorization": f"Bearer {self._token}"}
+        headers = {**options.pop("headers", {}), "Authorization": f"Bearer {self._token}"}
         try:
             response = requests.request(method, self.url + path, headers=headers, timeout=self._timeout_s, **options)
         except requests.RequestException as error:

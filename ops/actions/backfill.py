@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
@@ -12,7 +12,7 @@ from ops.drivers import control
 from ops.machine.environment import Progress
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.projection import Snapshot
-from pipelines.metastore.recomputes import DONE, FAILED, RecomputeRow, Recomputes
+from pipelines.metastore.recomputes import DONE, FAILED, WITHDRAWN, RecomputeRow, Recomputes
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from pipelines.metastore.validate import require_writable
 from pipelines.plan import Query
@@ -35,6 +35,7 @@ _LEFT_OUT = {
     "ambiguous": ("key", "whose last row is ambiguous (see the driver's log)"),
     "null_keys": ("row", "with a null in the key"),
 }
+_NOT_PLAIN = "query is not a plain aggregation; add --all, or name it with --query"
 _LEFT_OLDER = "the sink may now hold older rows than before; the query's next backfill repairs them"
 
 
@@ -114,6 +115,13 @@ def periods_of(
     return chosen_backfills(plans_of(registry.pipeline(pipeline)), names, options, every=every)
 
 
+def skipped_queries(row: PipelineDefinition, chosen: Iterable[BackfillPlan]) -> dict[str, str]:
+    """Why a backfill that names no query and no destination leaves out the others, by name."""
+    names = {plan.name for plan in chosen}
+    others = (plan for plan in plans_of(row).values() if plan.name not in names)
+    return {plan.name: _NOT_PLAIN if plan.is_schedulable else plan.reason for plan in others}
+
+
 def require_aligned(
     query: BackfillPlan | Query, from_ms: int, to_ms: int, options: BackfillOptions | None = None
 ) -> None:
@@ -142,12 +150,14 @@ def backfill(
     published: bool = False,
     await_driver: bool = False,
     options: BackfillOptions | None = None,
+    request_id: str = "",
 ) -> BackfillResult:
     """Have the driver recompute a query's results from `from_ms` (inclusive) to `to_ms` (exclusive), and return the
     counts of keys that differed.
 
     `published` is for Dagster runs, which fill the partitions themselves. With `await_driver` the request waits for a
-    driver if none runs now, and raises `PipelineStopped` once the pipeline is no longer meant to run.
+    driver if none runs now, and raises `PipelineStopped` once the pipeline is no longer meant to run. A call with the
+    `request_id` of an earlier one only waits for that request.
     Raises `InvalidInput` where it cannot be computed, `Unavailable` when the pipeline does not run or gives no answer.
     """
     options = options or BackfillOptions()
@@ -165,16 +175,19 @@ def backfill(
         deployed.require_no_rewind()
         _require_running(registry, pipeline)
     rows = Recomputes(registry.engine)
-    request = rows.ask(
-        pipeline,
-        query.name,
-        from_ms=from_ms,
-        to_ms=to_ms,
-        dry_run=dry_run,
-        deployed_at=deployed.deployed_at,
-        published=published,
-        options=options.to_json() or None,
-    )
+    request = request_id
+    if not request_id or rows.get(request_id) is None:
+        request = rows.ask(
+            pipeline,
+            query.name,
+            from_ms=from_ms,
+            to_ms=to_ms,
+            dry_run=dry_run,
+            deployed_at=deployed.deployed_at,
+            published=published,
+            options=options.to_json() or None,
+            request_id=request_id,
+        )
     on_asked(request)
     row = _wait(registry, rows, request, pipeline, timeout_s, on_progress, await_driver)
     if row.state == FAILED:
@@ -220,6 +233,8 @@ def _wait(
             raise Unavailable("backfill request is missing from the database", request=request, hint="run it again")
         if row.state in (DONE, FAILED):
             return row
+        if row.state == WITHDRAWN:
+            raise Unavailable("backfill was cancelled", pipeline=pipeline, query=row.query, hint="run it again")
         status = control.status(registry, pipeline)
         # A pipeline that a rescale has stopped is started again.
         if until_stop and status.desired != RUNNING and not registry.pipeline(pipeline).is_wanted:

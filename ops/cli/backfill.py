@@ -14,8 +14,6 @@ from ops.machine.registry import registry_of
 from ops.terminal.output import answer, note, progress, say, table
 from statestore.errors import InvalidInput
 
-_NOT_PLAIN = "query is not a plain aggregation; add --all, or name it with --query"
-
 
 def register(app: typer.Typer) -> None:
     """Add the `backfill` command to the CLI."""
@@ -66,7 +64,7 @@ def backfill(
     A backfill is safe to repeat. If one query's backfill is rejected, the others still run and the command then fails.
     """
     from ops.actions.backfill import backfill as run
-    from ops.actions.backfill import periods_of, plans_of
+    from ops.actions.backfill import periods_of, skipped_queries
     from pipelines.plan.backfills import BackfillOptions
 
     if every and query is not None:
@@ -77,13 +75,10 @@ def backfill(
     assert to_ms is not None
     done, failures = [], []
     with registry_of(settings_of_here()) as registry, progress(f"Backfill of {pipeline}") as on_progress:
-        chosen = {plan.name: plan for plan in periods_of(registry, pipeline, query, options, every=every)}
-        others = () if query or into else plans_of(registry.pipeline(pipeline)).values()
-        skipped = {
-            plan.name: _NOT_PLAIN if plan.is_schedulable else plan.reason for plan in others if plan.name not in chosen
-        }
+        chosen = periods_of(registry, pipeline, query, options, every=every)
+        skipped = {} if query or into else skipped_queries(registry.pipeline(pipeline), chosen)
         ask = partial(run, registry, pipeline, from_ms=from_ms, to_ms=to_ms, dry_run=dry_run, timeout_s=timeout_s)
-        for plan in chosen.values():
+        for plan in chosen:
             try:
                 done.append(ask(plan, on_progress=on_progress, options=options))
             except InvalidInput as error:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+from dataclasses import asdict
 from typing import Annotated, Any
 
 import typer
@@ -146,47 +146,26 @@ def estimate(seconds: float | None) -> str | None:
 
 
 def _recover(pipeline: str, *, json: bool) -> None:
-    from ops.actions.recovery_plans import UNRECOVERABLE, plans_of
-    from ops.drivers import control
-    from pipelines.metastore.embedded import set_desired_state
-    from pipelines.metastore.registry import RUNNING
+    from ops.actions.recover import plans_if_down
+    from ops.actions.recover import recover as carry_out
 
     settings = settings_of_here()
-    since = time.time()
-    plans: list[dict[str, Any]] = []
     with registry_of(settings) as registry:
-        before = control.status(registry, pipeline)
-        # Skip planning only if the driver is healthy and the pipeline is marked as running.
-        if before.desired != RUNNING or not control.is_up(before):
-            with progress(f"Planning the recovery of {pipeline}") as on_progress:
-                plans = plans_of(registry.pipeline(pipeline), settings, on_progress)
-            if not json:
-                _print_plans(plans)
-        lost = [plan["task"] for plan in plans if plan["way"] == UNRECOVERABLE]
-        pid = None
-        if not lost:
-            # Only after the tasks are known to be recoverable, because Dagster may then start the driver.
-            set_desired_state(pipeline, RUNNING, settings, registry)
-            before = control.status(registry, pipeline)
-            with progress(f"Recovering {pipeline}") as on_progress:
-                if before.needs_recovery:
-                    on_progress("driver", before.needs_recovery)
-                pid = control.launch(settings, registry, pipeline, on_progress=on_progress)
-        tasks = sorted(
-            (row.plan for row in registry.recoveries(pipeline, since=since)), key=lambda plan: str(plan["task"])
-        )
-    relaunched = pid is not None and pid != before.pid
+        with progress(f"Planning the recovery of {pipeline}") as on_progress:
+            plans = plans_if_down(settings, registry, pipeline, on_progress)
+        if plans is not None and not json:
+            _print_plans(plans)
+        with progress(f"Recovering {pipeline}") as on_progress:
+            done = carry_out(settings, registry, pipeline, plans or [], on_progress)
     if json:
-        cause = before.needs_recovery or None
-        summary = {"pipeline": pipeline, "pid": pid, "relaunched": relaunched, "cause": cause}
-        answer({**summary, "plans": plans, "tasks": tasks})
-    elif lost:
-        say(f"\nNothing was started. The committed state of these tasks cannot be restored: {', '.join(lost)}.")
-    elif not relaunched:
-        say(f"Nothing to recover: driver {pid} is running.")
+        answer(asdict(done))
+    elif done.lost:
+        say(f"\nNothing was started. The committed state of these tasks cannot be restored: {', '.join(done.lost)}.")
+    elif not done.relaunched:
+        say(f"Nothing to recover: driver {done.pid} is running.")
     else:
-        _print_recovered(pipeline, pid, before.needs_recovery, tasks)
-    if lost:
+        _print_recovered(pipeline, done.pid, done.cause or "", done.tasks)
+    if done.lost:
         raise typer.Exit(1)
 
 

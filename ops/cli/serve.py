@@ -44,6 +44,7 @@ def serve(
     from ops.alerts.webhook import alert_routes
     from ops.dagster.remote.routes import component_routes
     from ops.routes.lag_routes import lag_routes
+    from ops.routes.operation_routes import operation_routes
     from ops.routes.page_routes import page_routes
     from ops.routes.query_routes import query_routes
     from ops.routes.table_routes import table_routes
@@ -56,7 +57,8 @@ def serve(
     settings.kafka_config()
     token, where = api_token(settings)
     routes = [alert_routes(settings), table_routes(settings), query_routes(settings), component_routes(settings)]
-    app = create_app(settings, token, *routes, lag_routes(settings), page_routes(settings, dagster_url))
+    routes += [operation_routes(settings), lag_routes(settings), page_routes(settings, dagster_url)]
+    app = create_app(settings, token, *routes)
     with listening_on(host, port, option="--host and --port") as listening:
         say(f"Metastore  {_url(listening)}  (status page at /, docs at /docs, token in {where})")
         # On shutdown, finish requests in flight. If Kafka delays one longer, its client can look it up by idempotency

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from ops.dagster.recovery_outcome import Outcome, outcome_of
 from ops.dagster.reported_failures import REMINDER_S
 from ops.drivers.claims import LAUNCHES
+from ops.drivers.recovery_outcome import Outcome, outcome_of
 from ops.drivers.restarts import Action, RestartRow
 from ops.drivers.supervision import Observer, Situation, backoff_s, decide
 from pipelines.metastore.registry import RUNNING

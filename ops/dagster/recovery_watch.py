@@ -9,11 +9,12 @@ from dataclasses import dataclass
 
 import dagster as dg
 
+from ops.actions.recover import NotRecovered, await_progress, situation_of
 from ops.dagster.failure import failure_of
-from ops.dagster.recovery_outcome import Outcome, is_working, outcome_of
 from ops.dagster.reported_failures import REMINDER_S, ReportedFailures
 from ops.dagster.restart_report import reports_of, restart_tags
-from ops.drivers.claims import LAUNCHES, observe
+from ops.drivers.claims import LAUNCHES
+from ops.drivers.recovery_outcome import Outcome, outcome_of
 from ops.drivers.restarts import Restarts
 from ops.drivers.supervision import Observer, Situation, decide
 from ops.observability.report_text import report_text
@@ -21,13 +22,8 @@ from ops.observability.verdict import Verdict, verdicts
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from statestore.errors import RollforwardError
-from statestore.runtime.clock import Deadline
 
 _POLL_S = 0.5
-
-
-class NotRecovered(RollforwardError):
-    """The pipeline has not made progress since its failure."""
 
 
 @dataclass(frozen=True)
@@ -42,23 +38,14 @@ class RecoveryWatch:
 
     def await_recovery(self) -> Situation:
         """Wait until the pipeline has recovered, and return its situation then. Raises `NotRecovered` if it fails."""
-        deadline = Deadline(self.timeout_s)
-        first = situation = self._observe()
-        while (outcome := outcome_of(situation, self._failed_at)) is Outcome.PENDING:
-            # A failed driver may be replaced between two polls.
-            if _launch_id(situation) > _launch_id(first):
-                break
-            if situation is first:
-                self.context.log.info("Waiting for every query to make progress")
-            if is_working(situation):
-                deadline.restart()
-            elif deadline.has_passed:
-                raise NotRecovered(f"{self.pipeline.name} has not recovered within {self.timeout_s:.0f} s")
-            time.sleep(_POLL_S)
-            situation = self._observe()
-        if outcome is not Outcome.RECOVERED:
-            raise NotRecovered(f"{self.pipeline.name} has not recovered")
-        return situation
+        return await_progress(
+            self.settings,
+            self.registry,
+            self.pipeline,
+            timeout_s=self.timeout_s,
+            on_wait=lambda: self.context.log.info("Waiting for every query to make progress"),
+            failed_at=lambda: self._failed_at,
+        )
 
     def await_next_attempt(self, observer: Observer) -> bool:
         """Wait until a restart is due or has begun. Returns False once a failed run is due, or after a stop."""
@@ -100,11 +87,7 @@ class RecoveryWatch:
         return ReportedFailures(self.registry.engine).of(self.pipeline)
 
     def _observe(self) -> Situation:
-        name = self.pipeline.name
-        situation = observe(self.settings, self.registry, {name: self.pipeline.deployed_at}).get(name)
-        if situation is None:
-            raise NotRecovered(f"{name} was dropped")
-        return situation
+        return situation_of(self.settings, self.registry, self.pipeline)
 
     def _describe(self, verdict: Verdict, error: RollforwardError) -> str:
         """The pipeline's report, followed by the error of this run or of the last attempt."""
@@ -124,8 +107,3 @@ class RecoveryWatch:
             last = restarts[-1]
             self.context.log.info(reports_of(self.registry, [last])[0].text())
             self.context.instance.add_run_tags(self.context.run_id, restart_tags(last.cause, actor=last.actor))
-
-
-def _launch_id(situation: Situation) -> int:
-    claim = situation.latest
-    return claim.id if claim is not None and claim.action in LAUNCHES else 0

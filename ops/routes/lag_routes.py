@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from fastapi import APIRouter, Request, Response
+from fastapi import APIRouter, HTTPException, Request, Response
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, CollectorRegistry, Gauge, generate_latest
 
 from ops.observability.lag import measure_lags
 from ops.observability.verdict import verdicts
-from ops.routes.table_routes import registry_of
+from ops.routes.table_routes import pipeline_or_404, registry_of
 from pipelines.config.settings import Settings
+from pipelines.metastore.api import HAS_API_TOKEN
 from pipelines.metrics.catalogue import LAG_OFFSETS, LAG_SECONDS
 
 # Not the cause: an error can quote a record, which the read-only token must not see.
@@ -18,7 +19,7 @@ _STATUS_FIELDS = ("pipeline", "state", "health", "headline", "fault", "lag", "la
 
 
 def lag_routes(settings: Settings) -> APIRouter:
-    """Build the routes `/metrics` and `/status`. A lag that is unknown has no series."""
+    """Build the routes `/metrics`, `/status` and each pipeline's report. A lag that is unknown has no series."""
     routes = APIRouter(tags=["metrics"])
 
     @routes.get("/metrics", summary="Each query's lag, for Prometheus", response_class=Response)
@@ -39,5 +40,19 @@ def lag_routes(settings: Settings) -> APIRouter:
     def status(request: Request) -> list[dict[str, Any]]:
         found = [verdict.to_json() for verdict in verdicts(settings, registry_of(request, settings)).values()]
         return [{name: value for name, value in each.items() if name in _STATUS_FIELDS} for each in found]
+
+    @routes.get("/pipelines/{name}/report", summary="A pipeline's health, and each query's last commit and watermark")
+    def report(name: str, request: Request, query: str | None = None) -> dict[str, Any]:
+        """With `query`, only that one is listed. The read-only token gets no `cause` or `failure`."""
+        from ops.observability.commit_report import query_reports
+
+        registry = registry_of(request, settings)
+        row = pipeline_or_404(registry, name)
+        if (verdict := verdicts(settings, registry, [row.name]).get(row.name)) is None:
+            raise HTTPException(404, "the pipeline was dropped")
+        found = verdict.to_json()
+        if not request.scope[HAS_API_TOKEN]:
+            found = {field: found[field] for field in _STATUS_FIELDS}
+        return {**found, "revision": row.revision, "queries": query_reports(settings, registry, row, verdict, query)}
 
     return routes

@@ -6,11 +6,12 @@ import io
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 
-from fastapi import APIRouter, Query, Request
+from fastapi import APIRouter, HTTPException, Query, Request
 from fastapi.responses import StreamingResponse
 
 from pipelines.config.settings import Settings
-from pipelines.metastore.registry import Registry
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -86,6 +87,14 @@ def registry_of(request: Request, settings: Settings) -> Registry:
         state.registry = Registry(settings.metastore)
     registry: Registry = state.registry
     return registry
+
+
+def pipeline_or_404(registry: Registry, name: str) -> PipelineDefinition:
+    """The pipeline with this name."""
+    try:
+        return registry.pipeline(name)
+    except InvalidInput as error:
+        raise HTTPException(404, str(error)) from None
 
 
 def arrow_stream(schema: pa.Schema, batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:

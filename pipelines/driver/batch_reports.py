@@ -20,6 +20,7 @@ class BatchDone:
     """Metrics of one batch that all stages of a query have finished, or the sums of `batches` consecutive ones.
 
     `late_records` counts a record once for each window that it came too late for. `offsets` are keyed by `slot_label`.
+    `complete_ms` is as in `BatchRow`.
     """
 
     query: str
@@ -36,6 +37,7 @@ class BatchDone:
     offsets: dict[str, Any]
     batches: int = 1
     watermark_ms: int | None = None
+    complete_ms: int | None = None
 
 
 def summed(earlier: BatchDone, later: BatchDone) -> BatchDone:

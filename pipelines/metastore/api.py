@@ -2,7 +2,7 @@
 
 Every path except `/live`, `/ready`, `/docs` and `/openapi.json` requires `Authorization: Bearer <token>`. Errors are
 `{"error": {"kind", "message", "hint"}}` with status 400 (invalid statement or request), 401 (bad token), 403 (not
-allowed with the read-only token), 404 (not found), 409 (idempotency key used for another statement), 411 (no body
+allowed with the read-only token), 404 (not found), 409 (idempotency key used for another request), 411 (no body
 length), 413 (body too large), 500 (bug) or 503 (unavailable or degraded).
 
 The status page at `/` also takes a token as the password of HTTP Basic, which browsers can send. No other path does,
@@ -56,7 +56,7 @@ from pipelines.metastore.validate import (
     planned_backfills,
 )
 from pipelines.sql import Code, SqlError
-from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable, Unrecoverable
+from statestore.errors import InvalidConfig, InvalidInput, RollforwardError, Unavailable, Unrecoverable, text_of
 
 log = structlog.get_logger()
 FOLLOW_S = 0.5
@@ -67,7 +67,7 @@ OPEN, OPEN_FOLDER = ("/live", "/ready", "/docs", "/openapi.json"), "/static/"
 # The status page's path, and the key in its request's scope that says whether the token is the API token.
 PAGE, HAS_API_TOKEN = "/", "rollforward.has_api_token"
 # The other paths that the read-only token may GET. None may return records, code or error messages, which can quote both.
-_READ_ONLY = re.compile(r"/metrics(/[^/]+)?|/targets|/status|/incidents")
+_READ_ONLY = re.compile(r"/metrics(/[^/]+)?|/targets|/status|/incidents|/pipelines/[^/]+/report")
 # Only for the OpenAPI document. `_AuthMiddleware` checks the token.
 _bearer = HTTPBearer(
     auto_error=False, description="The bearer token. `rollforward serve` says at startup where to find it."
@@ -434,16 +434,23 @@ def _error(kind: str, message: str, hint: str) -> dict[str, Any]:
 async def _expected_error(_: Request, error: Exception) -> JSONResponse:
     """The response to an expected error: 400 for bad input, 409 for a reused idempotency key, otherwise 503."""
     error = _user_error(error)
-    hint = str(getattr(error, "hint", "") or "")
-    message = str(error).removesuffix(f"; hint: {hint}").removesuffix(f"\n  hint: {hint}")
     code = 400 if isinstance(error, InvalidInput | InvalidConfig | SqlError) else 503
-    kind = "MetastoreDegraded" if isinstance(error, Unrecoverable) else type(error).__name__
+    fields = error_fields(error)
+    if isinstance(error, Unrecoverable):
+        fields["kind"] = "MetastoreDegraded"
     if isinstance(error, KeyReused):
-        code, kind = 409, InvalidInput.__name__
-    answer = _error(kind, message, hint)
+        code, fields["kind"] = 409, InvalidInput.__name__
+    answer = _error(**fields)
     if isinstance(sql_code := getattr(error, "code", None), Code):
         answer["error"]["code"] = sql_code
     return JSONResponse(answer, code)
+
+
+def error_fields(error: BaseException) -> dict[str, str]:
+    """An exception's `kind`, `message` and `hint`, as the API reports them."""
+    hint = str(getattr(error, "hint", "") or "")
+    message = text_of(error).removesuffix(f"; hint: {hint}").removesuffix(f"\n  hint: {hint}")
+    return {"kind": type(error).__name__, "message": message, "hint": hint}
 
 
 def _user_error(error: Exception) -> Exception:

@@ -122,6 +122,7 @@ class Recomputes:
         deployed_at: float = 0.0,
         published: bool = False,
         options: dict[str, Any] | None = None,
+        request_id: str = "",
     ) -> str:
         """Add a backfill request, and return its id. Requests that are no longer needed are deleted.
 
@@ -130,7 +131,7 @@ class Recomputes:
         `published` means that the caller is a Dagster run, which marks the asset partitions as materialized itself.
         """
         row = RecomputeRow(
-            id=uuid.uuid4().hex,
+            id=request_id or uuid.uuid4().hex,
             pipeline=pipeline,
             query=query,
             from_ms=from_ms,

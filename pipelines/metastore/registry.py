@@ -143,7 +143,8 @@ class BatchRow(Base):
     """The metrics of one finished batch, or the sums of `batches` consecutive ones, of which `batch` is the last.
 
     `lag` is in offsets. `state_bytes` and `state_keys` are summed over all tasks. `late_total` is the query's sum of
-    `late_records` since the deploy, which outlives the pruning of rows.
+    `late_records` since the deploy, which outlives the pruning of rows. Only a query on Spark has `complete_ms`, the
+    event time before which its sink has all rows.
     """
 
     __tablename__ = "batches"
@@ -164,6 +165,7 @@ class BatchRow(Base):
     state_bytes: Mapped[int] = mapped_column(BigInteger)
     offsets: Mapped[dict[str, Any]] = mapped_column(JSON)
     watermark_ms: Mapped[int | None] = mapped_column(BigInteger, default=None)
+    complete_ms: Mapped[int | None] = mapped_column(BigInteger, default=None)
     late_total: Mapped[int] = mapped_column(BigInteger, default=0, server_default="0")
     finished_at: Mapped[float] = mapped_column(Float)
 
@@ -370,6 +372,10 @@ class Registry:
             if row.id % _ROWS_GO == 0:
                 newest = select(func.max(BatchRow.id)).group_by(BatchRow.pipeline, BatchRow.query)
                 session.execute(delete(BatchRow).where(BatchRow.id <= row.id - ROWS_KEPT, BatchRow.id.not_in(newest)))
+
+    def mark_incomplete(self, pipeline: str, query: str) -> None:
+        """Record that the query's sink no longer has all the rows that its batches have reported."""
+        execute_alone(self.engine, update(BatchRow).filter_by(pipeline=pipeline, query=query).values(complete_ms=None))
 
     def batches(self, *, after: int = 0, pipeline: str | None = None, limit: int = 1000) -> list[BatchRow]:
         """Batches with an id above `after`, oldest first."""

@@ -529,7 +529,7 @@ def _require_applicable(value: bytes, head: Head, snapshot: Snapshot) -> None:
 
 
 class KeyReused(InvalidInput):
-    """An idempotency key belongs to another statement."""
+    """An idempotency key belongs to another statement or operation."""
 
 
 def _repeated(known: Applied, statement: Statement) -> Outcome:

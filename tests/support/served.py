@@ -23,8 +23,9 @@ ANSWER_S = 180
 class Server:
     """A server that can be killed and started again with the same database and settings."""
 
-    def __init__(self, settings: Settings, folder: Path, **environment: str) -> None:
+    def __init__(self, settings: Settings, folder: Path, port: int = 0, **environment: str) -> None:
         self.settings = settings
+        self._port = port
         self._log = folder / f"server-{id(self)}.log"
         self._environment = {
             **driver_environment(settings),
@@ -39,7 +40,7 @@ class Server:
 
     def start(self) -> None:
         """Start the process and wait until it responds."""
-        command = [sys.executable, "-m", "ops.cli.main", "serve", "--port", "0"]
+        command = [sys.executable, "-m", "ops.cli.main", "serve", "--port", str(self._port)]
         with self._log.open("a") as log:
             self.process = subprocess.Popen(
                 command, env=self._environment, stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True

@@ -109,6 +109,7 @@ class SparkRestore:
         offsets = {topic: {str(partition): at for partition, at in each.items()} for topic, each in starts.items()}
         restored = Position(time.time(), offsets, fresh_at_ms=self._record.fresh_at_ms)
         record_position(self._registry.engine, self._row, point.query, restored)
+        self._registry.mark_incomplete(self._row.name, point.query)
         return Rewound(point.query, point.batch, batch, _offsets_between(starts, kafka_offsets(ends)))
 
     def _require_same_sources(self, position: SparkPosition) -> None:

@@ -342,6 +342,9 @@ def _batch_done(record: QueryRecord, progress: dict[str, Any], initial: InitialO
                     offsets[label] = [starts.get(topic, {}).get(partition, end), end]
     operators, durations = progress["stateOperators"], progress["durationMs"]
     watermark = datetime.fromisoformat(progress.get("eventTime", {}).get("watermark", "1970-01-01T00:00Z"))
+    watermark_ms = round(watermark.timestamp() * 1000) or None
+    # Spark does not report for how long past the watermark a join holds its rows.
+    has_join = any(each["operatorName"] == "symmetricHashJoin" for each in operators)
     return BatchDone(
         query=record.name,
         batch=progress["batchId"],
@@ -355,5 +358,6 @@ def _batch_done(record: QueryRecord, progress: dict[str, Any], initial: InitialO
         state_keys=sum(each["numRowsTotal"] for each in operators),
         state_bytes=sum(each["memoryUsedBytes"] for each in operators),
         offsets=offsets,
-        watermark_ms=round(watermark.timestamp() * 1000) or None,
+        watermark_ms=watermark_ms,
+        complete_ms=None if lag or has_join else watermark_ms,
     )

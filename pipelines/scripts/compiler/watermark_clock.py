@@ -18,17 +18,31 @@ from pipelines.operators.event_time import Watermarks
 WATERMARK, USED = "watermark", "watermark.used"
 # A mark that is 1 in the query's first batch.
 FIRST = "first"
-_OUTPUT = "out."
+_OUTPUT, _MAXIMUM = "out.", "max_event_time_"
 
 
 def maximum_name(number: int) -> str:
     """The name under which the largest event time of the query's n-th `withWatermark` is passed on and stored."""
-    return f"max_event_time_{number}"
+    return f"{_MAXIMUM}{number}"
 
 
 def output_name(position: int) -> str:
     """The name under which the batch log stores the output watermark of the stateful operator at `position`."""
     return f"{_OUTPUT}{position}"
+
+
+def tracks_event_time(progress: Progress) -> bool:
+    """Whether the query whose last stage has left this progress calls `withWatermark`."""
+    return any(name.startswith(_MAXIMUM) for name in progress)
+
+
+def emitted_until_ms(progress: Progress) -> int:
+    """The event time before which the query has emitted all rows, given its last stage's progress; 0 at first."""
+    outputs = [mark for name, mark in progress.items() if name.startswith(_OUTPUT)]
+    if not outputs:
+        return progress.get(WATERMARK, 0)
+    # An operator whose output has no watermark stores 0.
+    return min([progress.get(USED, 0), *filter(None, outputs)])
 
 
 @dataclass(frozen=True)

@@ -44,7 +44,7 @@ def test_serve_allows_only_metrics_and_status_and_they_quote_no_record(world, ka
         answers = allowed(server.url, server.get("/openapi.json").json())
         page = requests.get(server.url, auth=("anyone", READ_TOKEN), timeout=60)
     assert page.ok and 'aria-label="p"' in page.text and "card-4111" not in page.text
-    assert {"get /", "get /metrics", "get /status", "get /incidents"} == set(answers)
+    assert {"get /", "get /metrics", "get /status", "get /incidents", "get /pipelines/{name}/report"} == set(answers)
     assert all(answer.ok and "card-4111" not in answer.text for answer in answers.values())
     assert [("failed", "failing")] == [(each["state"], each["health"]) for each in answers["get /status"].json()]
 

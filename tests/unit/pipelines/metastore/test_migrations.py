@@ -18,6 +18,7 @@ import ops.alerts.incidents
 import ops.dagster.reported_failures
 import ops.drivers.restarts
 import ops.mailbox.tables
+import ops.operations.table
 import pipelines.metastore.data_starts
 import pipelines.metastore.migrations
 import pipelines.metastore.positions
@@ -63,6 +64,7 @@ def test_tables_from_before_migrations_existed_are_upgraded(url: str) -> None:
             "restarts",
             "positions",
             "reported_failures",
+            "operations",
         ):
             connection.execute(text(f"DROP TABLE {table}"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN metrics_port"))
@@ -70,7 +72,7 @@ def test_tables_from_before_migrations_existed_are_upgraded(url: str) -> None:
         for column in ("agent", "revision", "renewals", "is_transient", "progress", "failure"):
             connection.execute(text(f"ALTER TABLE drivers DROP COLUMN {column}"))
         connection.execute(text("ALTER TABLE batches DROP COLUMN late_records"))
-        for column in ("batches", "watermark_ms", "late_total"):
+        for column in ("batches", "watermark_ms", "late_total", "complete_ms"):
             connection.execute(text(f"ALTER TABLE batches DROP COLUMN {column}"))
         connection.execute(text("CREATE TABLE pipelines (name VARCHAR(100) PRIMARY KEY)"))
         connection.execute(
@@ -183,6 +185,8 @@ def test_an_upgrade_that_fails_changes_nothing(url: str) -> None:
 def revert_to_0012(connection):
     connection.execute(text("DROP TABLE positions"))
     connection.execute(text("DROP TABLE reported_failures"))
+    connection.execute(text("DROP TABLE operations"))
+    connection.execute(text("ALTER TABLE batches DROP COLUMN complete_ms"))
     connection.execute(text("ALTER TABLE drivers DROP COLUMN progress"))
     connection.execute(text("ALTER TABLE drivers DROP COLUMN failure"))
     connection.execute(text("ALTER TABLE agents DROP COLUMN capacity_bytes"))

@@ -71,11 +71,12 @@ def test_the_migration_counts_neither_a_backfill_nor_a_dropped_pipeline(registry
             "restarts",
             "positions",
             "reported_failures",
+            "operations",
         ):
             connection.execute(text(f"DROP TABLE {table}"))
         for column in ("agent", "revision", "renewals", "is_transient", "progress", "failure"):
             connection.execute(text(f"ALTER TABLE drivers DROP COLUMN {column}"))
-        for column in ("batches", "watermark_ms", "late_total"):
+        for column in ("batches", "watermark_ms", "late_total", "complete_ms"):
             connection.execute(text(f"ALTER TABLE batches DROP COLUMN {column}"))
         connection.execute(text("UPDATE alembic_version SET version_num = '0006'"))
     with closing(Registry(url)) as migrated:
@@ -106,6 +107,8 @@ def test_a_query_s_late_records_add_up_through_the_migration_and_pruning_but_not
         connection.execute(text("ALTER TABLE drivers DROP COLUMN failure"))
         connection.execute(text("DROP TABLE positions"))
         connection.execute(text("DROP TABLE reported_failures"))
+        connection.execute(text("DROP TABLE operations"))
+        connection.execute(text("ALTER TABLE batches DROP COLUMN complete_ms"))
         connection.execute(text("ALTER TABLE assignments DROP COLUMN memory_bytes"))
         connection.execute(text("UPDATE alembic_version SET version_num = '0010'"))
     monkeypatch.setattr(registry_module, "ROWS_KEPT", 1)

@@ -1,0 +1,60 @@
+"""Each query's last commit for programs that wait for one, or for a complete range of event time."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from typing import Any
+
+from ops.observability.lag import QueryLag
+from ops.observability.verdict import Verdict
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_chains
+from pipelines.metastore.embedded import with_short_timeout
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.plan.query_lookup import find_query, script_names
+from pipelines.reads.commits import Commit, engine_commits, spark_commits
+from pipelines.reads.sink_marks import SinkMarks
+from statestore.errors import InvalidInput, Unavailable
+from statestore.kafka.reader import StableReader
+
+_sink_marks = SinkMarks()
+
+
+def query_reports(
+    settings: Settings, registry: Registry, row: PipelineDefinition, verdict: Verdict, only: str | None
+) -> list[dict[str, Any]]:
+    """The commit and the lag of each query, or of `only`. They quote no error, so the read-only token may see them."""
+    names = dict.fromkeys(deployed_chains(row), "") | script_names(row.script)
+    wanted = list(names) if only is None else [find_query(only, names)]
+    if only is not None and wanted[0] not in names:
+        raise InvalidInput("pipeline has no such query", query=only[:100], hint=f"choose from: {', '.join(names)}")
+    commits = spark_commits(row, registry) | _on_engine(settings, row, wanted, verdict)
+    # A rewind removes rows before it moves the query, and may have begun during those reads.
+    is_rewinding = row.rewind is not None or registry.pipeline(row.name).rewind is not None
+    lags = {each.query: each for each in verdict.lag.queries}
+    found = []
+    for name in wanted:
+        lag = lags.get(name, QueryLag(query=name))
+        commit = commits.get(name, Commit(waits_for="its batch log cannot be read"))
+        if is_rewinding:
+            commit = commit.incomplete("a rewind is unfinished")
+        elif verdict.has_failed_write:
+            commit = commit.incomplete("a function has caught the error of a write")
+        elif row.script is not None and commit.complete_ms is not None and lag.oldest_unread_ms is not None:
+            # Unlike SQL, a script does not read its partitions in step, so one of them can be behind the watermark.
+            commit = replace(commit, complete_ms=min(commit.complete_ms, lag.oldest_unread_ms))
+        fields = asdict(commit)
+        lags_json = {"lag_offsets": lag.offsets, "lag_seconds": lag.seconds}
+        found.append({"query": name, "commit": fields.pop("id"), **fields, **lags_json})
+    return found
+
+
+def _on_engine(settings: Settings, row: PipelineDefinition, wanted: list[str], verdict: Verdict) -> dict[str, Commit]:
+    if verdict.lag.is_kafka_down:
+        return {}
+    reader = StableReader(with_short_timeout(settings).kafka_config())
+    try:
+        with reader.reusing_consumers():
+            return engine_commits(row, wanted, reader, _sink_marks)
+    except Unavailable:
+        return {}

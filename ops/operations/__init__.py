@@ -1,0 +1,1 @@
+"""Operations that a program begins over HTTP, and that outlive its connection."""
