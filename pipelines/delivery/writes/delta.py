@@ -100,16 +100,21 @@ def append_with_own_transaction(write: Write, call: Call) -> bool:
     Returns whether Delta skips it as already committed.
     """
     application, version = _own_transaction(write)
-    committed = committed_version(_table(write), application) if call.may_be_replay and version.isdecimal() else -1
-    if committed >= 0 and committed > int(version):
+    # After a fresh start, the first batches may write nothing, so a target's first write can come at any time.
+    checked = ("own transaction", application, write.option("path"), write.table)
+    needs_check = version.isdecimal() and (call.may_be_replay or checked not in call.kept)
+    committed = committed_version(_table(write), application) if needs_check else -1
+    is_taken = not call.may_be_replay and committed == call.batch_id and version == str(committed)
+    if committed >= 0 and (committed > int(version) or is_taken):
         raise SinkFailed(
-            "Delta would skip this batch, because the table has a higher txnVersion for the script's txnAppId",
+            "Delta would skip this batch, because the table has this or a higher txnVersion for the script's txnAppId",
             txnAppId=application,
             txnVersion=version,
             committed=committed,
             hint="choose a new txnAppId, or remove both options and let the service set them",
         )
     write.plain()
+    call.kept[checked] = True
     return committed >= 0 and committed == int(version)
 
 

@@ -305,6 +305,9 @@ def test_delta_never_skips_silently(run, session, tmp_path):
     def guarded_by_the_script(frame, batch_id):
         frame.write.save(path, "delta", "append", txnAppId="mine", txnVersion=batch_id)
 
+    def writes_only_in(batch):
+        return lambda frame, batch_id: batch_id == batch and guarded_by_the_script(frame, batch_id)
+
     def deletes_first(frame, batch_id):
         session.sql(f"DELETE FROM delta.`{path}` WHERE n >= {10 * batch_id}")
         frame.where("n % 10 < 2").write.save(path, "delta", "append")
@@ -313,6 +316,9 @@ def test_delta_never_skips_silently(run, session, tmp_path):
     run(guarded_by_the_script, 3, 3)
     with pytest.raises(SinkFailed, match="higher txnVersion"):
         run(guarded_by_the_script, 0, identity="clone")
+    for first in (1, 3):
+        with pytest.raises(SinkFailed, match="higher txnVersion"):
+            run(writes_only_in(first), first - 1, first, identity=f"fresh-{first}")
     run(deletes_first, 4, 4)
     assert rows_of(3, 4) == numbers(session.read.format("delta").load(path))
 
