@@ -21,6 +21,8 @@ log = structlog.get_logger()
 # Next offsets, keyed by slot as a string.
 Offsets = Mapping[str, int]
 
+_START_AGAIN = "deploy a script with `--replace --start-fresh QUERY`, or SQL under another name"
+
 
 class QueryInputs:
     """The source topics of a query's first stage, whose newest batch is `now`. It can check many past batches."""
@@ -49,7 +51,7 @@ class QueryInputs:
                 raise Unrecoverable(
                     "source topic is missing or was recreated, so the stored offsets are no longer valid",
                     topic=name,
-                    hint="deploy the pipeline under another name",
+                    hint=_START_AGAIN,
                 )
             starts = [offsets.get(str(slot_of(number, p)), 0) for p in range(found.partitions)]
             by_input[number] = [Range(name, found.topic_id, p, at, at, number) for p, at in enumerate(starts)]
@@ -73,8 +75,7 @@ class QueryInputs:
                     topic=self._topics[number].name,
                     batch=batch,
                     first=self._now.cut,
-                    hint="choose a batch with changes, numbered `first` or later, "
-                    "or deploy the pipeline under another name",
+                    hint=f"choose a batch with changes, numbered `first` or later, or {_START_AGAIN}",
                 )
             self._topics[number].require({r.partition: r.start for r in ranges}, removes_rows=removes_rows)
         if removes_rows and (removed := self.removed_since(offsets)):

@@ -14,10 +14,7 @@ from statestore.errors import InvalidInput
 from statestore.objects.open import open_objects
 from statestore.snapshots.points import PointStore, point_stores
 
-READ_AGAIN_HINT = (
-    "to read its input again, give it a new queryName, checkpointLocation and starting position, "
-    "and deploy it with --replace"
-)
+READ_AGAIN_HINT = "to read its input again, choose a starting position, and deploy with `--replace --start-fresh QUERY`"
 TopicOffsets = dict[str, dict[int, int]]
 
 
