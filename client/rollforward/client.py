@@ -38,7 +38,7 @@ class RollforwardError(Exception):
     @property
     def is_temporary(self) -> bool:
         """Whether the server, or a proxy in front of it, may answer the same request later."""
-        return self.status in (None, 429, 502, 503, 504)
+        return self.status in (None, 408, 429, 502, 503, 504)
 
 
 class OperationFailed(RollforwardError):

@@ -78,7 +78,7 @@ def _is_idempotent(script: ScriptProcess, deployed: Script, record: QueryRecord,
     if any(map(appended_target, seen)):
         return False
     # A deploy reads the function's source only for a backfill, which a query that streams from a table cannot have.
-    return not (record.tables and script.call(record.name, repeats_writes))
+    return not record.tables or not script.call(record.name, repeats_writes)
 
 
 def restore_sink(script: ScriptProcess, query: str, mark: Mark, rewind_id: str) -> str:

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 
 import dagster as dg
 
-from ops.actions.recover import NotRecovered, await_progress, situation_of
 from ops.dagster.failure import failure_of
 from ops.dagster.reported_failures import REMINDER_S, ReportedFailures
 from ops.dagster.restart_report import reports_of, restart_tags
 from ops.drivers.claims import LAUNCHES
 from ops.drivers.recovery_outcome import Outcome, outcome_of
+from ops.drivers.recovery_wait import NotRecovered, await_progress, situation_of
 from ops.drivers.restarts import Restarts
 from ops.drivers.supervision import Observer, Situation, decide
 from ops.observability.report_text import report_text

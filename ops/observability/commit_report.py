@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Any
 
 from ops.observability.lag import QueryLag
@@ -13,11 +13,14 @@ from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan.query_lookup import find_query, script_names
 from pipelines.reads.commits import Commit, engine_commits, spark_commits
-from pipelines.reads.sink_marks import SinkMarks
+from pipelines.reads.input_marks import InputMarks
 from statestore.errors import InvalidInput, Unavailable
 from statestore.kafka.reader import StableReader
+from statestore.runtime.clock import now_ms
 
-_sink_marks = SinkMarks()
+_CLOCK_SKEW_MS = 300_000
+_IN_FUTURE = "a record has taken its watermark into the future; in SQL, `max_future_time` prevents that"
+_marks = InputMarks()
 
 
 def query_reports(
@@ -40,9 +43,8 @@ def query_reports(
             commit = commit.incomplete("a rewind is unfinished")
         elif verdict.has_failed_write:
             commit = commit.incomplete("a function has caught the error of a write")
-        elif row.script is not None and commit.complete_ms is not None and lag.oldest_unread_ms is not None:
-            # Unlike SQL, a script does not read its partitions in step, so one of them can be behind the watermark.
-            commit = replace(commit, complete_ms=min(commit.complete_ms, lag.oldest_unread_ms))
+        elif (commit.watermark_ms or 0) > now_ms() + _CLOCK_SKEW_MS:
+            commit = commit.incomplete(_IN_FUTURE)
         fields = asdict(commit)
         lags_json = {"lag_offsets": lag.offsets, "lag_seconds": lag.seconds}
         found.append({"query": name, "commit": fields.pop("id"), **fields, **lags_json})
@@ -55,6 +57,6 @@ def _on_engine(settings: Settings, row: PipelineDefinition, wanted: list[str], v
     reader = StableReader(with_short_timeout(settings).kafka_config())
     try:
         with reader.reusing_consumers():
-            return engine_commits(row, wanted, reader, _sink_marks)
+            return engine_commits(row, wanted, reader, _marks)
     except Unavailable:
         return {}

@@ -11,7 +11,9 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from ops.actions import backfill, recover, snapshots
+from ops.actions.sql_sinks import await_sql_sinks
 from ops.drivers import control
+from ops.drivers.recovery_wait import NotRecovered, await_progress
 from ops.machine.environment import Progress
 from ops.observability.report_text import cause_line
 from ops.observability.verdict import verdicts
@@ -46,12 +48,12 @@ class Work:
         """Wait until every query has made progress. Raises `NotRecovered` with the pipeline's own error."""
         on_wait = partial(self.on_progress, self.row.name, "waiting for every query to make progress")
         try:
-            recover.await_progress(self.settings, self.registry, self.row, timeout_s=_NO_PROGRESS_S, on_wait=on_wait)
-        except recover.NotRecovered as error:
+            await_progress(self.settings, self.registry, self.row, timeout_s=_NO_PROGRESS_S, on_wait=on_wait)
+        except NotRecovered as error:
             verdict = verdicts(self.settings, self.registry, [self.row.name]).get(self.row.name)
             cause = error.message if verdict is None else cause_line(verdict)
             hint = f"see `rollforward status {self.row.name}`"
-            raise recover.NotRecovered(f"the pipeline makes no progress: {cause}", hint=hint) from error
+            raise NotRecovered(f"the pipeline makes no progress: {cause}", hint=hint) from error
 
 
 class OperationIn(BaseModel):
@@ -152,6 +154,10 @@ class BackfillIn(OperationIn):
             raise InvalidInput("\n".join(map(str, failures)))
         if failures:
             raise failures[0]
+        if not (self.dry_run or self.into):
+            await_sql_sinks(
+                work.settings, work.registry, work.row, [plan.name for plan in plans], self.timeout_s, work.on_progress
+            )
         is_default = not (self.query or self.into)
         return {
             "pipeline": name,

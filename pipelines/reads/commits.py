@@ -14,11 +14,11 @@ from pipelines.metastore.deploy import DeployedStage, deployed_chains
 from pipelines.metastore.positions import Position, read_positions
 from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
 from pipelines.operators.flow.task import NEWEST, NOW
-from pipelines.plan.flow import STREAM_STREAM, Group, Join, hold_ms
+from pipelines.plan.flow import SESSION, STREAM_STREAM, Group, Join, hold_ms
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.stage import SCRIPT
-from pipelines.reads.sink_marks import SinkMarks
+from pipelines.reads.input_marks import InputMarks, finished_offsets, logs_of
 from pipelines.scripts.compiler.watermark_clock import WATERMARK, emitted_until_ms, tracks_event_time
 from pipelines.scripts.deployment.definition import QueryRecord, Script
 from statestore.kafka.reader import StableReader
@@ -50,27 +50,40 @@ class Commit:
         return replace(self, complete_ms=None, waits_for=reason)
 
 
+def sql_sinks(row: PipelineDefinition) -> dict[str, str]:
+    """The query whose results each SQL sink copies, by the sink's name."""
+    chains = deployed_chains(row)
+    writers = {chain[-1].stage.output.topic: name for name, chain in chains.items()}
+    stages = (chain[0].stage for chain in chains.values())
+    return {stage.query: writers[stage.inputs[0].topic] for stage in stages if stage.kind == SQL_SINK}
+
+
 def engine_commits(
-    row: PipelineDefinition, wanted: Collection[str], reader: StableReader, marks: SinkMarks
+    row: PipelineDefinition, wanted: Collection[str], reader: StableReader, marks: InputMarks
 ) -> dict[str, Commit]:
     """The commits of at least the `wanted` queries on the engine, by name. Raises `Unavailable` if Kafka does not answer."""
     chains = deployed_chains(row)
-    writers = {chain[-1].stage.output.topic: name for name, chain in chains.items()}
-    sinks = {
-        name: writers[first.stage.inputs[0].topic]
-        for name, (first, *_) in chains.items()
-        if first.stage.kind == SQL_SINK
-    }
-    sinks = {name: writer for name, writer in sinks.items() if name in wanted or writer in wanted}
-    needed = {*wanted, *sinks, *sinks.values()}
-    commits = {name: _of_stages(chain, reader) for name, chain in chains.items() if name in needed}
-    for name, writer in sinks.items():
-        if (complete_ms := commits[writer].complete_ms) is not None:
-            complete_ms = marks.copied_until_ms(chains[name][0], row.revision, complete_ms, reader)
-            waits_for = "" if complete_ms else f"{name} has yet to write its results"
-            commits[writer] = replace(commits[writer], complete_ms=complete_ms, waits_for=waits_for)
+    sinks = {name: writer for name, writer in sql_sinks(row).items() if name in wanted or writer in wanted}
+    chains = {name: chain for name, chain in chains.items() if name in {*wanted, *sinks, *sinks.values()}}
+    modes = {each["name"]: each.get("output_mode") for each in (row.script["queries"] if row.script else ())}
+    limited = {name: name for name, (first, *_) in chains.items() if name in modes and first.stage.max_records}
+    # Before the commits: one that ends a trigger then shows that the sink has these records too.
+    finished = {name: finished_offsets(chains[name], reader) for name in sinks | limited}
+    commits = {name: _of_stages(chain, reader, modes.get(name) == "complete") for name, chain in chains.items()}
+    for name, writer in (sinks | limited).items():
+        if (time_ms := commits[writer].complete_ms) is not None:
+            history = _history(chains[writer], reader)
+            time_ms = marks.confirmed_ms(chains[name][0], finished[name], time_ms, history, reader)
+            waits_for = "" if time_ms else f"{name} has yet to read its backlog"
+            commits[writer] = replace(commits[writer], complete_ms=time_ms, waits_for=waits_for)
         commits[name] = replace(commits[writer], id=commits[name].id, batch=commits[name].batch)
     return commits
+
+
+def _history(chain: Sequence[DeployedStage], reader: StableReader) -> tuple[int, int]:
+    """Changes with each new driver, as after a rewind or a reset, and with each backfill or replay."""
+    log = logs_of(chain, reader)[0].driver_log()
+    return log.epoch, 0 if log.planned is None else log.planned.next_floor
 
 
 def spark_commits(row: PipelineDefinition, registry: Registry) -> dict[str, Commit]:
@@ -89,13 +102,13 @@ def _of_report(query: QueryRecord, report: BatchRow | None, position: Position |
     commit = Commit(f"{report.finished_at}-{report.batch}", report.batch, has_watermark, report.watermark_ms)
     if report.complete_ms is None:
         return commit.incomplete(
-            "on Spark, it needs a watermark, a batch that leaves no backlog, and no join of streams"
+            "on Spark, it needs a watermark, a batch that is known to leave no backlog, and no join of streams"
         )
     return replace(commit, complete_ms=report.complete_ms)
 
 
-def _of_stages(chain: Sequence[DeployedStage], reader: StableReader) -> Commit:
-    logs = [BatchesLog(reader, each.batches_topic, tasks=each.stage.tasks) for each in chain]
+def _of_stages(chain: Sequence[DeployedStage], reader: StableReader, is_complete_mode: bool) -> Commit:
+    logs = logs_of(chain, reader)
     plan = sql_plan_of(chain[-1].stage)
     has_watermark = None if plan is None else plan.first_grace_ms is not None
     # The last stage is never ahead, so the others have finished its batch too.
@@ -110,27 +123,35 @@ def _of_stages(chain: Sequence[DeployedStage], reader: StableReader) -> Commit:
         return commit.incomplete(_IN_TRIGGER)
     if plan is None:
         last = max(number for number, each in enumerate(chain) if each.stage.kind == SCRIPT)
-        commit = _with_script_times(commit, dones[last].progress)
+        commit = _with_script_times(commit, dones[last].progress, is_complete_mode)
     else:
         commit = _with_sql_times(commit, plan, dones, _stream_time_ms(logs, dones))
     return commit.incomplete(_IN_TRIGGER) if any(is_unfinished(done.progress) for done in dones) else commit
 
 
-def _with_script_times(commit: Commit, progress: Mapping[str, int]) -> Commit:
+def _with_script_times(commit: Commit, progress: Mapping[str, int], is_complete_mode: bool) -> Commit:
     # After a reset, the progress is empty until the next batch.
     if progress and not tracks_event_time(progress):
         return replace(commit, has_watermark=False, waits_for=_NO_WATERMARK)
-    return _with_times(commit, progress.get(WATERMARK, 0), emitted_until_ms(progress))
+    watermark_ms = progress.get(WATERMARK, 0)
+    return _with_times(commit, watermark_ms, watermark_ms if is_complete_mode else emitted_until_ms(progress))
 
 
 def _with_sql_times(commit: Commit, plan: SqlPlan, dones: Sequence[Done], stream_time_ms: int) -> Commit:
     watermark_ms = complete_ms = stream_time_ms - (plan.first_grace_ms or 0)
+    if (window := plan.source_window) is not None and window.kind == SESSION:
+        complete_ms -= window.size_ms
     for node, done in zip(plan.stateful, dones, strict=False):
+        held_ms = hold_ms(node)
         if isinstance(node, Join) and node.kind == STREAM_STREAM:
             complete_ms -= max(node.before_ms, node.after_ms)
-        if (held_ms := hold_ms(node)) is not None:
-            # A window's row belongs to the time at which the window ends.
-            held_ms -= node.window.size_ms if isinstance(node, Group) and node.window else 0
+        elif isinstance(node, Group) and node.window is not None:
+            # A session stays open for its gap, and a later step may take a window's row for the time of its start.
+            if node.window.kind == SESSION or node is not plan.stateful[-1]:
+                complete_ms -= node.window.size_ms
+            elif held_ms is not None:
+                held_ms -= node.window.size_ms
+        if held_ms is not None:
             complete_ms = min(complete_ms, done.progress.get(NOW, -1) - held_ms)
     return _with_times(commit, watermark_ms, complete_ms)
 

@@ -36,6 +36,7 @@ from statestore.log.batch_log import slot_label, slot_of
 from statestore.runtime import logs
 
 _POLL_S = 0.1
+_DROP_LATE_ROWS = {"stateStoreSave", "sessionWindowStateStoreSaveExec", "dedupe", "dedupeWithinWatermark"}
 _REPORT_S = 1.0
 _CONDITION = re.compile(r"\[([A-Z][A-Z_.]+)\] ")
 
@@ -330,6 +331,19 @@ def _is_bounded(progress: dict[str, Any]) -> bool:
     return all(is_kafka(source) or source["endOffset"] == source["latestOffset"] for source in progress["sources"])
 
 
+def _is_complete(record: QueryRecord, progress: dict[str, Any]) -> bool:
+    """Whether the sink has all rows before this batch's watermark, provided that the batch has left nothing in Kafka."""
+    operators = {each["operatorName"] for each in progress["stateOperators"]}
+    # Spark does not report for how long past the watermark a join holds its rows.
+    if "symmetricHashJoin" in operators:
+        return False
+    if operators & _DROP_LATE_ROWS and record.output_mode != "complete":
+        return True
+    # Of the other sources, only Delta reports what it has left.
+    others = (source for source in progress["sources"] if not is_kafka(source))
+    return all(source.get("metrics", {}).get("numFilesOutstanding") == "0" for source in others)
+
+
 def _batch_done(record: QueryRecord, progress: dict[str, Any], initial: InitialOffsets = lambda _: {}) -> BatchDone:
     offsets, lag = {}, 0
     for source in filter(is_kafka, progress["sources"]):
@@ -343,8 +357,6 @@ def _batch_done(record: QueryRecord, progress: dict[str, Any], initial: InitialO
     operators, durations = progress["stateOperators"], progress["durationMs"]
     watermark = datetime.fromisoformat(progress.get("eventTime", {}).get("watermark", "1970-01-01T00:00Z"))
     watermark_ms = round(watermark.timestamp() * 1000) or None
-    # Spark does not report for how long past the watermark a join holds its rows.
-    has_join = any(each["operatorName"] == "symmetricHashJoin" for each in operators)
     return BatchDone(
         query=record.name,
         batch=progress["batchId"],
@@ -359,5 +371,5 @@ def _batch_done(record: QueryRecord, progress: dict[str, Any], initial: InitialO
         state_bytes=sum(each["memoryUsedBytes"] for each in operators),
         offsets=offsets,
         watermark_ms=watermark_ms,
-        complete_ms=None if lag or has_join else watermark_ms,
+        complete_ms=watermark_ms if not lag and _is_complete(record, progress) else None,
     )

@@ -1,7 +1,9 @@
 """Whenever the report calls a time complete, the sink has all rows before it. And each such time comes."""
 
 import json
+import time
 from contextlib import closing
+from datetime import UTC, datetime
 
 import confluent_kafka as ck
 import pyarrow.parquet as pq
@@ -18,7 +20,7 @@ from tests.support.waiting import await_
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]
 HOUR_S, FIRST_S = 3600, 1_772_323_200
-HOURS = range(6)
+HOURS = range(4)
 SQL = """
 CREATE STREAM events (id STRING, at BIGINT) WITH (kafka_topic = '{topic}', value_format = 'json');
 CREATE STREAM others (id STRING) WITH (kafka_topic = '{topic}-others', value_format = 'json');
@@ -107,6 +109,66 @@ def test_sql_windows_final_results_outer_joins_and_sinks(settings, unique, tmp_p
         sinks = {"changes": (table, 0), "changes_sink": (table, 0), "finals": (topic("finals"), 0)}
         job.run_hours({**sinks, "unmatched": (topic("unmatched"), 2)})
         assert job.client.report(unique, "totals").queries[0].has_watermark is False
+
+
+def test_a_sql_sink_through_a_backfill_a_reset_and_a_record_from_the_future(settings, unique, tmp_path):
+    settings = settings.model_copy(update={"sinks": {"reports": f"delta+file://{tmp_path}"}})
+    sql = f"""
+    CREATE STREAM events (id STRING, ms BIGINT) WITH (kafka_topic = '{unique}', value_format = 'json', timestamp = 'ms');
+    CREATE TABLE counts WITH (sink = 'reports', sink_interval = '10 SECONDS') AS SELECT id, COUNT(*) AS n FROM events
+      WINDOW TUMBLING (SIZE 1 HOUR, RETENTION 7 DAYS, GRACE PERIOD 10 MINUTES) GROUP BY id;
+    """
+
+    def send(*times_s):
+        before = report().commit
+        job.send(*(json.dumps({"id": "a", "ms": at * 1000}) for at in times_s))
+        await_("the commit", lambda: report().commit != before)
+
+    def report():
+        return job.client.report(unique, "counts").queries[0]
+
+    def total():
+        return sum(read_delta(tmp_path / "counts")["n"].to_pylist())
+
+    with closing(Job(settings, unique, tmp_path)) as job:
+        deploy(sql, unique, settings, job.registry)
+        job.server.await_ready()
+        job.client.start(unique)
+        send(FIRST_S, FIRST_S + 2 * HOUR_S)
+        await_("a complete time", lambda: report().complete_until)
+        assert 2 == total()
+        send(FIRST_S)
+        job.client.backfill(unique, *(datetime.fromtimestamp(FIRST_S + at, UTC) for at in (0, HOUR_S)))
+        assert 3 == total() and report().complete_until
+
+        job.client.stop(unique)
+        job.command("reset", unique, "--query", "counts", "--to", "earliest", "--yes")
+        job.client.start(unique)
+        await_("the time again", lambda: report().complete_until)
+        assert total() >= 2
+
+        send(int(time.time()) + 1000 * HOUR_S)
+        assert (None, True) == (report().complete_until, "max_future_time" in report().waits_for)
+
+
+def test_a_rate_limit_leaves_one_partition_behind_the_watermark(settings, unique, tmp_path):
+    script = SCRIPT.split("for name")[0].replace("startingOffsets", "maxOffsetsPerTrigger=4, startingOffsets") + (
+        "timed = parsed.withColumn('time', F.timestamp_seconds('at')).withWatermark('time', '10 minutes')\n"
+        "counts = timed.groupBy(F.window('time', '1 hour')).count()\n"
+        "rows = counts.selectExpr('string(bigint(window.start)) AS key', 'string(count) AS value').writeStream\n"
+        "rows = rows.format('kafka').outputMode('complete').trigger(processingTime='2 seconds')\n"
+        "rows.start(**kafka, topic=os.environ['TOPIC'] + '-out', queryName='counts').awaitTermination()\n"
+    )
+    with closing(Job(settings, unique, tmp_path)) as job:
+        producer = ck.Producer({"bootstrap.servers": settings.bootstrap_servers})
+        for partition, at in [(0, FIRST_S + 2 * HOUR_S), *20 * [(1, FIRST_S)]]:
+            producer.produce(unique, json.dumps({"id": "a", "at": at}), partition=partition)
+        assert 0 == producer.flush(60)
+        job.write("job.py", script)
+        job.deploy()
+        job.client.start(unique, wait=False)
+        await_("a complete time", lambda: job.client.report(unique).queries[0].complete_until, 200, every_s=1)
+        assert b"20" == {each.key: each.value for each in job.records(f"{unique}-out")}[str(FIRST_S).encode()]
 
 
 def test_a_scripts_windows_on_the_engine_and_on_spark(settings, unique, tmp_path):

@@ -7,7 +7,6 @@ import dagster as dg
 import pytest
 from sqlalchemy import update
 
-from ops.actions import recover
 from ops.alerts.alert import Alert
 from ops.alerts.incidents import Incidents
 from ops.alerts.routes import ROUTES
@@ -17,7 +16,7 @@ from ops.dagster.jobs import JOBS, recover_pipeline
 from ops.dagster.reported_failures import REMINDER_S, ReportedFailureRow
 from ops.dagster.runs import PIPELINE_TAG, InstanceRuns
 from ops.dagster.status import current_verdicts
-from ops.drivers import control, supervision
+from ops.drivers import control, recovery_wait, supervision
 from ops.drivers.recovery_outcome import outcome_of
 from ops.drivers.restarts import STEADY_S, Restarts
 from ops.machine.environment import settings_now
@@ -90,7 +89,7 @@ class Loop:
 def loop(world, instance, living_driver, monkeypatch):
     world.deploy("sales", desired=RUNNING)
     made = Loop(world, instance, living_driver)
-    for module in (recover, recovery_watch):
+    for module in (recovery_wait, recovery_watch):
         monkeypatch.setattr(module, "time", SimpleNamespace(time=time.time, sleep=lambda _: made.steps.pop(0)()))
     monkeypatch.setattr(restart_report, "_BATCH_WAIT_S", 0)
     monkeypatch.setattr(supervision, "BACKOFF_MAX_S", 0)

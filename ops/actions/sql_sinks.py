@@ -1,0 +1,40 @@
+"""Waits for SQL sinks, which copy a query's results some time after its commit."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+
+from ops.machine.environment import Progress
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_chains
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.reads.commits import sql_sinks
+from pipelines.reads.input_marks import finished_offsets, has_passed, input_ends
+from statestore.errors import Unavailable
+from statestore.kafka.reader import StableReader
+from statestore.runtime.clock import Deadline
+
+_POLL_S = 1.0
+
+
+def await_sql_sinks(
+    settings: Settings,
+    registry: Registry,
+    row: PipelineDefinition,
+    queries: Collection[str],
+    timeout_s: float,
+    on_progress: Progress,
+) -> None:
+    """Wait until the sinks of these queries have their present results. Raises `Unavailable` after a stop or the timeout."""
+    reader, deadline = StableReader(settings.kafka_config()), Deadline(timeout_s)
+    chains = {name: deployed_chains(row)[name] for name, writer in sql_sinks(row).items() if writer in queries}
+    with reader.reusing_consumers():
+        ends = {name: input_ends(chain[0], reader) for name, chain in chains.items()}
+        for name, chain in chains.items():
+            while not has_passed(finished_offsets(chain, reader), ends[name], reader):
+                if deadline.has_passed or not registry.pipeline(row.name).is_wanted:
+                    hint = f"it goes on while the pipeline runs; see `rollforward status {row.name}`"
+                    raise Unavailable("the sink has not received the corrections yet", query=name, hint=hint)
+                on_progress(name, "writing the corrections")
+                time.sleep(_POLL_S)
