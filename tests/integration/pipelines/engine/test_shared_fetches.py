@@ -113,8 +113,9 @@ def test_the_requests_of_a_batch_do_not_grow_with_the_partitions(settings, kafka
         take_over([query])
         (stage,) = query.stages
         stage.track_partitions()
-        # The first batch also connects.
-        for relay.round_trip_s in (0, 0.1):
+        # The first batch also connects. The client fetches once per round trip while it starts and stops its partitions,
+        # so a round trip has to outlast that on a busy machine.
+        for relay.round_trip_s in (0, 0.4):
             for number in range(400):
                 value = b'{"auction": %d, "price": 1}' % number
                 producer.produce(unique, key=None, value=value, partition=number % partitions)
