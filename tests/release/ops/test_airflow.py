@@ -160,6 +160,8 @@ def test_a_retry_joins_its_operation_and_a_cleared_task_begins_another(world):
     assert f"Joined the operation {operation.id}" in airflow.log("retried")
     assert "the token is ***" in airflow.log("retried") and TOKEN not in airflow.log("*")
 
+    # Airflow never runs a task that is cleared while its run ends.
+    airflow.await_("the run's end", lambda: "success" == airflow.runs("retried")[0]["state"])
     airflow.api(
         "dags/retried/clearTaskInstances", {"dry_run": False, "only_failed": False, "dag_run_id": run["dag_run_id"]}
     )

@@ -119,13 +119,17 @@ def test_a_sql_sink_through_a_backfill_a_reset_and_a_record_from_the_future(sett
       WINDOW TUMBLING (SIZE 1 HOUR, RETENTION 7 DAYS, GRACE PERIOD 10 MINUTES) GROUP BY id;
     """
 
-    def send(*times_s):
+    def send(at):
         before = report().commit
-        job.send(*(json.dumps({"id": "a", "ms": at * 1000}) for at in times_s))
+        job.send(json.dumps({"id": "a", "ms": at * 1000}))
         await_("the commit", lambda: report().commit != before)
 
     def report():
         return job.client.report(unique, "counts").queries[0]
+
+    def has_first_hour():
+        complete = report().complete_until
+        return complete is not None and complete.timestamp() > FIRST_S + HOUR_S
 
     def total():
         return sum(read_delta(tmp_path / "counts")["n"].to_pylist())
@@ -134,17 +138,18 @@ def test_a_sql_sink_through_a_backfill_a_reset_and_a_record_from_the_future(sett
         deploy(sql, unique, settings, job.registry)
         job.server.await_ready()
         job.client.start(unique)
-        send(FIRST_S, FIRST_S + 2 * HOUR_S)
-        await_("a complete time", lambda: report().complete_until)
+        send(FIRST_S)
+        send(FIRST_S + 2 * HOUR_S)
+        await_("the first hour", has_first_hour)
         assert 2 == total()
         send(FIRST_S)
         job.client.backfill(unique, *(datetime.fromtimestamp(FIRST_S + at, UTC) for at in (0, HOUR_S)))
-        assert 3 == total() and report().complete_until
+        assert 3 == total() and has_first_hour()
 
         job.client.stop(unique)
         job.command("reset", unique, "--query", "counts", "--to", "earliest", "--yes")
         job.client.start(unique)
-        await_("the time again", lambda: report().complete_until)
+        await_("the first hour again", has_first_hour)
         assert total() >= 2
 
         send(int(time.time()) + 1000 * HOUR_S)
