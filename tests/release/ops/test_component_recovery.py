@@ -28,7 +28,7 @@ from tests.support.ops.component_project import Project, failure
 from tests.support.ops.dagster_world import SQL, world
 from tests.support.pipeline import settings_for
 from tests.support.served import TOKEN, Server
-from tests.support.upgrade.installation import FIFTH_RELEASE, FOURTH_RELEASE, extract_release
+from tests.support.upgrade.installation import FIFTH_RELEASE, FOURTH_RELEASE, SIXTH_RELEASE, extract_release
 from tests.support.waiting import await_
 
 __all__ = ["world"]
@@ -166,7 +166,10 @@ for catalog in (released, current):
 """
 
 
-@pytest.mark.parametrize(("release", "saved", "refreshed"), [(FOURTH_RELEASE, "4", "5"), (FIFTH_RELEASE, "6", "7")])
+@pytest.mark.parametrize(
+    ("release", "saved", "refreshed"),
+    [(FOURTH_RELEASE, "4", "5"), (FIFTH_RELEASE, "6", "7"), (SIXTH_RELEASE, "7", "7")],
+)
 def test_the_released_client_and_a_catalog_that_it_saved_still_work(kafka, tmp_path, release, saved, refreshed):
     """`saved` and `refreshed` count the released client's sensors, with the release's catalog and with the new one."""
     name, released = f"p{uuid.uuid4().hex[:12]}", tmp_path / "released"

@@ -1,13 +1,12 @@
 """A script that 0.6.0 deployed with a launch line continues, and the same deploy is still no change."""
 
-import subprocess
 from contextlib import closing
 
 import pytest
 
 from pipelines.metastore.registry import Registry
-from tests import ROOT
 from tests.support.scripts import ScriptWorld
+from tests.support.upgrade.installation import SIXTH_RELEASE, cached_release
 
 SCRIPT = """
 import os, sys
@@ -24,9 +23,7 @@ spark.streams.awaitAnyTermination()
 
 @pytest.mark.full
 def test_a_script_keeps_its_launch_line_and_its_state(settings, unique, tmp_path):
-    archive = subprocess.check_output(["git", "archive", "--prefix=release/", "2daf8d8b"], cwd=ROOT)
-    subprocess.run(["tar", "-x"], input=archive, cwd=tmp_path, check=True)
-    released = {"PYTHONPATH": str(tmp_path / "release")}
+    released = {"PYTHONPATH": str(cached_release(SIXTH_RELEASE))}
     line = ("--conf", "spark.shop.unit=cups", "--repositories", "http://127.0.0.1:1/maven", "--", f"{unique}-out")
     with closing(ScriptWorld(settings, unique, tmp_path / "project")) as world:
         # The release cannot open the database that the working tree has made.

@@ -28,9 +28,11 @@ from tests.support.upgrade.installation import (
     FOURTH_RELEASE,
     HERE,
     SECOND_RELEASE,
+    SIXTH_RELEASE,
     THIRD_RELEASE,
     Installation,
     Version,
+    cached_release,
     crash_library_program,
     extract_release,
 )
@@ -98,25 +100,28 @@ def write_library_stores(installation):
     (GOLDEN / "offset_metadata.json").write_text(offset.metadata + "\n")
 
 
-def write_folders(installation):
-    def without_logs(member):
+def pack_folders(folder: Path, patterns: list[str], name: str) -> None:
+    def without_logs(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
         member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
         return None if Path(member.name).name.startswith("LOG") else member
 
-    folder = installation.folder
-    with closing(sqlite3.connect(installation.home / "metastore.db")) as database:
+    with closing(sqlite3.connect(folder / "home" / "metastore.db")) as database:
         database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    with tarfile.open(GOLDEN / name, "w:xz") as archive:
+        for path in (path for pattern in patterns for path in folder.glob(pattern)):
+            archive.add(path, path.relative_to(folder), filter=without_logs)
+
+
+def write_folders(installation):
     patterns = ["library/0", "home/metastore.db", f"archive/{topic_of('sales')}/*/0"]
     for name in STORES:
         patterns += [f"home/state/{PIPELINE}/{name}/0", f"home/snapshots/{PIPELINE}/{name}/*/0"]
-    with tarfile.open(GOLDEN / "folders.tar.xz", "w:xz") as archive:
-        for path in (path for pattern in patterns for path in folder.glob(pattern)):
-            archive.add(path, path.relative_to(folder), filter=without_logs)
+    pack_folders(installation.folder, patterns, "folders.tar.xz")
     shutil.copyfile(installation.backup, GOLDEN / "metastore.backup")
 
 
-def unpack_folders(target):
-    with tarfile.open(GOLDEN / "folders.tar.xz") as archive:
+def unpack_folders(target, name="folders.tar.xz"):
+    with tarfile.open(GOLDEN / name) as archive:
         archive.extractall(target, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
     return target
 
@@ -142,6 +147,20 @@ def write_public_names(commit):
         code = extract_release(new_folder(Path(work, "release")), commit, "client", "docs/reference/store-api.md")
         names = list_public_names(code, Path(work, "names"), "--documented")
         (GOLDEN / f"public_names_{commit}.txt").write_text(names)
+
+
+def write_sixth_formats() -> None:
+    with tempfile.TemporaryDirectory(prefix="golden-") as work:
+        release = Version("formats", cached_release(SIXTH_RELEASE), Path(work), {})
+        records = release.python(HERE / "in_release" / "write_formats.py", Path(work, "home"))
+        write_json(f"records_{SIXTH_RELEASE}.json", json.loads(records))
+        pack_folders(Path(work), ["home/metastore.db", "home/snapshots/cafe"], f"folders_{SIXTH_RELEASE}.tar.xz")
+        assert {release.code} == set().union(*release.origins().values())
+
+
+def write_sixth_release() -> None:
+    write_public_names(SIXTH_RELEASE)
+    write_sixth_formats()
 
 
 def write_first_release():
@@ -170,6 +189,7 @@ if __name__ == "__main__":
         THIRD_RELEASE: partial(write_public_names, THIRD_RELEASE),
         FOURTH_RELEASE: partial(write_public_names, FOURTH_RELEASE),
         FIFTH_RELEASE: partial(write_public_names, FIFTH_RELEASE),
+        SIXTH_RELEASE: write_sixth_release,
     }
     for commit in sys.argv[1:] or writers:
         writers[commit]()

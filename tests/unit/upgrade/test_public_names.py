@@ -8,6 +8,7 @@ from tests.support.upgrade.installation import (
     FOURTH_RELEASE,
     REPOSITORY,
     SECOND_RELEASE,
+    SIXTH_RELEASE,
     THIRD_RELEASE,
 )
 from tests.support.upgrade.make_golden import GOLDEN, list_public_names
@@ -23,6 +24,7 @@ RELEASED = {
     THIRD_RELEASE: parse((GOLDEN / f"public_names_{THIRD_RELEASE}.txt").read_text()),
     FOURTH_RELEASE: parse((GOLDEN / f"public_names_{FOURTH_RELEASE}.txt").read_text()),
     FIFTH_RELEASE: parse((GOLDEN / f"public_names_{FIFTH_RELEASE}.txt").read_text()),
+    SIXTH_RELEASE: parse((GOLDEN / f"public_names_{SIXTH_RELEASE}.txt").read_text()),
 }
 
 

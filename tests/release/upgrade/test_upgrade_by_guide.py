@@ -1,7 +1,7 @@
-"""Release 0.5.0 runs under an agent, and is upgraded with the guide's commands while flights keep arriving.
+"""A release runs under an agent, and is upgraded with the guide's commands while flights keep arriving.
 
 While the services are stopped, two stores and Spark's last commit are deleted, so that the new version must read the
-release's snapshots and its marker of a file append. The tests share one upgrade.
+release's snapshots and its marker of a file append. The tests of a release share one upgrade.
 """
 
 import json
@@ -17,7 +17,7 @@ from ops.demo.flights import load_flights
 from pipelines.metastore.database import NEWEST
 from tests.release.upgrade.released_layout import ReleasedLayout
 from tests.support.needs import require_program
-from tests.support.upgrade.installation import FIFTH_RELEASE
+from tests.support.upgrade.installation import FIFTH_RELEASE, SIXTH_RELEASE
 from tests.support.upgrade.topics import Topics
 from tests.support.waiting import await_
 
@@ -25,13 +25,22 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200), pytest.mark.usefixtur
 PIPELINES = ("planes", "routes")
 LOST_STORES = {"days-0": "planes/days/0", "arrivals-0": "routes/arrivals/0"}
 CHECKPOINT_MARKER = "checkpoints/days/_rollforward/checkpoint"
+RELEASES = [
+    SimpleNamespace(version="0.5.0", commit=FIFTH_RELEASE, database="0012"),
+    SimpleNamespace(version="0.6.0", commit=SIXTH_RELEASE, database="0016"),
+]
+
+
+@pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.version)
+def release(request):
+    return request.param
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory):
+def site(tmp_path_factory, release):
     require_program("systemd-analyze")
     with ExitStack() as stack:
-        site = ReleasedLayout(tmp_path_factory.mktemp("site"), stack, FIFTH_RELEASE)
+        site = ReleasedLayout(tmp_path_factory.mktemp("site"), stack, release.commit)
         site.build()
         yield site
 
@@ -127,10 +136,10 @@ def engines(shown):
     return {query["query"]: query["engine"] for pipeline in shown["pipelines"] for query in pipeline["queries"]}
 
 
-def test_the_release_processed_part_of_the_input_and_stopped_cleanly(site, before):
-    assert "0.5.0" == before.status["version"]
+def test_the_release_processed_part_of_the_input_and_stopped_cleanly(site, before, release):
+    assert release.version == before.status["version"]
     # Any process of the new version would have migrated the database.
-    assert ["0012"] == before.revision
+    assert [release.database] == before.revision
     assert {"days": "rollforward", "copy": "spark"} == engines(before.status)
     assert all(0 < count < site.traffic.sent for count in before.counts.values()), before.counts
     assert ["stopped", "stopped"] == before.driver_states
@@ -142,7 +151,7 @@ def test_the_agent_runs_the_new_version(site, before):
     assert [NEWEST] == column(site, "SELECT version_num FROM alembic_version")
     assert engines(before.status) == engines(shown)
     assert [("running", "main")] * 2 == [(each["state"], each["agent"]) for each in shown["pipelines"]]
-    # The release's drivers do not report progress.
+    # The drivers of 0.5.0 do not report progress.
     assert all(each["progress"] for each in shown["pipelines"]), shown
 
 
