@@ -24,7 +24,34 @@ def test_the_pages_are_current():
 
 
 def test_the_page_lists_every_command():
-    assert sorted(COMMANDS) == sorted(re.findall(r"`(.+?)`", reference.cli_page().partition("## Commands")[2]))
+    table = reference.cli_page().partition("## Commands")[2].split("\n\n")[1]
+    assert sorted(COMMANDS) == sorted(re.findall(r"`(.+?)`", table))
+
+
+def test_the_page_has_every_option_and_example_of_each_command():
+    def plain(text):
+        return re.sub(r"`|\[bold\]|\[/\]", "", text)
+
+    sections = dict(re.findall(r"^### ([^\n]+)\n(.*?)(?=^##)", reference.cli_page(), re.MULTILINE | re.DOTALL))
+    for name, command in COMMANDS.items():
+        section = sections[name]
+        shown = [parameter for parameter in command.params if not parameter.hidden]
+        rows = re.findall(r"^\| (`.*?) \| (.*) \|$", section, re.MULTILINE)
+        assert len(shown) == len(rows), name
+        for parameter in shown:
+            flags = {flag for flag in parameter.opts if flag.startswith("-")}
+            described = [first for first, meaning in rows if plain(meaning).startswith(plain(parameter.help))]
+            assert any(flags == set(re.findall(r"`(--?[a-z][\w-]*)", first)) for first in described), parameter.name
+        assert plain(command.help) in plain(section)
+        assert [] == [each for each in re.findall(r"\[bold\](.*?)\[/\]", command.epilog) if each not in section]
+
+
+def test_the_page_shows_values_and_defaults_as_a_user_types_them():
+    page = reference.cli_page()
+    assert "| `--lines INTEGER`, `-n` | Number of most recent lines to print first. Default: `50`. |" in page
+    assert "| `--format` `csv` \\| `jsonl` \\| `parquet` |" in page
+    assert "\nrollforward deploy [OPTIONS] [FILE] [-- ARGUMENTS...]\n" in page
+    assert [] == re.findall(r"\[/?bold\]|\[/\]|list\[|Path\(", page)
 
 
 def test_every_setting_is_described_and_every_part_begins_with_one():
