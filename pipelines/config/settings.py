@@ -292,8 +292,9 @@ class Settings(BaseSettings):
     )
     script_arrow: bool = Field(
         True,
-        description="Whether a script's supported steps run in Arrow instead of in Spark's JVM. Results and state are "
-        "the same either way.",
+        description="Whether a script's supported steps run in Arrow instead of in Spark's JVM. Results are the "
+        "same, except that the last digits of a sum of doubles can differ, and that Spark may fail on an expression "
+        "that a condition guards.",
     )
     script_on_late: Literal["dead-letter", "drop"] = Field(
         "dead-letter",
@@ -457,8 +458,8 @@ class Settings(BaseSettings):
     )
     check_dead_letters_max: _Count = Field(
         0,
-        description="The Dagster check `dead_letters` fails when the batch history of the last 24 hours has more dead "
-        "letters than this.",
+        description="With more dead letters than this in the last 24 hours, the status warns, and the Dagster checks "
+        "`dead_letters` and `none_recent` fail. Letters that were replayed or backfilled do not count.",
     )
     snapshot_url: _StorageUrl = Field(
         "",
