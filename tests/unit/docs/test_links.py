@@ -1,4 +1,4 @@
-"""The manual's links, paths and module names lead somewhere, and its prose stays short."""
+"""The manual's links, paths and module names lead somewhere, its prose stays short, and its guides show code."""
 
 import re
 from collections import Counter
@@ -150,3 +150,8 @@ def test_prose_and_code_are_counted_apart(tmp_path):
 
 def test_the_manual_has_under_92_000_words_of_prose():
     assert sum(map(prose_words, PAGES)) < 92_000
+
+
+def test_the_guides_have_at_least_60_lines_of_code_or_output_per_1_000_words():
+    guides = list((DOCS / "guides").glob("*.md"))
+    assert 1_000 * sum(map(code_lines, guides)) / sum(map(prose_words, guides)) >= 60
