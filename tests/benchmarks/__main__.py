@@ -63,6 +63,9 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--seconds", type=int, default=60, help="of input in latency and light, and of measuring in idle"
     )
+    parser.add_argument("--warm-up", type=float, metavar="SECONDS", help="in latency; default: a third of --seconds")
+    parser.add_argument("--commit-interval", type=float, metavar="SECONDS", help="of Kafka Streams, in a scenario")
+    parser.add_argument("--label", default="", help="added to the systems' names, as for the runs of another release")
     parser.add_argument("--state-keys", type=int, default=10_000_000, help="keys in restart and large-state")
     parser.add_argument("--no-aging", action="store_true", help="do not make their pipeline a year old first")
     parser.add_argument("--pipelines", type=int, default=Options.pipelines, help="in light")
@@ -119,7 +122,8 @@ def measure(options: argparse.Namespace, broker: Broker, folder: Path, command: 
     for number, name, system in interleaved(systems, options.rounds):
         versions = {system: SYSTEMS[system].version(), **shared_versions()}
         saved_as = report.with_link(name, PARTITIONS, options.round_trip_ms)
-        results = report.Results(report.results_file(options.docs), saved_as, label(system, broker), command, versions)
+        shown_as = f"{label(system, broker)} {options.label}".strip()
+        results = report.Results(report.results_file(options.docs), saved_as, shown_as, command, versions)
         if (name, system) in ended or (options.resume and results.rounds() > number):
             continue
         if number == 0:
@@ -151,7 +155,15 @@ def run_one(
     """The metrics of one run of a workload or scenario, and their units."""
     kind = SYSTEMS[system]
     if name in SCENARIOS:
-        asked = Options(options.rate, options.seconds, options.state_keys, options.minutes, options.pipelines)
+        asked = Options(
+            options.rate,
+            options.seconds,
+            options.state_keys,
+            options.minutes,
+            options.pipelines,
+            options.warm_up,
+            options.commit_interval,
+        )
         return SCENARIOS[name].run(broker, kind, folder, asked), SCENARIOS[name].units
     run_s = options.run_seconds or ALL[name].run_s
     found = throughput.run_workload(broker, ALL[name], kind, folder, records=options.records, run_s=run_s)

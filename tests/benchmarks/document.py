@@ -39,6 +39,7 @@ HEADINGS = {
     "p50_ms": "median",
     "p99_ms": "99th percentile",
     "cpu_percent_of_a_core": "CPU, share of one core",
+    "cpu_per_batch_ms": "CPU per batch",
     "cpu_cores": "CPU",
     "pss_mb": "memory, PSS",
     "driver_first_s": "kill to first result",

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from tests.benchmarks.remote import with_s3
-from tests.benchmarks.scenarios import idle, large_state, latency, light, nothing, restart, soak
+from tests.benchmarks.scenarios import connections, idle, large_state, latency, light, nothing, restart, soak
 from tests.benchmarks.scenarios.base import Options, Scenario
 
 _OURS = ("rollforward",)
@@ -47,6 +47,14 @@ SCENARIOS: dict[str, Scenario] = {
         ),
         Scenario("light", "many SQL pipelines on one machine", _OURS, light.UNITS, light.measure),
         Scenario("idle", "a system without input", _BOTH, idle.UNITS, idle.measure),
+        Scenario(
+            "connections",
+            "a light pipeline's connections to three brokers",
+            _OURS,
+            connections.UNITS,
+            connections.measure,
+            servers=connections.as_three,
+        ),
         Scenario(
             "restart",
             "time from kill -9 to new committed results",

@@ -39,6 +39,8 @@ class Options:
     state_keys: int
     minutes: float
     pipelines: int = 30
+    warm_up_s: float | None = None
+    commit_interval_s: float | None = None
 
 
 def fill_every_key_once(bootstrap: str, topic: str, keys: int) -> None:
@@ -76,7 +78,7 @@ class Scenario:
         self.fill(broker.bootstrap, topic, self.keys(options))
         # Otherwise the run would compete with the writing of the topic's files.
         os.sync()
-        broker = replace(broker, interval_s=self.interval_s, spark_conf=self.spark_conf)
+        broker = replace(broker, interval_s=options.commit_interval_s or self.interval_s, spark_conf=self.spark_conf)
         with self.servers(broker, folder / f"{run}-servers") as broker:
             system = kind(broker, self.workload, [topic], run, folder / run)
             try:

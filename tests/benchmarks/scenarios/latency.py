@@ -3,7 +3,7 @@
 Records arrive at a steady rate on 10,000 keys. A result's count tells which of its key's records it includes, so every
 record is measured even if one result covers many.
 
-Input starts after the system's first commit. The records of the first third are warm-up, and are not measured.
+Input starts after the system's first commit. The records of the warm-up, by default the first third, are not measured.
 """
 
 from __future__ import annotations
@@ -26,7 +26,14 @@ KEYS = 10_000
 RATE = 200
 # The commit interval of Kafka Streams: its default for exactly-once, and about as often as Rollforward commits.
 INTERVAL_S = 0.1
-UNITS = {"p50_ms": "ms", "p99_ms": "ms", "max_ms": "ms", "rate_per_s": "records/s", "cpu_percent_of_a_core": "%"}
+UNITS = {
+    "p50_ms": "ms",
+    "p99_ms": "ms",
+    "max_ms": "ms",
+    "rate_per_s": "records/s",
+    "cpu_percent_of_a_core": "%",
+    "cpu_per_batch_ms": "ms",
+}
 LATE_S = 120.0
 Counts = npt.NDArray[np.int64]
 
@@ -39,14 +46,17 @@ def measure(system: System, options: Options) -> Figures:
     rate, file = options.rate or RATE, system.folder / "sent.npy"
     paced = Paced(system.broker.bootstrap, system.topic, rate=rate, seconds=options.seconds, keys=KEYS, file=file)
     known = np.ones(KEYS, np.int64)
-    metered: list[tuple[CpuMeter, float]] = []
-    after_warm_up = Timer(options.seconds / 3, lambda: metered.append((system.cpu_meter(), time.monotonic())))
+    metered: list[tuple[int, CpuMeter, float]] = []
+    warm_up_s = options.warm_up_s or options.seconds / 3
+    after_warm_up = Timer(warm_up_s, lambda: metered.append((system.batches(), system.cpu_meter(), time.monotonic())))
     after_warm_up.start()
     logged = _bookkeeping_bytes(system)
     try:
         seen = _results(system, tail, paced, known)
-        ((meter, began),) = metered
-        cores = meter.seconds() / (time.monotonic() - began)
+        ((earlier_batches, meter, began),) = metered
+        cpu_s = meter.seconds()
+        cores = cpu_s / (time.monotonic() - began)
+        batches = system.batches() - earlier_batches
         sent = paced.sent()
     finally:
         after_warm_up.cancel()
@@ -56,7 +66,7 @@ def measure(system: System, options: Options) -> Figures:
     tell(f"{system.name}: batch log, offsets and transaction state grow by {per_day / 2**30:.2f} GiB a day")
     await_committed(system, KEYS + len(sent))
     require_totals(system, KEYS, sent)
-    measured = latencies_ms(sent, seen, known)[len(sent) // 3 :]
+    measured = latencies_ms(sent, seen, known)[int(len(sent) * warm_up_s / options.seconds) :]
     p50, p99 = np.percentile(measured, [50, 99])
     return {
         "p50_ms": float(p50),
@@ -64,6 +74,7 @@ def measure(system: System, options: Options) -> Figures:
         "max_ms": float(measured.max()),
         "rate_per_s": len(sent) / options.seconds,
         "cpu_percent_of_a_core": 100 * cores,
+        **({"cpu_per_batch_ms": 1000 * cpu_s / batches} if batches else {}),
     }
 
 

@@ -219,6 +219,10 @@ class System(Run, ABC):
         """Topics through which it passes every record to a second stage."""
         return []
 
+    def batches(self) -> int:
+        """How many batches it has finished; 0 for a system that does not tell."""
+        return 0
+
     def cpu_meter(self) -> cpu.CpuMeter:
         """Counts its processes' CPU from now on."""
         return cpu.CpuMeter(self.pid)

@@ -23,6 +23,9 @@ from pipelines.config import names
 from pipelines.config.home import in_home
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.sql import SqlError
+from statestore.config import KafkaConfig
+from statestore.kafka.reader import Reader
+from statestore.log.batch_log import BatchesLog
 from statestore.server.client import StoreClient
 from tests.benchmarks.backlogs import Numbers
 from tests.benchmarks.systems.base import NotPossible, System
@@ -65,6 +68,11 @@ class Rollforward(System):
     def groups(self) -> list[str]:
         queries = deployed_stages(self.pipeline.registry.pipeline(self.run))
         return [names.group(self.run, each.stage.name) for each in queries if not each.stage.upstream]
+
+    def batches(self) -> int:
+        first = deployed_stages(self.pipeline.registry.pipeline(self.run))[0]
+        reader = Reader(KafkaConfig(self.broker.bootstrap))
+        return BatchesLog(reader, first.batches_topic, tasks=first.stage.tasks).driver_log().done + 1
 
     def memtables(self) -> dict[int, int]:
         found = {}

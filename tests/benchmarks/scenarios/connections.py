@@ -1,0 +1,49 @@
+"""The connections that a light pipeline keeps to three brokers, which a proxy makes of the benchmark's one."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+
+from tests.benchmarks import cpu
+from tests.benchmarks.paced import Paced
+from tests.benchmarks.rounds import Figures
+from tests.benchmarks.scenarios.base import Options, await_committed, require_totals
+from tests.benchmarks.scenarios.latency import KEYS, RATE
+from tests.benchmarks.systems import Broker, System
+from tests.support.three_brokers import ThreeBrokers
+
+UNITS = {"connections": "count"}
+_INPUT_S = 20
+
+
+@contextmanager
+def as_three(broker: Broker, _folder: Path) -> Iterator[Broker]:
+    """Have the systems see three brokers."""
+    with closing(ThreeBrokers(broker.bootstrap)) as proxy:
+        yield replace(broker, relay=proxy.address)
+
+
+def measure(system: System, _options: Options) -> Figures:
+    """One run. The connections are counted at the end of the input."""
+    system.start()
+    await_committed(system, KEYS)
+    paced = Paced(
+        system.broker.bootstrap, system.topic, rate=RATE, seconds=_INPUT_S, keys=KEYS, file=system.folder / "sent.npy"
+    )
+    try:
+        while paced.running:
+            time.sleep(0.2)
+        ports = {int(address.rpartition(":")[2]) for address in system.broker.address.split(",")}
+        sockets = [each for process in cpu.processes(system.pid) for each in process.net_connections("tcp")]
+        sent = paced.sent()
+    finally:
+        paced.kill()
+    await_committed(system, KEYS + len(sent))
+    require_totals(system, KEYS, sent)
+    return {"connections": sum(each.status == psutil.CONN_ESTABLISHED and each.raddr.port in ports for each in sockets)}
