@@ -143,6 +143,7 @@ class ServerConfig:
     states: a standalone server's root directory for stores. If None, the server uses the paths that the driver sends.
     memory_bytes: the budget for the caches and buffers of all tasks together. If None, only each task's limits apply.
     core_share: the part of a core that the server gets while all of its driver's servers are busy.
+    is_embedded: the server runs inside its driver's process.
     """
 
     name: str
@@ -155,6 +156,7 @@ class ServerConfig:
     uncommitted: UncommittedConfig = field(default_factory=UncommittedConfig)
     memory_bytes: int | None = None
     core_share: float = 1.0
+    is_embedded: bool = False
 
 
 @dataclass(frozen=True)

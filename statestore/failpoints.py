@@ -189,6 +189,10 @@ FORK_POINTS = ("fork.requested", "fork.adopted", "fork.set-up")
 TAKEOVER_POINTS = ("takeover.decided", "takeover.moved", "restart.recorded")
 # In the order of a task's planned move within a pool of store servers. The last is in the old server, the others in the driver.
 MOVE_POINTS = ("move.snapshot-taken", "move.caught-up", "move.opened", "move.closed", "move.discarding")
+# In a driver whose own tasks commit together: before the transaction, and after it has failed.
+JOINT_POINTS = ("joint.joined", "joint.in-doubt")
+# In the order of a move of tasks from the driver to its store servers.
+LEAVE_POINTS = ("leave.servers-started", "leave.closed", "leave.opened")
 # In a standby's server, in the order of a round and of a promotion. The points of a recovery come between them.
 FOLLOW_POINTS = ("follow.marked", "follow.replayed", "follow.applied")
 PROMOTE_POINTS = ("promote.fenced", "promote.caught-up", "promote.unmarked")
@@ -334,6 +338,8 @@ ALL_POINTS = (
     *FORK_POINTS,
     *TAKEOVER_POINTS,
     *MOVE_POINTS,
+    *JOINT_POINTS,
+    *LEAVE_POINTS,
     *FOLLOW_POINTS,
     *PROMOTE_POINTS,
     *IMPORT_POINTS,

@@ -25,6 +25,7 @@ from ops.drivers.driver_forks import forking_drivers
 from ops.drivers.driver_processes import kill_all, leftover_servers, reap
 from ops.drivers.memory_kills import memory_cause
 from ops.drivers.restarts import Action, Restarts
+from ops.drivers.slow_disk import beat_for_blocked
 from ops.drivers.supervision import Observer, Situation, decide
 from ops.machine.environment import on_local_stack, settings_now
 from ops.mailbox.group import assign
@@ -98,6 +99,7 @@ class Watcher:
         # After a gap, as in an outage of the database, drivers get time to send a heartbeat again.
         since = self._since if now < self._reviewed_at + GRACE_S else {}
         self._since = {}
+        beat_for_blocked(drivers.values(), self._settings, self._registry)
         counted = Restarts(self._registry.engine).counted()
         examined = []
         for name, desired in self._registry.desires().items():

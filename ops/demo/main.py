@@ -114,6 +114,8 @@ def demo_settings(home: Path) -> tuple[Settings, dict[str, object]]:
         "agent": "",
         "alertmanager_url": "",
         "store_server_addresses": [],
+        # The demo kills a store server.
+        "tasks_in_driver": False,
         "snapshot_url": f"s3://{BUCKET}/snapshots",
         "archive_url": OFF,
         "s3_endpoint_url": "",

@@ -23,6 +23,7 @@ from sqlalchemy.orm import Session
 from ops.drivers import control
 from ops.drivers.outages import find_outage
 from ops.drivers.restarts import DAGSTER, Action, RestartRow, Restarts, add_claim
+from ops.drivers.slow_disk import beat_for_blocked
 from ops.drivers.supervision import FENCED, Decision, Observer, Situation, decide
 from ops.mailbox.group import read_group
 from ops.mailbox.tables import END, LAUNCH, open_requests
@@ -41,6 +42,9 @@ _POLL_S = 0.5
 
 def observe(settings: Settings, registry: Registry, deployed_at: Mapping[str, float]) -> dict[str, Situation]:
     """The situations of the pipelines with these deployment times. Also resets the counts of attempts that have ended."""
+    if not settings.agent:
+        # Dagster's sensor may be the only supervisor on the drivers' machine.
+        beat_for_blocked(registry.drivers().values(), settings, registry)
     restarts = Restarts(registry.engine)
     history = restarts.recent()
     group = read_group(registry, settings.agent)

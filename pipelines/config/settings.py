@@ -232,6 +232,11 @@ class Settings(BaseSettings):
     store_servers: Annotated[int, Field(ge=1, le=64)] = Field(
         2, description="Number of store server processes that each driver starts. Use one per core."
     )
+    tasks_in_driver: bool = Field(
+        True,
+        description="Whether the driver keeps a query's tasks in its own process while their batches are light, which "
+        "saves CPU time. If not, they are always on store servers, and each has its own transactions.",
+    )
     store_server_addresses: list[Annotated[str, AfterValidator(urls.check_store_server)]] = Field(
         [],
         description="A pool of store servers that all pipelines share, each as `tls://host:port`. Default: each driver "

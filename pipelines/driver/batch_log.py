@@ -4,13 +4,16 @@ Each entry is one transaction under the driver's transactional id. Entries are i
 unknown is written again, after checking that no newer driver exists.
 
 Some of these transactions also write a `Summary`, so that the tail of the partition is all that a reader needs.
+
+Between "planned" and "done", tasks that are in the driver may borrow the producer to commit a light batch together.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 
 import structlog
@@ -56,7 +59,7 @@ class BatchLogWriter:
     """Writes to the driver's partition of the batches topic.
 
     Call `own` first. `attempts` limits how often each write is tried. Its Kafka clients are `reader` and a producer from
-    `make_producer`. `clock` gives the seconds since the epoch.
+    `make_producer`. `clock` gives the seconds since the epoch. With `writes_results`, the producer may be lent to the tasks.
     """
 
     def __init__(
@@ -68,6 +71,7 @@ class BatchLogWriter:
         reader: Reader | None = None,
         make_producer: Callable[..., TransactionalProducer] = TransactionalProducer,
         clock: Callable[[], float] = time.time,
+        writes_results: bool = False,
     ) -> None:
         self.epoch = -1
         self.hash = deployed.stage.fingerprint
@@ -77,8 +81,10 @@ class BatchLogWriter:
         self._topic = deployed.batches_topic
         self._group = names.group(deployed.pipeline, self._stage.name)
         self._driver_id = names.driver_id(deployed.pipeline, self._stage.name)
-        # A plan lists every source partition, so it gets the stronger codec.
-        self._kafka = replace(kafka, client={"compression.codec": "zstd", **kafka.client})
+        # A plan lists every source partition, so it gets the stronger codec, unless results would get that too.
+        self._kafka = kafka if writes_results else replace(kafka, client={"compression.codec": "zstd", **kafka.client})
+        self._writes_results = writes_results
+        self._is_in_doubt = False
         self._attempts = attempts
         self._make_producer = make_producer
         self._clock = clock
@@ -231,6 +237,33 @@ class BatchLogWriter:
 
         self._in_transaction(send)
         self._unsent, self._offsets_sent_at = {}, time.monotonic()
+
+    @property
+    def can_lend(self) -> bool:
+        """Whether the tasks may use the producer. Only their own ones adapt to a quota or a slow link."""
+        return self._writes_results and self._producer is not None and not self._producer.is_held_back
+
+    @contextmanager
+    def lending_producer(self) -> Iterator[TransactionalProducer]:
+        """Yield the producer for one transaction of the tasks. After an error, call `end_lent_transaction`."""
+        assert self._producer is not None
+        self._producer.renew(self._require_owner)
+        try:
+            yield self._producer
+        except BaseException:
+            self._is_in_doubt = True
+            self._producer.close()
+            raise
+
+    def end_lent_transaction(self) -> None:
+        """Complete or abort a transaction of the tasks that has failed, if there is one. Raises `Fenced`.
+
+        Their commit records cannot be read before.
+        """
+        if self._is_in_doubt and self._producer is not None:
+            reach("joint.in-doubt")
+            self._producer.renew(self._require_owner)
+            self._is_in_doubt = False
 
     def require_newest(self) -> None:
         """Raise `Fenced` if a newer driver has started."""

@@ -10,6 +10,7 @@ from pipelines.driver.failures import FailureHandler
 from pipelines.driver.replanning import exclude_poison_records, isolate_failing_rows, shorten_to_fit
 from pipelines.driver.retries import BatchAttempt, Replanned
 from pipelines.driver.samples import Samples
+from pipelines.driver.servers import embedded
 from pipelines.driver.stage import BatchAborted, StageDriver, StageRun
 from pipelines.engine.data_errors import data_error
 from pipelines.engine.job import StagedBatch
@@ -17,6 +18,7 @@ from pipelines.engine.sink_runner import RetryLater
 from pipelines.spark.errors import SPARK_ERRORS
 from statestore.errors import Unavailable
 from statestore.failpoints import reach
+from statestore.log.batch_log import count_offsets
 
 # Above this commit load, tasks commit in turn. By default that is five minutes, and brokers allow a transaction fifteen.
 _IN_TURN_LOAD = 10.0
@@ -53,7 +55,7 @@ class BatchExecutor:
                         # 3 Stage: compute the batch, and leave its writes on the store servers.
                         staged, isolating_s = self._stage(driver, attempt)
                         shorten_to_fit(driver, attempt.planned, staged)
-                        # 4 Commit: one Kafka transaction per task. 5 Apply follows on the task's server.
+                        # 4 Commit: a Kafka transaction per task, or one for all. 5 Apply follows on the task's server.
                         before_commit(staged)
                         commit_s = self._commit(driver, attempt, staged)
                         break
@@ -79,6 +81,8 @@ class BatchExecutor:
             reach(attempt.failpoint)
         if attempt.finds_witnesses:
             self.samples.find_witnesses({driver: attempt.job.runner})
+        if not attempt.is_retry and not _is_light(driver, attempt):
+            driver.tasks.leave_driver("a batch is large or needs Spark")
         if attempt.searches:
             raise Replanned(exclude_poison_records(driver, attempt.job), is_logged=True)
 
@@ -91,6 +95,8 @@ class BatchExecutor:
                 staged = driver.prefetcher.take(job.planned)
                 if staged is None and attempt.in_driver:
                     staged = driver.batch_runner.small(job, attempt.number)
+                    if staged is None:
+                        driver.tasks.leave_driver("a batch needs Spark")
                 staged = staged or driver.batch_runner.stage(job)
                 self.failures.end_sink_wait()
                 return staged, 0.0
@@ -103,5 +109,15 @@ class BatchExecutor:
         """Commit every task that has staged writes, and return the seconds that it took."""
         started = time.monotonic()
         is_last = 1 < attempt.number == driver.services.settings.batch_attempts
-        driver.tasks.commit(attempt.planned, staged, in_turn=is_last or staged.commit_load > _IN_TURN_LOAD)
+        is_first = not (attempt.is_retry or attempt.planned.restarts)
+        if is_first and driver.tasks.can_commit_jointly(attempt.planned, staged):
+            driver.tasks.commit_jointly(attempt.planned, staged)
+        else:
+            driver.tasks.commit(attempt.planned, staged, in_turn=is_last or staged.commit_load > _IN_TURN_LOAD)
         return time.monotonic() - started
+
+
+def _is_light(driver: StageDriver, attempt: BatchAttempt) -> bool:
+    """Whether tasks in the driver may stay there for this attempt. Those of a sink have no state to work on."""
+    is_small = attempt.in_driver and count_offsets(attempt.planned.ranges) <= embedded.LIGHT_OFFSETS
+    return is_small or driver.batch_runner.is_sink

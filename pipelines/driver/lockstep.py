@@ -20,6 +20,7 @@ from pipelines.driver.executor import BatchExecutor
 from pipelines.driver.processor_calls import has_processor
 from pipelines.driver.replanning import limit_batches
 from pipelines.driver.resume import run_again, unfinished
+from pipelines.driver.servers import embedded
 from pipelines.driver.stage import StageDriver, StageRun, Version
 from pipelines.driver.triggers import TriggerPlanner, following_marks
 from pipelines.driver.versions import resuming_version
@@ -137,7 +138,10 @@ class Lockstep:
             if ranges is None and not self.is_due(due_ms):
                 return []
             planned = self._plan(ranges or first.offset_tracker.nothing(), ends)
-        prefetch = prefetch and not first.batch_runner.is_sink
+        if first.offset_tracker.left(available) > embedded.LIGHT_OFFSETS:
+            self._leave_driver()
+        # A move would lose what a prefetch has staged.
+        prefetch = prefetch and not first.batch_runner.is_sink and not first.tasks.are_in_driver
         # A clock with watermarks needs this batch's result for the next one's time.
         is_timeless = not first.version.runner.clock.has_marks and self._triggers is None
 
@@ -171,6 +175,11 @@ class Lockstep:
             by_spark=any(run.staged.by_spark for run in runs),
         )
         return runs
+
+    def _leave_driver(self) -> None:
+        for driver in self.stages:
+            if not driver.batch_runner.is_sink:
+                driver.tasks.leave_driver("the query has a backlog")
 
     def _plan(self, ranges: tuple[Range, ...], ends: Mapping[int, int], replay: Range | None = None) -> Planned:
         if self._triggers is None:

@@ -36,6 +36,7 @@ from pipelines.driver.metrics import DriverMetrics
 from pipelines.driver.probe import DriverProbe
 from pipelines.driver.progress import Activity, ProgressMonitor
 from pipelines.driver.query import QueryDriver, take_over
+from pipelines.driver.servers.embedded import opens_quickly
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
 from pipelines.driver.signals import StopSignals
@@ -46,7 +47,7 @@ from pipelines.engine import jit_warmup
 from pipelines.host.error_record import ErrorRecord
 from pipelines.host.out_of_memory import OUT_OF_MEMORY
 from pipelines.host.processes import remove_left
-from pipelines.metastore.deploy import deployed_chains, deployed_stages, require_unchanged
+from pipelines.metastore.deploy import DeployedStage, deployed_chains, deployed_stages, require_unchanged
 from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.progress import Trouble
 from pipelines.metastore.recomputes import Recomputes
@@ -260,7 +261,7 @@ class PipelineDriver:
         settings = self._settings
         chains = deployed_chains(self._row)
         self._prepare()
-        warm_up_in_background("store servers", self._servers.start_early)
+        warm_up_in_background("store servers", self._start_servers)
         services = self._services(settings)
         layers = self._layers = GroupCoordinator(
             self._row, settings, self._registry, until_end=self._until_end, budget=self._budget, admin=self._admin
@@ -278,6 +279,12 @@ class PipelineDriver:
             runners = [(deployed, layers.runner(deployed, services)) for deployed in stages]
             self._drivers.append(QueryDriver(runners, services, self._done, requests, layers.member(name)))
         take_over(self._drivers, open_tasks=lambda _all: self._open_tasks(), resume=self._begin_in_background)
+
+    def _start_servers(self) -> None:
+        self._servers.start_early(embedded=all(map(self._may_stay_in_driver, deployed_stages(self._row))))
+
+    def _may_stay_in_driver(self, deployed: DeployedStage) -> bool:
+        return self._servers.may_embed and opens_quickly(deployed, self._settings.states, self._admin)
 
     def _open_tasks(self) -> bool:
         """Open the tasks of all stages at once.

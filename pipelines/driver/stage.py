@@ -16,12 +16,14 @@ import structlog
 from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.driver.batch_runner import BatchJob, BatchRunner
 from pipelines.driver.prefetch import Prefetcher
+from pipelines.driver.servers.embedded import opens_quickly
 from pipelines.driver.services import Services
 from pipelines.driver.tasks import StageTasks, TaskMetrics
 from pipelines.driver.witnesses import FunctionWitnesses
 from pipelines.engine.clock import Progress
 from pipelines.engine.job import StagedBatch
 from pipelines.engine.runners import ProgramRunner, Runner
+from pipelines.engine.sink_runner import SinkRunner
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.plan.table_inputs import orders_moved_keys
 from pipelines.sources.batch_sizer import batch_sizer_of
@@ -100,7 +102,15 @@ class StageDriver:
         kafka = self._settings.kafka_config()
         self.admin = Admin(kafka, services.admin)
         self._reader = Reader(kafka, self.admin)
-        self.batch_log = BatchLogWriter(deployed, kafka, attempts=self._settings.batch_attempts, reader=self._reader)
+        is_sink = isinstance(runner, SinkRunner)
+        self._may_embed = services.servers.may_embed and (runner.is_local or is_sink)
+        self.batch_log = BatchLogWriter(
+            deployed,
+            kafka,
+            attempts=self._settings.batch_attempts,
+            reader=self._reader,
+            writes_results=self._may_embed and not is_sink and self._settings.transactions,
+        )
         self.version = Version(self.batch_log.hash, runner)
         self.sources = StageSources(self.stage, services.input_settings(self.stage), self.admin)
         defers_results = isinstance(runner, ProgramRunner) and runner.program.defers_results
@@ -162,7 +172,12 @@ class StageDriver:
             self.sources.tombstones.resume(past.planned, self.done)
             self.undone_ends = self._usable(self.batch_log.undone_ends(past.planned))
         self.log.info("took ownership of the query", newest_batch=self.batch, done=self.done.batch)
-        self.services.servers.assign(self.deployed.task_specs(self._settings.states), epoch)
+        states = self._settings.states
+        # A batch that is not done may have crashed or hung its driver.
+        is_light = (
+            self._may_embed and self.batch <= self.done.batch and opens_quickly(self.deployed, states, self.admin)
+        )
+        self.services.servers.assign(self.deployed.task_specs(states), epoch, embedded=is_light)
 
     def track_partitions(self) -> None:
         """Initialize the read position of every input partition, including new ones."""

@@ -15,11 +15,13 @@ from pipelines.engine.job import StagedBatch
 from pipelines.metrics.traces import Traces
 from statestore.errors import InvariantBroken, Unavailable
 from statestore.failpoints import reach
-from statestore.log.batch_log import Planned
+from statestore.log.batch_log import Planned, count_offsets
 
 log = structlog.get_logger()
 TaskMetrics = list[dict[str, Any]]
 _METRICS_ATTEMPTS = 3
+# The limits of a batch that the tasks commit together: its input, and its share of what the transaction timeout allows.
+_JOINT_OFFSETS, _JOINT_LOAD = 10_000, 0.1
 
 
 class StageTasks:
@@ -50,6 +52,41 @@ class StageTasks:
         finally:
             lock.acquire()
 
+    @property
+    def are_in_driver(self) -> bool:
+        """Whether the tasks are in the driver's own process."""
+        return self._servers.is_embedded(self._name)
+
+    def leave_driver(self, cause: str) -> None:
+        """Move the tasks to store servers, if they are in the driver. No batch may be staged."""
+        if self.are_in_driver:
+            self._batch_log.end_lent_transaction()
+            self._servers.move_to_processes(self._name, cause)
+
+    def can_commit_jointly(self, planned: Planned, staged: StagedBatch) -> bool:
+        """Whether the batch is so light that the transactions' fixed costs matter, and one is enough for all tasks."""
+        load = sum(result.load for result in staged.results)
+        is_light = count_offsets(planned.ranges) < _JOINT_OFFSETS and load < _JOINT_LOAD
+        can_lend = self._batch_log.can_lend and not self.throttled_s
+        return bool(staged.results) and is_light and can_lend and self.are_in_driver
+
+    def commit_jointly(self, planned: Planned, staged: StagedBatch) -> None:
+        """Commit the batch on every task that has uncommitted writes for it, in one transaction of the driver.
+
+        If that fails, the tasks are reopened, and their commit records tell whether the batch was committed.
+        """
+        attempts = self._attempts(staged)
+        try:
+            with self._batch_log.lending_producer() as producer:
+                replies = self._servers.commit_jointly(self._name, attempts, producer, **_commit_fields(planned))
+            self._trace(planned, replies)
+        except Unavailable as error:
+            log.warning("commit outcome unknown; checking Kafka", query=self._name, error=str(error))
+            tasks = self.running(f"the commit of batch {planned.batch} failed: {error}")
+            if any(task["batch"] < planned.batch for task in tasks if task["task"] in attempts):
+                raise
+        reach("driver.all-committed")
+
     def commit(self, planned: Planned, staged: StagedBatch, *, in_turn: bool = False) -> None:
         """Commit the batch, in parallel, on every task that has uncommitted writes for it.
 
@@ -59,22 +96,26 @@ class StageTasks:
         answered = itertools.count()
 
         def on_committed(replies: dict[str, dict[str, Any]]) -> None:
-            for task, reply in replies.items():
-                applied = {"apply": reply["apply_s"]} if reply["committed_now"] else {}
-                self._traces.past({"commit": reply["seconds"], **applied}, batch=planned.batch, task=task)
+            self._trace(planned, replies)
             if next(answered) == 0:
                 reach("driver.some-committed")
 
-        attempts = {f"{self._name}-{each.task}": each.attempt for each in staged.results}
-        ends = {str(r.slot): r.end for r in planned.ranges}
+        attempts = self._attempts(staged)
         for group in [{task: attempt} for task, attempt in attempts.items()] if in_turn else [attempts]:
-            self._servers.commit(
-                self._name, group, batch=planned.batch, plan=planned.plan, ends=ends, on_committed=on_committed
-            )
+            self._servers.commit(self._name, group, **_commit_fields(planned), on_committed=on_committed)
         reach("driver.all-committed")
+
+    def _attempts(self, staged: StagedBatch) -> dict[str, int]:
+        return {f"{self._name}-{each.task}": each.attempt for each in staged.results}
+
+    def _trace(self, planned: Planned, replies: dict[str, dict[str, Any]]) -> None:
+        for task, reply in replies.items():
+            applied = {"apply": reply["apply_s"]} if reply["committed_now"] else {}
+            self._traces.past({"commit": reply["seconds"], **applied}, batch=planned.batch, task=task)
 
     def open(self, cause: str) -> None:
         """Open the tasks that are not running."""
+        self._batch_log.end_lent_transaction()
         self._servers.ensure(cause, only=self._name)
 
     def running(self, cause: str) -> TaskMetrics:
@@ -88,7 +129,9 @@ class StageTasks:
                 self.open(cause)
                 task_metrics = self._known()
         if not self._all_run(task_metrics):
-            raise Unavailable("tasks keep stopping", query=self._name, hint="see the store servers' log")
+            raise Unavailable(
+                "tasks keep stopping", query=self._name, hint="see the logs of the driver and its store servers"
+            )
         return sorted(task_metrics, key=lambda task: int(task["task"].rpartition("-")[2]))
 
     def _known(self) -> TaskMetrics:
@@ -136,3 +179,7 @@ class StageTasks:
         else:
             known = "some tasks may have committed the batch; if so, the rest will commit it after a restart"
         return f"{known}; fix the cause and start the pipeline again"
+
+
+def _commit_fields(planned: Planned) -> dict[str, Any]:
+    return {"batch": planned.batch, "plan": planned.plan, "ends": {str(r.slot): r.end for r in planned.ranges}}

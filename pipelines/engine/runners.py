@@ -47,6 +47,8 @@ _KINDS: dict[str, str] = {
 log = structlog.get_logger()
 # The rows of a batch in the driver may be this many times as large as the limit on its records, as after `explode`.
 _GROWTH_MAX = 4
+# With fewer records, threads would only compete for the interpreter lock, unless they wait for store servers.
+_IN_TURN_RECORDS = 10_000
 
 
 class Runner(Protocol):
@@ -214,11 +216,14 @@ class ProgramRunner:
                 raise NeedsSpark(f"batch exceeds the in-driver limit of {max_bytes} bytes")
 
         tasks = form.local.tasks(batch, attempts, attempt, count, _GROWTH_MAX * max_bytes)
-        at = working_for(self._stage.query)(at)
-        staged = [_STAGING.submit(at, attempts.state_access.sockets[task], work) for task, work in tasks.items()]
-        # Even after a failure: no task of this attempt may still be writing when the next one starts.
-        wait(staged)
-        results = tuple(result for each in staged for result in each.result())
+        if attempts.state_access.is_in_process and totals.records < _IN_TURN_RECORDS:
+            results = tuple(result for work in tasks.values() for result in work())
+        else:
+            at = working_for(self._stage.query)(at)
+            staged = [_STAGING.submit(at, attempts.state_access.sockets[task], work) for task, work in tasks.items()]
+            # Even after a failure: no task of this attempt may still be writing when the next one starts.
+            wait(staged)
+            results = tuple(result for each in staged for result in each.result())
         return StagedBatch(totals.records, totals.bad, results, totals.values, totals.value_bytes, by_spark=False)
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from pipelines.engine.record_size import ANY, ResultLimit
 from statestore.server.client import ReadStream, StoreClient
-from statestore.server.client_pool import ClientPool
+from statestore.server.client_pool import IN_PROCESS, ClientPool
 
 _CLIENTS = ClientPool()
 
@@ -35,6 +35,11 @@ class StateAccess:
     def client(self, task: int) -> AbstractContextManager[StoreClient]:
         """Borrow a connection to the store server that holds this task's state."""
         return _CLIENTS.borrow(self.sockets[task], self.pipeline)
+
+    @property
+    def is_in_process(self) -> bool:
+        """Whether the tasks are in this process, so that no call to them waits for another."""
+        return all(socket in IN_PROCESS for socket in self.sockets)
 
     def task_name(self, task: int) -> str:
         """Return the task's id: the query's name, a hyphen and the task number."""

@@ -330,6 +330,11 @@ class Registry:
             values["progress"] = {**progress, "process_started": process_started}
         return self._update_driver(values, pipeline=pipeline, pid=pid, process_started=process_started, host=host)
 
+    def beat_for_driver(self, seen: DriverRow, *, error: str, progress: dict[str, Any]) -> None:
+        """Record a heartbeat on a driver's behalf, unless it has sent one since it was `seen`."""
+        values = {"heartbeat_at": time.time(), "error": error, "progress": progress}
+        self._update_driver(values, pipeline=seen.pipeline, pid=seen.pid, heartbeat_at=seen.heartbeat_at)
+
     def renew_lease(self, pipeline: str, *, pid: int, process_started: float, host: str) -> bool:
         """Count a sign of life in the driver's row. Returns False if it was declared dead, or has a successor."""
         process = {"pid": pid, "process_started": process_started, "host": host}

@@ -24,6 +24,7 @@ from pipelines.delivery.writer import Writer
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.driver.progress import Activity
 from pipelines.host.error_record import ErrorRecord
+from pipelines.host.processes import own_agent
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.pipeline_body import revision_of
@@ -45,7 +46,7 @@ from pipelines.script_runtime.queries.old_rows import discard_old_rows
 from pipelines.script_runtime.queries.redirects import redirect_writes
 from pipelines.script_runtime.queries.restarted import RestartedQueries
 from pipelines.scripts.deployment import stored_code, variables
-from pipelines.scripts.deployment.definition import Packages, Script, ScriptFailed
+from pipelines.scripts.deployment.definition import SPARK, Packages, Script, ScriptFailed
 from pipelines.scripts.deployment.lake_packages import is_lake_package
 from pipelines.scripts.deployment.shared_variables import deployed_variables
 from pipelines.scripts.deployment.time_zone import local_zone, use_zone
@@ -74,6 +75,9 @@ class ScriptDriver(PipelineDriver):
         super().__init__(pipeline, settings, registry, until_end=until_end)
         assert pipeline.script is not None
         self._script = Script.from_json(pipeline.script)
+        if own_agent() and any(query.engine == SPARK for query in self._script.queries):
+            # The lease of such a driver would expire while a store waits for the disk.
+            self._servers.may_embed = False
         self._queries = Queries()
         self._restarted = RestartedQueries(self._secrets)
         logs.mask_with(self._secrets.masked_error)
@@ -108,7 +112,7 @@ class ScriptDriver(PipelineDriver):
     def _download_snapshots(self) -> None:
         """Use the time in which the JVM starts. No query is taken over before the script starts it."""
         for deployed in deployed_stages(self._row):
-            if not deployed.stage.stateless:
+            if not deployed.stage.stateless and not self._may_stay_in_driver(deployed):
                 self._servers.download_early(deployed.task_specs(self._settings.states), deployed.batches_topic_id)
 
     def _finish_earlier_batches(self) -> None:

@@ -264,6 +264,11 @@ class TransactionalProducer:
         self._lost.seen = False
 
     @property
+    def is_held_back(self) -> bool:
+        """Whether a quota or a slow link has lately delayed the producer's records."""
+        return self._congestion.is_congested or self._congestion.throttled_s > 0
+
+    @property
     def needs_new_epoch(self) -> bool:
         """Whether the producer is closed or has long been idle, or its last transaction failed or lost a request."""
         is_idle = self._transactions and not self._begun and self._idle.has_passed

@@ -8,6 +8,9 @@ The file holds the owner's process id and start time. A store server that finds 
 same process is still running and is a store server, and kills it. That is safe because the new server already holds the
 transactional id, so the old one cannot commit. The start time is relative to boot, because the wall clock jumps when a
 paused machine resumes.
+
+A driver that has the task itself adds the address of its embedded server. It can be asked there to release the lock, and
+is killed like a store server if it does not.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ class FolderLock:
     Raises `LockHeld` if another process, or another `FolderLock` in this process, holds it.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, driver_socket: str = "") -> None:
         path = _file(folder)
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -49,7 +52,8 @@ class FolderLock:
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.ftruncate(self._fd, 0)
-            os.write(self._fd, json.dumps({"pid": os.getpid(), "started_s": _started_s(psutil.Process())}).encode())
+            about = {"pid": os.getpid(), "started_s": _started_s(psutil.Process()), "driver_socket": driver_socket}
+            os.write(self._fd, json.dumps(about).encode())
         except BlockingIOError as error:
             self.close()
             raise LockHeld("store folder is locked by another process", folder=folder) from error
@@ -89,10 +93,18 @@ def _close_inherited() -> None:
 os.register_at_fork(after_in_child=_close_inherited)
 
 
-def kill_zombie(folder: Path) -> bool:
-    """Kill the store server that holds the directory's lock.
+def socket_of_holder(folder: Path) -> str:
+    """The address of the driver that holds the directory's lock; empty if the holder is no driver."""
+    try:
+        return str(json.loads(_file(folder).read_text()).get("driver_socket", ""))
+    except (FileNotFoundError, ValueError):
+        return ""
 
-    Returns True if the holder is gone now, and False if it cannot be identified as another store server.
+
+def kill_zombie(folder: Path) -> bool:
+    """Kill the store server or the driver that holds the directory's lock.
+
+    Returns True if the holder is gone now, and False if it cannot be identified as another such process.
     """
     try:
         about = json.loads(_file(folder).read_text())
@@ -102,11 +114,11 @@ def kill_zombie(folder: Path) -> bool:
             return False
         # A process that is exiting has no command line, and may still hold the lock.
         if command := _command(process):
-            if _MODULE not in command:
+            is_server = _MODULE in command
+            if not (is_server or about.get("driver_socket")):
                 return False
-            log.warning(
-                "killing an orphaned store server that holds the store's lock", pid=process.pid, folder=str(folder)
-            )
+            holder = "an orphaned store server" if is_server else "an unresponsive driver"
+            log.warning(f"killing {holder} that holds the store's lock", pid=process.pid, folder=str(folder))
             process.kill()
         return _await_exit(process)
     except psutil.NoSuchProcess:

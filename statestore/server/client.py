@@ -161,7 +161,9 @@ class StoreClient:
         If batch `after` is staged, this waits for its commit. Raises `Unavailable` if that batch does not get
         committed.
         """
-        command = self._command(op="read", task=task, epoch=epoch, batch=batch, after=after)
+        return self._open_read(self._command(op="read", task=task, epoch=epoch, batch=batch, after=after))
+
+    def _open_read(self, command: bytes) -> ReadStream:
         return ReadStream(self._client, self._options, command)
 
     def write(
@@ -191,6 +193,9 @@ class StoreClient:
             order=progress_fields,
             part=part,
         )
+        return self._open_write(command, schema)
+
+    def _open_write(self, command: bytes, schema: pa.Schema) -> WriteStream:
         return WriteStream(self._client, self._options, command, schema)
 
     def scan(
@@ -203,7 +208,11 @@ class StoreClient:
         if not len(lowers):
             return SCANNED.empty_table()
         command = self._command(op="scan", task=task, epoch=epoch, token=token, limit=limit)
-        ranges = pa.record_batch([lowers, uppers], names=["lower", "upper"])
+        found, is_ordered = self._scan(command, pa.record_batch([lowers, uppers], names=["lower", "upper"]))
+        return found if is_ordered else _in_range_order(found, limit)
+
+    def _scan(self, command: bytes, ranges: pa.RecordBatch) -> tuple[pa.Table, bool]:
+        """The entries of the ranges, and whether they are in order."""
         with _translated_errors():
             writer, reader = self._client.do_exchange(flight.FlightDescriptor.for_command(command), self._options)
             writer.begin(ranges.schema)
@@ -211,9 +220,7 @@ class StoreClient:
             writer.done_writing()
             found = reader.read_all()
             writer.close()
-        is_ordered = found.schema.metadata[b"is_ordered"] == b"True"
-        found = found.replace_schema_metadata()
-        return found if is_ordered else _in_range_order(found, limit)
+        return found.replace_schema_metadata(), found.schema.metadata[b"is_ordered"] == b"True"
 
     def entries(self, task: str, **command: Any) -> Iterator[pa.RecordBatch]:
         """Stream entries of the task's store as Arrow batches of key and stored value."""
@@ -294,11 +301,12 @@ class WriteStream:
         `stream_progress` has the task's new stream time. `notes` are the changed named integers that operators commit
         with the task.
         """
+        progress_fields = None if stream_progress is None else (stream_progress.stream_time_ms, stream_progress.dropped)
+        return self._end(protocol.dumps(order=progress_fields, notes=dict(notes or {})))
+
+    def _end(self, trailer: bytes) -> dict[str, Any]:
         with _translated_errors():
-            progress_fields = (
-                None if stream_progress is None else (stream_progress.stream_time_ms, stream_progress.dropped)
-            )
-            self._writer.write_metadata(protocol.dumps(order=progress_fields, notes=dict(notes or {})))
+            self._writer.write_metadata(trailer)
             self._writer.done_writing()
             metrics = protocol.loads(self._reader.read_chunk().app_metadata)
             self._writer.close()

@@ -15,6 +15,8 @@ from statestore.server.transport import is_remote
 _IDLE_S = 5.0
 # That cannot happen to a Unix socket, which is kept for queries whose batches are far apart.
 _LOCAL_IDLE_S = 45.0
+# The clients of the servers that run in this process, by address. They need no connection, and are shared.
+IN_PROCESS: dict[str, StoreClient] = {}
 
 
 class _Idle(NamedTuple):
@@ -38,6 +40,9 @@ class ClientPool:
 
         After an exception, that client and all idle ones of the same server are closed.
         """
+        if (direct := IN_PROCESS.get(address)) is not None:
+            yield direct
+            return
         self._close(lambda idle: idle.until < self._clock())
         client = self._take(address, pipeline) or StoreClient(address, pipeline=pipeline)
         with ExitStack() as on_error:

@@ -49,6 +49,11 @@ class HeldCopies:
         finally:
             self._locks[folder].release()
 
+    def has_copy(self, task: Task) -> bool:
+        """Whether a copy of the task waits for its upload."""
+        held = self._held.get(_held_folder(task))
+        return held is not None and held.task is task
+
     def release(self, task: Task, upload: Callable[[HeldCopy], object]) -> bool:
         """Upload the task's copy and remove it; False if there is none. The copy stays if `upload` raises."""
         folder = _held_folder(task)

@@ -140,6 +140,7 @@ class HostedTasks:
                 reader=self._reader,
                 uncommitted=config.uncommitted,
                 clock=self._clock,
+                driver_socket=config.address if config.is_embedded else "",
             )
             meter = self._restoring[key] = RecoveryMeter(spec, self._meters, config.core_share)
             meter.head_start_s = download.seconds
@@ -243,6 +244,11 @@ class HostedTasks:
             if copied_batch is not None and task.committed_batch <= copied_batch and self._config.states is not None:
                 discard_store(task.spec.folder)
             return True
+
+    def give_up(self, key: _Key) -> None:
+        """Close a task, whatever its epoch."""
+        with self._lock(key):
+            self._release(key)
 
     def delete(self, spec: TaskSpec) -> dict[str, Any]:
         """Delete a dropped task's store. The task may still be open if its driver was killed."""

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
 from statestore.config import RocksConfig, TaskSpec
+from statestore.errors import Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 from statestore.listener import RestoreListener
 from statestore.local.checkpoint import TaskDatabase
 from statestore.local.directories import corruption_marker, finish_swap
-from statestore.local.directory_lock import FolderLock, kill_zombie
+from statestore.local.directory_lock import FolderLock, kill_zombie, socket_of_holder
 from statestore.local.standby_marker import marker_path, read_marker, update_marker
 from statestore.log.batch_log import TaskProgress
 from statestore.recovery.checks import why_not_local
@@ -31,8 +32,12 @@ from statestore.recovery.facts import (
 from statestore.recovery.planner import RecoveryPlan, may_take_long, snapshot_listing_timeout_s
 from statestore.rocks.errors import LockHeld
 from statestore.runtime.clock import Moment
+from statestore.server.client import StoreClient
 from statestore.snapshots.repository import Repository
 from statestore.snapshots.service import Snapshots
+
+# A driver that has not released a store after this long is suspended or hung.
+_RELEASE_S = 3.0
 
 
 @dataclass(frozen=True)
@@ -47,14 +52,19 @@ class OpenResult:
         return {**self.plan.to_json(), "records": self.records, "seconds": round(self.seconds, 3)}
 
 
-def lock_folder(spec: TaskSpec) -> FolderLock:
-    """Lock the task's directory. If a zombie store server holds the lock, kill it first."""
-    try:
-        return FolderLock(spec.folder)
-    except LockHeld:
-        if not kill_zombie(spec.folder):
-            raise
-        return FolderLock(spec.folder)
+def lock_folder(spec: TaskSpec, driver_socket: str = "") -> FolderLock:
+    """Lock the task's directory. A store server that holds the lock is killed. A driver is first asked to release it.
+
+    `driver_socket` is the address of the caller's server, if that is inside a driver.
+    """
+    with suppress(LockHeld):
+        return FolderLock(spec.folder, driver_socket)
+    if (holder := socket_of_holder(spec.folder)) not in ("", driver_socket):
+        with suppress(Unavailable, LockHeld), StoreClient(holder, pipeline=spec.pipeline) as client:
+            client.query_status("displace", timeout_s=_RELEASE_S, task=spec.name)
+            return FolderLock(spec.folder, driver_socket)
+    kill_zombie(spec.folder)
+    return FolderLock(spec.folder, driver_socket)
 
 
 @dataclass(frozen=True)

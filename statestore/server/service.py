@@ -5,7 +5,7 @@
                  write   rows in (`staging.SCHEMA`), one acknowledgement when the attempt is complete
     do_action    open, close, commit-tasks, commit, commit-load, snapshot, figures, restoring, requests, ping, stored,
                  download, drain, follow; describe-, verify- and delete-folder; delete-old, delete-standby;
-                 hold-copy, upload-copy
+                 hold-copy, upload-copy, displace
     do_get       entries of a store, for queries
 
 There is one process per core, because tasks in one process compete for the GIL. See `server/transport.py` for addresses
@@ -13,7 +13,7 @@ and authentication.
 
 A server that a driver starts reads its configuration from the first line of stdin. It exits when stdin closes, so it
 never outlives the driver, and with `EXIT_FENCED` if a newer driver exists. A standalone server outlives drivers, and
-serves any number of pipelines.
+serves any number of pipelines. An embedded server is a part of its driver's process: see `server/direct_client.py`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, nullcontext, suppress
 from importlib import import_module
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -49,8 +49,11 @@ from statestore.config import (
     UncommittedConfig,
 )
 from statestore.errors import EXIT_FENCED, Fenced, InvalidConfig, InvalidInput, RollforwardError, Unavailable
+from statestore.failpoints import reach
 from statestore.forking.server import FORK_FLAG, serve_forks
 from statestore.kafka import messages
+from statestore.kafka.admin import Admin
+from statestore.kafka.producer import TransactionalProducer
 from statestore.kafka.reader import Reader
 from statestore.runtime import allocator, logs
 from statestore.runtime.clock import Deadline
@@ -65,6 +68,7 @@ from statestore.server.readiness import Readiness
 from statestore.server.snapshotter import Snapshotter
 from statestore.server.staging import SCANNED
 from statestore.server.task import Task
+from statestore.server.transaction import commit_in_kafka
 from statestore.server.write_stream import stage_part
 from statestore.snapshots.service import Snapshots
 from statestore.store import Isolation
@@ -95,6 +99,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         self._instance = secrets.token_hex(8)
         self.readiness = Readiness()
         self._is_drained = config.states is not None and folders.is_drained(config.states)
+        self._is_displaced = False
         self._reader = Reader(config.kafka)
         self._snapshots = None if config.snapshots is None else Snapshots(config.snapshots)
         self._tasks = HostedTasks(config, self._reader, self._snapshots)
@@ -127,6 +132,8 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 self._tasks.share_memory()
                 for task in self._tasks.all():
                     task.free_disk()
+                    if self._config.is_embedded and self._config.transactions:
+                        task.close_unused_producer()
             except Exception as error:
                 # An uncaught exception would end the thread.
                 log.warning("upkeep of the tasks failed", error=str(error))
@@ -137,7 +144,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
     def _spec(self, command: dict[str, Any]) -> TaskSpec:
         return self._tasks.localized(protocol.task_from_fields(command["task"]))
 
-    def _task_at_epoch(self, command: dict[str, Any]) -> Task:
+    def task_at_epoch(self, command: dict[str, Any]) -> Task:
         """The task that a request names. Raises unless the request's epoch (fencing number) is the one that opened it.
 
         Each driver numbers its attempts at a batch from 0, so an older driver could otherwise commit an incomplete
@@ -155,7 +162,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         command = protocol.loads(descriptor.command)
         self._requests[command["op"]] += 1
         try:
-            task = self._task_at_epoch(command)
+            task = self.task_at_epoch(command)
             if command["op"] == "read":
                 self._read(task, command, reader, writer)
             elif command["op"] == "scan":
@@ -170,7 +177,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         command = protocol.loads(action.body) if action.body is not None and len(action.body) else {}
         self._requests[action.type] += 1
         try:
-            yield protocol.dumps(**self._act(action.type, command))
+            yield protocol.dumps(**self.act(action.type, command))
         except RollforwardError as error:
             raise self._flight_error(error) from error
 
@@ -191,8 +198,8 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             raise self._flight_error(error) from error
 
     def _flight_error(self, error: RollforwardError) -> flight.FlightServerError:
-        # A standalone server goes on serving the newer driver, and only rejects the older driver's call.
-        if isinstance(error, Fenced) and self._config.states is None:
+        # A standalone or embedded server goes on serving the newer driver, and only rejects the older driver's call.
+        if isinstance(error, Fenced) and self._config.states is None and not self._config.is_embedded:
             log.warning("fenced", error=str(error))
             threading.Timer(0.2, os._exit, [EXIT_FENCED]).start()
         return protocol.to_flight(error)
@@ -234,7 +241,8 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 pass
         writer.write_metadata(protocol.dumps(already=is_committed, **answer))
 
-    def _act(self, name: str, command: dict[str, Any]) -> dict[str, Any]:
+    def act(self, name: str, command: dict[str, Any]) -> dict[str, Any]:
+        """Run one action and return its reply."""
         pipeline = command.get("pipeline", "")
         match name:
             case "open":
@@ -245,6 +253,10 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             case "close":
                 guards = {name: command.get(name) for name in ("changelog_id", "copied_batch")}
                 return {"closed": self._tasks.close((pipeline, command["task"]), command["epoch"], **guards)}
+            case "displace" if self._config.is_embedded:
+                self._tasks.give_up((pipeline, command["task"]))
+                self._is_displaced = True
+                return {}
             case "follow":
                 return {"round": self._tasks.follow(self._spec(command), command["epoch"], command["owner"])}
             case "delete-standby":
@@ -256,12 +268,12 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
                 return self._commit(command)
             case "commit-load":
                 # Only drivers of earlier releases ask. The reply to a write has the load.
-                task = self._task_at_epoch(command)
+                task = self.task_at_epoch(command)
                 return {"load": task.commit_load(batch=command["batch"], attempt=command["attempt"])}
             case "snapshot":
                 return self._require_snapshotter().take(self._task(command))
             case "hold-copy":
-                self._require_snapshotter().hold(self._task_at_epoch(command))
+                self._require_snapshotter().hold(self.task_at_epoch(command))
                 return {}
             case "upload-copy":
                 self._require_snapshotter().upload_held(self._task(command))
@@ -331,11 +343,29 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         return {"tasks": {task: commit.result() for task, commit in commits.items()}}
 
     def _commit(self, command: dict[str, Any]) -> dict[str, Any]:
-        task = self._task_at_epoch(command)
+        task = self.task_at_epoch(command)
         started = time.monotonic()
         now = task.commit(**{name: command[name] for name in ("batch", "attempt", "plan", "ends")})
         allocator.release_after_work()
         return {"committed_now": now, "apply_s": task.apply_s, "seconds": time.monotonic() - started}
+
+    def commit_jointly(self, producer: TransactionalProducer, command: dict[str, Any]) -> dict[str, dict[str, Any]]:
+        """Commit the `attempts` of several tasks in one transaction of their driver's producer. Returns their replies.
+
+        No earlier owner can write, because opening a task has initialized its transactional id. A later one initializes
+        the driver's id before it opens a task. After an error, the caller must end the transaction and reopen the tasks.
+        """
+        started = time.monotonic()
+        attempts = {self.task_at_epoch({**command, "task": name}): each for name, each in command["attempts"].items()}
+        fields = {name: command[name] for name in ("batch", "plan", "ends")}
+        with ExitStack() as joined:
+            commits = [joined.enter_context(task.joining(attempt=each, **fields)) for task, each in attempts.items()]
+            reach("joint.joined")
+            commit_in_kafka(commits, producer, self._reader, Admin(self._config.kafka, self._reader))
+            reach("commit.committed")
+        reach("apply.before-answer")
+        reply = {"committed_now": True, "seconds": time.monotonic() - started}
+        return {task.spec.name: {**reply, "apply_s": task.apply_s} for task in attempts}
 
     def _require_snapshotter(self) -> Snapshotter:
         if self._snapshotter is None:
@@ -372,6 +402,22 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
         else:
             entries = task.entries(lower, upper, isolation)
         yield from entry_batches(entries)
+
+    def take_displaced(self) -> bool:
+        """Whether another process has had a task closed since the last call."""
+        is_displaced, self._is_displaced = self._is_displaced, False
+        return is_displaced
+
+    def close_unless_snapshotting(self, pipeline: str, names: Sequence[str]) -> bool:
+        """Close these tasks, or none if one has a copy that is not uploaded yet. Returns whether they are closed.
+
+        The copy would be lost, and the next owner on this machine uses the same folder for its own.
+        """
+        tasks = [task for task in self._tasks.all(pipeline) if task.spec.name in names]
+        with nullcontext(True) if self._snapshotter is None else self._snapshotter.pausing(tasks) as is_paused:
+            for name in names if is_paused else ():
+                self._tasks.give_up((pipeline, name))
+        return is_paused
 
     def close_tasks(self) -> None:
         """Stop taking snapshots and close every task."""
@@ -438,6 +484,7 @@ def config_from_fields(fields: dict[str, Any]) -> ServerConfig:
         uncommitted=UncommittedConfig(**fields.get("uncommitted", {})),
         memory_bytes=fields.get("memory_bytes"),
         core_share=fields.get("core_share", 1.0),
+        is_embedded=fields.get("is_embedded", False),
     )
 
 

@@ -17,7 +17,8 @@ import shutil
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
@@ -144,6 +145,16 @@ class Snapshotter:
         """Copy the committed state for a later snapshot. Does not use object storage."""
         reach("snapshot.before-copy")
         self._held.hold(task)
+
+    @contextmanager
+    def pausing(self, tasks: Sequence[Task]) -> Iterator[bool]:
+        """Begin no snapshot of these tasks during the block. Yields False if one is in progress or a copy is held."""
+        with ExitStack() as locks:
+            is_idle = not any(map(self._held.has_copy, tasks))
+            for latest in filter(None, map(self._latest.get, tasks)):
+                if is_idle := is_idle and latest.busy.acquire(blocking=False):
+                    locks.callback(latest.busy.release)
+            yield is_idle
 
     def upload_held(self, task: Task) -> None:
         """Make a regular snapshot of the task's held copy, if it still has one."""

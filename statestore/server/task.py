@@ -35,18 +35,18 @@ from statestore.listener import RestoreListener
 from statestore.local.checkpoint import ChangelogPosition, TaskDatabase
 from statestore.local.directories import corruption_marker
 from statestore.local.directory_lock import FolderLock
-from statestore.log.batch_log import POSITION, BatchesLog, CommitRecord, StreamProgress, changed_notes, encode
+from statestore.log.batch_log import BatchesLog, CommitRecord, StreamProgress, changed_notes
 from statestore.rocks.errors import is_corruption
 from statestore.runtime.clock import Deadline, Moment, now_ms
 from statestore.server import memory
 from statestore.server.attempts import OpenAttempts, StagedAttempt
-from statestore.server.commit_records import RecordSender
 from statestore.server.commit_time import CommitTimeEstimator
 from statestore.server.fencing import fenced_if_replaced, require_newest, take_ownership
 from statestore.server.opening import OpenResult, TaskRecovery, lock_folder
 from statestore.server.row_checks import RowChecks
 from statestore.server.scans import RangeScan
 from statestore.server.task_store import PendingWrites, TaskStore
+from statestore.server.transaction import TaskCommit, commit_in_kafka
 from statestore.snapshots.copy import BatchHistory, draft_manifest
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository
@@ -57,6 +57,8 @@ from statestore.transactions.auto import AutoTransaction
 log = structlog.get_logger()
 # A driver commits a staged batch promptly. After this long it is assumed to be dead.
 _COMMIT_WAIT_S = 60.0
+# How long a task in a driver keeps a producer that it has not used.
+_PRODUCER_IDLE_S = 10.0
 
 
 class TaskState(Enum):
@@ -71,6 +73,7 @@ class Task:
     """A task that one store server owns. All methods are thread-safe.
 
     Its Kafka clients are `reader`, and a producer from `make_producer` at each open. `clock` is monotonic, in seconds.
+    `driver_socket` is the address of its server, if that is inside a driver.
     """
 
     def __init__(
@@ -86,6 +89,7 @@ class Task:
         uncommitted: UncommittedConfig | None = None,
         make_producer: Callable[..., TransactionalProducer] = TransactionalProducer,
         clock: Callable[[], float] = time.monotonic,
+        driver_socket: str = "",
     ) -> None:
         self.spec = spec
         self.epoch = epoch
@@ -115,6 +119,8 @@ class Task:
         # The offset after the latest commit record, or 0 if a previous owner wrote that record.
         self._position_end = 0
         self._producer: TransactionalProducer | None = None
+        self._producer_used_at = 0.0
+        self._driver_socket = driver_socket
         self._folder_lock: FolderLock | None = None
         self._database: TaskDatabase | None = None
         self._store: TaskStore | None = None
@@ -162,7 +168,7 @@ class Task:
                     fenced_if_replaced(self._batches, self.epoch, self.spec.transactional_id),
                     self.handling_corruption(),
                 ):
-                    self._folder_lock = lock_folder(self.spec)
+                    self._folder_lock = lock_folder(self.spec, self._driver_socket)
                     recovery = TaskRecovery(self.spec, self.epoch, *dependencies)
                     recovered, self.repository = recovery.run(progress, read_at, listener or RestoreListener())
                 self._database = recovered.database
@@ -217,6 +223,7 @@ class Task:
         self.committed_batch = -1 if self._position is None else self._position.batch
         self._position_end = self._result_partitions = 0
         self.steps.begin(self._position, self._database.checkpoint())
+        self._producer_used_at = self._clock()
         self.token = secrets.randbits(62)
         self.state = TaskState.RUNNING
 
@@ -309,6 +316,12 @@ class Task:
         self._checks.check_keys(keys)
         with self._lock, self.handling_corruption():
             return self._running.read(keys), self.token, self.stream_progress.stream_time_ms
+
+    def version(self) -> tuple[int, int]:
+        """The token and stream time of the committed state. Raises `Unavailable` unless running."""
+        with self._lock:
+            _ = self._running
+            return self.token, self.stream_progress.stream_time_ms
 
     @property
     def digest(self) -> str | None:
@@ -457,9 +470,7 @@ class Task:
             raise Unavailable("transaction was aborted", task=self.spec.name, batch=batch, error=error) from error
         self._commit_time.observe_commit(staged, self._clock() - started)
         reach("commit.committed")
-        started = self._clock()
         self._apply(position, at_ms)
-        self.apply_s = self._clock() - started
         self._renew_epoch()
         reach("apply.before-answer")
         return True
@@ -483,52 +494,56 @@ class Task:
             raise Unavailable("the store is not at the task's latest commit record", task=self.spec.name)
 
     def _transaction(self, staged: StagedAttempt, plan: str, ends: Mapping[str, int]) -> CommitRecord:
-        """Write a batch's changelog records, results, dead letters and commit record in one Kafka transaction.
-
-        This is step 4 of the commit in docs/architecture.md.
-        """
+        """Commit the attempt in a Kafka transaction of the task's own producer."""
         assert self._producer is not None
-        producer = self._producer
-        spec = self.spec
-        # 4.1 Check that Kafka has not lost committed records. The transaction begins only now, so it stays open only
-        # while records are sent.
-        reach("commit.before-begin")
-        self._reader.require_not_truncated(self.committed_ends())
-        producer.begin()
-        reach("commit.begun")
-        # 4.2 Send the batch's changelog records, results and dead letters.
-        offset = self.changelog_offset()
-        bytes_max = self._uncommitted.bytes_max
-        sender = RecordSender(spec, producer, self._admin, changelog_offset=offset, bytes_max=bytes_max)
-        sender.changelog(staged)
-        reach("commit.in-produce")
-        sender.outputs(staged, self._result_partitions)
-        sender.dead_letters(staged)
-        reach("commit.produced")
-        # 4.3 Wait for the delivery reports, which give the changelog's next offset.
-        producer.flush()
-        reach("commit.delivered")
-        # 4.4 Send the commit record in the same transaction.
-        stores = {spec.store.name: ChangelogPosition(spec.store.changelog_topic_id, sender.changelog_offset)}
+        self._producer_used_at = self._clock()
+        commit = self._commit_of(staged, plan, ends)
+        commit_in_kafka([commit], self._producer, self._reader, self._admin)
+        self._position_end = commit.record_end
+        return commit.record
+
+    @contextmanager
+    def joining(self, *, batch: int, attempt: int, plan: str, ends: Mapping[str, int]) -> Iterator[TaskCommit]:
+        """Yield the task's part of a transaction that the block commits, and then apply it.
+
+        After an error the outcome is unknown, so the task must be reopened.
+        """
+        with self._lock:
+            try:
+                commit = self._commit_of(self._attempt(batch, attempt), plan, ends)
+                at_ms = now_ms()
+                yield commit
+            except BaseException:
+                self._staged = None
+                self.state = TaskState.BROKEN
+                raise
+            finally:
+                self._commit_ended.notify_all()
+            self._position_end = commit.record_end
+            self._apply(commit.record, at_ms)
+
+    def _commit_of(self, staged: StagedAttempt, plan: str, ends: Mapping[str, int]) -> TaskCommit:
+        store = self.spec.store
+        stores = {store.name: ChangelogPosition(store.changelog_topic_id, self.changelog_offset())}
         notes = changed_notes(self.notes, staged.notes) or None
-        position = CommitRecord(
+        record = CommitRecord(
             staged.batch, self.epoch, plan, stores, dict(ends), self._order_after(staged), self._written.digest, notes
         )
-        position_at: list[int] = []
-        producer.produce(
-            spec.batches_topic,
-            key=POSITION,
-            value=encode(position),
-            partition=spec.number,
-            on_offset=position_at.append,
+        return TaskCommit(
+            self.spec, staged, record, self.committed_ends(), self._result_partitions, self._uncommitted.bytes_max
         )
-        # This flush costs nothing extra: the commit would wait for delivery anyway.
-        producer.flush()
-        reach("commit.position-sent")
-        # 4.5 Commit. From here on the batch is durable.
-        producer.commit()
-        self._position_end = position_at[0] + 1 if position_at else 0
-        return position
+
+    def close_unused_producer(self) -> None:
+        """Free the threads and connections of a producer that joint transactions have made unnecessary.
+
+        The task's next transaction of its own takes a new epoch. Never waits: a busy task is left for the next call.
+        """
+        if self._clock() > self._producer_used_at + _PRODUCER_IDLE_S and self._lock.acquire(blocking=False):
+            try:
+                if self._producer is not None:
+                    self._producer.close()
+            finally:
+                self._lock.release()
 
     def _order_after(self, staged: StagedAttempt) -> StreamProgress | None:
         """The stream time after the batch, and the total of late records including the batch's."""
@@ -571,6 +586,7 @@ class Task:
 
         A failure loses nothing, because Kafka has the batch.
         """
+        started = self._clock()
         written = self._written
         self._written = PendingWrites(None)
         self._position = position
@@ -595,6 +611,7 @@ class Task:
                 self._mark_broken(error)
             if not isinstance(error, RollforwardError):
                 raise
+        self.apply_s = self._clock() - started
 
     # Snapshots.
 

@@ -38,9 +38,9 @@ def test_a_pool_with_standbys_is_exact_through_faults():
 
 
 def test_a_mutation_is_found_and_the_failure_says_how_to_repeat_it():
-    file = "statestore/server/task.py"
+    file = "statestore/server/transaction.py"
     lines = mutations.by_line(mutations.parse(file))
-    (line,) = (line for line, found in lines.items() if ast.unparse(found[0][0]) == "sender.changelog(staged)")
+    (line,) = (line for line, found in lines.items() if ast.unparse(found[0][0]) == "sender.changelog(self.staged)")
     done = simulate("--seed", 1, "--count", 3, "--mutation", f"{file}:{line}:0")
     assert done.returncode == 1
     assert "the checksum of" in done.stdout

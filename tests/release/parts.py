@@ -190,7 +190,7 @@ def nightly_parts(tests):
             parts.append(_tests(name, *([file] if len(left) == len(long_tests) else left)))
     matrices = [
         _matrix("-".join(["crash-matrix", *workload, *size]), *(f"--{option}" for option in (*workload, *size)))
-        for size in (("small",), ())
+        for size in (("in-driver",), ("small",), ())
         for workload in ((), ("script",), ("joins",))
     ]
     game_day = Part("game-day", _make("game-day"), ("tests/release/game_day",), (ROOT_USER,))

@@ -1,4 +1,4 @@
-"""The driver's handle on one store server: a child process, or a server on another machine."""
+"""The driver's handle on one store server: a child process, a server on another machine, or the embedded one."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 import structlog
 
+from pipelines.driver.servers.embedded import EmbeddedServer
 from pipelines.spark.background import run_in_background
 from statestore.config import TaskSpec
 from statestore.errors import Fenced, RollforwardError, Unavailable
@@ -158,4 +159,4 @@ class RemoteServer:
             self._lost.set_result(None)
 
 
-Server = LocalServer | RemoteServer
+Server = LocalServer | EmbeddedServer | RemoteServer

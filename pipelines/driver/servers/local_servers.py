@@ -17,6 +17,7 @@ from typing import Any
 import structlog
 
 from pipelines.config import names
+from pipelines.driver.servers.embedded import EmbeddedServer
 from pipelines.driver.servers.handle import LocalServer, in_parallel
 from pipelines.driver.servers.server_forks import fork_server, start_server
 from pipelines.host.processes import disk_bytes, runs, waits_for_disk
@@ -85,11 +86,18 @@ class LocalServers:
                     raise Fenced("a store server was fenced by a newer driver", server=server.name)
             self.servers[number] = self._start()
 
-    def _start(self) -> LocalServer:
+    def embed(self) -> EmbeddedServer:
+        """Start a server with the same configuration inside this process. The caller must close it."""
+        return EmbeddedServer(self._pipeline, *self._new_name_and_socket(), self._config)
+
+    def _new_name_and_socket(self) -> tuple[str, Path]:
         number = next(self._numbers)
-        name = f"{self._pipeline}-{os.getpid()}-{number}"
         socket = names.socket_folder() / f"{self._prefix}-{os.getpid()}-{number}.sock"
         socket.unlink(missing_ok=True)
+        return f"{self._pipeline}-{os.getpid()}-{number}", socket
+
+    def _start(self) -> LocalServer:
+        name, socket = self._new_name_and_socket()
         config = protocol.dumps(name=name, address=str(socket), **self._config)
         process = start_server(self._forks, config, self._log_file)
         return LocalServer(name, str(socket), self._connect(process, socket), process)

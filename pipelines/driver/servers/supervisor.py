@@ -4,6 +4,9 @@ The servers are either the driver's own processes (`local_servers.py`), which ge
 (`pool.py`, `placement.py`). When a server is lost, its tasks are reopened at once, even while the pipeline is idle: on
 its replacement, or on the rest of the pool. That fences them in Kafka, so a server that was only paused can do no harm.
 
+Without a pool, the tasks of a light stage begin in the driver's own process (`embedded.py`). The server processes start
+when the first stage needs them.
+
 A request about a stage goes once to each server that has some of its tasks, to all of them in parallel.
 """
 
@@ -24,6 +27,7 @@ import structlog
 from pipelines.config.settings import Settings
 from pipelines.driver.servers import placement
 from pipelines.driver.servers.assignments import Assignment, Assignments
+from pipelines.driver.servers.embedded import EmbeddedServer
 from pipelines.driver.servers.handle import Answer, RemoteServer, Server, in_parallel
 from pipelines.driver.servers.local_servers import LocalServers
 from pipelines.driver.servers.pool import ServerPool
@@ -34,6 +38,8 @@ from pipelines.driver.servers.standbys import Standbys
 from pipelines.spark.background import run_in_background, warm_up_in_background
 from statestore.config import KafkaConfig, RocksConfig, SnapshotConfig, TaskSpec, UncommittedConfig
 from statestore.errors import EXIT_FENCED, Fault, Fenced, RollforwardError, Unavailable
+from statestore.failpoints import reach
+from statestore.kafka.producer import TransactionalProducer
 from statestore.objects.open import modules_of
 from statestore.recovery.rates import core_share_of
 from statestore.runtime.clock import Deadline
@@ -78,15 +84,20 @@ class StoreServers:
         silent_s: float = 5.0,
         rejoin_s: float = 30.0,
         standby_replicas: int = 0,
+        may_embed: bool = False,
         on_lost: Callable[[str], None] = lambda _address: None,
         on_opened: Callable[[str, dict[str, Any]], None] = lambda _cause, _opened: None,
     ) -> None:
         """Use the pool of store servers at `addresses`, or if there are none, `count` local server processes.
 
         Spark workers that wait for a lost server of the pool get no error, so `on_lost` has to cancel their jobs.
+        `may_embed` lets stages keep their tasks in this process.
         """
         self.pipeline = pipeline
+        self.may_embed = may_embed and not addresses
         self.recoveries = RecoveryReports()
+        self._embedded: EmbeddedServer | None = None
+        self._needs_processes = False
         self._on_opened = on_opened
         config = {
             "kafka": asdict(kafka),
@@ -145,12 +156,25 @@ class StoreServers:
             silent_s=settings.store_server_timeout_s,
             rejoin_s=settings.store_server_rejoin_s,
             standby_replicas=settings.standby_replicas,
+            may_embed=settings.tasks_in_driver and settings.small_batch_records > 0,
             **callbacks,
         )
 
     @property
     def _servers(self) -> list[Server | None]:
-        return [*self._local.servers, *self._pool.servers]
+        """Every server by its number. The embedded one is the last."""
+        return [*self._local.servers, *self._pool.servers, self._embedded]
+
+    @property
+    def _embedded_number(self) -> int:
+        return len(self._servers) - 1
+
+    @property
+    def _in_use(self) -> dict[int, Server | None]:
+        """The servers that should be running, by number."""
+        *others, embedded = self._servers
+        in_use = dict(enumerate(others)) if self._needs_processes or not self.may_embed else {}
+        return in_use | {len(others): embedded} if self._assigned_to(len(others)) else in_use
 
     # Keeping tasks open.
 
@@ -162,18 +186,24 @@ class StoreServers:
             self._local.release_idle()
         self._pool.launch()
 
-    def start_early(self) -> None:
-        """Start the local servers, so that they connect to Kafka while the driver takes ownership."""
+    def start_early(self, *, embedded: bool = False) -> None:
+        """Start the local servers or the `embedded` one, so that they connect to Kafka while the driver takes ownership."""
         with self._lock:
-            if not self._closing and not any(self._local.servers):
-                self._local.refresh()
+            if not self._closing and embedded:
+                self._embedded = self._embedded or self._local.embed()
+            elif not self._closing and not any(self._local.servers):
+                self._start_processes()
+
+    def _start_processes(self) -> None:
+        self._needs_processes = True
+        self._local.refresh()
 
     def sweep(self) -> None:
         """Remove sockets that killed drivers of this pipeline have left behind."""
         self._local.sweep()
 
-    def assign(self, specs: list[TaskSpec], epoch: int) -> None:
-        """Add one stage's tasks. Other stages may be running meanwhile.
+    def assign(self, specs: list[TaskSpec], epoch: int, *, embedded: bool = False) -> None:
+        """Add one stage's tasks, to the `embedded` server or to the others. Other stages may be running meanwhile.
 
         `ensure` opens the tasks later, with `epoch`, the number that fences older drivers.
         """
@@ -182,11 +212,14 @@ class StoreServers:
                 # A query that starts again stays on the servers that hold its folders.
                 if (before := self._assignments.get(spec.name)) is not None:
                     server = before.server
+                elif embedded:
+                    server = self._embedded_number
                 else:
                     server = None if self._pool.addresses else self._local_number(spec)
                 self._assignments.put(Assignment(spec, epoch, server))
 
     def _local_number(self, spec: TaskSpec) -> int:
+        self._needs_processes = True
         return self._local_numbers.setdefault(spec.name, len(self._local_numbers) % len(self._local.servers))
 
     def download_early(self, specs: list[TaskSpec], batches_topic_id: str) -> None:
@@ -199,7 +232,7 @@ class StoreServers:
             with self._lock:
                 if self._closing or all(spec.folder.exists() for spec in specs):
                     return
-                self._local.refresh()
+                self._start_processes()
                 numbers = {spec: self._local_number(spec) for spec in specs}
         for spec, number in numbers.items():
             if (server := self._servers[number]) is not None:
@@ -227,7 +260,10 @@ class StoreServers:
     def _open_tasks(self, cause: str, only: str | None) -> None:
         if self._closing:
             raise Unavailable("store servers are shutting down", pipeline=self.pipeline)
-        self._local.refresh()
+        if self._needs_processes:
+            self._local.refresh()
+        if self._embedded is None and self._assigned_to(self._embedded_number):
+            self._embedded = self._local.embed()
         if self._pool.addresses:
             self._place()
         running = {(task["task"], task["epoch"]) for task in self.task_metrics(only) if task["state"] == "running"}
@@ -270,7 +306,7 @@ class StoreServers:
 
     def _home(self, task: Assignment) -> Server | None:
         """The server that the task is assigned to; None if it has none, or that server is gone."""
-        server = None if task.server is None else (self._local.servers or self._pool.servers)[task.server]
+        server = None if task.server is None else self._servers[task.server]
         return server if server is not None and server.exit_code() is None else None
 
     def _is_open(self, task: Assignment) -> bool:
@@ -279,6 +315,30 @@ class StoreServers:
         Only then may it be used: a server that was lost can still hold an outdated version under the same epoch.
         """
         return task.opened_on is not None and task.opened_on is self._home(task)
+
+    def is_embedded(self, query: str) -> bool:
+        """Whether the tasks of the stage `query` are in this process."""
+        return any(task.server == self._embedded_number for task in self._assignments.all(query))
+
+    def move_to_processes(self, query: str, cause: str) -> None:
+        """Move a stage's embedded tasks to server processes, for good. The caller must have no batch staged.
+
+        This is a close and an open, as after a server's death. While a task's snapshot is in progress, nothing moves.
+        """
+        with self.pinned(query), self._lock:
+            if self._closing or self._embedded is None or not self.is_embedded(query):
+                return
+            self._start_processes()
+            reach("leave.servers-started")
+            tasks = self._assignments.all(query)
+            if not self._embedded.close_tasks([task.spec.name for task in tasks]):
+                return
+            for task in tasks:
+                self._assignments.put(replace(task, server=self._local_number(task.spec), opened_on=None))
+            log.info("moving tasks from the driver to store servers", pipeline=self.pipeline, query=query, cause=cause)
+            reach("leave.closed")
+        self.ensure(cause, only=query)
+        reach("leave.opened")
 
     def kill_unresponsive(self) -> None:
         """Ping the local servers, and kill those that do not respond. A pool is watched by its own threads."""
@@ -309,10 +369,12 @@ class StoreServers:
             self._pool.settled_on = instances if is_settled else []
 
     def _needs_replacement(self) -> bool:
-        """Whether a local server has died, or some task has not been reopened since its server was lost.
+        """Whether a local server has died or lost a task, or some task has not been reopened since its server was lost.
 
         The latter lasts if a query has replaced the server, because it reopens only its own tasks.
         """
+        if self._embedded is not None and self._embedded.has_lost_tasks():
+            return True
         tasks = self._assignments.all()
         return self._local.has_dead() or any(task.opened_on is not None and not self._is_open(task) for task in tasks)
 
@@ -383,6 +445,14 @@ class StoreServers:
                     groups.setdefault(self._server(task), []).append(task)
             in_parallel([partial(commit_on, server, tasks) for server, tasks in groups.items()])
 
+    def commit_jointly(
+        self, query: str, attempts: Mapping[str, int], producer: TransactionalProducer, **fields: Any
+    ) -> dict[str, dict[str, Any]]:
+        """Do as `commit` for a stage that `is_embedded`, in one transaction of `producer`. Returns the replies."""
+        assert self._embedded is not None
+        epoch = self._assignments.all(query)[0].epoch
+        return self._embedded.client.commit_jointly(producer, attempts, epoch=epoch, **fields)
+
     def task_metrics(self, query: str | None) -> list[dict[str, Any]]:
         """The metrics of the open tasks of the stage `query`, or of all stages."""
 
@@ -443,7 +513,7 @@ class StoreServers:
 
     def observe(self) -> list[ServerStatus]:
         """The current status of every server, for monitoring. One that times out is reported as not responding."""
-        return in_parallel([partial(self._status_of, number, server) for number, server in enumerate(self._servers)])
+        return in_parallel([partial(self._status_of, number, server) for number, server in self._in_use.items()])
 
     def _status_of(self, number: int, server: Server | None) -> ServerStatus:
         if server is None or server.exit_code() is not None:
@@ -468,7 +538,7 @@ class StoreServers:
 
         With `restoring`, also its restore progress and its estimate of a recovery.
         """
-        servers = {number: server for number, server in enumerate(self._servers) if server is not None}
+        servers = {number: server for number, server in self._in_use.items() if server is not None}
         progress = in_parallel(
             [partial(self.recoveries.of, server) for server in servers.values()] if restoring else []
         )
@@ -509,6 +579,8 @@ class StoreServers:
             ]
             wait(released, timeout=max(_MIN_CLOSE_S, deadline.left_s))
             self._pool.close()
+            if self._embedded is not None:
+                self._embedded.close(max(_MIN_CLOSE_S, deadline.left_s))
             self._local.close(max(_MIN_CLOSE_S, deadline.left_s))
         finally:
             if held:

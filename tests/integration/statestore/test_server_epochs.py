@@ -199,7 +199,7 @@ def test_an_owner_that_is_replaced_during_its_recovery_is_fenced_and_reports_no_
         transactions=True,
     )
 
-    def replaced_meanwhile(spec):
+    def replaced_meanwhile(spec, _driver_socket):
         monkeypatch.undo()
         world.open()
         world.commit({KEY: bytes(8) + b"newer"})

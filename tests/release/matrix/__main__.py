@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 
 from tests.release.matrix.bench import Bench, JoinsBench, ScriptBench
-from tests.release.matrix.faults import CHAINS_ONLY, FAULTS, NEED_A_JVM, SQL_ONLY
+from tests.release.matrix.faults import CHAINS_ONLY, FAULTS, NEED_A_JVM, NOT_IN_DRIVER, SQL_ONLY
 from tests.release.matrix.run import Outcome, report, run
 from tests.support.seeds import chosen_seed
 
@@ -26,6 +26,7 @@ def main() -> int:
     parser.add_argument(
         "--small", action="store_true", help="use the default batch settings, not Spark for every batch"
     )
+    parser.add_argument("--in-driver", action="store_true", help="like --small, with the tasks in the driver")
     parser.add_argument("--round-trip-ms", type=int, default=0, help="to Kafka; default: loopback")
     instead = parser.add_mutually_exclusive_group()
     instead.add_argument("--script", action="store_true", help="run the PySpark job in place of the SQL pipeline")
@@ -34,6 +35,9 @@ def main() -> int:
     arguments = parser.parse_args()
     kind = ScriptBench if arguments.script else JoinsBench if arguments.joins else Bench
     known = [name for name in FAULTS if name not in (CHAINS_ONLY if kind is Bench else SQL_ONLY)]
+    if arguments.in_driver:
+        arguments.small = True
+        known = [name for name in known if name not in NOT_IN_DRIVER]
     chosen = arguments.only.split(",") if arguments.only else list(known)
     unknown = set(chosen) - set(known)
     if unknown:
@@ -43,7 +47,11 @@ def main() -> int:
     choose = random.Random(arguments.seed)
     if not arguments.only:
         choose.shuffle(chosen)
-    options = {"small": arguments.small, "round_trip_s": arguments.round_trip_ms / 1000}
+    options = {
+        "small": arguments.small,
+        "in_driver": arguments.in_driver,
+        "round_trip_s": arguments.round_trip_ms / 1000,
+    }
     if arguments.small and NEED_A_JVM.isdisjoint(chosen):
         options["spark_start"] = "when-needed"
     # Clean up all processes when the run is terminated.

@@ -35,6 +35,7 @@ from tests.release.matrix.auditor import Auditor
 from tests.release.matrix.workload import SQL, Workload
 from tests.support.network import Network, ProxiedBroker
 from tests.support.own_broker import quick_compiler
+from tests.support.present import present
 from tests.support.relay import PlainRelay
 from tests.support.small_disk import SmallDisk
 from tests.support.waiting import TooLate
@@ -51,7 +52,7 @@ class Bench:
     """Starts all parts of the bench; `close` stops them.
 
     With `small`, the batch settings are the defaults, so the driver computes small batches itself. Otherwise Spark
-    computes all of them, one in `batch_interval_s`.
+    computes all of them, one in `batch_interval_s`. The tasks are on store servers, unless they are `in_driver`.
     `spark_start` is at-once so that there is a JVM to kill, unless no fault needs one. `round_trip_s` delays Kafka.
     """
 
@@ -60,8 +61,16 @@ class Bench:
     batch_interval_s = 0.3
 
     def __init__(
-        self, home: Path, seed: int, *, small: bool = False, spark_start: str = AT_ONCE, round_trip_s: float = 0
+        self,
+        home: Path,
+        seed: int,
+        *,
+        small: bool = False,
+        in_driver: bool = False,
+        spark_start: str = AT_ONCE,
+        round_trip_s: float = 0,
     ) -> None:
+        self.in_driver = in_driver
         self.home = home
         self._round_trip_s = round_trip_s
         with ExitStack() as ends:
@@ -102,6 +111,7 @@ class Bench:
                 **batches,
                 **self.more_settings,
                 tasks=2,
+                tasks_in_driver=self.in_driver,
                 request_timeout_s=TRANSACTION_S,
                 answer_timeout_s=ANSWER_S,
                 # With several failures allowed Spark runs a failed task again; with one it never would.
@@ -178,6 +188,26 @@ class Bench:
         """Mark the pipeline as running and make sure that it has a driver."""
         set_desired_state(NAME, RUNNING, self.settings, self.registry)
         self.launch()
+
+    def place_tasks(self) -> None:
+        """With `in_driver`, restart a driver whose tasks are on store servers, as after it has resumed a batch."""
+        if not self.in_driver:
+            return
+        if not self._has_tasks_in_driver():
+            with self.unsupervised():
+                assert control.stop(self.settings, self.registry, NAME, timeout_s=60)
+                self.start()
+        assert self._has_tasks_in_driver(), self.tail()
+
+    def _has_tasks_in_driver(self) -> bool:
+        count = sum(each.stage.tasks for each in deployed_stages(self.registry.pipeline(NAME)))
+        self.await_(
+            "all tasks are placed", lambda: count == sum(len(each["tasks"]) for each in self._reported_servers())
+        )
+        return [self.driver] == self.servers()
+
+    def _reported_servers(self) -> list[dict[str, Any]]:
+        return present(self.registry.driver(NAME)).servers
 
     def _supervise(self) -> None:
         while not self._ended.wait(0.2):
@@ -323,7 +353,7 @@ class ScriptBench(Bench):
     queries = script.QUERIES
 
     def _deploy(self) -> None:
-        script.deploy(NAME, self.settings, self.registry, self.home / "held")
+        script.deploy(NAME, self.settings, self.registry, self.home / "held", is_light=self.in_driver)
 
     def _audit(self, ends: ExitStack) -> None:
         return None

@@ -527,6 +527,8 @@ def deleted_records(bench: Bench, choose: random.Random) -> None:
 
 # These stage rows of the SQL tables by hand, or expect a start to fail, which a script's query does only later.
 SQL_ONLY = ("duplicated-attempts", "deleted-records")
+# With the tasks in the driver, these would repeat a fault of the driver, or aim at Spark's jobs, which it does not run.
+NOT_IN_DRIVER = {"kill-server", "stop-server", *NEED_A_JVM}
 # The plain SQL pipeline has no query of several stages.
 CHAINS_ONLY = ("kill-between-stages",)
 

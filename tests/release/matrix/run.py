@@ -52,6 +52,7 @@ def _one(bench: Bench, name: str, choose: random.Random) -> Outcome:
         bench.load.resume()
         # A fault that has failed half-way may have left no driver.
         bench.start()
+        bench.place_tasks()
         # Keep startup and earlier recovery out of this fault's timings.
         before = bench.mark()
         bench.await_("every query is at work", lambda: bench.progressed(before, 1))

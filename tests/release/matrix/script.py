@@ -1,4 +1,4 @@
-"""`job.py` under the matrix's load: its deploy, and its results against the model."""
+"""`job.py` or `light_job.py` under the matrix's load: its deploy, and its results against the model."""
 
 import json
 from collections import Counter
@@ -16,8 +16,9 @@ from statestore.kafka.reader import Reader
 QUERIES = ("hot", "held")
 
 
-def deploy(name, settings, registry, folder):
-    request = Request(name, Path(__file__).with_name("job.py"), (settings.bootstrap_servers, name, str(folder)))
+def deploy(name, settings, registry, folder, *, is_light=False):
+    job = Path(__file__).with_name("light_job.py" if is_light else "job.py")
+    request = Request(name, job, (settings.bootstrap_servers, name, str(folder)))
     queries = deploy_script(request, settings, registry).script.queries
     assert [(query.name, query.engine) for query in queries] == [(query, ROLLFORWARD) for query in QUERIES], queries
 

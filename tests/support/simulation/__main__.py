@@ -45,7 +45,9 @@ def _install(*, on_pool):
     """Replace what the product binds when it is imported, and import it. Returns what a seed runs."""
     scheduler.install()
     failpoints.reach = lambda point: _running[-1].faults.reach(point)
-    flight.FlightServerBase = type("FlightServerBase", (), {"__init__": lambda *_, **__: None})
+    flight.FlightServerBase = type(
+        "FlightServerBase", (), dict.fromkeys(("__init__", "shutdown"), lambda *_, **__: None)
+    )
     keep_pandas_out()
     from tests.support.simulation import disks, history, pool, scenarios, spark
     from tests.support.simulation.scenarios.world import World

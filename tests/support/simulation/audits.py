@@ -25,7 +25,8 @@ class Audits:
         self._topics = {}
 
     def servers(self):
-        return (server for driver in self._history.supervisor.drivers for server in driver.servers)
+        drivers = self._history.supervisor.drivers
+        return (server for driver in drivers for server in (*driver.servers, *driver.embedded))
 
     def stores(self):
         """Each version of each store equals its changelog, also while an attempt is staged, and on a replaced server."""

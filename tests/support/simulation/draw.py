@@ -16,6 +16,7 @@ LIMIT_S = 60
 SCOPE = {
     # Commit.
     "statestore/server/task.py": "limit_memory _apply_memory_limit free_disk entry entries commit_load metrics _status",
+    "statestore/server/transaction.py": "",
     "statestore/server/commit_records.py": "",
     "pipelines/driver/executor.py": "",
     "pipelines/driver/stage.py": "cold_start_limit traced",

@@ -15,6 +15,7 @@ KILL, PAUSE, RIVAL = "kill", "pause", "rival driver"
 KILL_SERVER, ZOMBIE = "kill of a store server", "zombie driver"
 ABORT, HANG = "aborted batch", "endless hang of a query"
 DISK_ERROR, LONG_PAUSE = "failed write to a store", "pause beyond the tombstones' retention"
+LOST_COMMIT_REPLY = "no reply to a joint commit"
 QUOTA = "throttled broker"
 CUT_OFF = "no replies until the timeout"
 STORAGE, STORAGE_REPLY = "storage error", "lost reply from storage"
@@ -70,6 +71,7 @@ class Faults(clients.Network):
         self.ambush = []
         self._held = []
         self._doomed = set()
+        self._loses_commit_reply = set()
         self._cut_off_until = {}
 
     @property
@@ -91,6 +93,7 @@ class Faults(clients.Network):
         self.is_on = False
         self.ambush = []
         self._cut_off_until.clear()
+        self._loses_commit_reply.clear()
         for held in list(self._held):
             self._deliver(held)
 
@@ -133,6 +136,8 @@ class Faults(clients.Network):
                 each.kill()
         elif fault == KILL_SERVER:
             (family[-1] if process is family[0] else process).kill()
+        elif fault == LOST_COMMIT_REPLY:
+            self._loses_commit_reply.add(process)
         elif fault == ABORT:
             process.program.abort()
         elif fault == HANG:
@@ -182,7 +187,9 @@ class Faults(clients.Network):
         self.reach(api, sender)
         for held in [each for each in self._held if each[0] == sender and self._random.random() < 0.25]:
             self._deliver(held)
-        if api == "EndTxn" and self.strikes(CUT_OFF, sender):
+        is_aimed = api == "EndTxn" and SCHEDULER.process in self._loses_commit_reply
+        if is_aimed or (api == "EndTxn" and self.strikes(CUT_OFF, sender)):
+            self._loses_commit_reply.discard(SCHEDULER.process)
             self._cut_off_until[SCHEDULER.process, sender] = SCHEDULER.now + self._random.choice([4.5, 4.5, 9])
         if SCHEDULER.now < self._cut_off_until.get((SCHEDULER.process, sender), 0):
             SCHEDULER.sleep(1)

@@ -131,9 +131,9 @@ class History:
         has_operation = number and not self.operator.is_busy and draw.random() < 0.55
         operation = draw.choice(self.workload.operations) if has_operation else None
         if self.faults.is_on and not self.operator.is_busy:
-            self.faults.ambush = ambushes.draw(
-                draw, operation, has_sink=self.ledger.chain[-1].deployed.stage.kind == DELIVERY
-            )
+            has_sink = self.ledger.chain[-1].deployed.stage.kind == DELIVERY
+            may_embed = any(driver.embedded for driver in self.supervisor.drivers)
+            self.faults.ambush = ambushes.draw(draw, operation, has_sink=has_sink, may_embed=may_embed)
         if operation:
             self.wait(draw.choice([0, 0.7]) * draw.random())
             self.operator.begin(operation)

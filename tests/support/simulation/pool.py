@@ -141,7 +141,7 @@ class PoolHistory(History):
             host.process.pause(3.5)
         else:
             for each in (each for each in self.hosts.values() if each.is_up):
-                each.service._act("drain", {"drained": each is host})
+                each.service.act("drain", {"drained": each is host})
         self.wait(3)
 
     def _disturb(self):

@@ -31,6 +31,7 @@ class Program:
     def __init__(self, settings, work):
         self.settings = settings
         self.servers = []
+        self.embedded = []
         self.queries = []
         self.error = None
         self.started_at = time.time()

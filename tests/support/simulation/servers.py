@@ -10,9 +10,11 @@ from pyarrow.flight import FlightUnavailableError
 from pipelines.driver.servers import local_servers
 from pipelines.engine import state_access
 from statestore.server import protocol, service, transport
-from statestore.server.client_pool import ClientPool
+from statestore.server.client_pool import IN_PROCESS, ClientPool
 from tests.support.simulation import flight
 from tests.support.simulation.scheduler import SCHEDULER
+
+_StoreServer = service.StoreServer
 
 
 class Server:
@@ -57,6 +59,16 @@ class Server:
         return self.returncode
 
 
+class Embedded:
+    """The store server inside a driver's process, as Flight's model and the audits see it."""
+
+    def __init__(self, service):
+        self.service, self.process, self.responses = service, SCHEDULER.process, []
+        self.process.on_exit.append(lambda: Server._disconnect(self))
+
+    tasks = Server.tasks
+
+
 def connect(sockets: Path):
     """Connect the processes that are started from now on. Their socket files go into the directory `sockets`."""
     listening = {}
@@ -71,6 +83,14 @@ def connect(sockets: Path):
             time.sleep(0.01)
         return server
 
+    def embed(config):
+        Path(config.address).touch()
+        server = listening[config.address] = Embedded(_StoreServer(config))
+        SCHEDULER.process.program.embedded.append(server)
+        return server.service
+
+    service.StoreServer = lambda config: (embed if config.is_embedded else _StoreServer)(config)
+    IN_PROCESS.clear()
     local_servers.start_server = start
     local_servers.os = SimpleNamespace(getpid=lambda: len(SCHEDULER.processes))
     local_servers.names.socket_folder = lambda: sockets

@@ -94,6 +94,9 @@ class Supervisor:
         disks.disturb(settings, faults)
         if faults.is_on and SCHEDULER.random.random() < 0.25:
             settings = settings.model_copy(update={"max_records_per_batch": 3})
+        if faults.is_on and SCHEDULER.random.random() < 0.2:
+            # Its protocol is that of the releases without tasks in the driver.
+            settings = settings.model_copy(update={"tasks_in_driver": False})
         mode = SCHEDULER.random.choice(_MODES) if faults.is_on else {}
         self.driver = Driver(self._history, settings, *self._definition, mode)
         self.programs.append(self.driver)

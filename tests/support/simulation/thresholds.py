@@ -6,12 +6,22 @@ from ops.drivers import driver_status, supervision
 from pipelines.admin import generation, rescale
 from pipelines.config import settings as settings_module
 from pipelines.config.settings import Settings
-from pipelines.driver import batch_log, query, shrink_batch
+from pipelines.driver import batch_log, query, shrink_batch, tasks
+from pipelines.driver.servers import embedded
 from statestore.config import RocksConfig
 from statestore.kafka import blocks, reader
 from statestore.recovery import executor, facts, full_replay, planner, rates
 from statestore.rocks import level0
-from statestore.server import commit_records, commit_time, file_cache, key_filter, snapshotter, state_load, task_store
+from statestore.server import (
+    commit_records,
+    commit_time,
+    file_cache,
+    key_filter,
+    snapshotter,
+    state_load,
+    task,
+    task_store,
+)
 from statestore.snapshots import collect
 from statestore.transactions import auto
 
@@ -50,6 +60,10 @@ _LIMITS = {
     (auto, "_CHUNK"): [2],
     (collect, "_DELETE_BATCH_KEYS"): [2],
     (query, "_UPKEEP_S"): [1, 4],
+    (embedded, "LIGHT_OFFSETS"): [2, 5],
+    (embedded, "_CHANGELOG_OFFSETS_MAX"): [10],
+    (tasks, "_JOINT_OFFSETS"): [3, 10_000],
+    (task, "_PRODUCER_IDLE_S"): [0, 1],
     (rescale, "_ENTRIES_PER_READ"): [2, 5],
     (rescale, "_PAGE_BYTES"): [100],
     (generation, "StateLoad"): [partial(state_load.StateLoad, transaction_bytes=200)],
@@ -60,6 +74,7 @@ _SCALED = {
     # A history must not depend on how full the real disk is.
     (file_cache, "_DISK_RESERVE_SHARE"): [0, 0, 0, 1],
     (commit_time, "_RECORDS_PER_S"): [4, 10, 100, 100],
+    (tasks, "_JOINT_LOAD"): [0.1, 1, 1],
     (shrink_batch, "_STATES_THAT_FIT"): [2],
     (shrink_batch, "_SHRINK_FACTOR"): [2, 3],
     (supervision, "BACKOFF_FIRST_S"): [0.1],
@@ -70,7 +85,7 @@ _SCALED = {
 _SETTINGS = {
     "tasks": [1, 2, 2, 2, 3],
     "store_servers": [1, 2],
-    "small_batch_records": [0, 0, 4, 1000],
+    "small_batch_records": [0, 0, 4, 1000, 1000],
     "max_records_per_batch": [4, 6, 1000],
     "batch_attempts": [2, 5, 5],
     "poisoned_records_max": [1, 100],

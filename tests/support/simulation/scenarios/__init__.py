@@ -8,6 +8,7 @@ from tests.support.simulation.scenarios import (
     copies,
     corrections,
     delivery,
+    in_driver,
     limits,
     old_logs,
     ownership,
@@ -39,6 +40,7 @@ ALL = [
         past,
         old_logs,
         restores,
+        in_driver,
     )
     for each in vars(module).values()
     for case in getattr(each, "cases", ())
