@@ -16,7 +16,7 @@ from ops.mailbox.tables import SNAPSHOT
 from pipelines.config import names
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_stages
-from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from statestore.config import SnapshotConfig
 from statestore.errors import InvalidConfig, Unavailable
 from statestore.kafka.admin import Admin
@@ -67,11 +67,15 @@ def take_all(registry: Registry, pipeline: str, on_progress: Progress) -> list[d
             hint=f"run `rollforward start {pipeline}` first; by default, stopping a pipeline also takes a snapshot",
         )
 
+    is_running = driver is not None and driver.state == RUNNING
+
     def of_server(server: dict[str, Any]) -> list[dict[str, Any]]:
         with StoreClient(server["socket"], pipeline=pipeline) as client:
             metrics = {task["task"]: task for task in client.act("figures")["tasks"]}
             taken = []
             for task in server["tasks"]:
+                if task not in metrics and is_running:
+                    raise Unavailable("the task is being moved or restored", task=task, hint="try again")
                 if metrics.get(task, {}).get("batch", -1) < 0:
                     continue
                 on_progress(task, "copying and uploading")

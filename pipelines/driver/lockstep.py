@@ -177,9 +177,12 @@ class Lockstep:
         return runs
 
     def _leave_driver(self) -> None:
-        for driver in self.stages:
-            if not driver.batch_runner.is_sink:
+        for driver in (each for each in self.stages if not each.batch_runner.is_sink):
+            try:
                 driver.tasks.leave_driver("the query has a backlog")
+            except Unavailable as error:
+                # The batch's attempts open any task that is closed.
+                driver.log.warning("could not move the tasks to store servers", error=str(error))
 
     def _plan(self, ranges: tuple[Range, ...], ends: Mapping[int, int], replay: Range | None = None) -> Planned:
         if self._triggers is None:

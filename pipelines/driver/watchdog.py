@@ -12,7 +12,7 @@ from __future__ import annotations
 import subprocess
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 
 import psutil
 import structlog
@@ -20,10 +20,13 @@ import structlog
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.host.out_of_memory import KernelKills, failure_text
 from statestore.errors import Unavailable
+from statestore.runtime.clock import Deadline
 
 log = structlog.get_logger()
 # The number of checks per response timeout.
 _CHECKS_PER_TIMEOUT = 4
+# A wait that ends this much too late shows that the driver could not run.
+_LATE_S = 1.0
 
 
 class Watchdog:
@@ -83,10 +86,7 @@ class Watchdog:
 
     def _kill_unresponsive_jvm(self, ping: Callable[[], None], jvm: subprocess.Popen[bytes]) -> None:
         asked = self._jvm_calls.submit(ping)
-        # In several waits, so that the time in which this process is itself suspended uses up only one.
-        if any(
-            wait([asked], timeout=self._answer_timeout_s / _CHECKS_PER_TIMEOUT).done for _ in range(_CHECKS_PER_TIMEOUT)
-        ):
+        if self._is_answered(asked):
             if (error := asked.exception()) is not None:
                 # A JVM that is gone is noticed by the queries.
                 log.debug("could not ping the JVM", error=str(error))
@@ -94,6 +94,16 @@ class Watchdog:
             log.error("killing the JVM because it stopped responding", pid=jvm.pid, seconds=self._answer_timeout_s)
             jvm.kill()
             self._ping = None
+
+    def _is_answered(self, asked: Future[None]) -> bool:
+        """Wait for `answer_timeout_s`, without the waits in which this process was itself suspended or blocked by the disk."""
+        wait_s, missed = self._answer_timeout_s / _CHECKS_PER_TIMEOUT, 0
+        while missed < _CHECKS_PER_TIMEOUT:
+            on_time = Deadline(wait_s + _LATE_S)
+            if wait([asked], timeout=wait_s).done:
+                return True
+            missed += not on_time.has_passed
+        return False
 
     def _kill_suspended_workers(self, jvm: subprocess.Popen[bytes]) -> None:
         try:

@@ -124,24 +124,15 @@ class HostedTasks:
         download.is_cancelled = True
         with self._lock(key):
             old = self._tasks.get(key)
-            if old is not None:
-                # Epochs are comparable only within one batches topic. They restart when a pipeline is dropped and
-                # redeployed.
-                if old.spec.store.changelog_topic_id == spec.store.changelog_topic_id:
-                    self._require_may_reopen(old, spec, epoch)
+            # Epochs are comparable only within one batches topic. They restart when a pipeline is dropped and
+            # redeployed.
+            if old is not None and old.spec.store.changelog_topic_id == spec.store.changelog_topic_id:
+                self._require_may_reopen(old, spec, epoch)
+            # After a failed joint commit, the same object is reopened. It may have the copy of a restore point.
+            is_same = old is not None and config.is_embedded and (old.spec, old.epoch) == (spec, epoch)
+            if old is not None and not is_same:
                 self._tasks.pop(key).close()
-            task = Task(
-                spec,
-                epoch,
-                config.kafka,
-                config.rocks,
-                transactions=config.transactions,
-                snapshots=self._snapshots,
-                reader=self._reader,
-                uncommitted=config.uncommitted,
-                clock=self._clock,
-                driver_socket=config.address if config.is_embedded else "",
-            )
+            task = self._tasks.get(key) or self._new_task(spec, epoch)
             meter = self._restoring[key] = RecoveryMeter(spec, self._meters, config.core_share)
             meter.head_start_s = download.seconds
             try:
@@ -151,6 +142,21 @@ class HostedTasks:
             finally:
                 del self._restoring[key]
             return replace(opened, seconds=download.seconds + opened.seconds).to_json()
+
+    def _new_task(self, spec: TaskSpec, epoch: int) -> Task:
+        config = self._config
+        return Task(
+            spec,
+            epoch,
+            config.kafka,
+            config.rocks,
+            transactions=config.transactions,
+            snapshots=self._snapshots,
+            reader=self._reader,
+            uncommitted=config.uncommitted,
+            clock=self._clock,
+            driver_socket=config.address if config.is_embedded else "",
+        )
 
     def _end_following(self, key: _Key) -> None:
         """Take the store from a standby that is being promoted.

@@ -149,11 +149,12 @@ class Snapshotter:
     @contextmanager
     def pausing(self, tasks: Sequence[Task]) -> Iterator[bool]:
         """Begin no snapshot of these tasks during the block. Yields False if one is in progress or a copy is held."""
-        with ExitStack() as locks:
+        with ExitStack() as held:
             is_idle = not any(map(self._held.has_copy, tasks))
-            for latest in filter(None, map(self._latest.get, tasks)):
-                if is_idle := is_idle and latest.busy.acquire(blocking=False):
-                    locks.callback(latest.busy.release)
+            # A first look-up ends by removing the copies that it finds beside the store.
+            for lock in (self._lookup_lock, *(latest.busy for latest in filter(None, map(self._latest.get, tasks)))):
+                if is_idle := is_idle and lock.acquire(blocking=False):
+                    held.callback(lock.release)
             yield is_idle
 
     def upload_held(self, task: Task) -> None:

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.spark.background import run_in_background
 from statestore.kafka.admin import Admin
+from statestore.local.directories import corruption_marker
 from statestore.runtime.open_files import raise_open_files_limit
 from statestore.runtime.timeouts import call_with_timeout
 from statestore.server import protocol
@@ -33,7 +34,7 @@ def opens_quickly(deployed: DeployedStage, states: Path, admin: Admin) -> bool:
     if not deployed.has_changelog:
         return True
     folders = [spec.folder for spec in deployed.task_specs(states)]
-    if all(folder.exists() for folder in folders):
+    if all(folder.exists() and not corruption_marker(folder).exists() for folder in folders):
         return sum(map(_size, folders)) <= _STORE_BYTES_MAX
     ends = admin.ends(deployed.changelog_topic, partitions=len(folders))
     return sum(ends.values()) <= _CHANGELOG_OFFSETS_MAX

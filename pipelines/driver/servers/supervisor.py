@@ -98,6 +98,8 @@ class StoreServers:
         self.recoveries = RecoveryReports()
         self._embedded: EmbeddedServer | None = None
         self._needs_processes = False
+        # The stages whose move has had to wait.
+        self._put_off: set[str] = set()
         self._on_opened = on_opened
         config = {
             "kafka": asdict(kafka),
@@ -332,6 +334,9 @@ class StoreServers:
             reach("leave.servers-started")
             tasks = self._assignments.all(query)
             if not self._embedded.close_tasks([task.spec.name for task in tasks]):
+                if query not in self._put_off:
+                    self._put_off.add(query)
+                    log.info("tasks stay in the driver until their snapshots are uploaded", query=query, cause=cause)
                 return
             for task in tasks:
                 self._assignments.put(replace(task, server=self._local_number(task.spec), opened_on=None))

@@ -56,6 +56,24 @@ def zombie_in_a_joint_commit(case, world):
 
 
 @scenario()
+def restore_point_outlasts_a_failed_joint_commit(world):
+    _deploy(world)
+    driver = world.start({}, **_LIGHT)
+    while not driver.queries or not driver.queries[0].last_runs:
+        time.sleep(0.1)
+    driver.queries[0].await_available()
+    servers, names = driver.queries[0].stages[0].services.servers, {"q-0", "q-1"}
+    held = {task.spec.name: task.committed_batch for task in driver.embedded[0].tasks}
+    servers.hold_copies(names)
+    world.at("joint.joined", world.faults.fates.update, {"Produce": [REJECTED] * 1000})
+    world.at("joint.in-doubt", world.faults.fates.clear)
+    world.send()
+    driver.queries[0].await_available()
+    servers.upload_copies(names)
+    assert all(task.repository.has_regular(held[task.spec.name], None) for task in driver.embedded[0].tasks)
+
+
+@scenario()
 def old_server_wakes_after_joint_commits(world):
     _deploy(world)
     world.at("commit.position-sent", lambda: [each.pause(20) for each in SCHEDULER.process.program.processes])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import signal
 import subprocess
 import sys
@@ -83,3 +84,25 @@ def test_the_time_in_which_the_driver_is_suspended_is_not_held_against_the_jvm()
         time.sleep(2.5)
         driver.send_signal(signal.SIGCONT)
         assert driver.communicate("\n", timeout=60)[0].splitlines()[-1] == "None"
+
+
+def test_a_series_of_calls_that_block_the_driver_is_not_held_against_the_jvm() -> None:
+    jvm, answered = SilentJvm(), threading.Event()
+
+    def ping() -> None:
+        """Each call keeps the interpreter lock, as one to RocksDB does on a slow disk."""
+        for _ in range(0 if answered.is_set() else 6):
+            ctypes.PyDLL(None).usleep(1_200_000)
+            time.sleep(0.01)
+        answered.set()
+
+    watch = Watchdog(Servers(), answer_timeout_s=SILENCE_S)  # type: ignore[arg-type]
+    try:
+        watch.watch_jvm(jvm.proc, ping)
+        watch.start()
+        assert answered.wait(60)
+        assert jvm.proc.poll() is None
+    finally:
+        watch.close()
+        jvm.proc.kill()
+        jvm.proc.wait()
