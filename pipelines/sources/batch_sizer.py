@@ -19,8 +19,8 @@ only nulls. If such a batch could exceed the limit at the broker's maximum recor
 The state that a record touches is unknown until it is read: 20 bytes may update a 1 MB list. So if state entries have
 no fixed size, the first batch has the minimum size, and its duration shows how many more records fit.
 
-The limit changes by at most a factor of two per batch. Spark's first batch is ignored, because it is mostly
-compilation.
+The limit changes by at most a factor of two per batch, or grows by four while a backlog's batches are mostly fixed time.
+Spark's first batch is ignored, because it is mostly compilation.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ from pipelines.plan.stage import Stage
 _FIRST_RECORDS = 50_000
 _MIN_RECORDS = 1_000
 _FACTOR = 2.0
+# For batches that are mostly fixed time, as when each fetches from many distant partitions.
+_CATCH_UP_FACTOR = 4.0
 # A batch counts as full at this share of its limit. Some offsets, such as transaction markers, are not records.
 FULL = 0.8
 _HISTORY = 6
@@ -149,9 +151,10 @@ class BatchSizer:
             self._warm = True
         elif full:
             self._seen.append((float(offsets), seconds))
-            slowest, fastest = self._records / _FACTOR, self._records * _FACTOR
             goal_s = max(self.limits.seconds, self._catch_up_target_s(left * seconds / offsets))
-            wanted = min(max(self._wanted(offsets, seconds, goal_s, left), slowest), fastest)
+            wanted = max(self._wanted(offsets, seconds, goal_s, left), self._records / _FACTOR)
+            is_mostly_fixed = goal_s > self.limits.seconds and (self._fixed_s or 0.0) > seconds / 2
+            wanted = min(wanted, self._records * (_CATCH_UP_FACTOR if is_mostly_fixed else _FACTOR))
             self._records = min(max(wanted, self._min_records), float(self.limits.records))
 
     def _catch_up_target_s(self, backlog_s: float) -> float:

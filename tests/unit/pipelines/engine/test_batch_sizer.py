@@ -284,3 +284,13 @@ def test_a_driver_keeps_a_limit_that_was_set_to_its_default(monkeypatch):
         monkeypatch.setenv(name, value)
     limits = batch_limits(counting_stage(64), Settings(), 64)
     assert (4_000_000, 2**30) == (limits.records, limits.bytes)
+
+
+@pytest.mark.parametrize(("fixed_s", "growth"), [(0.01, 2), (2.0, 4)])
+def test_a_backlogs_batches_grow_faster_while_their_time_is_mostly_fixed(fixed_s: float, growth: int) -> None:
+    sizer, sizes = BatchSizer(BatchLimits(10**9, 10**12, 1.0, 10.0)), []
+    for _ in range(3):
+        sizes.append(taken := sizer.offsets)
+        seconds = fixed_s + taken / 500_000
+        sizer.record_batch(offsets=taken, values=taken, read_bytes=taken, seconds=seconds, left=10**9, by_spark=False)
+    assert sizes[2] == growth * sizes[1]
