@@ -654,12 +654,12 @@ def take_over(
     if any(query.needs_spark for query in queries):
         stages[0].services.spark.ask()
     # Own: fence the earlier drivers, and read what they have planned and finished.
-    for driver in stages:
+    for first, driver in ((query.stages[0], driver) for query in queries for driver in query.stages):
         reach("driver.before-own")
         if driver is not stages[0]:
             # A process that was suspended must not take a stage from a newer driver: each would fence the other.
             stages[0].batch_log.require_newest()
-        driver.own()
+        driver.own(first)
     # Open: fence the tasks' earlier producers, and recover their stores.
     if open_tasks(stages):
         # Resume: finish the batch that is planned but not done.

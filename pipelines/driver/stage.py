@@ -16,7 +16,7 @@ import structlog
 from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.driver.batch_runner import BatchJob, BatchRunner
 from pipelines.driver.prefetch import Prefetcher
-from pipelines.driver.servers.embedded import opens_quickly
+from pipelines.driver.servers import embedded
 from pipelines.driver.services import Services
 from pipelines.driver.tasks import StageTasks, TaskMetrics
 from pipelines.driver.witnesses import FunctionWitnesses
@@ -97,6 +97,7 @@ class StageDriver:
         self.began_at: dict[int, int] = {}
         # After a rewind, the source offsets at which the next triggers end. The trigger planner removes those it passes.
         self.undone_ends: list[dict[int, int]] = []
+        self._began_behind = False
         self.services = services
         self._settings = services.settings
         kafka = self._settings.kafka_config()
@@ -156,8 +157,11 @@ class StageDriver:
         """
         return self.services.with_defaults(self.stage).on_error == "dead-letter" or planned.is_replay
 
-    def own(self) -> None:
-        """Take ownership of the stage by fencing earlier drivers, and assign its tasks to the store servers."""
+    def own(self, first: StageDriver | None = None) -> None:
+        """Take ownership of the stage by fencing earlier drivers, and assign its tasks to the store servers.
+
+        `first` is the query's first stage, whose backlog concerns all.
+        """
         self.sources.refresh_metadata()
         self.batch_runner.refresh_size_limits(self.admin)
         with self._reader.reusing_consumers():
@@ -172,12 +176,21 @@ class StageDriver:
             self.sources.tombstones.resume(past.planned, self.done)
             self.undone_ends = self._usable(self.batch_log.undone_ends(past.planned))
         self.log.info("took ownership of the query", newest_batch=self.batch, done=self.done.batch)
-        states = self._settings.states
+        specs = self.deployed.task_specs(self._settings.states)
+        self.services.servers.assign(specs, epoch, embedded=self._begins_in_driver(first))
+
+    def _begins_in_driver(self, first: StageDriver | None) -> bool:
         # A batch that is not done may have crashed or hung its driver.
-        is_light = (
-            self._may_embed and self.batch <= self.done.batch and opens_quickly(self.deployed, states, self.admin)
+        if not self._may_embed or self.batch > self.done.batch:
+            return False
+        if self.batch_runner.is_sink:
+            return True
+        if not self.stage.upstream:
+            positions = self.offset_tracker.ends or self.sources.begins() | self.sources.starts
+            self._began_behind = sum(self.sources.lags(positions).values()) > embedded.LIGHT_OFFSETS
+        return not (first or self)._began_behind and embedded.opens_quickly(
+            self.deployed, self._settings.states, self.admin
         )
-        self.services.servers.assign(self.deployed.task_specs(states), epoch, embedded=is_light)
 
     def track_partitions(self) -> None:
         """Initialize the read position of every input partition, including new ones."""

@@ -43,6 +43,11 @@ class Clicks(PipelineUnderTest):
         assert self._producer.flush(30) == 0
         self.sent.update(PAGES * times)
 
+    def send_backlog(self):
+        self.process.send_signal(signal.SIGSTOP)
+        self.send(3_000)
+        self.process.send_signal(signal.SIGCONT)
+
     def results(self):
         topic = self.stage.stage.output.topic
         partitions = range(Admin(self.kafka).describe([topic])[topic].partitions)
@@ -123,9 +128,7 @@ def test_a_kill_at_a_step_of_a_joint_commit_changes_nothing(clicks, point):
 
 
 def test_a_backlog_moves_the_tasks_to_servers_and_a_second_driver_takes_them_back(clicks):
-    assert clicks.stop() == 0
-    clicks.send(3_000)
-    clicks.start()
+    clicks.send_backlog()
     clicks.require_exact()
     clicks.await_tasks(in_driver=False)
     assert (1, 0) == (clicks.logged("moving tasks from the driver"), clicks.logged("batch attempt failed"))
@@ -143,10 +146,9 @@ def test_a_backlog_moves_the_tasks_to_servers_and_a_second_driver_takes_them_bac
 @pytest.mark.full
 @pytest.mark.parametrize("point", LEAVE_POINTS)
 def test_a_kill_while_the_tasks_move_changes_nothing(clicks, point):
-    assert clicks.stop() == 0
-    clicks.send(3_000)
     arm(clicks.points, point)
-    assert clicks.start().wait(120) == -signal.SIGKILL
+    clicks.send_backlog()
+    assert clicks.process.wait(120) == -signal.SIGKILL
     clicks.require_exact()
 
 

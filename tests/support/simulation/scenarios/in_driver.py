@@ -92,9 +92,17 @@ def old_server_wakes_after_joint_commits(world):
 @scenario(*LEAVE_POINTS)
 def kill_during_the_move(point, world):
     _deploy(world, stages=2)
-    embedded.LIGHT_OFFSETS = 1
+    world.at("own.before-init", setattr, embedded, "LIGHT_OFFSETS", 1)
     world.crash(point, **_LIGHT)
     world.catch_up(**_LIGHT)
+
+
+@scenario()
+def backlog_begins_on_servers(world):
+    _deploy(world, stages=2)
+    embedded.LIGHT_OFFSETS = 1
+    world.catch_up(**_LIGHT)
+    assert world.driver.servers and not world.driver.embedded
 
 
 @scenario("driver.job-done", "commit.committed")
