@@ -12,6 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from sqlalchemy import make_url
+
+from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.spark.background import run_in_background
 from statestore.kafka.admin import Admin
@@ -27,6 +30,20 @@ LIGHT_OFFSETS = 100_000
 # Larger stores take long to open in one process, and their reads wait for the disk. A longer changelog needs a restore.
 _STORE_BYTES_MAX = 256 * 1024**2
 _CHANGELOG_OFFSETS_MAX = 200_000
+
+
+def may_block_database(settings: Settings) -> bool:
+    """Whether the database is a SQLite file on another disk than the stores.
+
+    A driver that is blocked by its stores' disk could hold that file's write lock, and so stop every heartbeat.
+    """
+    url = make_url(settings.metastore)
+    return url.get_backend_name() == "sqlite" and _device(Path(url.database or "")) != _device(settings.states)
+
+
+def _device(path: Path) -> int:
+    path = path.absolute()
+    return next(each for each in (path, *path.parents) if each.exists()).stat().st_dev
 
 
 def opens_quickly(deployed: DeployedStage, states: Path, admin: Admin) -> bool:

@@ -27,7 +27,7 @@ import structlog
 from pipelines.config.settings import Settings
 from pipelines.driver.servers import placement
 from pipelines.driver.servers.assignments import Assignment, Assignments
-from pipelines.driver.servers.embedded import EmbeddedServer
+from pipelines.driver.servers.embedded import EmbeddedServer, may_block_database
 from pipelines.driver.servers.handle import Answer, RemoteServer, Server, in_parallel
 from pipelines.driver.servers.local_servers import LocalServers
 from pipelines.driver.servers.pool import ServerPool
@@ -158,7 +158,9 @@ class StoreServers:
             silent_s=settings.store_server_timeout_s,
             rejoin_s=settings.store_server_rejoin_s,
             standby_replicas=settings.standby_replicas,
-            may_embed=settings.tasks_in_driver and settings.small_batch_records > 0,
+            may_embed=settings.tasks_in_driver
+            and settings.small_batch_records > 0
+            and not may_block_database(settings),
             **callbacks,
         )
 

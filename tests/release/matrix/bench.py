@@ -112,6 +112,8 @@ class Bench:
                 **self.more_settings,
                 tasks=2,
                 tasks_in_driver=self.in_driver,
+                # Tasks stay in the driver only if SQLite is on the stores' disk.
+                metastore_url=f"sqlite:///{self.disk.path / 'metastore.db'}" if self.in_driver else "",
                 request_timeout_s=TRANSACTION_S,
                 answer_timeout_s=ANSWER_S,
                 # With several failures allowed Spark runs a failed task again; with one it never would.
