@@ -85,6 +85,7 @@ class StageTasks:
             tasks = self.running(f"the commit of batch {planned.batch} failed: {error}")
             if any(task["batch"] < planned.batch for task in tasks if task["task"] in attempts):
                 raise
+        reach("driver.some-committed")
         reach("driver.all-committed")
 
     def commit(self, planned: Planned, staged: StagedBatch, *, in_turn: bool = False) -> None:

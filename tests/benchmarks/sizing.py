@@ -181,7 +181,7 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="rollforward-bench-") as folder, _broker(Path(folder)) as kafka:
         for tasks in options.tasks:
-            settings = settings_for(Path(folder, str(tasks)), kafka, tasks=tasks, **_IN_DRIVER)
+            settings = settings_for(Path(folder, str(tasks)), kafka, tasks=tasks, tasks_in_driver=False, **_IN_DRIVER)
             warm_up(settings)
             figures: dict[str, object] = {"tasks": tasks}
             with ExitStack() as cleanup:

@@ -174,10 +174,14 @@ class StoreServers:
         return len(self._servers) - 1
 
     @property
+    def _uses_processes(self) -> bool:
+        return self._needs_processes or not self.may_embed
+
+    @property
     def _in_use(self) -> dict[int, Server | None]:
         """The servers that should be running, by number."""
         *others, embedded = self._servers
-        in_use = dict(enumerate(others)) if self._needs_processes or not self.may_embed else {}
+        in_use = dict(enumerate(others)) if self._uses_processes else {}
         return in_use | {len(others): embedded} if self._assigned_to(len(others)) else in_use
 
     # Keeping tasks open.
@@ -264,7 +268,7 @@ class StoreServers:
     def _open_tasks(self, cause: str, only: str | None) -> None:
         if self._closing:
             raise Unavailable("store servers are shutting down", pipeline=self.pipeline)
-        if self._needs_processes:
+        if self._uses_processes:
             self._local.refresh()
         if self._embedded is None and self._assigned_to(self._embedded_number):
             self._embedded = self._local.embed()

@@ -27,6 +27,7 @@ from tests.benchmarks.rounds import Figures, tell
 from tests.benchmarks.scenarios.base import Options, Tail, await_, await_committed, require_totals
 from tests.benchmarks.systems import System
 from tests.benchmarks.systems.rollforward import Rollforward
+from tests.support.present import present
 
 KILLS = 3
 MARKS = 64
@@ -136,10 +137,10 @@ def measure(system: System, options: Options) -> Figures:
             if isinstance(system, Rollforward):
                 opened = system.pipeline.registry.recoveries(system.run, since=began_at)
                 figures["driver_recovery_s"] = max(recovery.plan["seconds"] for recovery in opened)
-                pipeline = system.pipeline
-                figures["server_first_s"] = kills.gap(
-                    lambda: os.kill(pipeline.server_pids()[0], signal.SIGKILL)
-                ).first_s
+                server = system.pipeline.server_pids()[0]
+                # A small state may be in the driver.
+                if server != present(system.pipeline.registry.driver(system.run)).pid:
+                    figures["server_first_s"] = kills.gap(lambda: os.kill(server, signal.SIGKILL)).first_s
         sent = [paced.sent(), *kills.sent]
     finally:
         paced.kill()

@@ -119,6 +119,7 @@ def test_results_are_exact_when_forked_processes_and_their_fork_servers_are_kill
     def servers():
         return [server["pid"] for server in agent.registry.driver(agent.pipeline).servers]
 
+    agent.settings = agent.settings.model_copy(update={"tasks_in_driver": False})
     agent.start("--stop-drivers")
     first = agent.processes_input()
     preloaded = fork_server_of(agent.process.pid)

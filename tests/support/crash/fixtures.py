@@ -20,6 +20,8 @@ SMALL_BATCHES = {"max_records_per_batch": 60}
 SPARKS = {"small_batch_records": 0}
 # For tests in which Spark plays no part: the driver computes the batches. Each Spark start costs 10 s of CPU.
 DRIVERS = {"small_batch_records": 30_000}
+# `test_tasks_in_driver.py` has the crashes without store servers.
+ON_SERVERS = {"tasks_in_driver": False}
 Start = Callable[..., PipelineUnderTest]
 
 
@@ -42,7 +44,10 @@ def deploy(settings: Settings, feed: Feed, points: Path) -> Iterator[Start]:
             # explicitly.
             environment |= {"ROLLFORWARD_CANARY": canary, "PYTHONPATH": f"{CANARIES}{os.pathsep}{CANARIES.parents[2]}"}
         pipeline = PipelineUnderTest(
-            settings.model_copy(update={**SPARKS, **changed}), feed.topic, SQL.format(topic=feed.topic), environment
+            settings.model_copy(update={**SPARKS, **ON_SERVERS, **changed}),
+            feed.topic,
+            SQL.format(topic=feed.topic),
+            environment,
         )
         deployed.append(pipeline)
         return pipeline
