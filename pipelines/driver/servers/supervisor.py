@@ -270,8 +270,7 @@ class StoreServers:
             raise Unavailable("store servers are shutting down", pipeline=self.pipeline)
         if self._uses_processes:
             self._local.refresh()
-        if self._embedded is None and self._assigned_to(self._embedded_number):
-            self._embedded = self._local.embed()
+        self._refresh_embedded()
         if self._pool.addresses:
             self._place()
         running = {(task["task"], task["epoch"]) for task in self.task_metrics(only) if task["state"] == "running"}
@@ -280,6 +279,14 @@ class StoreServers:
         for error in [future.exception() for future in opening]:
             if error is not None:
                 raise error
+
+    def _refresh_embedded(self) -> None:
+        """Start the embedded server if it has tasks, and stop it if it has none."""
+        if self._assigned_to(self._embedded_number):
+            self._embedded = self._embedded or self._local.embed()
+        elif (unused := self._embedded) is not None:
+            self._embedded = None
+            unused.close(_CLOSE_S)
 
     def _place(self) -> None:
         """Choose a server of the pool for every task that has none, or whose server is lost."""
@@ -384,7 +391,7 @@ class StoreServers:
 
         The latter lasts if a query has replaced the server, because it reopens only its own tasks.
         """
-        if self._embedded is not None and self._embedded.has_lost_tasks():
+        if (embedded := self._embedded) is not None and embedded.has_lost_tasks():
             return True
         tasks = self._assignments.all()
         return self._local.has_dead() or any(task.opened_on is not None and not self._is_open(task) for task in tasks)
