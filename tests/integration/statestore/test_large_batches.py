@@ -66,7 +66,7 @@ def test_ten_times_the_budget_commits_in_bounded_memory(world, monkeypatch):
         queued.append(len(producer._producer))
 
     monkeypatch.setattr(TransactionalProducer, "produce_many", watched)
-    for module in ("task", "task_store", "spool", "commit_records"):
+    for module in ("task", "transaction", "task_store", "spool", "commit_records"):
         monkeypatch.setattr(f"statestore.server.{module}.reach", lambda _: arrow.append(pa.total_allocated_bytes()))
     tracemalloc.start()
     try:

@@ -17,6 +17,7 @@ from statestore.config import RocksConfig, ServerConfig
 from statestore.layouts.window import pack, unpack
 from statestore.log.batch_log import StreamProgress
 from statestore.server import task as module
+from statestore.server import transaction
 from statestore.server.client import StoreClient
 from statestore.server.read_hashes import CommittedHashes
 from statestore.server.service import StoreServer
@@ -83,6 +84,7 @@ def held_at(point: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Event]:
 
     with monkeypatch.context() as patch:
         patch.setattr(module, "reach", reach)
+        patch.setattr(transaction, "reach", reach)
         try:
             yield there
         finally:

@@ -354,6 +354,12 @@ class ScriptBench(Bench):
 
     queries = script.QUERIES
 
+    def _workload(self, bootstrap: str, seed: int) -> Any:
+        load = Workload(bootstrap, NAME, seed)
+        # A script's malformed JSON needs Spark, which would move the tasks out of the driver.
+        load.sends_bad = not self.in_driver
+        return load
+
     def _deploy(self) -> None:
         script.deploy(NAME, self.settings, self.registry, self.home / "held", is_light=self.in_driver)
 

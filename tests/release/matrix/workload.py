@@ -88,6 +88,7 @@ class Workload:
         self.balances: dict[int, list[int]] = defaultdict(lambda: [0, 0])
         self._booked: list[Leg] = []
         self.bad: list[bytes] = []
+        self.sends_bad = True
         self.error: BaseException | None = None
         self._sent = 0
         self._pause_s = 1.0 / per_second
@@ -140,7 +141,7 @@ class Workload:
     def send_event(self, *, counts: bool = True) -> None:
         """Send one record. With `counts` false it is left out of the model."""
         self._sent += 1
-        if counts and self._sent % 101 == 0:
+        if counts and self.sends_bad and self._sent % 101 == 0:
             value = self._random.choice(_BAD)
             self.bad.append(value)
         else:
