@@ -7,9 +7,8 @@ that share itself from the others' claims (`driver/cpu_claims.py`), so the budge
 CPU time is known only for the driver's whole process tree. What that uses between metered batches, as for an exempt query
 or a backlog, is taken to go on during them, and is not charged.
 
-An agent, a local broker and the pipelines' idle work, such as polls and heartbeats, can need more than the batches. So the
+Waiting pipelines, an agent and a local broker are not metered, and together they can need more than the batches. So the
 default budget shrinks when the machine has almost no idle time. All drivers read the same figures, and so slow down alike.
-No pause saves idle work, so the batches keep at least a third of what they and the idle work use together.
 
 A pause changes only when a batch starts, so no result depends on the claims being right.
 """
@@ -47,8 +46,6 @@ _COST_GROWTH_MAX = 1.5
 _UNCONTENDED_S = 1.0
 # Fractions of the budget: the idle time that batches leave, and what they get however busy the machine is.
 _IDLE_RESERVE, _BUDGET_MIN = 0.2, 1 / 3
-# A driver that uses more cores outside of its light batches is not idle.
-_IDLE_WORK_MAX = 0.05
 # From about this size on, the records cost more than the batch itself, and a pause would save little.
 BACKLOG_OFFSETS = 10_000
 # A claim is the mean over this many renewals, which span the longest pause. Otherwise a pipeline that pauses would look
@@ -93,10 +90,9 @@ class MeteredBatch:
 
 
 class _Totals(NamedTuple):
-    """The CPU time of the pipeline's light batches and of all its work, and the machine's idle time, up to a renewal."""
+    """The CPU time of the pipeline's light batches, and the machine's idle time, up to a renewal."""
 
     at: float
-    used_s: float
     charged_s: float
     idle_s: float
 
@@ -120,8 +116,6 @@ class CpuBudget:
         self._cores = self._available_cores = cores
         self._claims = claims
         self._cpu_s = cpu_s or CpuTime().seconds
-        # Idle work is mostly the driver's own, and this is cheaper to read.
-        self._own_cpu_s = cpu_s or time.process_time
         self._idle_s = idle_s
         self._clock = clock
         # Not the global generator, which a script may have seeded.
@@ -192,7 +186,7 @@ class CpuBudget:
 
     def renew(self) -> None:
         """Publish what the pipeline has used lately, and read what the others have."""
-        now = _Totals(self._clock(), self._own_cpu_s(), self._charged_s, self._idle_s() if self._idle_s else 0.0)
+        now = _Totals(self._clock(), self._charged_s, self._idle_s() if self._idle_s else 0.0)
         self._history.append(now)
         before = self._history[0]
         seconds = max(now.at - before.at, RENEWAL_S)
@@ -201,10 +195,7 @@ class CpuBudget:
         self._others = self._claims.others()
         if self._idle_s and now is not before:
             spare = (now.idle_s - before.idle_s) / seconds - _IDLE_RESERVE * self._cores
-            # Idle work is about the same for every pipeline.
-            idle_work = min((now.used_s - before.used_s) / seconds - own, _IDLE_WORK_MAX) * (1 + len(self._others))
-            lowest = _BUDGET_MIN * max(self._cores, idle_work / (1 - _BUDGET_MIN))
-            self._available_cores = min(max(own + sum(self._others) + spare, lowest), self._cores)
+            self._available_cores = min(max(own + sum(self._others) + spare, _BUDGET_MIN * self._cores), self._cores)
 
     @contextmanager
     def metered(self, query: str) -> Iterator[MeteredBatch]:

@@ -90,23 +90,6 @@ def test_the_longest_pause_grows_with_the_number_of_busy_pipelines(tmp_path, bus
     assert (expected_s, expected_s / 10) == (pipeline.pause_s(), pipeline.budget.poll_s)
 
 
-@pytest.mark.parametrize(("idle_cores", "budget"), [(0, 1 / 3), (0.04, 0.6), (0.5, 0.75)])
-def test_a_full_machine_leaves_the_batches_half_as_much_as_the_idle_work_takes(tmp_path, idle_cores, budget):
-    clock = SimpleNamespace(now=0.0, cpu_s=0.0)
-    for number in range(29):
-        CpuClaims(tmp_path, f"other{number}").renew(0.01)
-    full = CpuBudget(
-        1.0, CpuClaims(tmp_path, "p"), cpu_s=lambda: clock.cpu_s, idle_s=lambda: 0, clock=lambda: clock.now
-    )
-    full.renew()
-    clock.now, clock.cpu_s = 10, 10 * idle_cores
-    full.renew()
-    with full.metered("q") as batch:
-        clock.cpu_s += 0.01
-        batch.is_light = True
-    assert 0.01 / share_of(budget, [0.01] * 29) == pytest.approx(full.pause_s(["q"], waiting=1, batch_limit=100))
-
-
 def test_the_idle_time_is_that_of_the_cores_that_the_process_may_use(monkeypatch):
     def of_first_core():
         times = psutil.cpu_times(percpu=True)[0]
