@@ -87,6 +87,11 @@ class BackfillResult:
     @property
     def warning(self) -> str:
         """Says what is left out, or removed from a sink without replacement; empty if nothing is."""
+        if expired := self.counts.get("expired"):
+            return (
+                f"The backfill of {self.query} cannot check or correct {expired:,} result{'' if expired == 1 else 's'} "
+                "in windows older than the query's RETENTION, so it clears no late rows."
+            )
         if left_out := " and ".join(self.left_out.values()):
             return f"The backfill of {self.query} {'would leave' if self.dry_run else 'left'} out {left_out}."
         if not (rows := self.counts.get("unreplaced")):

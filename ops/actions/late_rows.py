@@ -15,7 +15,7 @@ from pipelines.metastore.registry import PipelineDefinition
 from pipelines.operators.dead_letters import LATE, late_times
 from pipelines.plan.backfills import NONE, BackfillOptions, BackfillPlan
 from pipelines.plan.flow import SESSION
-from pipelines.plan.periods import DAY_MS
+from pipelines.plan.periods import DAY_MS, HOUR_MS
 from pipelines.plan.query import Window
 from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage
@@ -24,6 +24,7 @@ from pipelines.reads.dead_letters import Letter
 # A backfill's range is given as dates from 1970 to 9999.
 _TIME_MS_MAX = 253_402_000_000_000
 _WIDEN = "A join or a later window can give a late row's result another time. Widen the range by their lengths."
+_RETENTION = "The query keeps a window for {hours:g} h (RETENTION), and a backfill cannot correct an older one."
 
 
 @dataclass(frozen=True)
@@ -83,7 +84,9 @@ def backfilled_letters(row: PipelineDefinition, applied: Sequence[RecomputeRow])
 
 
 def _corrects(backfill: RecomputeRow, plan: BackfillPlan) -> bool:
-    """Whether a backfill is of the kind that `late_backfills` offers for this query."""
+    """Whether a backfill is of the kind that `late_backfills` offers for this query, and has corrected all of its range."""
+    if backfill.counts.get("expired"):
+        return False
     options = BackfillOptions(**backfill.options)
     is_copy = plan.is_schedulable and options.destination != plan.destination
     return backfill.query == plan.name and not is_copy and options.time_column in ("", plan.time_column)
@@ -99,6 +102,8 @@ def _backfill(
     # A join of streams has a store for each side.
     if len(stateful) > 1 or any(store.name.endswith("left") for stage in stateful for store in stage.stores):
         notes.append(_WIDEN)
+    if plan.reads.retention_ms is not None:
+        notes.append(_RETENTION.format(hours=round(plan.reads.retention_ms / HOUR_MS, 2)))
     command = ["rollforward", "backfill", pipeline, "--query", plan.name]
     options = ["--current-tables"] if plan.needs_current_tables else []
     options += [] if plan.is_schedulable else ["--into", "DESTINATION"]

@@ -95,7 +95,7 @@ class BackfillSchedule:
                 "aggregations. Name each query that it should backfill."
             )
         return missed + [
-            f"{plan.name} keeps its windows for {kept_ms / HOUR_MS:g} h, which is less than the "
+            f"{plan.name} keeps its windows for {round(kept_ms / HOUR_MS, 2):g} h, which is less than the "
             f"look-back of {self.lookback}. Older windows cannot be corrected; RETENTION in the WINDOW clause sets this."
             for plan in plans
             if (kept_ms := plan.reads.retention_ms) is not None and kept_ms < self.lookback_hours * HOUR_MS

@@ -81,6 +81,7 @@ def test_status_has_the_watermarks_and_dead_letters_offers_backfills_for_the_lat
         "pairs": [f"{each} --into DESTINATION" for each in own],
     } == ranges
     assert ["pairs"] == [each["query"] for each in found["backfills"] if "Widen" in each["note"]]
+    assert ["hops"] == [each["query"] for each in found["backfills"] if "a window for 3 h" in each["note"]]
     text = desk.cli("dead-letters", "@", "--late", "--query", "visits")
     assert "2026-01-03 12:30:00" in text and "hops" not in text
     assert f"rollforward backfill {desk.name} --query visits --from {own[0]}" in text
@@ -99,11 +100,11 @@ def test_a_backfill_clears_only_the_late_rows_that_it_covers(desk, monkeypatch):
     rows = Recomputes(desk.registry.engine)
     requests = BackfillRequests(rows, desk.name, "hops", lambda: True, kafka=desk.settings.kafka_config())
 
-    def backfill(first_hour, end_hour, dry_run=False, **options):
+    def backfill(first_hour, end_hour, dry_run=False, expired=0, **options):
         span = {"from_ms": T0 + first_hour * HOUR_MS, "to_ms": T0 + end_hour * HOUR_MS}
         request = rows.ask(desk.name, "hops", **span, dry_run=dry_run, options=options)
         requests.release(requests.next())
-        rows.slice_done(request, **span, batch=1, counts={})
+        rows.slice_done(request, **span, batch=1, counts={"expired": expired})
 
     def waiting():
         [status] = json.loads(desk.cli("status", "--json"))["pipelines"]
@@ -120,6 +121,7 @@ def test_a_backfill_clears_only_the_late_rows_that_it_covers(desk, monkeypatch):
     late = waiting()
     backfill(9, 13, dry_run=True)
     backfill(9, 13, destination="copy")
+    backfill(9, 13, expired=2)
     backfill(10, 13)
     assert late == waiting() > 0
     backfill(9, 10)
