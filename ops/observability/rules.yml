@@ -91,7 +91,13 @@ groups:
           summary: "A task of {{ $labels.pipeline }} has had no snapshot for {{ $value | humanizeDuration }}"
           runbook_url: docs/runbooks/RollforwardSnapshotOld.md
       - alert: RollforwardDeadLetters
-        expr: sum by (service, pipeline, query) (increase(rollforward_dead_letter_records_total[10m])) > 0
+        # A new driver's first letters can precede its first scrape, and then show no increase.
+        expr: >-
+          sum by (service, pipeline, query) (
+            rollforward_dead_letter_records_total
+              and on (service, pipeline) time() - rollforward_driver_started_timestamp_seconds < 600
+            or increase(rollforward_dead_letter_records_total[10m])
+          ) > 0
         for: 1m
         labels: {severity: ticket}
         annotations:

@@ -119,6 +119,7 @@ class DriverMetrics:
 
     def set_lags(self, query: str, lags: Mapping[str, int]) -> None:
         """Replace the lag series of a query on Spark."""
+        self._create_counters(query)
         self._spark_lags[query] = lags
         series: dict[tuple[str, ...], float] = {
             (name, part): float(lag) for name, parts in self._spark_lags.items() for part, lag in parts.items()
@@ -167,6 +168,7 @@ class DriverMetrics:
         self._set(names.RECOMPUTE_RUNNING, float(driver.is_recomputing), query)
         # Create the series with the value 0, so that a query which has never committed is visible too.
         self._gauge(names.LAST_COMMIT, query)
+        self._create_counters(query)
         try:
             lags = driver.lags()
         except RollforwardError as error:
@@ -174,6 +176,11 @@ class DriverMetrics:
             return
         for slot, lag in lags.items():
             self._set(names.LAG, lag, query, slot_label(slot))
+
+    def _create_counters(self, query: str) -> None:
+        """Export 0 before the query's first batch, which Prometheus would otherwise not see as an increase."""
+        for metric in (names.RECORDS, names.DEAD_LETTERS, names.LATE_RECORDS):
+            self._counter(metric, query)
 
     def _servers_and_tasks(self) -> None:
         seen = self._servers.observe()

@@ -173,6 +173,21 @@ def test_an_agent_pages_only_if_it_is_out_for_longer_than_a_restart(fetched: Non
         assert 0 == done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("letters", "minutes", "fires"),
+    [("_x19 3x20", 23, True), ("3x40", 23, True), ("_x19 3x20", 31, False), ("3x19 0x20", 23, False)],
+    ids=["first driver", "as many as the last driver", "ten minutes later", "none"],
+)
+def test_dead_letters_before_a_drivers_first_scrape_fire_the_alert(fetched, letters, minutes, fires):
+    started = {
+        'rollforward_driver_started_timestamp_seconds{pipeline="sales"}': "0x19 1200x20",
+        f"rollforward_dead_letter_records_total{{{LABELS}}}": letters,
+    }
+    done = firing_after(minutes, CALM | started, {"RollforwardDeadLetters"} if fires else set())
+    assert 0 == done.returncode, done.stdout + done.stderr
+
+
 def test_every_alert_has_a_test_a_route_and_a_runbook() -> None:
     assert set(TROUBLE) == set(rules()) == {route.match["alertname"] for route in ROUTES}
     for name, rule in rules().items():

@@ -1,4 +1,4 @@
-"""A store's totals become counters."""
+"""A driver's counters."""
 
 from types import SimpleNamespace
 
@@ -16,3 +16,14 @@ def test_the_stall_time_goes_on_when_a_task_is_busy_or_reopened(tmp_path):
         metrics.gather()
         found.append(metrics.registry.get_sample_value("rollforward_store_stall_seconds_total", labels))
     assert [0, 3, 3, 4, 5] == found
+
+
+def test_a_query_without_a_batch_has_zero_dead_letters(tmp_path):
+    servers = SimpleNamespace(observe=list, standbys=list)
+    on_engine = SimpleNamespace(name="engine", epoch=1, is_recomputing=False, lags=dict)
+    metrics = DriverMetrics("p", Settings(home=tmp_path, metrics=False), servers, [on_engine], lambda: "running")
+    metrics.gather()
+    metrics.set_lags("spark", {})
+    for query in ("engine", "spark"):
+        labels = {"pipeline": "p", "query": query}
+        assert 0 == metrics.registry.get_sample_value("rollforward_dead_letter_records_total", labels)
