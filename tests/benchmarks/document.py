@@ -24,6 +24,16 @@ REMOTE = {
     "records_per_s": "steady records/s",
     "driver_first_s": "kill to first result (s)",
 }
+# The `--label` of the release with which a light pipeline is compared, and the scenarios, systems and metrics of that table.
+RELEASE = "0.6.0"
+LIGHT = {
+    "CPU per batch, SQL (ms)": ("latency", report.OURS, "cpu_per_batch_ms"),
+    "CPU per batch, script (ms)": ("latency", report.OUR_SCRIPT, "cpu_per_batch_ms"),
+    "CPU while idle (% of one core)": ("idle", report.OURS, "cpu_percent_of_a_core"),
+    "median latency, SQL (ms)": ("latency", report.OURS, "p50_ms"),
+    "median latency of thirty pipelines (ms)": ("light", report.OURS, "p50_ms"),
+    "connections to three brokers": ("connections", report.OURS, "connections"),
+}
 # The metrics in the table of all runs.
 DETAILS = {
     "first_minute_records": "records in the first 60 s",
@@ -79,6 +89,7 @@ def update(docs: Path) -> str:
         *(f"![{title}](images/{file})" for title, file in images),
         *remote_section(rows),
         *large_state_section(rows),
+        *light_section(rows),
         *scenario_sections(rows),
         *failures(rows),
     ]
@@ -132,8 +143,21 @@ def large_state_section(rows: Sequence[Row]) -> list[str]:
     lines = [
         [f"{heading(metric)} ({unit})", *(shown(value_of(rows, *run, metric)) for run in runs)]
         for metric, unit in SCENARIOS[LARGE_STATE[0]].units.items()
+        if metric != "state_keys"
     ]
-    return ["## Large state and its recovery", table(["", *(system for _, system in runs)], lines)] if runs else []
+    heads = [f"{system}, {shown(value_of(rows, name, system, 'state_keys'))} keys" for name, system in runs]
+    return ["## Large state and its recovery", table(["", *heads], lines)] if runs else []
+
+
+def light_section(rows: Sequence[Row]) -> list[str]:
+    """A table of a light pipeline's costs beside those of `RELEASE`. Empty if that has not run."""
+    lines = []
+    for what, (name, system, metric) in LIGHT.items():
+        pair = system, f"{system} {RELEASE}"
+        if (ratio := ratio_of(rows, name, pair, metric)) is not None:
+            lines.append([what, *(shown(value_of(rows, name, each, metric)) for each in pair), f"{ratio:.2f}"])
+    heads = ["at 200 records/s, default settings", "Rollforward", RELEASE, "ratio"]
+    return ["## The cost of a light pipeline", table(heads, lines)] if lines else []
 
 
 def runs_section(rows: Sequence[Row]) -> list[str]:
@@ -149,6 +173,7 @@ def runs_section(rows: Sequence[Row]) -> list[str]:
 
 def scenario_sections(rows: Sequence[Row]) -> list[str]:
     """One section for each scenario that has results. Those of `make bench-recovery` have the keys in their names."""
+    rows = [row for row in rows if not row["system"].endswith(RELEASE)]
     restores = (row["workload"] for row in rows if row["workload"].startswith("recover-"))
     titles = {name: scenario.what for name, scenario in SCENARIOS.items() if name not in LARGE_STATE}
     titles |= dict.fromkeys(restores, "restore a query's stores to an empty disk")

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
+from statistics import median_high
 
 import psutil
 
@@ -19,7 +20,7 @@ from tests.benchmarks.systems import Broker, System
 from tests.support.three_brokers import ThreeBrokers
 
 UNITS = {"connections": "count"}
-_INPUT_S = 20
+_INPUT_S = 40
 
 
 @contextmanager
@@ -30,20 +31,26 @@ def as_three(broker: Broker, _folder: Path) -> Iterator[Broker]:
 
 
 def measure(system: System, _options: Options) -> Figures:
-    """One run. The connections are counted at the end of the input."""
+    """One run. The result is the median of a count each second, since a start or a retry opens more for a while."""
     system.start()
     await_committed(system, KEYS)
     paced = Paced(
         system.broker.bootstrap, system.topic, rate=RATE, seconds=_INPUT_S, keys=KEYS, file=system.folder / "sent.npy"
     )
+    counts = []
     try:
         while paced.running:
-            time.sleep(0.2)
-        ports = {int(address.rpartition(":")[2]) for address in system.broker.address.split(",")}
-        sockets = [each for process in cpu.processes(system.pid) for each in process.net_connections("tcp")]
+            counts.append(_connections(system))
+            time.sleep(1)
         sent = paced.sent()
     finally:
         paced.kill()
     await_committed(system, KEYS + len(sent))
     require_totals(system, KEYS, sent)
-    return {"connections": sum(each.status == psutil.CONN_ESTABLISHED and each.raddr.port in ports for each in sockets)}
+    return {"connections": median_high(counts)}
+
+
+def _connections(system: System) -> int:
+    ports = {int(address.rpartition(":")[2]) for address in system.broker.address.split(",")}
+    sockets = [each for process in cpu.processes(system.pid) for each in process.net_connections("tcp")]
+    return sum(each.status == psutil.CONN_ESTABLISHED and each.raddr.port in ports for each in sockets)
