@@ -201,7 +201,8 @@ def deploy(
         _show_queries(script.queries, plans, starts(done.notices))
     say()
     for each in done.imported:
-        say(f"Imported {each.entries:,} entries into {each.query}, which continues after Spark's batch {each.batch}.")
+        entries = "1 entry" if each.entries == 1 else f"{each.entries:,} entries"
+        say(f"Imported {entries} into {each.query}, which continues after Spark's batch {each.batch}.")
     for notice in done.notices if verbose else merged(done.notices):
         say(f"Notice: {notice}.")
     if not verbose and (names := ", ".join(name for name, plan in plans.items() if "--idempotent" in plan.hint)):

@@ -132,7 +132,9 @@ class ScriptBackfills:
         except Exception as error:
             # Only Dagster's first partition depends on it, and the next driver tries again.
             reason = self._secrets.masked(cause_of(error))
-            log.warning("cannot sample where the results begin", query=query.name, error=reason)
+            # A query's end interrupts the sampling.
+            report = log.warning if is_active() else log.info
+            report("cannot sample where the results begin", query=query.name, error=reason)
 
     def _record_start(self, time_s: int) -> None:
         if time_s >= DAY_S:
