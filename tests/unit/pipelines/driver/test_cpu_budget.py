@@ -141,6 +141,18 @@ def test_a_batch_does_not_pay_for_an_exempt_query_beside_it(one_of_ten, own_s):
         assert own_s * 10 - 0.05 == pytest.approx(one_of_ten.pause_s(), abs=1e-9)
 
 
+@pytest.mark.parametrize(("gap_s", "idle_work_s"), [(0.06, 0.02), (3, 0.06)])
+def test_idle_work_does_not_excuse_a_batch_that_is_slow_on_a_full_machine(one_of_ten, gap_s, idle_work_s):
+    one_of_ten.run(0)
+    one_of_ten.time.now += gap_s
+    one_of_ten.cpu_s += idle_work_s
+    with one_of_ten.budget.metered("q") as batch:
+        one_of_ten.time.now += 0.8
+        one_of_ten.cpu_s += 0.1
+        batch.is_light = True
+    assert 1 - 0.8 == pytest.approx(one_of_ten.pause_s())
+
+
 @pytest.mark.parametrize("count", [2, 7, 30])
 def test_pipelines_with_unequal_costs_settle_at_equal_shares(tmp_path, count):
     clock, step_s = SimpleNamespace(now=0.0), 0.01
