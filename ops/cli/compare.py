@@ -85,7 +85,7 @@ def compare(
     It takes the command line of `deploy`, and ignores the options that only concern a deployed pipeline.
     """
     from ops.cli import compare_report
-    from ops.machine.environment import with_spark
+    from ops.machine.environment import on_local_stack, with_spark
     from ops.scripts.compare import compare_script
     from pipelines.compare.offsets import Selection
 
@@ -110,7 +110,7 @@ def compare(
         answer(compare_report.as_json(comparison))
     else:
         say(compare_report.as_text(comparison))
-    if comparison.bootstrap_servers != settings.bootstrap_servers:
+    if comparison.bootstrap_servers != on_local_stack(settings).bootstrap_servers:
         note(f"Before you deploy, set bootstrap_servers to the script's cluster, {comparison.bootstrap_servers}.")
     if not comparison.is_same:
         raise typer.Exit(_DIFFERENT if comparison.is_different else _NOT_COMPARED)

@@ -65,7 +65,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.pipeline }}.{{ $labels.query }} is {{ $value }} records behind"
+          summary: '{{ $labels.pipeline }}.{{ $labels.query }} is {{ $value | printf "%.0f" }} records behind'
           runbook_url: docs/runbooks/RollforwardLagHigh.md
       - alert: RollforwardTaskDown
         expr: |
@@ -101,7 +101,7 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.pipeline }}.{{ $labels.query }} sent {{ $value }} records to the dead-letter topic in ten minutes"
+          summary: '{{ $labels.pipeline }}.{{ $labels.query }} sent about {{ $value | printf "%.0f" }} records to the dead-letter topic in ten minutes'
           runbook_url: docs/runbooks/RollforwardDeadLetters.md
       - alert: RollforwardStateDiskFull
         expr: rollforward_state_disk_free_bytes / rollforward_state_disk_size_bytes < 0.1

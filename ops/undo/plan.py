@@ -139,7 +139,8 @@ class RewindPlan:
             raise InvalidInput(
                 "the rows written after the restore point would come twice",
                 queries=", ".join(self.repeats),
-                hint="see the plan with --dry-run, and accept it with --allow-repeats",
+                hint="they stay in the sink, wrong ones too, and the replay adds its own; "
+                "see the plan with --dry-run, and accept it with --allow-repeats",
             )
 
     def lines(self) -> list[str]:

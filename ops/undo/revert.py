@@ -156,16 +156,24 @@ def _replaced_by(row: PipelineDefinition, number: int | None) -> Revision:
             raise InvalidInput(
                 f"revision {number} is already a revert, to revision {reverts_to}",
                 pipeline=row.name,
-                hint=f"name a revision with --to; `rollforward status {row.name}` lists them",
+                hint=f"name a revision with `revert --to`; `rollforward status {row.name}` lists them",
             )
     if number == 1:
         raise InvalidInput("the first revision has no code before it", pipeline=row.name)
     undone, target = _numbered(row, number), _numbered(row, number - 1)
+    if undone.number != number:
+        raise InvalidInput(
+            f"revision {number} is a rescale or an import of state, which changed no code",
+            pipeline=row.name,
+            deploys=", ".join(str(each.number) for each in row.revisions),
+            hint=f"name the deploy to undo; `rollforward status {row.name}` lists them",
+        )
     if undone.code == target.code:
         raise InvalidInput(
             f"revision {number} has the same code and launch line as the one before it",
             pipeline=row.name,
-            hint="a revert keeps today's variables and tasks, so set those back yourself; or name a revision with --to",
+            hint="a revert keeps today's variables and tasks, so set those back yourself; "
+            "or name a revision with `revert --to`",
         )
     return target
 

@@ -204,3 +204,11 @@ def test_a_script_gets_its_old_modules_and_line_with_todays_variables_and_withou
     entry = 'file = "job.py"\narguments = ["bad"]\nspark_submit = "--conf spark.shop.colour=bad"\n'
     (moved / "pipelines.toml").write_text(f"[{unique}]\n{entry}")
     assert "revision 2, which was reverted" in world.command("apply", str(moved), "--replace", code=1).stderr
+
+
+def test_the_number_of_a_rescale_is_not_taken_for_a_deploy(world, settings, unique):
+    world.deploy_sql(1)
+    row = world.registry.pipeline(unique)
+    registry = Mock(**{"pipeline.return_value": replace(row, revision=2)})
+    with pytest.raises(InvalidInput, match=r"revision 2 is a rescale or an import.*deploys=1"):
+        plan_revert(settings, registry, unique, before=2)
