@@ -5,7 +5,7 @@ divided by the pipeline's share of the budget has passed. A pipeline's queries p
 that share itself from the others' claims (`driver/cpu_claims.py`), so the budget works without a supervisor.
 
 CPU time is known only for the driver's whole process tree. What that uses between metered batches, as for an exempt query
-or a backlog, is taken to go on during them, and is not charged. Idle work, such as polls and heartbeats, is charged.
+or a backlog, is taken to go on during them, and is not charged.
 
 Waiting pipelines, an agent and a local broker are not metered, and together they can need more than the batches. So the
 default budget shrinks when the machine has almost no idle time. All drivers read the same figures, and so slow down alike.
@@ -57,9 +57,9 @@ _RUNNING_CLAIM = 0.001
 _HEADROOM = 2.0
 # A shorter gap between batches is mostly the query's own polling, and CPU time advances in steps of 10 ms.
 _GAP_MIN_S = 0.05
-# A gap's CPU time is idle work up to this much, plus this rate. A few steps of the CPU clock in a short gap would otherwise
-# look like a load, which on a full machine explains all of a slow batch's cost.
-_IDLE_WORK_S, _IDLE_WORK_CORES = 0.05, 0.05
+# Up to this much CPU time in a gap is idle work, such as a poll and a heartbeat, and the next batch is charged in full. In a
+# short gap it would look like a load, which on a full machine explains all of a slow batch's cost and so prevents its pause.
+_IDLE_WORK_S = 0.05
 # How long the load that was measured in a gap is assumed to last.
 _BACKGROUND_S = 60.0
 
@@ -230,8 +230,7 @@ class CpuBudget:
     def _measure_background(self, now: float) -> None:
         spent_s, gap_s = self._account()
         if gap_s >= _GAP_MIN_S:
-            is_idle_work = spent_s <= _IDLE_WORK_S + _IDLE_WORK_CORES * gap_s
-            self._background_cores = 0.0 if is_idle_work else spent_s / gap_s
+            self._background_cores = spent_s / gap_s if spent_s > _IDLE_WORK_S else 0.0
             self._background_until = now + _BACKGROUND_S
         elif now > self._background_until:
             self._background_cores = 0.0

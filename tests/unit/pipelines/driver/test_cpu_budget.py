@@ -141,7 +141,7 @@ def test_a_batch_does_not_pay_for_an_exempt_query_beside_it(one_of_ten, own_s):
         assert own_s * 10 - 0.05 == pytest.approx(one_of_ten.pause_s(), abs=1e-9)
 
 
-@pytest.mark.parametrize(("gap_s", "idle_work_s"), [(0.06, 0.02), (3, 0.06)])
+@pytest.mark.parametrize(("gap_s", "idle_work_s"), [(0.06, 0.02), (3, 0.04)])
 def test_idle_work_does_not_excuse_a_batch_that_is_slow_on_a_full_machine(one_of_ten, gap_s, idle_work_s):
     one_of_ten.run(0)
     one_of_ten.time.now += gap_s
