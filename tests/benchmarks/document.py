@@ -175,7 +175,8 @@ def scenario_sections(rows: Sequence[Row]) -> list[str]:
     """One section for each scenario that has results. Those of `make bench-recovery` have the keys in their names."""
     rows = [row for row in rows if not row["system"].endswith(RELEASE)]
     restores = (row["workload"] for row in rows if row["workload"].startswith("recover-"))
-    titles = {name: scenario.what for name, scenario in SCENARIOS.items() if name not in LARGE_STATE}
+    shown_elsewhere = (*LARGE_STATE, "connections")
+    titles = {name: scenario.what for name, scenario in SCENARIOS.items() if name not in shown_elsewhere}
     titles |= dict.fromkeys(restores, "restore a query's stores to an empty disk")
     found = []
     for name, what in titles.items():
