@@ -210,5 +210,5 @@ def test_the_number_of_a_rescale_is_not_taken_for_a_deploy(world, settings, uniq
     world.deploy_sql(1)
     row = world.registry.pipeline(unique)
     registry = Mock(**{"pipeline.return_value": replace(row, revision=2)})
-    with pytest.raises(InvalidInput, match=r"revision 2 is a rescale or an import.*deploys=1"):
+    with pytest.raises(InvalidInput, match=r"revision 2 is a rescale or an import.*deploys=`1`"):
         plan_revert(settings, registry, unique, before=2)
