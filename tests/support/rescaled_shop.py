@@ -141,7 +141,8 @@ class Shop:
         kept = {each.batches_topic for each in stages}
         kept |= {each.changelog_topic for each in stages if not each.stage.stateless}
         assert {name for name in topics if name.endswith(("-batches", "-changelog"))} == kept
-        folders = {path for path in self.settings.states.glob(f"{self.name}/*/*") if path.is_dir()}
+        # The new driver's first restore point keeps a copy beside each store for a moment.
+        folders = {path.with_suffix("") for path in self.settings.states.glob(f"{self.name}/*/*") if path.is_dir()}
         assert folders == {spec.folder for each in stages for spec in each.task_specs(self.settings.states)}
 
     def results(self, name):
