@@ -24,7 +24,8 @@ def test_a_pool_loses_the_old_tasks_even_if_a_killed_driver_left_them_open(setti
         pool.serve(0, 1)
 
         def stored():
-            return sorted(path.name for folder in pool.folders for path in (folder / unique).glob("*") if path.is_dir())
+            paths = (path for folder in pool.folders for path in (folder / unique).glob("*") if path.is_dir())
+            return sorted(path.name for path in paths if path.suffix not in (".held", ".copy"))
 
         def opened():
             return [pool.member(number).tasks.get(unique, []) for number in (0, 1)]
