@@ -74,8 +74,8 @@ class _Client(flight.Client):
         return super().do_action(action, timeout_s)
 
 
-def _lock_at_simulated_time(lock, create, folder):
-    create(lock, folder)
+def _lock_at_simulated_time(lock, create, folder, *owner):
+    create(lock, folder, *owner)
     os.utime(folder.with_name(folder.name + OWNER), (time.time(), time.time()))
 
 
