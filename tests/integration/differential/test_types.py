@@ -22,6 +22,7 @@ from pipelines.delivery.writer import Writer
 from pipelines.formats.internal import encode_rows
 from pipelines.sources.parts import ConcatenatedPart, SourcePart
 from pipelines.spark import arrow_frames
+from pipelines.spark_compat import DELTA_EXCLUDES
 from pipelines.testing.memory import MemoryQuery
 from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.differential.every_type import COLUMNS, IDS, ON_SPARK, QUERIES, UDTS, script_of, shown, wide
@@ -60,7 +61,7 @@ def session(machine, tmp_path_factory):
     options = {**DELTA_OPTIONS, "spark.sql.timeType.enabled": "true", "spark.executorEnv.PYTHONPATH": str(ROOT)}
     # Off by default in Spark 4.1.
     options["spark.sql.geospatial.enabled"] = "true"
-    jars = script_jars([DELTA, POSTGRES_DRIVER])
+    jars = script_jars([DELTA, POSTGRES_DRIVER], excludes=DELTA_EXCLUDES)
     return start_comparison_session(machine, tmp_path_factory.mktemp("spark"), jars, options)
 
 

@@ -5,6 +5,7 @@ import pytest
 from ops.machine.environment import script_jars
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.stage import identity_of
+from pipelines.spark_compat import DELTA_EXCLUDES
 from statestore import failpoints
 from tests.support.chains import Killed
 from tests.support.databases import MARIADB_DRIVER, MYSQL_DRIVER, POSTGRES_DRIVER, MariaDb, MySql, Postgres
@@ -15,7 +16,7 @@ from tests.support.sinks import DELTA, DELTA_OPTIONS
 @pytest.fixture(scope="module")
 def session(machine, tmp_path_factory):
     """A script's session with Delta and the JDBC drivers."""
-    jars = script_jars([DELTA, POSTGRES_DRIVER, MARIADB_DRIVER, MYSQL_DRIVER])
+    jars = script_jars([DELTA, POSTGRES_DRIVER, MARIADB_DRIVER, MYSQL_DRIVER], excludes=DELTA_EXCLUDES)
     options = {
         **DELTA_OPTIONS,
         "spark.sql.shuffle.partitions": "2",

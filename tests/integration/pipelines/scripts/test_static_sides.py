@@ -12,6 +12,7 @@ from pyspark.sql.streaming import DataStreamWriter
 
 from ops.machine.environment import script_jars
 from pipelines.scripts.compiler.catalyst.lowering import static_joins
+from pipelines.spark_compat import DELTA_EXCLUDES
 from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.script_driver import ScriptPipeline
 from tests.support.script_session import start_script_session
@@ -21,7 +22,7 @@ from tests.support.sinks import DELTA, DELTA_OPTIONS
 @pytest.fixture(scope="module")
 def session(machine, tmp_path_factory):
     options = {**DELTA_OPTIONS, "spark.sql.shuffle.partitions": "1", "spark.databricks.delta.snapshotPartitions": "1"}
-    jars = script_jars([DELTA, POSTGRES_DRIVER])
+    jars = script_jars([DELTA, POSTGRES_DRIVER], excludes=DELTA_EXCLUDES)
     return start_script_session(machine, "static sides", tmp_path_factory.mktemp("spark"), jars, options)
 
 

@@ -18,6 +18,7 @@ from deltalake import write_deltalake
 from ops.actions.access import Access
 from ops.demo import flights, job
 from ops.machine.environment import script_jars
+from pipelines.spark_compat import DELTA_EXCLUDES
 from statestore.config import KafkaConfig
 from tests.benchmarks import orders, topics
 from tests.benchmarks.workloads import SCRIPT_FOLDER
@@ -107,7 +108,7 @@ def test_an_imported_checkpoint_is_the_same_and_nothing_of_the_job_s_is_touched(
     topics.create(project.kafka, f"{project.topic}-out")
     project.send(np.arange(5_000))
     with closing(Postgres()) as postgres:
-        jars = map(str, script_jars([DELTA, POSTGRES_DRIVER]))
+        jars = map(str, script_jars([DELTA, POSTGRES_DRIVER], excludes=DELTA_EXCLUDES))
         options = {
             **DELTA_OPTIONS,
             "spark.jars": ",".join(jars),

@@ -18,6 +18,7 @@ from pipelines.delivery.stage import identity_of
 from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.arrow_batches.query import ArrowBatches, Thresholds
 from pipelines.scripts.compiler.offsets import read_checkpoint
+from pipelines.spark_compat import DELTA_EXCLUDES
 from statestore.log.batch_log import Planned, Range
 from tests.support.delivery.lake import arrow_sink, data_files
 from tests.support.delivery.lake_jobs import by_arrow
@@ -42,7 +43,7 @@ def session(machine, s3proxy, tmp_path_factory):
         "secret.key": login["default"]["aws_secret_access_key"],
     }
     options = {f"spark.hadoop.fs.s3a.{name}": value for name, value in s3a.items()}
-    jars = script_jars(["org.apache.hadoop:hadoop-aws:3.5.0", DELTA])
+    jars = script_jars(["org.apache.hadoop:hadoop-aws:3.5.0", DELTA], excludes=DELTA_EXCLUDES)
     return start_script_session(machine, "s3", tmp_path_factory.mktemp("spark"), jars, options | DELTA_OPTIONS)
 
 

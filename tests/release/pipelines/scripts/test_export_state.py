@@ -17,6 +17,7 @@ from confluent_kafka import Producer
 from ops.machine.environment import script_jars
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED
+from pipelines.spark_compat import DELTA_EXCLUDES
 from statestore import failpoints
 from tests.support.agent import AgentWorld
 from tests.support.differential.cases import PARTITIONS, _records
@@ -89,7 +90,9 @@ QUERIES = {
 
 @pytest.fixture(scope="module")
 def session(machine, tmp_path_factory):
-    return start_comparison_session(machine, tmp_path_factory.mktemp("spark"), script_jars([DELTA]), DELTA_OPTIONS)
+    return start_comparison_session(
+        machine, tmp_path_factory.mktemp("spark"), script_jars([DELTA], excludes=DELTA_EXCLUDES), DELTA_OPTIONS
+    )
 
 
 def run_on_spark(world, **variables):
