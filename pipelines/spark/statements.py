@@ -119,7 +119,8 @@ class _Reader:
     def _of_write(self, plan: Any) -> Change | None:
         """The change of a statement that has its own way to name its target or its effect."""
         match kind := plan.nodeName():
-            case "InsertIntoStatement":
+            # Spark 4.3 has the second for a target whose name is computed.
+            case "InsertIntoStatement" | "UnresolvedInsert":
                 # Before Spark 4.2 there is no REPLACE ON or REPLACE USING.
                 replaces = "replaceCriteriaOpt" in dir(plan) and plan.replaceCriteriaOpt().isDefined()
                 return self._on(plan.table(), Effect.MODIFY if plan.overwrite() or replaces else Effect.ADD)
