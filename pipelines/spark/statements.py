@@ -178,7 +178,7 @@ class _Reader:
                 return self._on(target.child(), effect)
             case "UnresolvedIdentifier":
                 return Change(effect, table=quoted_name(items(target.nameParts())))
-            case "UnresolvedRelation" | "UnresolvedTable" | "UnresolvedTableOrView":
+            case "UnresolvedRelation" | "UnresolvedTable" | "UnresolvedTableOrView" | "UnresolvedInsertTarget":
                 return Change(effect, table=quoted_name(items(target.multipartIdentifier())))
             case "UnresolvedNamespace":
                 return Change(effect, database=quoted_name(items(target.multipartIdentifier())))
