@@ -3,12 +3,14 @@
 import pyarrow as pa
 from pyspark.sql.types import LongType, StructField, StructType
 
+from ops.machine.environment import script_jars
 from pipelines.delivery.base import Delivery
 from pipelines.delivery.stage import identity_of
 from pipelines.formats.internal import encode_rows, port_key
 from pipelines.formats.records import GivenRecords
 from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE
 from pipelines.sources.parts import InMemoryPart, SourcePart
+from pipelines.spark_compat import DELTA_EXCLUDES
 
 DELTA = DELTA_PACKAGE
 DELTA_OPTIONS = {
@@ -17,6 +19,11 @@ DELTA_OPTIONS = {
     "spark.databricks.delta.snapshotPartitions": "1",
 }
 NUMBERS = StructType([StructField("n", LongType())])
+
+
+def delta_jars(*packages):
+    """The jars that a script gets for Delta and these other Maven packages."""
+    return script_jars([DELTA, *packages], excludes=DELTA_EXCLUDES)
 
 
 def delivery(batch_id, *partitions, identity="first"):

@@ -12,7 +12,6 @@ import pytest
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from ops.machine.environment import script_jars
 from pipelines.backfill.scratch import scratch_database
 from pipelines.backfill.scripts.spool import Spool
 from pipelines.backfill.scripts.time_column import TimeColumn
@@ -22,7 +21,6 @@ from pipelines.delivery.writer import Writer
 from pipelines.formats.internal import encode_rows
 from pipelines.sources.parts import ConcatenatedPart, SourcePart
 from pipelines.spark import arrow_frames
-from pipelines.spark_compat import DELTA_EXCLUDES
 from pipelines.testing.memory import MemoryQuery
 from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.differential.every_type import COLUMNS, IDS, ON_SPARK, QUERIES, UDTS, script_of, shown, wide
@@ -40,7 +38,7 @@ from tests.support.pyspark_jobs.oracle import (
     why_on_spark,
 )
 from tests.support.pyspark_jobs.served import ServedQuery
-from tests.support.sinks import DELTA, DELTA_OPTIONS, delivery
+from tests.support.sinks import DELTA_OPTIONS, delivery, delta_jars
 
 ROOT = Path(__file__).parents[3]
 # More records than the driver reads itself for a callback.
@@ -61,7 +59,7 @@ def session(machine, tmp_path_factory):
     options = {**DELTA_OPTIONS, "spark.sql.timeType.enabled": "true", "spark.executorEnv.PYTHONPATH": str(ROOT)}
     # Off by default in Spark 4.1.
     options["spark.sql.geospatial.enabled"] = "true"
-    jars = script_jars([DELTA, POSTGRES_DRIVER], excludes=DELTA_EXCLUDES)
+    jars = delta_jars(POSTGRES_DRIVER)
     return start_comparison_session(machine, tmp_path_factory.mktemp("spark"), jars, options)
 
 

@@ -2,21 +2,19 @@ from contextlib import closing
 
 import pytest
 
-from ops.machine.environment import script_jars
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.stage import identity_of
-from pipelines.spark_compat import DELTA_EXCLUDES
 from statestore import failpoints
 from tests.support.chains import Killed
 from tests.support.databases import MARIADB_DRIVER, MYSQL_DRIVER, POSTGRES_DRIVER, MariaDb, MySql, Postgres
 from tests.support.script_session import start_script_session
-from tests.support.sinks import DELTA, DELTA_OPTIONS
+from tests.support.sinks import DELTA_OPTIONS, delta_jars
 
 
 @pytest.fixture(scope="module")
 def session(machine, tmp_path_factory):
     """A script's session with Delta and the JDBC drivers."""
-    jars = script_jars([DELTA, POSTGRES_DRIVER, MARIADB_DRIVER, MYSQL_DRIVER], excludes=DELTA_EXCLUDES)
+    jars = delta_jars(POSTGRES_DRIVER, MARIADB_DRIVER, MYSQL_DRIVER)
     options = {
         **DELTA_OPTIONS,
         "spark.sql.shuffle.partitions": "2",

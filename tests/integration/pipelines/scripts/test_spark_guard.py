@@ -12,15 +12,13 @@ from pyspark.ml.feature import Tokenizer
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from ops.machine.environment import script_jars
 from pipelines.delivery.writes import capture
 from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.script_runtime.hosting.spark_guard import guard_jvm
 from pipelines.spark.statements import statement_changes
-from pipelines.spark_compat import DELTA_EXCLUDES
 from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.script_session import start_script_session
-from tests.support.sinks import DELTA, DELTA_OPTIONS
+from tests.support.sinks import DELTA_OPTIONS, delta_jars
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +29,7 @@ def lake(tmp_path_factory):
 @pytest.fixture(scope="module")
 def session(machine, tmp_path_factory, lake):
     options = {**DELTA_OPTIONS, "spark.sql.shuffle.partitions": "1", "spark.sql.warehouse.dir": str(lake)}
-    jars = script_jars([DELTA, POSTGRES_DRIVER], excludes=DELTA_EXCLUDES)
+    jars = delta_jars(POSTGRES_DRIVER)
     session = start_script_session(machine, "spark guard", tmp_path_factory.mktemp("spark"), jars, options)
     session.sql(f"CREATE DATABASE shop LOCATION '{lake}/shop'")
     row(session, 1).write.partitionBy("part").saveAsTable("shop.orders")
@@ -58,7 +56,7 @@ def guard(session, monkeypatch):
 def tables(session):
     """Delta's Python API, which is in its jar, once there is the table `events`."""
     row(session, 1).write.format("delta").saveAsTable("shop.events")
-    with patch.object(sys, "path", [*sys.path, *map(str, script_jars([DELTA], excludes=DELTA_EXCLUDES))]):
+    with patch.object(sys, "path", [*sys.path, *map(str, delta_jars())]):
         yield import_module("delta.tables").DeltaTable
     for name in [name for name in sys.modules if name.partition(".")[0] == "delta"]:
         del sys.modules[name]

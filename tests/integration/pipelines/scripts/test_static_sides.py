@@ -10,19 +10,17 @@ import pytest
 from pyspark.sql import functions as F
 from pyspark.sql.streaming import DataStreamWriter
 
-from ops.machine.environment import script_jars
 from pipelines.scripts.compiler.catalyst.lowering import static_joins
-from pipelines.spark_compat import DELTA_EXCLUDES
 from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.script_driver import ScriptPipeline
 from tests.support.script_session import start_script_session
-from tests.support.sinks import DELTA, DELTA_OPTIONS
+from tests.support.sinks import DELTA_OPTIONS, delta_jars
 
 
 @pytest.fixture(scope="module")
 def session(machine, tmp_path_factory):
     options = {**DELTA_OPTIONS, "spark.sql.shuffle.partitions": "1", "spark.databricks.delta.snapshotPartitions": "1"}
-    jars = script_jars([DELTA, POSTGRES_DRIVER], excludes=DELTA_EXCLUDES)
+    jars = delta_jars(POSTGRES_DRIVER)
     return start_script_session(machine, "static sides", tmp_path_factory.mktemp("spark"), jars, options)
 
 

@@ -17,8 +17,6 @@ from deltalake import write_deltalake
 
 from ops.actions.access import Access
 from ops.demo import flights, job
-from ops.machine.environment import script_jars
-from pipelines.spark_compat import DELTA_EXCLUDES
 from statestore.config import KafkaConfig
 from tests.benchmarks import orders, topics
 from tests.benchmarks.workloads import SCRIPT_FOLDER
@@ -26,7 +24,7 @@ from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.guarded_broker import ADMIN, CANARY, OURS, grant, guarded_broker
 from tests.support.pyspark_jobs.comparing import DELTA_HEAD, HEAD
 from tests.support.pyspark_jobs.imports import files_of
-from tests.support.sinks import DELTA, DELTA_OPTIONS
+from tests.support.sinks import DELTA, DELTA_OPTIONS, delta_jars
 from tests.support.waiting import await_
 
 pytestmark = pytest.mark.slow
@@ -108,7 +106,7 @@ def test_an_imported_checkpoint_is_the_same_and_nothing_of_the_job_s_is_touched(
     topics.create(project.kafka, f"{project.topic}-out")
     project.send(np.arange(5_000))
     with closing(Postgres()) as postgres:
-        jars = map(str, script_jars([DELTA, POSTGRES_DRIVER], excludes=DELTA_EXCLUDES))
+        jars = map(str, delta_jars(POSTGRES_DRIVER))
         options = {
             **DELTA_OPTIONS,
             "spark.jars": ",".join(jars),

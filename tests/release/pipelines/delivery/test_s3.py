@@ -10,7 +10,6 @@ import pytest
 from pyspark.sql.types import StructType
 
 from infra.s3 import BUCKET
-from ops.machine.environment import script_jars
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.lake.checkpoint import CheckpointedSink
 from pipelines.delivery.sinks import sink_of
@@ -18,14 +17,13 @@ from pipelines.delivery.stage import identity_of
 from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.arrow_batches.query import ArrowBatches, Thresholds
 from pipelines.scripts.compiler.offsets import read_checkpoint
-from pipelines.spark_compat import DELTA_EXCLUDES
 from statestore.log.batch_log import Planned, Range
 from tests.support.delivery.lake import arrow_sink, data_files
 from tests.support.delivery.lake_jobs import by_arrow
 from tests.support.delivery.restores import EngineSink
 from tests.support.script_driver import ScriptPipeline
 from tests.support.script_session import start_script_session
-from tests.support.sinks import DELTA, DELTA_OPTIONS, NUMBERS, delivery, numbers
+from tests.support.sinks import DELTA_OPTIONS, NUMBERS, delivery, delta_jars, numbers
 
 pytestmark = pytest.mark.full
 
@@ -43,7 +41,7 @@ def session(machine, s3proxy, tmp_path_factory):
         "secret.key": login["default"]["aws_secret_access_key"],
     }
     options = {f"spark.hadoop.fs.s3a.{name}": value for name, value in s3a.items()}
-    jars = script_jars(["org.apache.hadoop:hadoop-aws:3.5.0", DELTA], excludes=DELTA_EXCLUDES)
+    jars = delta_jars("org.apache.hadoop:hadoop-aws:3.5.0")
     return start_script_session(machine, "s3", tmp_path_factory.mktemp("spark"), jars, options | DELTA_OPTIONS)
 
 

@@ -14,10 +14,8 @@ from unittest.mock import patch
 import pytest
 from confluent_kafka import Producer
 
-from ops.machine.environment import script_jars
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED
-from pipelines.spark_compat import DELTA_EXCLUDES
 from statestore import failpoints
 from tests.support.agent import AgentWorld
 from tests.support.differential.cases import PARTITIONS, _records
@@ -26,7 +24,7 @@ from tests.support.differential.session import start_comparison_session
 from tests.support.pyspark_jobs.imports import files_of
 from tests.support.scripts import ScriptWorld
 from tests.support.seeds import chosen_seed
-from tests.support.sinks import DELTA, DELTA_OPTIONS
+from tests.support.sinks import DELTA, DELTA_OPTIONS, delta_jars
 
 pytestmark = pytest.mark.full
 NAMES = f"""
@@ -90,9 +88,7 @@ QUERIES = {
 
 @pytest.fixture(scope="module")
 def session(machine, tmp_path_factory):
-    return start_comparison_session(
-        machine, tmp_path_factory.mktemp("spark"), script_jars([DELTA], excludes=DELTA_EXCLUDES), DELTA_OPTIONS
-    )
+    return start_comparison_session(machine, tmp_path_factory.mktemp("spark"), delta_jars(), DELTA_OPTIONS)
 
 
 def run_on_spark(world, **variables):
