@@ -14,7 +14,7 @@ import typer
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json, PipelineName
 from ops.machine.registry import registry_of
-from ops.terminal.output import answer, counted, note, say, table
+from ops.terminal.output import answer, counted, note, say, table, timestamp
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -122,8 +122,14 @@ def _summary(letters: Iterable[dict[str, Any]], *, as_json: bool) -> None:
     else:
         table(
             ["query", "letters", "latest reason", "latest source record"],
-            [[g["query"], g["count"], g["latest"]["reason"], _source_position(g["latest"])] for g in ordered],
+            [[g["query"], g["count"], _reason(g["latest"]), _source_position(g["latest"])] for g in ordered],
         )
+
+
+def _reason(letter: dict[str, Any]) -> str:
+    from pipelines.operators.dead_letters import with_late_times
+
+    return with_late_times(letter["reason"], timestamp)
 
 
 def _source_position(letter: dict[str, Any]) -> str:

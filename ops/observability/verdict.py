@@ -473,10 +473,12 @@ def _warning(
 
 def letters_cause(pipeline: str, reasons: Mapping[str, int]) -> str:
     """One line about a pipeline's recent dead letters, with the most frequent reason and the command that lists them."""
-    count = counted(sum(reasons.values()), "dead letter")
+    total = sum(reasons.values())
     reason = max(reasons, key=reasons.__getitem__)
-    mostly = "mostly " if len(reasons) > 1 else ""
-    return f"{count} in the last 24 hours: {mostly}{reason}. List them with `rollforward dead-letters {pipeline}`."
+    if len(reasons) > 1:
+        reason = f"mostly {reason}" if reasons[reason] > total / 2 else f"{len(reasons)} reasons, such as {reason}"
+    count = counted(total, "dead letter")
+    return f"{count} in the last 24 hours: {reason}. List them with `rollforward dead-letters {pipeline}`."
 
 
 def _sentence(error: str) -> str:

@@ -118,6 +118,7 @@ class NextGeneration:
         Returns the number of entries. The stage cannot be rewound to an earlier batch.
         """
         plan = self.new[stage].stage
+        prefix = "" if stage == plan.query else f"{stage}: "
         specs = self.new[stage].task_specs(self._work)
         loader = names.loader_id(self._row.name, stage, self._number)
         with closing(StateLoad(self._settings.kafka_config(), loader, specs)) as load:
@@ -126,7 +127,7 @@ class NextGeneration:
                 before = sum(load.keys)
                 load.write(task, keys, values)
                 if (before + len(keys)) // _KEYS_PER_REPORT > before // _KEYS_PER_REPORT:
-                    self._on_progress(plan.query, f"{stage}: loaded {before + len(keys):,} entries")
+                    self._on_progress(plan.query, f"{prefix}loaded {before + len(keys):,} entries")
 
             tasks = NewTasks(plan.tasks, write)
             fill(tasks)
@@ -138,7 +139,7 @@ class NextGeneration:
             load.finish(planned, done, tasks.progress_by_task, tasks.notes, texts)
             reach("generation.loaded")
             for task in range(plan.tasks):
-                self._on_progress(plan.query, f"{stage}: verifying task {task + 1} of {plan.tasks}")
+                self._on_progress(plan.query, f"{prefix}verifying task {task + 1} of {plan.tasks}")
                 load.verify(task)
                 reach("generation.verified")
             return sum(load.keys)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -31,6 +32,13 @@ def late_times(reason: str) -> tuple[int, int] | None:
     """The first and last time in the reason of a late record; None if it has none."""
     found = _LATE_TIMES.search(reason)
     return None if found is None else (int(found[1]), int(found[2] or found[1]))
+
+
+def with_late_times(reason: str, show: Callable[[int], object]) -> str:
+    """The reason of a late record with its numbers, which are all times, as `show` writes them. Others are unchanged."""
+    if not reason.startswith(LATE):
+        return reason
+    return re.sub(r"-?\d+", lambda time: str(show(int(time[0]))), reason)
 
 
 def dead_letters(reasons: pa.StringArray, records: pa.StructArray, *, line_breaks: bool = False) -> pa.StringArray:

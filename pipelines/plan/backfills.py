@@ -127,7 +127,8 @@ class BackfillPlan:
         if self.is_schedulable:
             parts = [f"by {self.unit} of {self.time_column}" if self.time_column else self.summary, self.effect]
         else:
-            parts = [f"{'only to another destination' if self.method == DESTINATION else 'no'}: {self.reason}"]
+            verdict = "only to another destination" if self.method == DESTINATION else "not possible"
+            parts = [f"{verdict}: {self.reason}"]
         return "; ".join(filter(None, (*parts, self.reason if self.is_in_place else self.hint)))
 
     def to_json(self) -> dict[str, Any]:

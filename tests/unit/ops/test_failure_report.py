@@ -13,7 +13,7 @@ from ops.machine.environment import settings_now
 from ops.observability.failure import Failure, with_way_back
 from ops.observability.lag import PipelineLag
 from ops.observability.report_text import report_text, timeline
-from ops.observability.verdict import Health, State, Verdict, verdicts
+from ops.observability.verdict import Health, State, Verdict, letters_cause, verdicts
 from ops.scripts.deploy import _is_healthy
 from pipelines.config.secrets import Secrets
 from pipelines.delivery.base import Delivery, sink_failed
@@ -80,6 +80,14 @@ def test_a_revision_that_ran_for_a_day_is_not_blamed():
     failure = Failure(replace(TYPO, revision=2), TWO_PM + 86_400, TWO_PM, attempt=3)
     expected = "failing since 14:00 UTC. Revision 2 began at 1970-01-01 14:00 UTC. Attempt 3 is in progress."
     assert expected == timeline(failure, failure.since)
+
+
+@pytest.mark.parametrize(
+    ("reasons", "named"),
+    [({"a": 3}, "a"), ({"a": 1, "b": 2}, "mostly b"), ({"a": 1, "b": 1, "c": 1}, "3 reasons, such as a")],
+)
+def test_only_the_reason_of_most_dead_letters_is_said_to_be_that(reasons, named):
+    assert letters_cause("shop", reasons).startswith(f"3 dead letters in the last 24 hours: {named}. ")
 
 
 def test_an_error_lasts_through_restarts_until_its_own_query_makes_progress(world, start):

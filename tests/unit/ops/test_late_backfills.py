@@ -4,8 +4,9 @@ import pytest
 
 from ops.actions.late_rows import late_backfills
 from ops.cli.late_rows import show_late_rows
+from ops.terminal.output import timestamp
 from pipelines.metastore.registry import PipelineDefinition
-from pipelines.operators.dead_letters import late_reason
+from pipelines.operators.dead_letters import late_reason, with_late_times
 from pipelines.plan.stage import SCRIPT, Stage, StageInput, StageOutput
 from pipelines.script_runtime.queries.running import _batch_done
 from pipelines.scripts.deployment.definition import ROLLFORWARD, SPARK, QueryRecord, Script
@@ -44,6 +45,19 @@ def test_a_time_that_no_range_can_name_is_left_out():
 def test_a_query_that_allows_no_backfill_gets_the_reason():
     commands, note = offered(pipeline(method="none", reason="it has timers"), (T0, T0))
     assert not commands and "it has timers" in note
+
+
+@pytest.mark.parametrize(
+    ("reason", "shown"),
+    [
+        (late_reason("the session was closed at", T0, T0), "closed at its time, 2026-01-01 00:00:00"),
+        (late_reason("closed for", -1000, T0), "its window, 1969-12-31 23:59:59 to 2026-01-01 00:00:00"),
+        (late_reason("the watermark, 0, has passed", -1, -1), "00:00:00, has passed its time, 1969-12-31 23:59:59"),
+        ("user code failed: its time, 5", "its time, 5"),
+    ],
+)
+def test_the_summary_shows_the_times_of_a_late_record_as_dates(reason, shown):
+    assert with_late_times(reason, timestamp).endswith(shown)
 
 
 def test_the_list_says_that_a_query_on_spark_keeps_no_late_rows(capsys):

@@ -109,7 +109,7 @@ def test_a_plan_says_whether_and_how_its_query_is_backfilled():
         "plain": "by hour of WINDOWSTART",
         "joined": "by hour of WINDOWSTART",
         "dated": "by day",
-        "totals": "no: query is not grouped by time, so it cannot be backfilled",
+        "totals": "not possible: query is not grouped by time, so it cannot be backfilled",
         "copied": "only to another destination: query writes a stream, whose records cannot be replaced",
         "lake": "by hour of hour",
     } == {name: plan.describe().partition(";")[0] for name, plan in plans.items()}
