@@ -20,6 +20,7 @@ from ops.machine.environment import Progress, driver_environment, with_spark
 from ops.machine.jvm_output import filtered_stderr
 from ops.scripts.download import with_downloads
 from ops.scripts.spark_state import Imported, import_state
+from pipelines.admin.replay_ends import require_replays_unmerged
 from pipelines.config.names import require_name
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains
@@ -113,6 +114,7 @@ def register_script(
         body = current_body(settings, registry, pipeline)
         fresh = fresh_queries(body, found.script.to_json())
         changes = tuple(job_changes(pipeline, body, found.stages, fresh))
+        require_replays_unmerged(before, changes, settings)
         body = without_state(body, fresh)
         _require_recomputable(request, settings, registry, fresh)
         saved = _saved_variables(settings, pipeline, Script.from_json(body["script"]))
@@ -186,7 +188,9 @@ def dry_run_script(request: Request, settings: Settings, registry: Registry) -> 
     found = _inspect(replace(request, replaces=True), with_spark(settings), registry)
     fresh = fresh_queries(body, found.script.to_json())
     _require_recomputable(request, settings, registry, fresh)
-    return found, job_changes(request.pipeline, body, found.stages, fresh)
+    changes = job_changes(request.pipeline, body, found.stages, fresh)
+    require_replays_unmerged(registry.pipeline(request.pipeline), changes, settings)
+    return found, changes
 
 
 def _fresh_names(request: Request, deployed: Script | None, stored: Iterable[str]) -> tuple[str, ...]:

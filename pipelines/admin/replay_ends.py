@@ -2,7 +2,8 @@
 
 They are those of the undone restore points. A point that lacks one of the deployed query's topics cannot be used: that
 topic would wait while the others advance the watermark, and all its rows would then be late. Later points may still be
-catching up on it. So from the first such point on, the replay is one backlog.
+catching up on it. So from the first such point on, the replay is one backlog. The same holds if a replacement adds a
+topic during the replay.
 """
 
 from __future__ import annotations
@@ -10,6 +11,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from pipelines.config.settings import Settings
+from pipelines.metastore.deploy import deployed_chains, log_of
+from pipelines.metastore.registry import PipelineDefinition
+from pipelines.plan.replacement import CHANGED, QueryChange
 from pipelines.plan.stage import Stage
 from statestore.errors import InvalidInput
 from statestore.log.batch_log import Planned, Range, inputs_in
@@ -50,6 +55,30 @@ def expires_duplicates(stages: Sequence[Stage]) -> bool:
     """Whether the query has `dropDuplicatesWithinWatermark`, whose rows depend on where its triggers end."""
     definitions = (each.definition for each in stages if isinstance(each.definition, dict))
     return any(_EXPIRING_DEDUPLICATION in each.get("steps", ()) for each in definitions)
+
+
+def require_replays_unmerged(row: PipelineDefinition, changes: Sequence[QueryChange], settings: Settings) -> None:
+    """Raise `InvalidInput` if a replacement adds a topic to a query that `expires_duplicates`, during its replay."""
+    chains = deployed_chains(row)
+    for change in changes:
+        if change.change != CHANGED or change.query not in chains or not expires_duplicates(change.stages):
+            continue
+        first, read = chains[change.query][0], change.stages[0].read_inputs
+        if read.keys() <= first.stage.read_inputs.keys():
+            continue
+        log = log_of(first, settings)
+        if (planned := log.planned(uncommitted=True)) is None:
+            continue
+        positions = {each.slot: each.end for each in planned.ranges}
+        left = [each for each in log.undone_ends(planned) if is_ahead(each, positions)]
+        if len(left) > 1 and (unread := read.keys() - inputs_in(left[0])):
+            raise InvalidInput(
+                "the query is still replaying after a rewind; with an added topic the rest would be one backlog, "
+                "in which dropDuplicatesWithinWatermark drops every id that recurs",
+                query=change.query,
+                topic=", ".join(sorted(read[number].topic for number in unread)),
+                hint="let the query catch up and deploy again; then correct its rows with `rollforward backfill`",
+            )
 
 
 def undone_points(points: PointStore, batch: int, now: Planned) -> list[RestorePoint]:

@@ -51,3 +51,17 @@ def test_a_deduplication_is_not_rewound_into_one_trigger(ours, topics):
     ours.deploy(good)
     with pytest.raises(InvalidInput, match="drops every id that recurs"):
         ours.restore(point)
+
+
+def test_a_deduplication_gets_no_topic_until_its_replay_has_caught_up(ours, topics):
+    good, point = run_without_b(ours, topics, firsts, SECONDS)
+    # The key expires only after the trigger that drops its next record.
+    first_pass = [(200, "a"), (400, "a")]
+    assert first_pass == ours.rows()[2:]
+    ours.restore(point)
+    with pytest.raises(InvalidInput, match="still replaying"):
+        ours.deploy(good)
+    ours.batches.clear()
+    ours.run()
+    assert first_pass == ours.rows()
+    ours.deploy(good)
