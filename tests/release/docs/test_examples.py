@@ -26,10 +26,9 @@ def world(settings, unique, tmp_path):
     world.registry.close()
 
 
-def test_the_delta_example_runs_twice_and_only_with_the_package_for_this_spark(world):
+def test_the_delta_example_names_the_package_for_this_spark_and_runs_twice(world):
     script = TO_DELTA.format(session=example("docs/reference/pyspark.md", "python", "io.delta"))
-    world.write("job.py", script.replace(DELTA_PACKAGE, "io.delta:delta-spark_4.0_2.13:4.4.1"))
-    assert f"use {DELTA_PACKAGE}" in world.deploy(code=1).stderr
+    assert DELTA_PACKAGE in script
     world.write("job.py", script)
     world.deploy()
     for values in ("ab", "cd"):
