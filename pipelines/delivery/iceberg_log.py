@@ -1,17 +1,19 @@
 """What an Iceberg table's snapshots say about the batches of a writer.
 
 A snapshot's summary names its writer and batch. Iceberg's streaming sink skips a batch unless its id is above the last
-one that it finds among the ancestors of the current snapshot. That leaves three gaps, which callers close with this module:
+one that it finds among the ancestors of the current snapshot. That leaves four gaps, which callers close with this module:
 
     a later batch      the sink would skip new rows silently              `IcebergTable.last_batch`
     expired snapshots  a replay would not find its commit, and repeat it  `History.may_have_lost`
     a replaced driver  the check and the commit are not atomic            `IcebergTable.revert_duplicates`
+    a skipped replay   it still writes files, which may be committed ones `IcebergTable.use_new_file_names`
 """
 
 from __future__ import annotations
 
 import json
 import re
+import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -31,6 +33,7 @@ ICEBERG_PACKAGE = "org.apache.iceberg:iceberg-spark-runtime-4.1_2.13:1.12.0"
 ICEBERG_HINT = f"use PySpark 4.1, the newest for which Iceberg 1.12 has a runtime, and add {ICEBERG_PACKAGE} to spark.jars.packages"
 FINGERPRINT = "rollforward.fingerprint"
 _REVERTS = "rollforward.reverts"
+_TASK_ID_STEP_MAX = 2**48
 _BRANCH_SETTINGS = ("spark.wap.id", "spark.wap.branch", "spark.datasource.iceberg.branch")
 _BRANCH_NAME = re.compile(r"[.#]`?branch_[^./]+$")
 
@@ -130,6 +133,15 @@ class IcebergTable:
         """Whether writes go to another branch or are only staged. Their snapshots are then not in the history."""
         chosen = [self._options.get("branch"), *(self.session.conf.get(name, None) for name in _BRANCH_SETTINGS)]
         return any(each not in (None, "main") for each in chosen) or _BRANCH_NAME.search(self.name) is not None
+
+    def use_new_file_names(self) -> None:
+        """Call before a streaming query writes the table, so that it overwrites no file of another driver.
+
+        The sink names a file by query, batch, partition and Spark's task id, and every JVM counts its tasks from 0.
+        A partition can have other rows in a replay. So this JVM's task ids jump ahead by a random amount.
+        """
+        context: Any = self.session.sparkContext
+        context._jsc.sc().taskScheduler().nextTaskId().addAndGet(secrets.randbelow(_TASK_ID_STEP_MAX))
 
     def load(self) -> Any:
         """The JVM's table, refreshed; None if the named table does not exist yet."""

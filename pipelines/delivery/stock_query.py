@@ -105,6 +105,8 @@ class StockQuerySink:
             self._delta_path = sink[len(_DELTA_SINK) : -1]
         else:
             self._iceberg = IcebergTable.of_sink(self._session, self._writer)
+        if self._iceberg is not None:
+            self._iceberg.use_new_file_names()
         if not self._is_memory:
             self._stop()
         self._is_open = True

@@ -18,6 +18,7 @@ from pipelines.backfill.scripts.service import ScriptBackfills
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.file_log import require_no_skipping
 from pipelines.delivery.guarantees import SeenWrite, is_callback
+from pipelines.delivery.iceberg_log import IcebergTable
 from pipelines.delivery.local_paths import is_shared
 from pipelines.delivery.stage import DeliveryRunner
 from pipelines.delivery.stock_query import stream_writer
@@ -341,6 +342,8 @@ class Launcher:
             )
             require_no_skipping(session, writer, location)
             native.option("checkpointLocation", location)
+        if (iceberg := IcebergTable.of_sink(session, writer)) is not None:
+            iceberg.use_new_file_names()
         points = None
         if location is not None and not planned.record.rewind_obstacle:
             points = SparkPoints(self._row, frame, planned, location, self._settings, self._secrets.masked)

@@ -5,6 +5,7 @@ from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.file_log import require_no_skipping
+from pipelines.delivery.iceberg_log import IcebergTable
 from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.hosting.intercept import intercept_queries
 from statestore.errors import InvalidInput
@@ -89,6 +90,27 @@ def test_a_checkpoint_continues_only_if_the_table_agrees_with_it(world, session,
         planned(world, start)
     # A query that has moved no longer depends on the checkpoint.
     assert deployed.record.stages == planned(world, start, deployed, replaces=True).record.stages
+
+
+@pytest.mark.parametrize(("is_protected", "expected"), [(True, [1]), (False, [2])], ids=["ours", "stock"])
+def test_a_replay_with_other_rows_leaves_the_committed_files(
+    world, session, lake, table, tmp_path, is_protected, expected
+):
+    checkpoint, task_ids = tmp_path / "checkpoint", session.sparkContext._jsc.sc().taskScheduler().nextTaskId()
+    first_id = task_ids.get()
+    world.send("0")
+
+    def run_as_in_a_new_jvm(number):
+        task_ids.set(first_id)
+        if is_protected:
+            IcebergTable(session, table, {}).use_new_file_names()
+        writer = DataStreamWriter(world.numbers.selectExpr(f"n + {number} AS n")).trigger(availableNow=True)
+        writer.toTable(table, checkpointLocation=str(checkpoint)).awaitTermination()
+
+    run_as_in_a_new_jvm(1)
+    forget(checkpoint, "commits/0")
+    run_as_in_a_new_jvm(2)
+    assert expected == lake.numbers(table)
 
 
 def test_a_function_that_spark_calls_reports_a_repeat_only_if_expiry_may_hide_its_append(

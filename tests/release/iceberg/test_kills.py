@@ -4,6 +4,7 @@ import json
 import shutil
 from collections import Counter
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -91,6 +92,10 @@ def test_every_table_is_exact_after_kills_and_the_loss_of_the_local_stores(setti
 
         for table in (*SINKS, "jdbc.db.appended"):
             assert list(range(job.sent)) == lake.numbers(table), table
+        for table in SINKS:
+            # A file's name is PARTITION-TASK-QUERY-BATCH-NUMBER. Stock Spark counts its tasks from 0 in every JVM.
+            task_ids = [int(file.name.split("-")[1]) for file in Path(lake.path(table), "data").glob("[0-9]*.parquet")]
+            assert len(set(task_ids)) == len(task_ids) and min(task_ids) > 10_000, table
         assert [(0, 6), (1, 6)] == lake.rows("jdbc.db.counts")
         # Each batch appends one higher count for each of the two keys.
         appended = Counter(lake.numbers("hadoop.db.appended"))
