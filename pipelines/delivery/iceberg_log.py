@@ -26,6 +26,7 @@ from pipelines.delivery.base import without_secrets
 from pipelines.delivery.hadoop import Folder, table_format
 from pipelines.delivery.writer import Writer
 from pipelines.spark.errors import JavaError
+from pipelines.spark.task_ids import skip_task_ids
 from statestore.errors import InvalidInput
 
 log = structlog.get_logger()
@@ -140,8 +141,7 @@ class IcebergTable:
         The sink names a file by query, batch, partition and Spark's task id, and every JVM counts its tasks from 0.
         A partition can have other rows in a replay. So this JVM's task ids jump ahead by a random amount.
         """
-        context: Any = self.session.sparkContext
-        context._jsc.sc().taskScheduler().nextTaskId().addAndGet(secrets.randbelow(_TASK_ID_STEP_MAX))
+        skip_task_ids(self.session.sparkContext, secrets.randbelow(_TASK_ID_STEP_MAX))
 
     def load(self) -> Any:
         """The JVM's table, refreshed; None if the named table does not exist yet."""

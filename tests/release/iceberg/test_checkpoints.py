@@ -8,6 +8,7 @@ from pipelines.delivery.file_log import require_no_skipping
 from pipelines.delivery.iceberg_log import IcebergTable
 from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.hosting.intercept import intercept_queries
+from pipelines.spark.task_ids import skip_task_ids
 from statestore.errors import InvalidInput
 from tests.integration.pipelines.scripts.test_planning import Run
 from tests.release.iceberg.lake import compact_and_expire
@@ -96,12 +97,12 @@ def test_a_checkpoint_continues_only_if_the_table_agrees_with_it(world, session,
 def test_a_replay_with_other_rows_leaves_the_committed_files(
     world, session, lake, table, tmp_path, is_protected, expected
 ):
-    checkpoint, task_ids = tmp_path / "checkpoint", session.sparkContext._jsc.sc().taskScheduler().nextTaskId()
-    first_id = task_ids.get()
+    checkpoint, context = tmp_path / "checkpoint", session.sparkContext
+    first_id = skip_task_ids(context, 0)
     world.send("0")
 
     def run_as_in_a_new_jvm(number):
-        task_ids.set(first_id)
+        skip_task_ids(context, first_id - skip_task_ids(context, 0))
         if is_protected:
             IcebergTable(session, table, {}).use_new_file_names()
         writer = DataStreamWriter(world.numbers.selectExpr(f"n + {number} AS n")).trigger(availableNow=True)
