@@ -62,9 +62,17 @@ def check_sink(
 
 
 def stored_records(body: PipelineBody, query: str) -> list[QueryRecord]:
-    """The query's records in the deployed script, and in the replaced ones that the definition still has."""
+    """The query's records in the deployed script, and in the replaced ones that the definition still has.
+
+    One more has only the writes that were last seen, because the version that made them may no longer be stored.
+    """
     scripts = [body["script"], *(each["script"] for each in body.get("earlier", ()))]
-    return [each for script in scripts for each in Script.from_json(script).queries if each.name == query]
+    records = [each for script in scripts for each in Script.from_json(script).queries if each.name == query]
+    if seen := body.get("earlier_writes", {}).get(query):
+        writes = tuple((kind, target, guarantee, reason) for kind, target, guarantee, reason in seen["writes"])
+        blank = QueryRecord(query, "", "", "", "", "", "")
+        records.append(replace(blank, writes=writes, plain_appends=tuple(seen["plain_appends"])))
+    return records
 
 
 def _is_idempotent(script: ScriptProcess, deployed: Script, record: QueryRecord, seen: Sequence[QueryRecord]) -> bool:

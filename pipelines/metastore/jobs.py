@@ -22,6 +22,7 @@ from pipelines.metastore.fresh_starts import discarded_topics, fresh_queries, jo
 from pipelines.metastore.generations import deleting_topics
 from pipelines.metastore.pipeline_body import (
     PipelineBody,
+    SeenWrites,
     SourceEntry,
     StageEntry,
     all_entries,
@@ -255,6 +256,8 @@ def _replaced(
     script = {**_with_learned(without_starts(job.script, fresh), old["script"]), "queries": records}
     script = with_removed_topics(old, script, resources.topic_id, fresh)
     body = next_revision({**body, "sources": _sources(read), "script": script, "earlier": earlier})
+    if seen := _seen_writes(old):
+        body["earlier_writes"] = seen
     body["replacement"] = {"revision": revision_of(body), "keeps_undelivered": job.keeps_undelivered}
     has_same_stages = all(entry in all_entries(body) for entry in all_entries(without_state(old, fresh)))
     if has_same_stages and all(script.get(each) == old["script"].get(each) for each in _COMPUTATION):
@@ -266,6 +269,15 @@ def _replaced(
     changes = [put(PIPELINE, pipeline, body), put(CODE, new, {"archive": job.archive}), *discarded]
     changes += [drop(CODE, name) for name in unused]
     return Accepted((*changes, *kept_topics([*read, *written], snapshot)), names)
+
+
+def _seen_writes(body: PipelineBody) -> dict[str, SeenWrites]:
+    """By query, the writes of the last version that made any. A rewind needs them until newer code has written."""
+    seen = dict(body.get("earlier_writes", {}))
+    for query in body["script"]["queries"]:
+        if query.get("writes"):
+            seen[query["name"]] = {"writes": query["writes"], "plain_appends": query.get("plain_appends", [])}
+    return seen
 
 
 def _kept_codes(body: PipelineBody) -> set[str]:

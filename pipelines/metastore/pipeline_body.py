@@ -65,6 +65,13 @@ class EarlierVersion(TypedDict):
     revision: int
 
 
+class SeenWrites(TypedDict):
+    """The writes that a query's function was last seen to make, as in its `QueryRecord`."""
+
+    writes: list[list[str]]
+    plain_appends: list[str]
+
+
 class Replacement(TypedDict):
     """A script's latest `deploy --replace`: the revision that it created, and whether it had `--keep-undelivered`.
 
@@ -104,6 +111,7 @@ class PipelineBody(TypedDict):
     history: NotRequired[list[HistoryEntry]]
     retired: NotRequired[list[StageEntry]]
     earlier: NotRequired[list[EarlierVersion]]
+    earlier_writes: NotRequired[dict[str, SeenWrites]]
     replacement: NotRequired[Replacement]
     generation: NotRequired[int]
     next: NotRequired[PendingGeneration]

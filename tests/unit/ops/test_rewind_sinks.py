@@ -1,5 +1,6 @@
 """What a rewind's plan says of each sink, and how changes of a file sink are undone."""
 
+import json
 import random
 from contextlib import nullcontext
 from dataclasses import replace
@@ -12,8 +13,12 @@ from ops.actions.rewind_sinks import check_sink, stored_records
 from ops.actions.script_process import ScriptProcess
 from pipelines.delivery.removed_files import Change
 from pipelines.delivery.restore.plan import Effect, SinkPlan, sql_sink_plan
+from pipelines.metastore.jobs import decide_job
+from pipelines.metastore.statement import Job, deploy_job
+from pipelines.metastore.validate import PIPELINE
 from pipelines.plan.stage import NamedStore
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
+from pipelines.testing.definitions import EveryTopic, Memory
 from statestore.errors import InvalidInput
 
 WRITER = SimpleNamespace(name="other", script=None, revisions=[None])
@@ -82,6 +87,25 @@ def test_an_append_of_replaced_code_counts_until_the_new_code_has_written():
     assert plan.needs_allow_repeats and "delta /lake/a" in plan.warnings[0]
     merges = (("delta", "/lake/a", "idempotent", ""),)
     assert not plan_of(versions=versions, **declared, writes=merges).needs_allow_repeats
+
+
+@pytest.mark.parametrize("codes", ["ab", "abc", "aba", "aa"], ids=["once", "twice", "revert", "variable"])
+@pytest.mark.parametrize("guarantee", ["exactly-once", "at-least-once"])
+def test_an_append_counts_through_any_replacements_that_have_not_written(codes, guarantee):
+    memory, declared = Memory(), {"sink": "foreachBatch save", "idempotent": ("q",)}
+
+    def deploy(code, replaces=True, **seen):
+        script = json.loads(json.dumps(row_of(**declared, **seen).script | {"code": code}))
+        statement = deploy_job("p", Job(script, (), is_changed=replaces), replaces=replaces)
+        memory.apply(decide_job(statement, statement.job, memory, EveryTopic()).changes)
+        return plan_of(versions=stored_records(memory.get(PIPELINE, "p"), "q"), **declared)
+
+    deploy(codes[0], False, writes=(("delta", "/lake/a", guarantee, ""),), plain_appends=("/lake/a",))
+    for code in codes[1:]:
+        plan = deploy(code)
+        assert plan.needs_allow_repeats and "delta /lake/a" in plan.warnings[0]
+    deploy("merges", writes=(("delta", "/lake/a", "idempotent", ""),))
+    assert not deploy("later").needs_allow_repeats
 
 
 @pytest.mark.parametrize("appends", [True, False])
