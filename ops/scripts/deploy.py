@@ -114,7 +114,7 @@ def register_script(
         body = current_body(settings, registry, pipeline)
         fresh = fresh_queries(body, found.script.to_json())
         changes = tuple(job_changes(pipeline, body, found.stages, fresh))
-        require_replays_unmerged(before, changes, settings)
+        require_replays_unmerged(before, body, changes, settings)
         body = without_state(body, fresh)
         _require_recomputable(request, settings, registry, fresh)
         saved = _saved_variables(settings, pipeline, Script.from_json(body["script"]))
@@ -189,7 +189,7 @@ def dry_run_script(request: Request, settings: Settings, registry: Registry) -> 
     fresh = fresh_queries(body, found.script.to_json())
     _require_recomputable(request, settings, registry, fresh)
     changes = job_changes(request.pipeline, body, found.stages, fresh)
-    require_replays_unmerged(registry.pipeline(request.pipeline), changes, settings)
+    require_replays_unmerged(registry.pipeline(request.pipeline), body, changes, settings)
     return found, changes
 
 

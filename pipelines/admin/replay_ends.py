@@ -9,10 +9,11 @@ topic during the replay.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains, log_of
+from pipelines.metastore.pipeline_body import PipelineBody, all_entries
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan.replacement import CHANGED, QueryChange
 from pipelines.plan.stage import Stage
@@ -57,9 +58,14 @@ def expires_duplicates(stages: Sequence[Stage]) -> bool:
     return any(_EXPIRING_DEDUPLICATION in each.get("steps", ()) for each in definitions)
 
 
-def require_replays_unmerged(row: PipelineDefinition, changes: Sequence[QueryChange], settings: Settings) -> None:
-    """Raise `InvalidInput` if a replacement adds a topic to a query that `expires_duplicates`, during its replay."""
-    chains = deployed_chains(row)
+def require_replays_unmerged(
+    row: PipelineDefinition, body: PipelineBody, changes: Sequence[QueryChange], settings: Settings
+) -> None:
+    """Raise `InvalidInput` if a replacement adds a topic to a query that `expires_duplicates`, during its replay.
+
+    A query that was removed during its replay continues that replay when it comes back.
+    """
+    chains = deployed_chains(replace(row, queries=all_entries(body)))
     for change in changes:
         if change.change != CHANGED or change.query not in chains or not expires_duplicates(change.stages):
             continue

@@ -65,3 +65,16 @@ def test_a_deduplication_gets_no_topic_until_its_replay_has_caught_up(ours, topi
     ours.run()
     assert first_pass == ours.rows()
     ours.deploy(good)
+
+
+def test_a_removed_deduplication_does_not_come_back_with_a_topic_during_its_replay(ours, topics):
+    good, point = run_without_b(ours, topics, firsts, SECONDS)
+    without_b, first_pass = ours.version, ours.rows()[2:]
+    ours.restore(point)
+    ours.remove_query()
+    with pytest.raises(InvalidInput, match="still replaying"):
+        ours.deploy(good)
+    ours.deploy(without_b)
+    ours.batches.clear()
+    ours.run()
+    assert first_pass == ours.rows()

@@ -33,7 +33,7 @@ from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
 from pipelines.metastore.deploy import deployed_stages, log_of
 from pipelines.metastore.embedded import execute
-from pipelines.metastore.pipeline_body import stages_of
+from pipelines.metastore.pipeline_body import all_entries, stages_of
 from pipelines.metastore.recomputes import DONE, Recomputes
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import drop_pipeline
@@ -219,7 +219,7 @@ class OnRollforward(OnSpark):
         if replaces:
             deployed = Script.from_json(before.script)
             script = deployed if same_code else replace(deployed, code=script.code)
-            stored = by_query(stages_of(before.queries))
+            stored = by_query(stages_of(all_entries(self._definition()[1])))
         request = Request(self.name, Path(script.file), start_from=start_from, replaces=replaces)
         planner = Planner(
             self.name,
@@ -246,6 +246,15 @@ class OnRollforward(OnSpark):
             if imports:
                 import_state(self.settings, self.registry, row, found, spool, print)
         self.version = version
+
+    def remove_query(self):
+        """Deploy code that does not start the query."""
+        before = self.registry.pipeline(self.name)
+        bundle = Bundle({MAIN: f"# {uuid.uuid4()}".encode()}, (), "job.py", "/", {})
+        script = replace(Script.from_json(before.script), code=bundle.fingerprint, queries=())
+        found = Inspection(script, (), bundle.packed(), self.variables, ())
+        request = Request(self.name, Path(script.file), replaces=True)
+        register_script(request, found, before, self.settings, self.registry, None)
 
     def drop(self):
         self.stop()
