@@ -9,6 +9,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from pipelines.config import names
@@ -33,10 +34,12 @@ from pipelines.sources.resolve import is_deployed_as, result_settings
 from pipelines.sql import SqlError, parse_pipeline
 from statestore.kafka.admin import Admin, Topic, is_same_id
 from statestore.kafka.topic_settings import differences
+from statestore.runtime.clock import Deadline
 
 # A wrong value of these loses state or results, or blocks a pipeline at a record. Operators may change all other
 # settings.
 _CHECKED = ("cleanup.policy", "message.timestamp.after.max.ms")
+_REPORT_WAIT_S = 10
 
 
 @dataclass(frozen=True)
@@ -106,11 +109,17 @@ def repair(findings: list[Finding]) -> list[Finding]:
     return done
 
 
+def _restore(admin: Admin, topic: str, settings: dict[str, str]) -> None:
+    """Change the topic's settings. A broker reports them a moment later, so wait, or the next check finds them wrong."""
+    admin.configure(topic, settings)
+    Deadline(_REPORT_WAIT_S).poll(lambda: not differences(settings, admin.configs(topic)), 0.05)
+
+
 def _log(metastore: Metastore) -> Iterator[Finding]:
     log = metastore.log
     if log.topic() is not None and (wrong := log.wrong_settings()):
         text = f"command topic has incorrect settings: {', '.join(sorted(wrong))}"
-        yield Finding("", "log", text, "restore the settings", act=lambda: log.admin.configure(log.topic_name, wrong))
+        yield Finding("", "log", text, "restore the settings", act=partial(_restore, log.admin, log.topic_name, wrong))
     for aside in metastore.projection.set_aside():
         text = f"command {aside.sequence} at offset {aside.offset} was skipped: {aside.error}"
         yield Finding(
@@ -259,11 +268,8 @@ class _DriftChecker:
         wrong = differences({key: settings[key] for key in _CHECKED if key in settings}, found)
         if wrong:
             text = f"topic {topic.name} has {', '.join(f'{key}={found.get(key)}' for key in wrong)}"
-            act = self._configure(topic.name, wrong)
+            act = partial(_restore, self._admin, topic.name, wrong)
             yield Finding(pipeline, "topic", text, f"set {', '.join(f'{k}={v}' for k, v in wrong.items())}", act=act)
-
-    def _configure(self, topic: str, wrong: dict[str, str]) -> Callable[[], object]:
-        return lambda: self._admin.configure(topic, wrong)
 
     def _group(self, pipeline: str, query: DeployedStage) -> Iterator[Finding]:
         group = names.group(pipeline, query.stage.name)

@@ -4,13 +4,11 @@ from contextlib import contextmanager
 
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
-from tests.support.waiting import await_
+from tests.support.topic_settings import configure
 
 
 def allow_deletion(admin, topic):
-    admin.configure(topic, {"cleanup.policy": "compact,delete"})
-    # The controller acknowledges a change before the broker has it.
-    await_("the new policy", lambda: admin.configs(topic)["cleanup.policy"] == "compact,delete")
+    configure(admin, topic, {"cleanup.policy": "compact,delete"})
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import deploy_script
 from statestore.kafka.admin import Admin
 from tests.support.ops.dagster_world import SQL, World, instance, world
+from tests.support.topic_settings import configure
 
 __all__ = ["instance", "world"]
 
@@ -40,7 +41,7 @@ def test_drift_of_one_pipeline_is_shown_on_its_tables(
         execute(deploy_script(SQL.format(topic=unique, table="cities"), f"{unique}_{name}"), settings)
     healthy, drifted = (AssetKey([f"{unique}_{name}", "cities"]).to_user_string() for name in ("a", "b"))
     assert {healthy: (True, "none"), drifted: (True, "none")} == check(instance)
-    admin.configure(f"{unique}_b-cities-changelog", {"cleanup.policy": "delete"})
+    configure(admin, f"{unique}_b-cities-changelog", {"cleanup.policy": "delete"})
     found = check(instance)
     assert (True, "none") == found[healthy]
     assert not found[drifted][0] and "cleanup.policy=delete" in found[drifted][1]

@@ -19,6 +19,7 @@ from statestore.kafka.admin import Admin
 from tests.support.backfill.archiving import archive
 from tests.support.batches import batch_row
 from tests.support.feed import SQL, Feed, create_topic
+from tests.support.topic_settings import configure
 
 
 def levels(settings: Settings) -> dict[str, tuple[Level, str]]:
@@ -48,13 +49,13 @@ def test_a_deployed_pipeline_is_examined_and_what_is_wrong_is_found(deployed: Se
     assert (Level.OK, f"{unique} keeps records forever") == found[f"source of {unique}.totals"]
     assert any(what.startswith("snapshots at") or what == "snapshots" for what in found)
 
-    admin.configure(unique, {"retention.ms": "600000"})
-    admin.configure(changelog, {"delete.retention.ms": "60000"})
+    configure(admin, unique, {"retention.ms": "600000"})
+    configure(admin, changelog, {"delete.retention.ms": "60000"})
     found = levels(deployed)
     assert (Level.WARNING, f"{unique} keeps records for only 10 min") == found[f"source of {unique}.totals"]
     assert Level.WARNING == found[f"changelog {changelog}"][0]
 
-    admin.configure(changelog, {"cleanup.policy": "delete"})
+    configure(admin, changelog, {"cleanup.policy": "delete"})
     admin.delete([names.dead_letter_topic(unique)])
     admin.await_gone(names.dead_letter_topic(unique))
     found = levels(deployed)

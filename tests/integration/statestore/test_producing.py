@@ -19,6 +19,7 @@ from statestore.kafka.blocks import BlockReader
 from statestore.kafka.librdkafka import queue, queue_yielding_rejected
 from statestore.kafka.producer import ProducerFatal, ProducerFenced, TransactionAborted, TransactionalProducer
 from statestore.kafka.reader import Reader
+from tests.support.topic_settings import configure
 from tests.support.transactions import await_ended
 from tests.support.waiting import await_
 
@@ -155,7 +156,7 @@ def test_an_oversized_record_raises_a_specific_error(kafka: str, topic: str) -> 
 
 
 def test_a_topic_with_a_small_size_limit_reports_the_error_and_accepts_smaller_batches(kafka: str, topic: str) -> None:
-    Admin(KafkaConfig(kafka)).configure(topic, {"max.message.bytes": "50000"})
+    configure(Admin(KafkaConfig(kafka)), topic, {"max.message.bytes": "50000"})
     noise = np.random.default_rng(1)
     records: list[Timed] = [(b"k", noise.bytes(1_000), FIRST_MS + number) for number in range(400)]
     sending = producer(kafka, topic)
@@ -172,7 +173,7 @@ def test_a_topic_with_a_small_size_limit_reports_the_error_and_accepts_smaller_b
 
 @pytest.mark.parametrize("many", [True, False])
 def test_without_transactions_a_rejected_record_is_not_lost_silently(kafka: str, topic: str, many: bool) -> None:
-    Admin(KafkaConfig(kafka)).configure(topic, {"max.message.bytes": "1000"})
+    configure(Admin(KafkaConfig(kafka)), topic, {"max.message.bytes": "1000"})
     sending = TransactionalProducer(KafkaConfig(kafka), f"id-{topic}", transactions=False)
     value = np.random.default_rng(1).bytes(5_000)
     if many:
@@ -201,7 +202,7 @@ def test_without_transactions_a_deleted_topic_is_reported(kafka: str, topic: str
 
 
 def test_a_fatal_error_is_raised_even_if_delivery_callbacks_run_after_it(kafka: str, topic: str) -> None:
-    Admin(KafkaConfig(kafka)).configure(topic, {"max.message.bytes": "1000"})
+    configure(Admin(KafkaConfig(kafka)), topic, {"max.message.bytes": "1000"})
     sending = TransactionalProducer(KafkaConfig(kafka), f"id-{topic}", transactions=False)
     reports: list[object] = []
     large = np.random.default_rng(1).bytes(5_000)

@@ -31,6 +31,7 @@ from tests.support.own_broker import own_broker, quick_compiler
 from tests.support.pipeline import settings_for
 from tests.support.rewinding import killed_at, require_held
 from tests.support.scripts import ScriptWorld
+from tests.support.topic_settings import configure
 from tests.support.waiting import await_
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -91,8 +92,7 @@ class Job(ScriptWorld):
         return rows_of([read_delta(self.folder / name)] if exists else [])
 
     def set_cleanup_policy(self, policy):
-        self.admin.configure(self.name, {"cleanup.policy": policy})
-        await_("the new policy", lambda: self.admin.configs(self.name)["cleanup.policy"] == policy)
+        configure(self.admin, self.name, {"cleanup.policy": policy})
 
     def hasten_compaction(self):
         for stage in deployed_stages(self.row):

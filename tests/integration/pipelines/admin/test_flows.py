@@ -19,6 +19,7 @@ from statestore.kafka.producer import TransactionalProducer
 from statestore.log.batch_log import BatchesLog
 from tests.support.console.fixtures import desk
 from tests.support.flow_desk import QUERIES, FlowDesk, in_order
+from tests.support.topic_settings import configure
 
 __all__ = ["desk"]
 TOKEN = "a-token-of-16-chars"
@@ -105,7 +106,7 @@ def test_a_rewind_is_rejected_if_a_stream_reads_the_table_or_deletions_may_be_co
     flows.advance()
     told = desk.cli("recover", "@", "--at", then, "--query", "recent", code=1)
     assert "read the results twice" in told and "drop the downstream queries" in told
-    flows.admin.configure(f"{desk.name}_a", {"cleanup.policy": "compact", "min.compaction.lag.ms": str(2**60)})
+    configure(flows.admin, f"{desk.name}_a", {"cleanup.policy": "compact", "min.compaction.lag.ms": str(2**60)})
     assert rewound(desk, "--at", then, "--query", "located", "--dry-run")
     monkeypatch.setattr(rewind_offsets, "now_ms", lambda: 2**50)
     told = desk.cli("recover", "@", "--at", then, "--query", "located", code=1)
@@ -123,7 +124,7 @@ def test_a_clone_can_accept_gaps_in_a_source_table(desk, monkeypatch):
         producer.produce(f"{desk.name}_a", key=b'"p"', value=None, partition=0, timestamp_ms=250)
         producer.commit()
     flows.advance()
-    flows.admin.configure(f"{desk.name}_a", {"cleanup.policy": "compact", "min.compaction.lag.ms": str(2**60)})
+    configure(flows.admin, f"{desk.name}_a", {"cleanup.policy": "compact", "min.compaction.lag.ms": str(2**60)})
     monkeypatch.setattr(rewind_offsets, "now_ms", lambda: 2**50)
     clone = ("clone", "@", "--as", f"{desk.name}_copy", "--at", then, "--stopped")
     assert "--accept-compaction" in desk.cli(*clone, code=1)

@@ -34,6 +34,7 @@ from tests.support.backfill.archiving import archive, cli, require_kafka_s
 from tests.support.backfill.visits import DAY_MS, FIRST_MS, SQL, Cell, Visits, await_shown, stored
 from tests.support.feed import create_topic
 from tests.support.pipeline import PipelineUnderTest
+from tests.support.topic_settings import configure
 from tests.support.transactions import await_ended
 from tests.support.waiting import await_
 
@@ -200,9 +201,9 @@ def test_archiving_stops_if_archived_offsets_now_hold_other_records(
         archive(archiving, topic)
 
     # Records that retention or compaction may have removed cannot be checked.
-    admin.configure(topic, {"cleanup.policy": "compact,delete"})
+    configure(admin, topic, {"cleanup.policy": "compact,delete"})
     assert (0, 12, 3) == archive(archiving, topic)[0]
-    admin.configure(topic, {"cleanup.policy": "delete"})
+    configure(admin, topic, {"cleanup.policy": "delete"})
     admin.trim(topic, 0, before=12)
     transaction(kafka, topic, 1, commit=True)
     assert (0, 14, 1) == archive(archiving, topic)[0]

@@ -20,6 +20,7 @@ from statestore.kafka.admin import Admin
 from statestore.runtime.clock import now_ms
 from tests.support.backfill.archiving import archive
 from tests.support.backfill.visits import Visits
+from tests.support.topic_settings import configure
 
 WINDOW, BY_DAY = "WINDOW TUMBLING (SIZE 1 HOUR)", "TIMESTAMPTOSTRING(ROWTIME, 'yyyy-MM-dd')"
 RETENTION_MS = 7 * DAY_MS
@@ -75,7 +76,7 @@ def test_a_late_first_record_does_not_hide_that_earlier_records_were_deleted(
 ) -> None:
     head = Head(visits, settings, archived=False)
     for configured in ({"retention.ms": "-1"}, {"retention.ms": str(RETENTION_MS), "retention.bytes": str(1 << 40)}):
-        head.admin.configure(head.topic, configured)
+        configure(head.admin, head.topic, configured)
         with pytest.raises(InvalidInput, match=r"may have been deleted.*partition=.0. first=.10.*rollforward archive"):
             head.start(group)
 
@@ -83,7 +84,7 @@ def test_a_late_first_record_does_not_hide_that_earlier_records_were_deleted(
 @GROUPS
 def test_a_range_within_time_based_retention_needs_no_archive(visits: Visits, settings: Settings, group: str) -> None:
     head = Head(visits, settings, archived=False)
-    head.admin.configure(head.topic, {"retention.ms": str(RETENTION_MS)})
+    configure(head.admin, head.topic, {"retention.ms": str(RETENTION_MS)})
     assert 11 == head.start(group)
     before = now_ms()
     with pytest.raises(InvalidInput, match=r"start the backfill at .* or later") as refused:
@@ -97,5 +98,5 @@ def test_a_range_within_time_based_retention_needs_no_archive(visits: Visits, se
 def test_archived_records_are_read_from_the_beginning(visits: Visits, archiving: Settings, group: str) -> None:
     head = Head(visits, archiving, archived=True)
     assert 0 == head.start(group)
-    head.admin.configure(head.topic, {"retention.ms": str(RETENTION_MS)})
+    configure(head.admin, head.topic, {"retention.ms": str(RETENTION_MS)})
     assert 11 == head.start(group)

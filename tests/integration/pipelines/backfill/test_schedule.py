@@ -30,6 +30,7 @@ from tests.support.backfill.visits import DAY_MS, FIRST_MS, SQL, Visits
 from tests.support.pipeline import settings_for
 from tests.support.present import present
 from tests.support.served import Server
+from tests.support.topic_settings import configure
 
 NIGHTLY = parse_schedule("0 2 * * *", "3d", "Europe/Berlin")
 WITH_TOTALS = SQL + "CREATE TABLE totals AS SELECT city, COUNT(*) AS n FROM visits GROUP BY city EMIT CHANGES;"
@@ -183,7 +184,7 @@ def test_a_schedule_is_declared_at_deploy_and_changed_without_touching_the_plan(
     assert (False, NIGHTLY.to_json()) == (again["changed"], again["backfill_schedule"])
 
     assert "no such table" in cli("schedule", unique, "--cron", "@daily", "--lookback", "1d", "--query", "x", code=1)
-    Admin(Settings(bootstrap_servers=visits.bootstrap).kafka_config()).configure(unique, {"retention.bytes": "999999"})
+    configure(Admin(Settings(bootstrap_servers=visits.bootstrap).kafka_config()), unique, {"retention.bytes": "999999"})
     longer = cli("schedule", unique, "--cron", "@weekly", "--lookback", "6w", "--query", "HOURLY")
     assert "hourly keeps its windows for 720 h, which is less than the look-back of 42d" in longer
     assert "Warning: Backfills of hourly may fail" in longer

@@ -22,6 +22,7 @@ from statestore.errors import DataCorrupted, InvalidInput, Unavailable
 from statestore.kafka.admin import Admin
 from tests.support.command_log.fixtures import Open, script
 from tests.support.pipeline import settings_for
+from tests.support.topic_settings import configure
 from tests.support.waiting import await_
 
 Damage = Callable[[Metastore], None]
@@ -293,7 +294,7 @@ def test_retention_settings_that_would_delete_commands_are_found_and_repaired(
     from pipelines.metastore.drift import find_drift, repair
 
     metastore = known(opened, unique)
-    Admin(service.kafka_config()).configure(metastore.log.topic_name, {"retention.ms": "1000"})
+    configure(Admin(service.kafka_config()), metastore.log.topic_name, {"retention.ms": "1000"})
     findings = find_drift(metastore, service)
     assert ["log"] == [finding.what for finding in findings]
     assert findings == repair(findings)

@@ -11,7 +11,9 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.drift import repair
 from pipelines.metastore.service import Metastore
 from pipelines.metastore.statement import drop_pipeline, start_pipeline
+from statestore.kafka.admin import Admin
 from tests.support.command_log.fixtures import Open, script
+from tests.support.topic_settings import configure
 
 
 @pytest.fixture
@@ -36,11 +38,11 @@ def make_again(metastore: Metastore, unique: str) -> None:
 
 
 def uncompact(metastore: Metastore, unique: str) -> None:
-    metastore.log.admin.configure(f"{unique}-totals-changelog", {"cleanup.policy": "delete"})
+    configure(metastore.log.admin, f"{unique}-totals-changelog", {"cleanup.policy": "delete"})
 
 
 def refuse_times(metastore: Metastore, unique: str) -> None:
-    metastore.log.admin.configure(f"{unique}-totals-changelog", {"message.timestamp.after.max.ms": "3600000"})
+    configure(metastore.log.admin, f"{unique}-totals-changelog", {"message.timestamp.after.max.ms": "3600000"})
 
 
 def drop_without_cleaning(metastore: Metastore, unique: str) -> None:
@@ -81,6 +83,19 @@ def test_drift_in_kafka_is_found_and_repaired_if_possible(
     assert ([finding] if repairable else []) == repair([finding])
     assert ([] if repairable else [finding]) == find(service)
     assert repairable or finding.hint
+
+
+def test_a_repaired_setting_is_not_found_again_on_a_broker_that_reports_it_late(
+    metastore: Metastore, service: Settings, unique: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    uncompact(metastore, unique)
+    findings, changelog, configs = find(service), f"{unique}-totals-changelog", Admin.configs
+    stale = [metastore.log.admin.configs(changelog)] * 3
+    monkeypatch.setattr(
+        Admin, "configs", lambda admin, topic: stale.pop() if stale and topic == changelog else configs(admin, topic)
+    )
+    assert 1 == len(repair(findings))
+    assert [] == find(service)
 
 
 def test_orphaned_stores_are_deleted_and_other_directories_are_kept(

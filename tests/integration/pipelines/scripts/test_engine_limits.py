@@ -12,7 +12,7 @@ from pipelines.delivery.stage import DeliveryRunner, delivery_stage
 from pipelines.delivery.writer import Writer
 from statestore.errors import Unavailable
 from tests.support.pyspark_jobs.oracle import compiled
-from tests.support.waiting import await_
+from tests.support.topic_settings import configure
 from tests.support.word_queries import world
 
 __all__ = ["world"]
@@ -20,8 +20,7 @@ MAX_BYTES = "max.message.bytes"
 
 
 def set_limit(world, topic, size):
-    world.admin.configure(topic, {MAX_BYTES: str(size)})
-    await_("the new limit", lambda: world.admin.configs(topic)[MAX_BYTES] == str(size))
+    configure(world.admin, topic, {MAX_BYTES: str(size)})
 
 
 def test_a_processor_gets_one_call_per_key_unless_a_limit_splits_the_trigger(world):

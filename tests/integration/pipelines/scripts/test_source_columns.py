@@ -9,7 +9,7 @@ from pipelines.operators.base import BatchTime
 from pipelines.scripts.compiler.kafka_columns import SourceColumns
 from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import BlockReader
-from tests.support.waiting import await_
+from tests.support.topic_settings import configure
 
 
 def test_each_record_has_the_timestamp_type_that_its_topic_had(settings, kafka, unique):
@@ -26,8 +26,7 @@ def test_each_record_has_the_timestamp_type_that_its_topic_had(settings, kafka, 
         return expected[-1]
 
     assert [False, False] == [is_stamped_by_broker(), is_stamped_by_broker()]
-    Admin(config).configure(unique, {"message.timestamp.type": "LogAppendTime"})
-    await_("the new setting", is_stamped_by_broker)
+    configure(Admin(config), unique, {"message.timestamp.type": "LogAppendTime"})
     assert is_stamped_by_broker()
     blocks = BlockReader(config).read(unique, 0, start=0, end=len(expected) - 1)
     decode = SourceColumns(("timestampType",), pa.schema({"type": pa.int32()}))

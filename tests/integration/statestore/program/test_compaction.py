@@ -26,6 +26,7 @@ from statestore.streamtask import StreamTask
 from statestore.windows import MAX_TIME_MS
 from tests.support.counting import Input
 from tests.support.store_calls import RETENTION_MS, TYPES, Calls, compacted, reads
+from tests.support.topic_settings import configure
 
 # The calls use timestamps in 1970, which the broker would otherwise delete or compact too early.
 KEPT = {"retention.ms": "-1", "min.compaction.lag.ms": str(2**62)}
@@ -100,7 +101,7 @@ def test_a_broker_compacts_as_the_model_does_and_every_store_is_restored(
             roller.commit()
             time.sleep(2)
     for topic in topics:
-        admin.configure(topic, {"delete.retention.ms": "86400000"})
+        configure(admin, topic, {"delete.retention.ms": "86400000"})
     assert_restored(config, tmp_path / "replayed", live)
     monkeypatch.setattr(restore, "LOAD_RECORDS_MIN", 1)
     assert_restored(config, tmp_path / "loaded", live)

@@ -49,6 +49,7 @@ from tests.support.compacted import allow_deletion
 from tests.support.counting import Counting, Input
 from tests.support.present import present
 from tests.support.statestore.program.fixtures import Start
+from tests.support.topic_settings import configure
 
 NOW = 1_000_000_000
 DAY = 86_400_000
@@ -516,7 +517,7 @@ class TestRefusals:
         # Brokers refuse to delete records of a topic that is only compacted.
         allow_deletion(admin, topic)
         admin.trim(topic, 0, before=5)
-        admin.configure(topic, {"cleanup.policy": "compact"})
+        configure(admin, topic, {"cleanup.policy": "compact"})
         start(of=("indexed",)).task.close()
         shutil.rmtree(config.task_folder)
         with pytest.raises(Unrecoverable, match="before offset 5 were deleted"):

@@ -26,6 +26,7 @@ from statestore.server.fencing import take_ownership
 from statestore.server.task import Task
 from tests.support.compacted import allow_deletion
 from tests.support.task import COMPACT, ROCKS, TaskWorld, commit_batch
+from tests.support.topic_settings import configure
 
 KEPT = {b"a": b"1", b"b": b"2"}
 Edit = Callable[[dict[str, Any]], object]
@@ -161,7 +162,7 @@ def test_a_changelog_with_a_truncated_start_is_not_replayed_whatever_its_cleanup
     topic = world.spec.store.changelog_topic
     allow_deletion(world.admin, topic)
     world.admin.trim(topic, 0, before=1)
-    world.admin.configure(topic, {"cleanup.policy": policy})
+    configure(world.admin, topic, {"cleanup.policy": policy})
     # The local store is complete, so it needs no replay.
     assert Strategy.NOTHING is world.open().plan.way
     world.close()

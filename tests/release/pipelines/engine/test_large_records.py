@@ -15,6 +15,7 @@ from statestore.kafka.admin import Admin
 from tests.support.feed import create_topic, read_topic
 from tests.support.pipeline import PipelineUnderTest
 from tests.support.present import present
+from tests.support.topic_settings import configure
 
 pytestmark = pytest.mark.full
 
@@ -78,7 +79,7 @@ def test_a_querys_topics_accept_records_as_large_as_its_source_does(
 ) -> None:
     create_topic(kafka, unique)
     admin = Admin(settings.kafka_config())
-    admin.configure(unique, {MAX_BYTES: str(4 * BROKERS_BYTES)})
+    configure(admin, unique, {MAX_BYTES: str(4 * BROKERS_BYTES)})
     text = incompressible(2 * BROKERS_BYTES)
     send(kafka, unique, [json.dumps({"id": 1, "text": text}), text])
     pipeline = PipelineUnderTest(settings, unique, SQL.format(topic=unique))
@@ -131,8 +132,8 @@ def test_a_query_stopped_by_a_large_result_names_the_topic(settings: Settings, k
         assert f"larger {MAX_BYTES}" in told
         # Following the error's hint fixes it.
         for result in ("twice", "newest"):
-            Admin(settings.kafka_config()).configure(f"{unique}-{result}", {MAX_BYTES: str(2 * BROKERS_BYTES)})
-        Admin(settings.kafka_config()).configure(f"{unique}-newest-changelog", {MAX_BYTES: str(2 * BROKERS_BYTES)})
+            configure(Admin(settings.kafka_config()), f"{unique}-{result}", {MAX_BYTES: str(2 * BROKERS_BYTES)})
+        configure(Admin(settings.kafka_config()), f"{unique}-newest-changelog", {MAX_BYTES: str(2 * BROKERS_BYTES)})
         assert pipeline.run_until_end() == 0, pipeline.tail()
     finally:
         pipeline.close()
