@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from typing import Any
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 
 
 @dataclass(frozen=True)
@@ -88,5 +88,5 @@ class Report:
 
 def _time(time_ms: int | None) -> datetime | None:
     # One record with a wrong unit can take a watermark beyond the year 9999.
-    last_ms = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
+    last_ms = (datetime.max.replace(tzinfo=timezone.utc) - _EPOCH) // timedelta(milliseconds=1)
     return None if time_ms is None else _EPOCH + timedelta(milliseconds=min(time_ms, last_ms))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any
 
 from airflow.sdk import BaseOperator, conf
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _STATE = "rollforward_operation"
 _HOUR, _DAY = timedelta(hours=1), timedelta(days=1)
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _RANGE_HINT = "give the operator a `lookback`, or schedule the DAG with CronDataIntervalTimetable"
 
 
@@ -154,10 +154,10 @@ class RollforwardBackfillOperator(_OperationOperator):
 
     def _range(self, context: Context) -> tuple[datetime, datetime]:
         run = context["dag_run"]
-        start, end = (at and at.astimezone(UTC) for at in (run.data_interval_start, run.data_interval_end))
+        start, end = (at and at.astimezone(timezone.utc) for at in (run.data_interval_start, run.data_interval_end))
         if self.lookback is not None:
             # As `rollforward schedule` does, widen it to whole hours or days.
-            unit, end = _HOUR if self.lookback % _DAY else _DAY, end or run.run_after.astimezone(UTC)
+            unit, end = _HOUR if self.lookback % _DAY else _DAY, end or run.run_after.astimezone(timezone.utc)
             return _floor(end - self.lookback, unit), end + (_EPOCH - end) % unit
         if start is None or end is None:
             raise AirflowFailException(f"this run has no data interval; {_RANGE_HINT}")

@@ -2,7 +2,7 @@
 
 # No `from __future__ import annotations`: Dagster needs evaluated annotations to find the context.
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from typing import Any
 
 import dagster as dg
@@ -24,7 +24,7 @@ def pruning(service: Service, entry: Mapping[str, Any], checks: Sequence[dg.Asse
         # It uses Dagster's internals, and a change in those must not keep the project from loading.
         from rollforward.dagster.old_history import delete_runs, thin_events
 
-        now = datetime.now(UTC)
+        now = datetime.now(timezone.utc)
         jobs = {service.name({"name": name}): name for name in entry["jobs"]}
         runs = delete_runs(context.instance, jobs, before=now - timedelta(days=entry["kept_days"]))
         keys = [asset.spec.key for asset in service.assets.values() if asset.kind != "topic"]
