@@ -189,7 +189,8 @@ def dry_run_script(request: Request, settings: Settings, registry: Registry) -> 
     fresh = fresh_queries(body, found.script.to_json())
     _require_recomputable(request, settings, registry, fresh)
     changes = job_changes(request.pipeline, body, found.stages, fresh)
-    require_replays_unmerged(registry.pipeline(request.pipeline), body, changes, settings)
+    if (before := registry.find(request.pipeline)) is not None:
+        require_replays_unmerged(before, body, changes, settings)
     return found, changes
 
 
