@@ -53,7 +53,16 @@ from pipelines.plan.stage import Stage, stage_from_json
 from statestore.errors import InvalidInput
 
 # The fields of a known query that its driver may change.
-_REPORTED = ("writes", "repeated_writes", "plain_appends", "sources", "outputs", "in_use", "rewind_obstacle")
+_REPORTED = (
+    "writes",
+    "repeated_writes",
+    "plain_appends",
+    "sources",
+    "change_options",
+    "outputs",
+    "in_use",
+    "rewind_obstacle",
+)
 # The fields of a script on which its rows depend. A driver compares the values of its variables.
 _COMPUTATION = ("code", "packages", "time_zone", "spark_version")
 # What a deploy declares for backfills. It leaves out those that it removes.

@@ -39,14 +39,16 @@ class WriteReports:
         self._reports = ReportQueue(pipeline)
 
     def report_lineage(self, record: QueryRecord) -> None:
-        """Queue a report of a query's `sources` and `outputs` if they have changed. A new query has just stored its own."""
+        """Queue a report of what a query reads and writes if that has changed. A new query has just stored its own."""
         name = record.name
         known = self._records.setdefault(name, record)
-        now = replace(known, sources=record.sources, outputs=record.outputs or known.outputs)
+        outputs = record.outputs or known.outputs
+        now = replace(known, sources=record.sources, change_options=record.change_options, outputs=outputs)
         if now != known and self._lineage_reports[name] < _REPORTS_MAX:
             self._records[name] = now
             self._lineage_reports[name] += 1
-            self._put(name, sources=list(map(list, now.sources)), outputs=list(now.outputs))
+            sources, options = list(map(list, now.sources)), list(map(list, now.change_options))
+            self._put(name, sources=sources, change_options=options, outputs=list(outputs))
 
     def report_in_use(self, query: str, in_use: tuple[str, ...]) -> None:
         """Queue a report of the sink and the state that a query uses, unless the metastore shows those."""

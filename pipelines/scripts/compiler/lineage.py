@@ -20,7 +20,7 @@ from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst.sources import stream_sources
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.rewind_obstacle import rewind_obstacle
-from pipelines.scripts.deployment.definition import SPARK, QueryRecord, SourceKind
+from pipelines.scripts.deployment.definition import CHANGE_FEED, CHANGE_OPTIONS, SPARK, QueryRecord, SourceKind
 from pipelines.spark.errors import CALL_ERRORS
 
 log = structlog.get_logger()
@@ -35,15 +35,21 @@ _LIMITS = {
 def with_lineage(
     record: QueryRecord, frame: DataFrame, writer: Writer, settings: Settings, masked: Callable[[str], str]
 ) -> QueryRecord:
-    """The record with the query's `sources` and `rewind_obstacle`, and with `outputs` if its sink is a folder or a table."""
+    """The record with the query's `sources`, `change_options` and `rewind_obstacle`, and `outputs` if its sink has files."""
     session = frame.sparkSession
     # Without micro-batches, Spark reports no positions.
     sources = [("", {})] if writer.is_continuous else stream_sources(frame)
     found = [_source(session, name, options, settings) for name, options in sources]
+    tables = (
+        (masked(location), _change_option(*source))
+        for (kind, location), source in zip(found, sources, strict=True)
+        if kind in (SourceKind.TABLE, SourceKind.LIMITED_TABLE)
+    )
     output = location_of(session, writer.format, writer.options.get("path", ""), writer.table)
     return replace(
         record,
         sources=tuple(dict.fromkeys((kind.value, masked(value)) for kind, value in found)),
+        change_options=tuple(dict.fromkeys(tables)),
         outputs=(masked(output),) if output else (),
         rewind_obstacle=rewind_obstacle(frame, writer, settings) if record.engine == SPARK else "",
     )
@@ -59,6 +65,16 @@ def _source(
     # Delta's offsets show how far a limited batch has read.
     is_limited = format_name != "delta" and not _LIMITS.isdisjoint(options)
     return SourceKind.LIMITED_TABLE if is_limited else SourceKind.TABLE, location
+
+
+def _change_option(format_name: str, options: Mapping[str, str]) -> str:
+    if format_name != "delta":
+        return ""
+    enabled = {name for name, value in options.items() if value.lower() == "true"}
+    # Delta still accepts this older name.
+    if "readchangedata" in enabled:
+        return CHANGE_FEED
+    return next((name for name in CHANGE_OPTIONS if name.lower() in enabled), "")
 
 
 def target_location(session: SparkSession, kind: str, target: str) -> str:

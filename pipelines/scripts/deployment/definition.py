@@ -28,6 +28,8 @@ _FRESH_FIELDS = ("fresh_at_ms", "old_checkpoints")
 DEFAULT_CHECKPOINT = "Spark checkpoint under "
 # Sinks that write nothing outside the driver.
 HARMLESS_SINKS = ("console", "memory", "noop")
+# The options with which a stream from a Delta table goes on after rows were rewritten. The first that is set applies.
+CHANGE_FEED, SKIP_CHANGES, IGNORE_CHANGES = CHANGE_OPTIONS = ("readChangeFeed", "skipChangeCommits", "ignoreChanges")
 
 
 class ScriptFailed(InvalidInput):
@@ -78,6 +80,8 @@ class QueryRecord:
     steps: which of its steps run in Arrow, in words, as found when it was registered. Empty if by an earlier release.
     sources: each source's `SourceKind`, with the option's value or the table's location.
     outputs: the locations of the folders and tables that it writes. Its driver keeps these two fields up to date.
+    change_options: for each source in `tables`, its location and the option of `CHANGE_OPTIONS` that applies to it, or "".
+        Empty before 0.8.0, until a driver has started the query.
     locations: `sink` and `state` with absolute paths, as a deploy saw them. Empty if none has recorded them.
     in_use: the same as a driver found them. Empty until one finds others.
     differences: how it differs from Spark on the engine (`differences.py`). None for a query on Spark, and for one of
@@ -117,6 +121,7 @@ class QueryRecord:
     old_checkpoints: tuple[str, ...] = ()
     query_name: str = ""
     rewind_obstacle: str = ""
+    change_options: tuple[tuple[str, str], ...] = ()
 
     @property
     def current(self) -> tuple[str, ...]:
@@ -259,6 +264,7 @@ class Script:
             for optional in (
                 "sources",
                 "outputs",
+                "change_options",
                 "locations",
                 "in_use",
                 "plain_appends",
