@@ -4,24 +4,18 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
 from dataclasses import replace
-from fnmatch import fnmatchcase
 
-from ops.actions.unseen_queries import possible_queries
 from pipelines.delivery.restore.plan import Effect, SinkPlan
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, SourceKind
+from pipelines.scripts.deployment.lineage import deployed_queries, stream_readers
 from statestore.errors import InvalidInput
 
 
 def require_no_stream(registry: Registry, row: PipelineDefinition, query: str, location: str) -> None:
     """Raise `InvalidInput` if a query streams from the sink of `query` at `location`, or from a part of it."""
-
-    def streams(record: QueryRecord) -> bool:
-        return any(_overlaps(table, location) for table in record.tables)
-
-    if readers := _readers(registry, row, streams):
+    if readers := ", ".join(each.name for each in stream_readers(definitions_with(registry, row), location)):
         raise InvalidInput(
             "other queries stream from the sink, and would fail at the removal or read its rows twice",
             query=query,
@@ -31,36 +25,18 @@ def require_no_stream(registry: Registry, row: PipelineDefinition, query: str, l
         )
 
 
-def _overlaps(source: str, sink: str) -> bool:
-    """Whether a source, which may be a glob, names the sink, a part of it, or a folder of which it is a partition."""
-    patterns, names = source.split("/"), sink.split("/")
-    is_partition = all("=" in name for name in names[len(patterns) :])
-    return is_partition and all(map(_matches, patterns, names))
-
-
-def _matches(pattern: str, name: str) -> bool:
-    """Whether one part of Hadoop's glob matches a folder's name."""
-    if pattern == name:
-        return True
-    if (group := re.search(r"\{([^{}]*)\}", pattern)) is None:
-        return fnmatchcase(name, pattern.replace("[^", "[!"))
-    return any(_matches(pattern[: group.start()] + each + pattern[group.end() :], name) for each in group[1].split(","))
-
-
 def with_spark_readers(registry: Registry, row: PipelineDefinition, plan: SinkPlan, topic: str) -> SinkPlan:
     """The plan for a result topic, whose rows come twice if a query on Spark reads it. The engine rejects its own readers."""
-    if not (readers := _readers(registry, row, lambda record: record.engine == SPARK and _may_read(record, topic))):
+    on_spark = (each for each in deployed_queries(definitions_with(registry, row)) if each.record.engine == SPARK)
+    if not (readers := ", ".join(each.name for each in on_spark if _may_read(each.record, topic))):
         return plan
     warning = f"these queries on Spark read the topic, and get both the earlier results and the new ones: {readers}"
     return replace(plan, effect=Effect.REPEATED, warnings=(*plan.warnings, warning))
 
 
-def _readers(registry: Registry, row: PipelineDefinition, reads: Callable[[QueryRecord], bool]) -> str:
-    """Names the readers in all pipelines. `row` stands for its own, since it may be the definition after a revert."""
-    rows = (row if each.name == row.name else each for each in registry.pipelines())
-    return ", ".join(
-        f"{each.name}.{record.name}" for each in rows for record in possible_queries(each) if reads(record)
-    )
+def definitions_with(registry: Registry, row: PipelineDefinition) -> list[PipelineDefinition]:
+    """All pipelines. `row` stands for its own, since it may be the definition after a revert."""
+    return [row if each.name == row.name else each for each in registry.pipelines()]
 
 
 def _may_read(record: QueryRecord, topic: str) -> bool:

@@ -7,31 +7,10 @@ record of one on Spark for good, and that query's rows must not be removed unles
 from __future__ import annotations
 
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.scripts.deployment.definition import QueryRecord, Script
+from pipelines.scripts.deployment.lineage import possible_queries, records_of, started_queries
 from statestore.errors import InvalidInput
 
-
-def records_of(row: PipelineDefinition) -> tuple[QueryRecord, ...]:
-    """All records of a script's queries; none for SQL."""
-    return () if row.script is None else Script.from_json(row.script).queries
-
-
-def started_queries(row: PipelineDefinition) -> list[str]:
-    """The queries that the deployed script is known to start."""
-    unseen = row.revisions[-1].unseen_queries
-    return [
-        each.name
-        for each in records_of(row)
-        if each.stages or each.locations or each.name in unseen or row.revision == 1
-    ]
-
-
-def possible_queries(row: PipelineDefinition) -> list[QueryRecord]:
-    """The records without those of queries that a replacement has evidently removed."""
-    if len(row.revisions) == 1:
-        return list(records_of(row))
-    names = {*started_queries(row), *row.revisions[-2].unseen_queries}
-    return [each for each in records_of(row) if each.name in names]
+__all__ = ["possible_queries", "records_of", "require_started", "started_queries"]
 
 
 def require_started(registry: Registry, row: PipelineDefinition) -> None:
