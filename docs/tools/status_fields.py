@@ -99,6 +99,15 @@ OBJECTS: dict[str, Fields] = {
         "lag": ("number", "The pipeline's `lag_offsets`."),
         "lag_s": ("number", "The pipeline's `lag_seconds`."),
         "dead_letters": ("map", "The dead letters of the last 24 hours that need action, by reason."),
+        "warnings": ("list", "The [standing warnings](status.md#standing-warnings), oldest first."),
+    },
+    "pipelines[].verdict.warnings[]": {
+        "id": ("number", "The number by which `dismiss` ends it."),
+        "query": ("string", "The query's name."),
+        "kind": ("string", "`owed-backfill`, `unsafe-write` or `lost-checkpoint`."),
+        "text": ("string", "What is wrong, and the commands that end the warning."),
+        "from_ms": ("number", "The start of the range whose backfill ends it."),
+        "to_ms": ("number", "The end of that range, exclusive."),
     },
     "pipelines[].verdict.failure": {
         "kind": ("string", "The exception's class."),

@@ -13,7 +13,7 @@ PANELS = {
     "First day": ("up", "deploy", "start", "status", "query", "down"),
     "Write and deploy": ("demo", "init", "test", "compare", "apply", "sql", "produce"),
     "Run and watch": ("stop", "run", "logs", "top", "dead-letters", "incidents"),
-    "Diagnose and repair": ("doctor", "runbook", "verify", "drift", "recover", "snapshot", "snapshots"),
+    "Diagnose and repair": ("doctor", "runbook", "verify", "drift", "recover", "snapshot", "snapshots", "dismiss"),
     "Reprocess": ("backfill", "schedule", "rewind", "reset", "archive", "bootstrap"),
     "Change a pipeline": ("revert", "rescale", "clone", "export-state", "drop"),
     "Run the service": ("serve", "agent", "servers", "metastore", "acls"),

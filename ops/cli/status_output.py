@@ -126,6 +126,9 @@ def _notes(pipeline: PipelineDetails) -> Iterator[str]:
         # The verdict names it only if nothing is more urgent.
         if query["difference"] and query["difference"] not in verdict.cause:
             yield query["difference"]
+    for text in (each.describe(name) for each in verdict.warnings):
+        if " ".join(text.split()) != verdict.cause:
+            yield f"Warning: {text}"
     if verdict.recovery:
         yield verdict.recovery
     if pipeline.letters:

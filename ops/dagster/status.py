@@ -17,7 +17,7 @@ from ops.dagster.reported_failures import ReportedFailures
 from ops.dagster.runs import PIPELINE_TAG, RECOVER_JOB, UNFINISHED
 from ops.drivers.driver_status import STOPPING, standbys_of, standbys_text
 from ops.observability.lag import QueryLag
-from ops.observability.report_text import cause_line, error_text, onset
+from ops.observability.report_text import cause_line, error_text, onset, wrapped
 from ops.observability.runbooks import pointer
 from ops.observability.verdict import FAILED, Health, Verdict, verdicts
 from ops.terminal.output import counted, timestamp
@@ -66,6 +66,7 @@ def job_metadata(pipeline: Deployed, verdict: Verdict, reach: str = "") -> dict[
     metadata = {
         STATUS: dg.MetadataValue.md(status),
         ERROR: _error_block(verdict),
+        "warnings": _warnings_block(verdict),
         UNDO: undo_entry(pipeline),
         REACH: reach or None,
         "behind": verdict.lag_text,
@@ -97,6 +98,11 @@ def _error_block(verdict: Verdict) -> dg.MarkdownMetadataValue | None:
     return dg.MetadataValue.md(markdown.block(text))
 
 
+def _warnings_block(verdict: Verdict) -> dg.MarkdownMetadataValue | None:
+    text = "\n".join(wrapped(each.describe(verdict.pipeline)) for each in verdict.warnings)
+    return dg.MetadataValue.md(markdown.block(text)) if text else None
+
+
 def _event_time(query: QueryLag) -> str | None:
     if query.watermark_ms is None and not query.late_records:
         return None
@@ -108,11 +114,11 @@ def running_check(verdict: Verdict) -> dict[str, Any]:
     """The result fields of the asset check `running`, which passes while the pipeline is running or finished.
 
     Dagster draws a materialized asset green unless a check has an error, so a stopped pipeline is one too. Throttling,
-    a stall and a failing write are warnings.
+    a stall, a failing write and rows that need a repair are warnings.
     """
     is_failing = verdict.health is Health.FAILING
     is_error = is_failing or verdict.state in (STOPPING, STOPPED)
-    is_held_up = verdict.fault is not None or bool(verdict.stalled) or verdict.has_failed_write
+    is_held_up = verdict.fault is not None or bool(verdict.stalled or verdict.warnings) or verdict.has_failed_write
     return {
         "check_name": CHECK,
         "passed": verdict.state in (RUNNING, FINISHED) and not is_failing and not is_held_up,

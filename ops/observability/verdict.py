@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, NamedTuple
@@ -30,6 +30,7 @@ from pipelines.host.error_record import ErrorRecord
 from pipelines.metastore.progress import LATE_S, Condition, Trouble, judge
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, RUNNING, DriverRow, PipelineDefinition, Registry
+from pipelines.metastore.standing_warnings import StandingWarning, StandingWarnings
 from pipelines.metastore.stored_failure import StoredFailure, stored_failure
 from pipelines.metastore.validate import DESIRED
 from pipelines.scripts.deployment.definition import QueryRecord
@@ -84,7 +85,7 @@ class Verdict:
     `dead_letters` counts those of the last 24 hours that still need action, by reason; None if they cannot be read.
     `driver` is the live driver's row. `fault` is set if the cause lies with a dependency. `recovery` says how long a
     recovery would take, if that is known. `stalled` are the queries that are late, stalled or hung. `failure` is
-    set if it is failing because of its driver's error or death.
+    set if it is failing because of its driver's error or death. `warnings` are those that stand until rows are repaired.
     """
 
     pipeline: str
@@ -99,6 +100,7 @@ class Verdict:
     recovery: str = ""
     stalled: tuple[str, ...] = ()
     failure: Failure | None = None
+    warnings: tuple[StandingWarning, ...] = ()
 
     @property
     def problem(self) -> ErrorRecord:
@@ -147,6 +149,7 @@ class Verdict:
             "lag_s": self.lag.seconds,
             "dead_letters": self.dead_letters,
             "failure": self.failure and self.failure.to_json(),
+            "warnings": [each.to_json(self.pipeline) for each in self.warnings],
         }
 
 
@@ -166,6 +169,7 @@ def verdicts(
     is_kafka_down = _is_kafka_down(settings, lags)
     letters = {} if is_kafka_down else recent_letters(settings, registry, rows)
     restarts = Restarts(registry.engine).recent()
+    standing = StandingWarnings(registry.engine).by_pipeline(rows)
     agents = read_group(registry, settings.agent)
     observed = statuses(registry, {row.name: row.deployed_at for row in rows})
     for row in (row for row in rows if row.name in observed):
@@ -198,7 +202,8 @@ def verdicts(
             or _differing(row, state)
             or (Health.OK, state.capitalize(), cause)
         )
-        health, headline, cause = outcome
+        warnings = tuple(standing[row.name])
+        health, headline, cause = _standing(row, outcome, warnings) or outcome
         failure = None
         # Without its agent, no attempt follows, and that is the more urgent cause.
         if isinstance(outcome, _DriverFails) and driver is not None and (is_up(seen) or not agents.problem(row.name)):
@@ -208,7 +213,8 @@ def verdicts(
         recovery = "" if estimate_s is None else estimate_text(estimate_s, wanted_s=settings.recovery_time_s)
         line = " ".join(FAULT_FIELD.sub("", cause).split())
         found[row.name] = Verdict(
-            row.name, state, health, headline, line, lag, reasons, live, fault_in(cause), recovery, stalled, failure
+            *(row.name, state, health, headline, line, lag, reasons, live),
+            *(fault_in(cause), recovery, stalled, failure, warnings),
         )
     return dict(sorted(found.items()))
 
@@ -395,6 +401,16 @@ def _stuck_start(
         return None
     advice = f"Check the agent or Dagster's sensors, or run `rollforward start {row.name}`."
     return Health.FAILING, "Failing", f"No driver has started for over {duration(WAITING_S_MAX)}. {advice}"
+
+
+def _standing(
+    row: PipelineDefinition, otherwise: tuple[Health, str, str], warnings: Sequence[StandingWarning]
+) -> _Outcome:
+    """The oldest standing warning of a pipeline that has no other problem. It also counts while that is stopped."""
+    health, headline, _ = otherwise
+    if not warnings or health not in (Health.OK, Health.STOPPED):
+        return None
+    return Health.WARNING, f"{headline}, with rows to repair", warnings[0].describe(row.name)
 
 
 def _moved(row: PipelineDefinition, state: str) -> _Outcome:

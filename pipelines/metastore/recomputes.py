@@ -35,9 +35,12 @@ from sqlalchemy import (
 from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
 
 from pipelines.metastore.database import Base
+from pipelines.metastore.standing_warnings import StandingWarnings
 
 ASKED, RUNNING, DONE, FAILED, WITHDRAWN = "asked", "running", "done", "failed", "withdrawn"
 _TAKEN, _OPTIONS, _LETTERS_END = "taken", "options", "letters_end"
+# The counts of results that a backfill has to leave as they are.
+_UNCORRECTED = ("expired", "ambiguous")
 _FINISHED_KEPT_S = 30 * 86_400
 
 
@@ -110,6 +113,7 @@ class Recomputes:
 
     def __init__(self, engine: Engine) -> None:
         self._sessions = sessionmaker(engine, expire_on_commit=False)
+        self._warnings = StandingWarnings(engine)
 
     def ask(
         self,
@@ -179,7 +183,7 @@ class Recomputes:
     def slice_done(self, request: str, *, from_ms: int, to_ms: int, batch: int | None, counts: dict[str, int]) -> None:
         """Record a backfill's finished time slice; the last one completes the request.
 
-        A slice that is reported twice counts once.
+        Warnings about that slice end. A slice that is reported twice counts once.
         """
         row = self.get(request)
         if row is None or row.next_ms != from_ms:
@@ -191,6 +195,8 @@ class Recomputes:
         changed: dict[str, Any] = {"done_until_ms": to_ms, "batch": batch, "report": report}
         if to_ms >= row.to_ms:
             changed |= {"state": DONE, "finished_at": time.time()}
+        if not row.dry_run and not any(counts.get(name) for name in _UNCORRECTED):
+            self._warnings.backfilled(row.pipeline, row.query, from_ms, to_ms, row.options)
         # A fenced driver may still report a slice that its successor has recorded already.
         self._move(request, (ASKED, RUNNING), _DONE_UNTIL == from_ms, **changed)
 

@@ -19,6 +19,7 @@ from pipelines.driver.servers.standbys import Standbys
 from pipelines.host.error_record import ErrorRecord, Frame
 from pipelines.metastore.agents import AgentRow
 from pipelines.metastore.command import put
+from pipelines.metastore.standing_warnings import OWED_BACKFILL, StandingWarning, StandingWarnings
 from pipelines.metastore.validate import DESIRED, PIPELINE
 from pipelines.scripts.deployment.definition import QueryRecord, Script
 from tests.support.batches import batch_row
@@ -61,6 +62,8 @@ def answer(world, living_driver, monkeypatch) -> dict[str, Any]:
     script = Script("job.py", "", queries=(query,)).to_json()
     body = {"sql": "", "sources": [], "queries": [], "deployed_at": 0.0, "script": script}
     world.log.change(put(PIPELINE, "script", body), put(DESIRED, "script", {"state": "stopped"}))
+    owed = StandingWarning("copy", OWED_BACKFILL, "It is undone.", 0, 3_600_000)
+    StandingWarnings(world.registry.engine).add(world.registry.pipeline("script"), owed)
 
     standbys = Standbys(SimpleNamespace(addresses=()), None, 1)
     server = {

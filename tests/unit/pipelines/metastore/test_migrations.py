@@ -65,6 +65,7 @@ def test_tables_from_before_migrations_existed_are_upgraded(url: str) -> None:
             "positions",
             "reported_failures",
             "operations",
+            "warnings",
         ):
             connection.execute(text(f"DROP TABLE {table}"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN metrics_port"))
@@ -186,6 +187,7 @@ def revert_to_0012(connection):
     connection.execute(text("DROP TABLE positions"))
     connection.execute(text("DROP TABLE reported_failures"))
     connection.execute(text("DROP TABLE operations"))
+    connection.execute(text("DROP TABLE warnings"))
     connection.execute(text("ALTER TABLE batches DROP COLUMN complete_ms"))
     connection.execute(text("ALTER TABLE drivers DROP COLUMN progress"))
     connection.execute(text("ALTER TABLE drivers DROP COLUMN failure"))
