@@ -27,6 +27,7 @@ from ops.dagster.drift import drift_checks
 from ops.dagster.health import health_checks
 from ops.dagster.job_assets import job_assets
 from ops.dagster.jobs import JOBS
+from ops.dagster.keys import tag_value
 from ops.dagster.live import observe_pipelines
 from ops.dagster.maintenance import WORK_JOBS, work_schedules
 from ops.dagster.project import apply_project, start_schedules
@@ -140,7 +141,8 @@ def _definitions(pipelines: list[Deployed], broken: list[Broken], settings: Sett
 
 def _described(spec: dg.AssetSpec, settings: Settings, owners: dict[str, tuple[str, ...]]) -> dg.AssetSpec:
     """A copy of the asset spec with its owners and search tags added."""
-    tags = {"rollforward/service": settings.service, "rollforward/group": spec.group_name or "none"}
+    names = {"rollforward/service": settings.service, "rollforward/group": spec.group_name or "none"}
+    tags = {tag: tag_value(name) for tag, name in names.items()}
     return spec.replace_attributes(
         owners=list(owners.get(spec.group_name or "") or settings.owners), tags={**spec.tags, **tags}
     )

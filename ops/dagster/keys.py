@@ -22,11 +22,23 @@ from dataclasses import dataclass
 from dagster import AssetKey
 
 _OTHER = re.compile(r"[^A-Za-z0-9_]")
+_TAG_VALUE_MAX = 63
 
 
 def key_part(text: str) -> str:
     """Make `text` a valid part of a Dagster asset key, by replacing characters outside `[A-Za-z0-9_]` with `_`."""
     return _OTHER.sub("_", text) or "_"
+
+
+def tag_value(name: str) -> str:
+    """The name as the value of an asset's tag. One that is too long for Dagster is cut, and ends with its hash.
+
+    No name has a `-`, so a cut name never equals another. The tags of runs have no limit, and hold whole names.
+    """
+    if len(name) <= _TAG_VALUE_MAX:
+        return name
+    suffix = f"-{hashlib.sha256(name.encode()).hexdigest()[:8]}"
+    return name[: _TAG_VALUE_MAX - len(suffix)] + suffix
 
 
 @dataclass(frozen=True)

@@ -203,6 +203,28 @@ def test_every_topic_has_a_key_of_its_own_that_dagster_accepts() -> None:
     assert all(part.replace("_", "").isalnum() for key in keys.values() for part in key.path)
 
 
+def test_the_longest_names_fit_the_tags_of_assets_and_shorter_ones_stay_whole(world, monkeypatch, tmp_path):
+    world.service = "s" * 100
+    monkeypatch.setenv("ROLLFORWARD_SERVICE", world.service)
+    monkeypatch.setenv("ROLLFORWARD_ARCHIVE_URL", (tmp_path / "archive").as_uri())
+    table, names = "q" * 100, ["p" * 53, "p" * 54, "p" * 63, "p" * 64, "p" * 100]
+    declared = f"CREATE STREAM events (city VARCHAR) WITH (kafka_topic='{'t' * 249}', value_format='json');"
+    hourly = f"CREATE TABLE {table} AS SELECT city, COUNT(*) FROM events WINDOW TUMBLING (SIZE 1 HOUR) GROUP BY city;"
+    for name in names:
+        define(world, name, declared + hourly)
+    world.deploy("b" * 100)
+    world.spoil("b" * 100, "7")
+
+    shown = assets()
+    assert [f"{'b' * 100}/broken_definition"] == [key for key in shown if key.endswith("broken_definition")]
+    assert {f"{name}/{part}" for name in names for part in (table, f"{table}_by_day", "job")} <= shown.keys()
+    groups = {spec.group_name: spec.tags["rollforward/group"] for spec in shown.values()}
+    assert len(groups) == len(set(groups.values()))
+    assert all((tag == group) == (len(group) <= 63) and tag[:54] == group[:54] for group, tag in groups.items())
+    (service,) = {spec.tags["rollforward/service"] for spec in shown.values()}
+    assert service.startswith("s" * 54 + "-")
+
+
 def test_tables_named_like_stores_and_dead_letters_keep_their_names() -> None:
     keys = pipeline_keys("p", ["x", "x_store", "dead_letters", "job", "snapshots"])
     everything = keys.all()
