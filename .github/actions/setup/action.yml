@@ -11,9 +11,11 @@ runs:
   steps:
     - uses: actions/setup-python@v5
       with:
-        # The last one is the default. The environments with other versions of Spark use the first.
+        # The last one is the default. The environments with other versions of Spark use the first,
+        # and the client's nightly test the second.
         python-version: |
           3.13
+          3.10
           3.11
     - uses: actions/cache@v4
       with:
