@@ -163,6 +163,7 @@ class ScriptDriver(PipelineDriver):
             on_jvm=self._application.remove_predecessors,
             on_created=self._context_created,
         )
+        context.add_line_packages()
         intercept_process(context, self._queries, self._handler)
         intercept_queries(self._queries, self._start_query, self._secrets.learn)
         check_batch_writes(self._settings)

@@ -94,6 +94,7 @@ class IdleScript:
             notice=lambda _text: None,
             options=bundle.options,
         )
+        context.add_line_packages()
         intercept_process(context, self._queries)
         intercept_queries(self._queries, self._start, self.secrets.learn)
         redirect_writes(script.cloning)

@@ -144,6 +144,8 @@ class Inspector:
         if self._rejected is not None:
             # Even if the script has caught it.
             raise self._rejected
+        if isinstance(error, ModuleNotFoundError) and self._context.line_error is not None:
+            raise self._context.line_error
         if self._planned and isinstance(error, AnalysisException) and any(map(str(error).__contains__, _NO_OUTPUT_YET)):
             summary = self._secrets.masked(str(error).splitlines()[0][:200])
             self._notices.append(f"the script seems to read its own output, so its rest was not checked: {summary}")
@@ -215,6 +217,7 @@ class Inspector:
         self._secrets.learn(self._variables(bundle))
         folder = self.work / "code"
         script = program.enter(bundle, folder, program.unpack(bundle, folder)[1:])
+        self._context.add_line_packages()
         intercept_process(self._context, self._queries)
         intercept_queries(self._queries, self._start, self._secrets.learn)
         check_batch_writes(self._settings)

@@ -13,7 +13,7 @@ from pathlib import Path
 from pyspark import SparkConf, SparkContext
 
 from pipelines.config.settings import Settings
-from pipelines.script_runtime.hosting import service_environment, workers
+from pipelines.script_runtime.hosting import package_modules, service_environment, workers
 from pipelines.scripts.deployment.definition import Packages
 from pipelines.scripts.deployment.lake_packages import replace_other_builds, require_built_for_spark
 from pipelines.scripts.deployment.notices import Notice, ignored
@@ -78,6 +78,9 @@ class ScriptContext:
         self._line = options
         # The properties of the line and the code, before any package is replaced.
         self.asked: dict[str, str] = {}
+        # Why the launch line's packages could not be resolved before the script ran.
+        self.line_error: InvalidInput | None = None
+        self._python_jars: list[Path] = []
 
     @property
     def given_packages(self) -> list[str]:
@@ -85,6 +88,18 @@ class ScriptContext:
         return [
             each for given in (self.submitted, self._settings.spark_conf) for each in items(given.get(PACKAGES, ""))
         ]
+
+    def add_line_packages(self) -> None:
+        """Make the modules in the launch line's packages importable before the script runs, as spark-submit does."""
+        if not self._line.get(PACKAGES):
+            return
+        try:
+            wanted = sort_options(with_replacements(self._line, self._settings.spark_conf, []), {})
+            if wanted.packages.coordinates:
+                package_modules.add_to_path(package_modules.with_python(self._resolved(wanted)))
+        except InvalidInput as error:
+            # The code may name their repository. If it does not, `conf` raises this again.
+            self.line_error = error
 
     def launch_jvm(self, options: Mapping[str, str]) -> None:
         """Launch the JVM unless it runs."""
@@ -120,8 +135,10 @@ class ScriptContext:
         for preferred in (self._line, self.submitted, self._settings.spark_conf):
             asked = with_replacements(asked, preferred, replaced)
         wanted = sort_options(asked, service)
-        jars = self._resolved(wanted)
-        self.packages = wanted.packages
+        resolved = self._resolved(wanted)
+        self.packages, self.line_error = wanted.packages, None
+        self._python_jars = package_modules.with_python(resolved)
+        package_modules.add_to_path(self._python_jars)
         for notice in (*replaced, *wanted.notices, *self._other_notices(wanted)):
             self._notice(notice)
         # Ours is deleted with the driver's other files. Tables must outlive it, as they do with Spark's default.
@@ -135,24 +152,24 @@ class ScriptContext:
         options = _with_our_flags(options)
         self.launch_jvm(options)
         jvm.set_property("derby.system.home", os.getcwd())
-        conf = script_conf(self._settings, self._work, jars, options)
+        conf = script_conf(self._settings, self._work, [*resolved, *wanted.jars], options)
         self._on_jvm()
         # The JVM's own default is "pyspark-shell". Executors' pods are named after the application.
         named = {**options, **self._settings.spark_conf}.get("spark.app.name")
         return conf.setAppName(named or f"rollforward-{self._pipeline}")
 
-    def _resolved(self, wanted: SparkOptions) -> list[Path | str]:
-        """All jars of the context. Builds for another Spark are replaced in `wanted`."""
+    def _resolved(self, wanted: SparkOptions) -> Sequence[Path]:
+        """The jars of the packages, and the service's. Builds for another Spark are replaced in `wanted`."""
         if not self._is_deploy:
             with suppress(InvalidInput):
                 replace_other_builds(wanted)
-            return [*self._jars(wanted.packages), *wanted.jars]
+            return self._jars(wanted.packages)
         replace_other_builds(wanted)
         downloaded = self._jars(wanted.packages)
         if replace_other_builds(wanted, downloaded):
             downloaded = self._jars(wanted.packages)
         require_built_for_spark(downloaded)
-        return [*downloaded, *wanted.jars]
+        return downloaded
 
     def _other_notices(self, wanted: SparkOptions) -> Iterator[str]:
         for name, value in self._settings.spark_conf.items():
@@ -167,7 +184,8 @@ class ScriptContext:
     def created(self, context: SparkContext) -> None:
         """Ship the script's code, files and variables to the workers of a newly created Spark context."""
         variables = for_workers(self._variables(), self._inherited) if is_cluster(self._settings) else None
-        workers.ship(context, self._archives(), variables)
+        jars = package_modules.copies_for_workers(self._python_jars, self._work / "packages")
+        workers.ship(context, [*self._archives(), *jars], variables)
         self._on_created(context)
 
 

@@ -13,7 +13,7 @@ from pyspark.logger import PySparkLogger
 from pipelines.engine.user_errors import declared_in_worker, is_declared_bad
 from pipelines.operators.declared_errors import NO_DEAD_LETTER_HINT
 from pipelines.scripts.deployment.definition import ScriptFailed
-from pipelines.scripts.deployment.missing_packages import missing_name, package_hint
+from pipelines.scripts.deployment.missing_packages import import_hint, missing_name, package_hint
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.spark.root_cause import explained, record_of, summary
 from statestore.errors import RollforwardError, text_of
@@ -44,7 +44,7 @@ def failure_of(error: BaseException, message: str, secrets: Secrets, **fields: s
         lines = ["Traceback (most recent call last):\n", *traceback.format_tb(frames)]
     else:
         lines = traceback.format_exception(type(error), error, frames)
-    hint = package_hint(missing) if missing else _bad_record_hint(error)
+    hint = package_hint(missing) if missing else import_hint(error) or _bad_record_hint(error)
     cause = record_of(error).masked(secrets.masked_error)
     cause = replace(cause, query=fields.get("query", ""), hint=hint or cause.hint)
     # The traceback of the script's main code already begins with the user's frames.

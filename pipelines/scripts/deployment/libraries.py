@@ -63,7 +63,9 @@ def _is_installed_file(file: str) -> bool:
 
 def is_installed(path: Path) -> bool:
     """Whether the path is part of Python or of a library that is not stored with the script."""
-    return is_in_environment(path) or any(is_library(location) for location in (path, *path.parents))
+    if is_in_environment(path) or any(parent.suffix == ".jar" for parent in path.parents):
+        return True
+    return any(is_library(location) for location in (path, *path.parents))
 
 
 def is_in_environment(path: Path) -> bool:

@@ -23,6 +23,15 @@ _DELTA_HINT = (
     f"set spark.jars.packages to {DELTA_PACKAGE}, spark.sql.extensions to io.delta.sql.DeltaSparkSessionExtension and "
     "spark.sql.catalog.spark_catalog to org.apache.spark.sql.delta.catalog.DeltaCatalog in the script's session builder"
 )
+_DELTA_IMPORT_HINT = (
+    f"deploy with --packages {DELTA_PACKAGE}; as on Spark, a package that only the script names "
+    "can be imported once its session exists"
+)
+
+
+def import_hint(error: BaseException) -> str:
+    """What to do if the error says that Delta's Python API is missing. Empty for other errors."""
+    return _DELTA_IMPORT_HINT if isinstance(error, ModuleNotFoundError) and error.name == "delta" else ""
 
 
 def missing_name(error_text: str) -> str:
