@@ -15,6 +15,7 @@ from functools import cached_property
 
 from pipelines.admin.aggregation_corrections import AggregationTable
 from pipelines.admin.replay_ends import ReplayEnds, expires_duplicates, replay_ends, undone_points
+from pipelines.admin.replay_start import ReplayStart
 from pipelines.admin.rewind import Progress, Rewound, commit_rewind, require_rewindable
 from pipelines.admin.rewind_backfills import backfills_since
 from pipelines.admin.rewind_offsets import QueryInputs, offsets_again
@@ -88,16 +89,20 @@ class QueryRestore:
                 if not version.deployed.stage.stateless:
                     version.check()
         inputs, offsets = self._inputs, point.stages[0].offsets
-        notes = [f"{topic} is compacted, so some of its records may be gone" for topic in inputs.compacted_streams()]
+        compacted = inputs.compacted_streams(point.at_ms)
+        notes = [f"{topic} is compacted, or has been, so some of its records may be gone" for topic in compacted]
         notes += [f"the deployed code does not read {topic} again" for topic in inputs.removed_since(offsets)]
         notes += self._replay_ends(point).notes
+        if self._removes_rows:
+            notes += inputs.unrecorded_notes(offsets, point.at_ms)
+            notes += self._start.notes(inputs.latest_starts_ms(offsets, point.at_ms))
         backfills = backfills_since(self._registry, self._first.pipeline, self._name, point.at_ms)
         return RestoreCheck(offsets_again(self._now, inputs.ranges(offsets)), backfills, tuple(notes))
 
     def require_input(self, point: RestorePoint, *, reads: bool = True) -> None:
         """The part of `check` that is about the source records. It also works after an interrupted `apply`."""
         offsets = point.stages[0].offsets
-        self._inputs.require_records(offsets, point.batch, removes_rows=self._removes_rows)
+        self._inputs.require_records(offsets, point.batch, removes_rows=self._removes_rows, at_ms=point.at_ms)
         self._inputs.require_table_changes(offsets, point.batch, point.at_ms, reads=reads)
 
     def apply(
@@ -199,4 +204,13 @@ class QueryRestore:
 
     @cached_property
     def _inputs(self) -> QueryInputs:
-        return QueryInputs(self._first.stage, self._now, self._admin)
+        points = point_store(self._first, self._settings)
+        history = None if points is None else points.compaction()
+        return QueryInputs(
+            self._first.stage, self._now, self._admin, history, self._start if self._removes_rows else None
+        )
+
+    @cached_property
+    def _start(self) -> ReplayStart:
+        # A `row` from a revert has no desired state.
+        return ReplayStart.of(self._registry.pipeline(self._first.pipeline))

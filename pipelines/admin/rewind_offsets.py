@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 import structlog
 
+from pipelines.admin.replay_start import ReplayStart
 from pipelines.admin.rewind_input import TopicInput
 from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.stage import Stage
@@ -16,6 +17,7 @@ from statestore.kafka.admin import Admin, is_same_id
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import Planned, Range, inputs_in, slot_of
 from statestore.runtime.clock import now_ms
+from statestore.snapshots.compaction import CompactionHistory
 
 log = structlog.get_logger()
 # Next offsets, keyed by slot as a string.
@@ -25,14 +27,26 @@ _START_AGAIN = "deploy a script with `--replace --start-fresh QUERY`, or SQL und
 
 
 class QueryInputs:
-    """The source topics of a query's first stage, whose newest batch is `now`. It can check many past batches."""
+    """The source topics of a query's first stage, whose newest batch is `now`. It can check many past batches.
 
-    def __init__(self, stage: Stage, now: Planned, admin: Admin) -> None:
+    `history` and `start` are as in `TopicInput`. Each `at_ms` is the time at which the query was at the `offsets`.
+    """
+
+    def __init__(
+        self,
+        stage: Stage,
+        now: Planned,
+        admin: Admin,
+        history: CompactionHistory | None = None,
+        start: ReplayStart | None = None,
+    ) -> None:
         self._stage = stage
         self._now = now
         self._admin = admin
         self._plan = sql_plan_of(stage)
-        self._topics = {number: TopicInput(admin, each.topic) for number, each in stage.read_inputs.items()}
+        self._topics = {
+            number: TopicInput(admin, each.topic, history, start) for number, each in stage.read_inputs.items()
+        }
 
     def ranges(self, offsets: Offsets) -> tuple[Range, ...]:
         """An empty range at each partition's offset. Raises `Unrecoverable` if a topic is missing or was recreated."""
@@ -61,12 +75,24 @@ class QueryInputs:
         """The topics that the query read at these offsets, and that its deployed code does not read."""
         return [self._stage.inputs[number].topic for number in sorted(_inputs_in(offsets) - self._topics.keys())]
 
-    def compacted_streams(self) -> list[str]:
-        """The compacted topics of which the query needs every record."""
+    def compacted_streams(self, at_ms: int) -> list[str]:
+        """The topics that have been compacted since this time, and of which the query needs every record."""
         tables = () if self._plan is None else self._plan.tables
-        return [topic.name for topic in self._topics.values() if topic.name not in tables and topic.is_compacted]
+        return [each.name for each in self._topics.values() if each.name not in tables and each.compaction_since(at_ms)]
 
-    def require_records(self, offsets: Offsets, batch: int, *, removes_rows: bool = False) -> None:
+    def latest_starts_ms(self, offsets: Offsets, at_ms: int) -> Iterator[int | None]:
+        """For each topic, by when the replay of removed rows has to start."""
+        for number, ranges in self._by_input(offsets).items():
+            yield self._topics[number].latest_start_ms({r.partition: r.start for r in ranges}, at_ms)
+
+    def unrecorded_notes(self, offsets: Offsets, at_ms: int) -> list[str]:
+        """The plan's notes about the topics that were read at these offsets, with unknown compaction settings."""
+        read = sorted(_inputs_in(offsets) & self._topics.keys())
+        return [note for number in read for note in self._topics[number].unrecorded_notes(at_ms)]
+
+    def require_records(
+        self, offsets: Offsets, batch: int, *, removes_rows: bool = False, at_ms: int | None = None
+    ) -> None:
         """Raise `InvalidInput` or `Unrecoverable` unless the records after the batch's `offsets` can be read again."""
         for number, ranges in self._by_input(offsets).items():
             if max(batch, 0) < self._now.cut:
@@ -77,7 +103,7 @@ class QueryInputs:
                     first=self._now.cut,
                     hint=f"choose a batch with changes, numbered `first` or later, or {_START_AGAIN}",
                 )
-            self._topics[number].require({r.partition: r.start for r in ranges}, removes_rows=removes_rows)
+            self._topics[number].require({r.partition: r.start for r in ranges}, removes_rows=removes_rows, at_ms=at_ms)
         if removes_rows and (removed := self.removed_since(offsets)):
             raise InvalidInput(
                 "the deployed code no longer reads a source topic, so it could not compute that topic's rows again",
@@ -95,10 +121,10 @@ class QueryInputs:
         if plan is None or plan.stateless:
             return
         for number, topic in self._topics.items():
-            if topic.name not in plan.tables or not topic.is_compacted:
+            if topic.name not in plan.tables or (compaction := topic.compaction_since(at_ms)) is None:
                 continue
-            may_lack_tombstones = age_ms > int(topic.configs["delete.retention.ms"])
-            may_lack_versions = reads and bool(plan.streams) and age_ms > int(topic.configs["min.compaction.lag.ms"])
+            may_lack_tombstones = age_ms > compaction.tombstones_ms
+            may_lack_versions = reads and bool(plan.streams) and age_ms > compaction.lag_ms
             if not (may_lack_tombstones or may_lack_versions) or not self._has_gap(number, offsets, reads=reads):
                 continue
             if may_lack_tombstones:

@@ -40,6 +40,15 @@ def committed_version(table: Any, application: str) -> int:
     return -1 if table is None else int(table.deltaLog().startTransaction().txnVersion(application))
 
 
+def deletion_vector_url(session: SparkSession, table: Any, storage_type: str, place: str) -> str:
+    """The file of a deletion vector that is not inline, from its `storageType` and `pathOrInlineDv` in the log."""
+    java: Any = session._jvm
+    vector = {"storageType": storage_type, "pathOrInlineDv": place}
+    line = json.dumps({"remove": {"path": "any", "deletionVector": vector}})
+    action = java.org.apache.spark.sql.delta.actions.Action.fromJson(line)
+    return str(action.deletionVector().absolutePath(table.deltaLog().dataPath()).toString())
+
+
 @dataclass(frozen=True)
 class Commit:
     """One commit of a Delta log: the data files that it added and removed, and its `txnAppId`s.

@@ -6,6 +6,7 @@
     4 publish    once every snapshot is found in object storage, write the point
 
 A kill before step 4 leaves only ordinary snapshots. A prefetched batch has committed nothing, so no copy has any of it.
+The source topics' compaction settings are read for each point, and as often while the query is idle.
 At a stop, the driver's final snapshots take the place of steps 2 and 3.
 """
 
@@ -23,6 +24,7 @@ from pipelines.driver.stage import StageDriver
 from pipelines.engine.sink_runner import SinkRunner
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.stage import FIRST_TRIGGER
+from pipelines.sources.compaction_watch import CompactionWatch
 from pipelines.spark.background import run_in_background
 from statestore.config import TaskSpec
 from statestore.errors import Fenced, Unavailable, text_of
@@ -60,6 +62,8 @@ class QueryPoints:
         self._due_at = time.monotonic() + self._interval_s
         self._not_before = time.monotonic() + min(_LOOKUP_DELAY_S, self._interval_s)
         self._failures = 0
+        self._compaction = CompactionWatch(self._first.admin)
+        self._compaction_due_at = 0.0
         # The point whose copies are held. While `_storing` runs, only its thread changes this object.
         self._held: RestorePoint | None = None
         self._storing: Future[None] | None = None
@@ -92,7 +96,10 @@ class QueryPoints:
         if reason:
             with self._reporting_failure():
                 self._hold(reason)
-        if self._held is not None or not self._is_looked_up:
+        if time.monotonic() >= self._compaction_due_at:
+            with self._reporting_failure():
+                self._read_compaction()
+        if self._held is not None or not self._is_looked_up or self._compaction.has_changes:
             self._storing = run_in_background(f"restore point of {self._first.stage.query}", self._try_store)
 
     def take(self, reason: str) -> RestorePoint | None:
@@ -146,6 +153,7 @@ class QueryPoints:
         stages = tuple(map(_position, self._stages))
         if any(task.batch > batch for stage in stages for task in stage.tasks):
             return None
+        self._read_compaction()
         return RestorePoint(
             query=first.stage.query,
             at_ms=now_ms(),
@@ -156,6 +164,12 @@ class QueryPoints:
             plans=tuple(each.version.plan if each.newest is None else each.newest.plan for each in self._stages),
             topics=tuple(each.deployed.batches_topic_id for each in self._stages),
             sink=self._sink_mark(),
+        )
+
+    def _read_compaction(self) -> None:
+        self._compaction_due_at = time.monotonic() + self._interval_s
+        self._compaction.read(
+            self._first.admin.describe([each.topic for each in self._first.stage.read_inputs.values()])
         )
 
     def _sink_mark(self) -> dict[str, Any] | None:
@@ -193,6 +207,7 @@ class QueryPoints:
     def _store_held(self) -> None:
         if not self._is_looked_up:
             self._look_up()
+        self._compaction.store(self._store)
         if (point := self._held) is not None:
             self._services.servers.upload_copies({spec.name for spec, _, _ in self._committed(point)})
             self._publish(point)
@@ -208,6 +223,7 @@ class QueryPoints:
         self.flush()
         if point is not None:
             with self._reporting_failure():
+                self._compaction.store(self._store)
                 self._publish(point)
 
     def _look_up(self) -> None:

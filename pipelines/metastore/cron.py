@@ -1,4 +1,4 @@
-"""Validation of five-field cron expressions.
+"""Validation of five-field cron expressions, and their next tick.
 
 Dagster's daemon evaluates schedules, but the metastore must reject a bad one without importing Dagster. This module
 accepts standard cron syntax only, all of which Dagster accepts too.
@@ -7,7 +7,10 @@ accepts standard cron syntax only, all of which Dagster accepts too.
 from __future__ import annotations
 
 import re
+from datetime import datetime, time, timedelta
+from itertools import product
 from typing import NamedTuple
+from zoneinfo import ZoneInfo
 
 from statestore.errors import InvalidInput
 
@@ -45,7 +48,7 @@ def normalized_cron(expression: str) -> str:
     values = []
     for written, field in zip(fields, _FIELDS, strict=True):
         try:
-            values.append([value for term in written.split(",") for value in _values(term, field)])
+            values.append(_field_values(written, field))
         except ValueError:
             hint = f"use *, a value from {field.low} to {field.high}, a range (a-b), a step (*/n) or a list (a,b)"
             raise InvalidInput(f"cron expression has an invalid {field.name}", cron=expression, hint=hint) from None
@@ -53,6 +56,26 @@ def normalized_cron(expression: str) -> str:
     if min(days) > max(_DAYS_IN_MONTH[month - 1] for month in months):
         raise InvalidInput("cron expression names a date that does not exist", cron=expression, hint="correct the day")
     return " ".join(fields)
+
+
+def next_tick_ms(cron: str, timezone: str, after_ms: int) -> int:
+    """The first time after `after_ms` at which a normalized expression fires."""
+    fields, zone = cron.split(), ZoneInfo(timezone)
+    minutes, hours, days, months, weekdays = map(_field_values, fields, _FIELDS)
+    # If both kinds of day are restricted, either one is enough.
+    combined = all if "*" in (fields[2], fields[4]) else any
+    day = datetime.fromtimestamp(after_ms / 1000, zone).date()
+    while True:
+        is_weekday = day.isoweekday() in weekdays or day.isoweekday() % 7 in weekdays
+        if day.month in months and combined((day.day in days, is_weekday)):
+            for hour, minute in product(hours, minutes):
+                if (at_ms := int(datetime.combine(day, time(hour, minute), zone).timestamp()) * 1000) > after_ms:
+                    return at_ms
+        day += timedelta(days=1)
+
+
+def _field_values(written: str, field: _Field) -> list[int]:
+    return sorted({value for term in written.split(",") for value in _values(term, field)})
 
 
 def _values(term: str, field: _Field) -> range:

@@ -2,6 +2,7 @@
 
     <pipeline>/restore.points/<query>/<incarnation>/point_<batch>_<time in ms>_<revision>_<reason>.json
                                                     undone_<batch>_<batch>
+                                                    compaction_..., see `compaction.py`
 
 A point is written after all the snapshots that it names, and deleted before them. Its key has all that choosing a point
 needs, so that takes one listing. An empty `undone` object says that a rewind has discarded the batches after the first
@@ -21,6 +22,7 @@ from typing import Any
 from statestore.errors import DataCorrupted, FormatUnsupported
 from statestore.log.batch_log import RollbackPoint, TaskPoint
 from statestore.objects.base import ObjectMissing, ObjectStore
+from statestore.snapshots.compaction import Compaction, CompactionHistory, change_name
 from statestore.snapshots.layout import pipeline_prefix, topic_folder
 from statestore.snapshots.leases import drop_lease, put_dated_lease
 
@@ -101,6 +103,15 @@ class PointStore:
         if after < until:
             self.objects.put(f"{self.prefix}undone_{after}_{until}", b"")
 
+    def record_compaction(self, topic: str, at_ms: int, compaction: Compaction | None) -> None:
+        """Record a source topic's settings at this time, unless they are the same as before."""
+        if not self.compaction().ends_with(topic, compaction):
+            self.objects.put(self.prefix + change_name(topic, at_ms, compaction), b"")
+
+    def compaction(self) -> CompactionHistory:
+        """List the compaction settings that the source topics have had."""
+        return CompactionHistory(self._names())
+
     def entries(self) -> list[PointEntry]:
         """List the points, oldest first, including the undone ones."""
         names = self._names()
@@ -113,13 +124,15 @@ class PointStore:
         return sorted(entries, key=lambda entry: (entry.batch, entry.at_ms))
 
     def delete(self, is_expired: Callable[[PointEntry], bool]) -> None:
-        """Delete points, and then the records of rewinds that precede all the others."""
+        """Delete points, and then the records of rewinds and of compaction settings that precede all the others."""
         entries = self.entries()
         if expired := [entry.key for entry in entries if is_expired(entry)]:
             self.objects.delete(expired)
-            oldest = min((entry.batch for entry in entries if not is_expired(entry)), default=math.inf)
-            undone = _undone_batches(self._names())
-            self.objects.delete([self.prefix + name for name, batches in undone.items() if batches.stop <= oldest])
+            kept, names = [entry for entry in entries if not is_expired(entry)], self._names()
+            oldest = min((entry.batch for entry in kept), default=math.inf)
+            unneeded = [name for name, batches in _undone_batches(names).items() if batches.stop <= oldest]
+            unneeded += CompactionHistory(names).unneeded(min((entry.at_ms for entry in kept), default=None))
+            self.objects.delete([self.prefix + name for name in unneeded])
 
     def forget_lost(self, *, after: int, before_ms: int) -> None:
         """Delete what was stored before a time about batches after `after`, the newest that Kafka had then.

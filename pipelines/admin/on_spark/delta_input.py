@@ -5,41 +5,52 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import unquote, urlparse
 
-from pyspark.sql import SparkSession
+from pyspark.sql import Row, SparkSession
 from pyspark.sql import functions as F
 
 from pipelines.admin.on_spark.points import READ_AGAIN_HINT, DeltaSource
+from pipelines.admin.replay_start import MARGIN_MS, ReplayStart
 from pipelines.delivery.base import without_secrets
-from pipelines.delivery.delta_log import delta_table
+from pipelines.delivery.delta_log import deletion_vector_url, delta_table
 from pipelines.delivery.hadoop import Folder, glob_escaped, in_parallel
 from pipelines.spark.java import called
 from statestore.errors import InvalidInput
-from statestore.runtime.clock import now_ms
 
-_ACTIONS = (
-    "add STRUCT<path: STRING, dataChange: BOOLEAN>, remove STRUCT<path: STRING, dataChange: BOOLEAN>, "
-    "cdc STRUCT<path: STRING>, metaData STRUCT<schemaString: STRING>"
-)
+_FILE = "STRUCT<path: STRING, dataChange: BOOLEAN, deletionVector: STRUCT<storageType: STRING, pathOrInlineDv: STRING>>"
+_ACTIONS = f"add {_FILE}, remove {_FILE}, cdc STRUCT<path: STRING>, metaData STRUCT<schemaString: STRING>"
+_INLINE = "i"
 _CHANGE_FEED = frozenset({"readchangefeed", "readchangedata"})
 _PASSES_CHANGES = _CHANGE_FEED | {"skipchangecommits", "ignorechanges", "ignorefiledeletion"}
-# The time that a replay has to get ahead of Delta's cleanup of the log.
-_EXPIRY_MARGIN_MS = 3_600_000
+
+
+class _Vector(NamedTuple):
+    """The file of a deletion vector, as the log names it."""
+
+    storage_type: str
+    place: str
+
+
+# A data file is named by its path.
+_File = str | _Vector
 
 
 @dataclass
 class _Commit:
-    """The files of one table version. `added` and `removed` change rows; `unlisted` also has compacted ones."""
+    """The files of one table version. `added` and `removed` change rows; `unlisted` also has compacted ones.
 
-    added: set[str] = field(default_factory=set)
-    removed: set[str] = field(default_factory=set)
-    unlisted: set[str] = field(default_factory=set)
-    changes: set[str] = field(default_factory=set)
+    They include deletion vectors: the change feed finds deleted rows by comparing a file's new one with its old one.
+    """
+
+    added: set[_File] = field(default_factory=set)
+    removed: set[_File] = field(default_factory=set)
+    unlisted: set[_File] = field(default_factory=set)
+    changes: set[_File] = field(default_factory=set)
     schema: str = ""
 
-    def read_files(self, flags: Collection[str]) -> set[str]:
+    def read_files(self, flags: Collection[str]) -> set[_File]:
         """The files that a stream with these options reads."""
         if not _CHANGE_FEED.isdisjoint(flags):
             return self.changes or self.added | self.removed
@@ -56,32 +67,44 @@ def require_delta_input(
     sources: Sequence[DeltaSource],
     start: Mapping[str, Any],
     end: Mapping[str, Any],
-    *,
-    removes_rows: bool,
-) -> None:
+    replay: ReplayStart | None,
+) -> list[int]:
     """Raise `InvalidInput` unless one of the `sources` still has all between these two offsets of Delta's.
 
-    With `removes_rows`, its log must not be about to expire either.
+    If the rewind removes rows, the log must also last until their `replay`. The result then has the latest start for
+    which it does, unless it never expires.
     """
-    is_found = False
+    is_found, latest_ms = False, []
     for source in sources:
         table = delta_table(session, path=source.path)
         if table is not None and _snapshot(table).metadata().id() == start["reservoirId"]:
             is_found = True
-            _require_versions(session, source, table, start, end, removes_rows=removes_rows)
+            _require_versions(session, source, table, start, end)
+            if replay is not None and (at_ms := _latest_start_ms(session, source, table, start, replay)) is not None:
+                latest_ms.append(at_ms)
     if not is_found:
         tables = ", ".join(without_secrets(source.path) for source in sources)
         raise InvalidInput("a source table was deleted or replaced", tables=tables, hint=READ_AGAIN_HINT)
+    return latest_ms
+
+
+def _latest_start_ms(
+    session: SparkSession, source: DeltaSource, table: Any, start: Mapping[str, Any], replay: ReplayStart
+) -> int | None:
+    """By when a replay has to start to stay ahead of Delta's cleanup of the log. Raises if this one would not."""
+    first, log, now = start["reservoirVersion"], table.deltaLog(), _snapshot(table)
+    if first > now.version() or not log.enableExpiredLogCleanup(now.metadata()):
+        return None
+    _, written_ms = Folder(session, source.path).size_and_time(f"_delta_log/{first:020}.json") or (0, 0)
+    latest_ms = int(written_ms + log.deltaRetentionMillis(now.metadata()) - MARGIN_MS)
+    if replay.at_ms > latest_ms:
+        hint = replay.explained("raise its delta.logRetentionDuration, or choose a later time")
+        raise _refusal(source, f"version {first} is about to expire from its log", hint)
+    return latest_ms
 
 
 def _require_versions(
-    session: SparkSession,
-    source: DeltaSource,
-    table: Any,
-    start: Mapping[str, Any],
-    end: Mapping[str, Any],
-    *,
-    removes_rows: bool,
+    session: SparkSession, source: DeltaSource, table: Any, start: Mapping[str, Any], end: Mapping[str, Any]
 ) -> None:
     # An offset names the first version that is not wholly read.
     first, log, now = start["reservoirVersion"], table.deltaLog(), _snapshot(table)
@@ -91,11 +114,6 @@ def _require_versions(
     commits = _read_commits(session, folder, first, now.version())
     if first < log.history().getEarliestRecreatableCommit() or len(commits) <= now.version() - first:
         raise _refusal(source, f"its log no longer goes back to version {first}")
-    if removes_rows and log.enableExpiredLogCleanup(now.metadata()):
-        _, written_ms = folder.size_and_time(f"_delta_log/{first:020}.json") or (0, 0)
-        if now_ms() + _EXPIRY_MARGIN_MS > written_ms + log.deltaRetentionMillis(now.metadata()):
-            hint = "raise its delta.logRetentionDuration, or choose a later time"
-            raise _refusal(source, f"version {first} is about to expire from its log", hint)
     schemas = {each.schema for each in commits.values() if each.schema}
     if schemas:
         schemas.add(called(log, "getSnapshotAt", first).metadata().schemaString())
@@ -109,7 +127,7 @@ def _require_versions(
         if was_read and commit.stops_stream(source.flags):
             raise _refusal(source, f"version {version} changed or deleted rows, which would stop the deployed query")
     paths = _files_at_risk(commits.values(), source.flags, is_initial=start["isStartingVersion"])
-    if not all(in_parallel(lambda path: _exists(session, folder, path), paths)):
+    if not all(in_parallel(lambda path: _exists(session, table, folder, path), paths)):
         raise _refusal(source, "files that were read after the point have been deleted, probably by VACUUM")
 
 
@@ -127,11 +145,11 @@ def _read_commits(session: SparkSession, table: Folder, first: int, last: int) -
     for file_name, add, remove, change, metadata in actions.toLocalIterator():
         commit = commits.setdefault(int(file_name.removesuffix(".json")), _Commit())
         if add and add.dataChange:
-            commit.added.add(add.path)
+            commit.added |= _files_of(add)
         if remove:
-            commit.unlisted.add(remove.path)
+            commit.unlisted |= _files_of(remove)
         if remove and remove.dataChange:
-            commit.removed.add(remove.path)
+            commit.removed |= _files_of(remove)
         if change:
             commit.changes.add(change.path)
         if metadata:
@@ -139,7 +157,13 @@ def _read_commits(session: SparkSession, table: Folder, first: int, last: int) -
     return commits
 
 
-def _files_at_risk(commits: Collection[_Commit], flags: Collection[str], *, is_initial: bool) -> set[str]:
+def _files_of(action: Row) -> set[_File]:
+    if (vector := action.deletionVector) is None or vector.storageType == _INLINE:
+        return {action.path}
+    return {action.path, _Vector(vector.storageType, vector.pathOrInlineDv)}
+
+
+def _files_at_risk(commits: Collection[_Commit], flags: Collection[str], *, is_initial: bool) -> set[_File]:
     """The files that a replay may read and that are no longer part of the table, so that VACUUM may have deleted them."""
     unlisted = {path for commit in commits for path in commit.unlisted}
     changes = {path for commit in commits for path in commit.changes}
@@ -147,11 +171,13 @@ def _files_at_risk(commits: Collection[_Commit], flags: Collection[str], *, is_i
     return (needed & changes) | (unlisted if is_initial else needed & unlisted)
 
 
-def _exists(session: SparkSession, table: Folder, path: str) -> bool:
+def _exists(session: SparkSession, table: Any, folder: Folder, file: _File) -> bool:
+    if isinstance(file, _Vector):
+        return Folder(session, deletion_vector_url(session, table, *file)).exists("")
     # A shallow clone lists its files by their URLs.
-    if urlparse(path).scheme:
-        return Folder(session, table.decoded(path)).exists("")
-    return table.exists(unquote(path))
+    if urlparse(file).scheme:
+        return Folder(session, folder.decoded(file)).exists("")
+    return folder.exists(unquote(file))
 
 
 def _is_readable_as(old: Any, new: Any) -> bool:

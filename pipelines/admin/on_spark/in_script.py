@@ -7,15 +7,19 @@ from collections.abc import Sequence
 from pipelines.admin.on_spark.checkpoint import OffsetEntry, StatelessCheckpoint, locations_of
 from pipelines.admin.on_spark.delta_input import require_delta_input
 from pipelines.admin.on_spark.points import READ_AGAIN_HINT, Locations, SparkPosition, is_delta_offset, parse_offset
+from pipelines.admin.replay_start import ReplayStart
 from pipelines.admin.script_query import FoundQuery
 from pipelines.scripts.compiler.rewind_obstacle import HAS_STATE
 from statestore.errors import InvalidInput
 
 
-def check_position(found: FoundQuery, batch: int, position: SparkPosition, removes_rows: bool) -> Sequence[str]:
+def check_position(
+    found: FoundQuery, batch: int, position: SparkPosition, replay: ReplayStart | None
+) -> tuple[Sequence[str], list[int]]:
     """Raise `InvalidInput` unless the checkpoint and the Delta sources allow a return to `position`, after `batch`.
 
-    Returns the offsets of the last planned batch, whose rows the sink may have.
+    `replay` is given if the rewind removes rows. Returns the offsets of the last planned batch, whose rows the sink may
+    have, and for each table whose log expires, by when the replay has to start.
     """
     locations = _locations(found, position)
     checkpoint = StatelessCheckpoint(found.session, locations.checkpoint)
@@ -24,13 +28,14 @@ def check_position(found: FoundQuery, batch: int, position: SparkPosition, remov
         raise _refusal(found, HAS_STATE)
     if len(last.offsets) != len(position.offsets):
         raise _refusal(found, "it had another number of sources then", "choose a later time")
+    latest_ms: list[int] = []
     for start, end in zip(map(parse_offset, position.offsets), map(parse_offset, last.offsets), strict=True):
         if is_delta_offset(end) and not start:
             # It would start from the table's content today.
             raise _refusal(found, "it had not begun to read one of its tables", "choose a later time")
         if is_delta_offset(start):
-            require_delta_input(found.session, locations.tables, start, end, removes_rows=removes_rows)
-    return last.offsets
+            latest_ms += require_delta_input(found.session, locations.tables, start, end, replay)
+    return last.offsets, latest_ms
 
 
 def restore_position(found: FoundQuery, batch: int, position: SparkPosition) -> tuple[int, Sequence[str]]:

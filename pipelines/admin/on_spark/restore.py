@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import cache, cached_property
+from itertools import chain
 from typing import Any
 
 from pipelines.admin.on_spark.points import (
@@ -15,6 +16,7 @@ from pipelines.admin.on_spark.points import (
     kafka_offsets,
     restorable_record,
 )
+from pipelines.admin.replay_start import ReplayStart
 from pipelines.admin.restore import RestoreCheck
 from pipelines.admin.rewind import Rewound, require_no_topic_reader
 from pipelines.admin.rewind_backfills import backfills_since
@@ -26,6 +28,7 @@ from pipelines.scripts.deployment.definition import SourceKind
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin, is_same_id
+from statestore.snapshots.compaction import CompactionHistory
 from statestore.snapshots.points import RestorePoint
 
 # Takes a query's name, a function and arguments. It calls the function with the `FoundQuery` and those arguments.
@@ -52,9 +55,10 @@ class SparkRestore:
         self._settings = settings
         self._registry = registry
         self._removes_rows = removes_rows
-        admin = Admin(settings.kafka_config())
-        self._input = cache(partial(TopicInput, admin, can_reset=False))
-        self._ends = cache(admin.ends)
+        self._admin = Admin(settings.kafka_config())
+        self._input = cache(self._open_input)
+        self._history = cache(self._list_history)
+        self._ends = cache(self._admin.ends)
 
     def refusal(self, point: RestorePoint) -> RollforwardError | None:
         """Why the query cannot return to this point, as far as that shows without Spark."""
@@ -66,8 +70,8 @@ class SparkRestore:
                 require_no_topic_reader(
                     self._record.topic, point.query, self._registry, hint=hint, except_of_tables=True, row=self._row
                 )
-            for topic, offsets in kafka_offsets(position.offsets).items():
-                self._require_topic(topic, offsets, position.topic_ids.get(topic))
+            for topic in kafka_offsets(position.offsets):
+                self._require_topic(topic, position, point.at_ms)
         except InvalidInput as error:
             return error
         return None
@@ -81,16 +85,23 @@ class SparkRestore:
             raise refused
         position = SparkPosition.from_json(point.position)
         starts = kafka_offsets(position.offsets)
-        ends = kafka_offsets(call(point.query, check_position, point.batch, position, self._removes_rows))
+        start = self._start if self._removes_rows else None
+        last, tables_latest_ms = call(point.query, check_position, point.batch, position, start)
+        ends = kafka_offsets(last)
         for topic in ends.keys() - starts.keys():
             if topic in self._record.topics or SourceKind.PATTERN in self._kinds:
                 # Spark reads a topic that is new to a checkpoint from its beginning.
-                self._require_topic(topic, {}, None)
+                self._require_topic(topic, position, point.at_ms)
             else:
                 del ends[topic]
         notes = [_KAFKA_NOTE] if ends else []
         if position.locations.tables:
             notes.append(_DELTA_NOTE)
+        if start is not None:
+            inputs = {topic: self._input(topic, position.query_id) for topic in (*starts, *ends)}
+            notes += [note for topic in starts for note in inputs[topic].unrecorded_notes(point.at_ms)]
+            latest_ms = (each.latest_start_ms(self._offsets(each, position), point.at_ms) for each in inputs.values())
+            notes += start.notes(chain(tables_latest_ms, latest_ms))
         backfills = backfills_since(self._registry, self._row.name, point.query, point.at_ms)
         return RestoreCheck(_offsets_between(starts, ends), backfills, tuple(notes))
 
@@ -121,16 +132,34 @@ class SparkRestore:
                 hint="choose a time after that change, or revert it first",
             )
 
-    def _require_topic(self, topic: str, offsets: dict[int, int], topic_id: str | None) -> None:
-        source = self._input(topic)
-        if source.found is not None:
-            if topic_id is not None and not is_same_id(topic_id, source.found.topic_id):
-                message = "source topic was recreated, so the stored offsets are no longer valid"
-                raise InvalidInput(message, topic=topic, hint=READ_AGAIN_HINT)
-            if topic not in self._record.topics and SourceKind.PATTERN not in self._kinds:
-                # With `assign`, the query reads no other partitions.
-                offsets = self._ends(topic, partitions=source.found.partitions) | offsets
-        source.require(offsets, removes_rows=self._removes_rows)
+    def _require_topic(self, topic: str, position: SparkPosition, at_ms: int) -> None:
+        source, topic_id = self._input(topic, position.query_id), position.topic_ids.get(topic)
+        if source.found is not None and topic_id is not None and not is_same_id(topic_id, source.found.topic_id):
+            message = "source topic was recreated, so the stored offsets are no longer valid"
+            raise InvalidInput(message, topic=topic, hint=READ_AGAIN_HINT)
+        source.require(self._offsets(source, position), removes_rows=self._removes_rows, at_ms=at_ms)
+
+    def _offsets(self, source: TopicInput, position: SparkPosition) -> dict[int, int]:
+        """Where the replay begins in a topic."""
+        offsets = kafka_offsets(position.offsets).get(source.name, {})
+        if source.found is None or source.name in self._record.topics or SourceKind.PATTERN in self._kinds:
+            return offsets
+        # With `assign`, the query reads no other partitions.
+        return self._ends(source.name, partitions=source.found.partitions) | offsets
+
+    def _open_input(self, topic: str, query_id: str) -> TopicInput:
+        if not self._removes_rows:
+            return TopicInput(self._admin, topic, can_reset=False)
+        return TopicInput(self._admin, topic, self._history(query_id), self._start, can_reset=False)
+
+    def _list_history(self, query_id: str) -> CompactionHistory | None:
+        store = checkpoint_point_store(self._row, self._record, query_id, self._settings)
+        return None if store is None else store.compaction()
+
+    @cached_property
+    def _start(self) -> ReplayStart:
+        # A `row` from a revert has no desired state.
+        return ReplayStart.of(self._registry.pipeline(self._row.name))
 
 
 def _inputs(sources: Sequence[Sequence[str]]) -> set[str]:

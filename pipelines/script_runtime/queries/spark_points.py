@@ -7,7 +7,7 @@ Spark is writing one, or has failed in one.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import wait
 
 import structlog
@@ -21,6 +21,7 @@ from pipelines.delivery.restore.marks import mark_sink
 from pipelines.engine.data_errors import cause_of
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.scripts.compiler.planner import PlannedQuery
+from pipelines.sources.compaction_watch import CompactionWatch
 from pipelines.spark.background import run_in_background
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -56,6 +57,8 @@ class SparkPoints:
         self._settings = settings
         self._masked = masked
         self._checkpoint = StatelessCheckpoint(frame.sparkSession, location)
+        self._admin = Admin(settings.kafka_config())
+        self._compaction = CompactionWatch(self._admin)
         self._deployment = f"{row.deployed_at * 1000:.0f}"
         self._revision = row.revision
         self._is_recorded = False
@@ -63,6 +66,7 @@ class SparkPoints:
         # The batch and the time of the newest point.
         self._batch = -1
         self._at_ms = 0
+        self._attempted_ms = 0
         # When the query started on a new checkpoint, until that has its point.
         self._first_start_ms: int | None = None
         self._lock = threading.Lock()
@@ -110,7 +114,9 @@ class SparkPoints:
         while not self._ended.wait(_POLL_S):
             batch = finished_batch()
             is_pending |= batch is not None and batch > self._batch
-            if is_pending and now_ms() - self._at_ms >= interval_s * 1000:
+            # An idle query gets no point, but the attempt records its topics' compaction settings.
+            if now_ms() - (self._at_ms if is_pending else self._attempted_ms) >= interval_s * 1000:
+                self._attempted_ms = now_ms()
                 is_pending = not self._try_take(INTERVAL, self._revision)
                 if is_pending:
                     self._ended.wait(min(_RETRY_S, interval_s))
@@ -127,6 +133,8 @@ class SparkPoints:
             with self._lock:
                 if (last := last or self._checkpoint.committed()) is not None:
                     self._take(reason, revision, last)
+                else:
+                    self._read_compaction(self._planned.record.topics)
         except Exception as error:
             # A missing point must not stop the query.
             cause = self._masked(cause_of(error))
@@ -139,9 +147,10 @@ class SparkPoints:
         return True
 
     def _take(self, reason: str, revision: int, last: OffsetEntry) -> None:
+        self._read_compaction(kafka_offsets(last.offsets))
         at_ms = now_ms()
         query_id = self._checkpoint.query_id()
-        self._open_store(query_id)
+        self._compaction.store(self._open_store(query_id))
         # It gets one attempt: after a backfill the sink may no longer show its start, which must not block later points.
         started_ms, self._first_start_ms = self._first_start_ms, None
         if started_ms is not None and (start := self._checkpoint.before_first_batch()) is not None:
@@ -151,12 +160,14 @@ class SparkPoints:
             self._put(query_id, last, reason, revision=revision, at_ms=at_ms)
             self._batch, self._at_ms = last.batch, at_ms
 
+    def _read_compaction(self, topics: Iterable[str]) -> None:
+        self._compaction.read(self._admin.describe(list(topics)), started_ms=self._first_start_ms)
+
     def _put(self, query_id: str, last: OffsetEntry, reason: str, *, revision: int, at_ms: int) -> None:
         record, writer, settings = self._planned.record, self._planned.writer, self._settings
         session = self._frame.sparkSession
         sink = mark_sink(session, writer, query_id, retention_s=settings.snapshot_retention_s, batch=last.batch)
-        names = list(kafka_offsets(last.offsets))
-        topics = Admin(settings.kafka_config()).describe(names) if names else {}
+        topics = self._admin.describe(list(kafka_offsets(last.offsets)))
         position = SparkPosition(
             query_id,
             last.offsets,

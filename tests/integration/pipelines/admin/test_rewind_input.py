@@ -5,6 +5,7 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Producer
 
+from pipelines.admin.replay_start import ReplayStart
 from pipelines.admin.rewind_backfills import backfill_refusal, backfills_since
 from pipelines.admin.rewind_input import TopicInput
 from pipelines.admin.rewind_offsets import QueryInputs
@@ -17,6 +18,7 @@ from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import Planned, Range
 from statestore.runtime.clock import now_ms
+from statestore.snapshots.compaction import Compaction, CompactionHistory, change_name
 from tests.support.waiting import await_
 
 HOUR, DAY = 3_600_000, 86_400_000
@@ -44,6 +46,45 @@ def test_rows_are_removed_only_if_their_records_will_last(settings, unique, conf
         topic.require({1: first_safe - 1}, removes_rows=True)
     with pytest.raises(InvalidInput, match="truncated"):
         topic.require({1: 3}, removes_rows=False)
+
+
+def topic_with_a_record(settings, name, configs, timestamp):
+    admin = Admin(settings.kafka_config())
+    admin.create(name, partitions=1, settings=configs)
+    producer = Producer({"bootstrap.servers": settings.bootstrap_servers})
+    producer.produce(name, b"v", "k", timestamp=timestamp)
+    assert 0 == producer.flush(30)
+    return admin
+
+
+def test_a_lag_that_was_raised_does_not_protect_older_records_but_a_raised_retention_does(settings, unique):
+    configs = {"cleanup.policy": "compact,delete", "min.compaction.lag.ms": str(7 * DAY), "retention.ms": str(DAY)}
+    admin = topic_with_a_record(settings, unique, configs, now_ms() - DAY + HOUR // 2)
+    admin.configure(unique, {"retention.ms": str(7 * DAY)})
+    await_("the new retention", lambda: admin.configs(unique)["retention.ms"] == str(7 * DAY))
+    lags = {10: 3 * HOUR, 20: 2 * DAY}
+    history = CompactionHistory(change_name(unique, at_ms, Compaction(lag, DAY)) for at_ms, lag in lags.items())
+    topic = TopicInput(admin, unique, history)
+    topic.require({}, removes_rows=True, at_ms=20)
+    with pytest.raises(InvalidInput, match=f"has been compacted since then.* {3 * HOUR}"):
+        topic.require({}, removes_rows=True, at_ms=19)
+    assert [1, 0] == [len(topic.unrecorded_notes(at_ms)) for at_ms in (9, 10)]
+
+
+@pytest.mark.parametrize(
+    "configs", [{"retention.ms": str(DAY)}, {"cleanup.policy": "compact", "min.compaction.lag.ms": str(DAY)}]
+)
+def test_records_must_last_until_the_replay_starts(settings, unique, configs):
+    now = now_ms()
+    admin = topic_with_a_record(settings, unique, configs, now - 20 * HOUR)
+
+    def topic(hours):
+        return TopicInput(admin, unique, start=ReplayStart(now + hours * HOUR, is_scheduled=True))
+
+    topic(3).require({}, removes_rows=True)
+    with pytest.raises(InvalidInput, match="waits for the pipeline's schedule"):
+        topic(4).require({}, removes_rows=True)
+    assert [now + 3 * HOUR, None] == [topic(0).latest_start_ms({0: offset}, now) for offset in (0, 1)]
 
 
 def test_offsets_stay_with_their_topics_when_one_is_removed_and_others_are_added(settings, unique):

@@ -17,7 +17,7 @@ from ops.actions.schedule_warnings import source_warning
 from ops.cli.main import app
 from ops.machine.environment import driver_environment
 from pipelines.config.settings import Settings
-from pipelines.metastore.cron import normalized_cron
+from pipelines.metastore.cron import next_tick_ms, normalized_cron
 from pipelines.metastore.data_starts import DataStarts
 from pipelines.metastore.embedded import execute, metastore, refresh, stored_schedule
 from pipelines.metastore.registry import Registry
@@ -83,6 +83,7 @@ def test_dagster_can_evaluate_every_accepted_cron_expression() -> None:
         assert is_valid_cron_string(cron), cron
         first, second = islice(schedule_execution_time_iterator(1_800_000_000, cron, "Europe/Berlin"), 2)
         assert first.timestamp() < second.timestamp(), cron
+        assert second.timestamp() * 1000 == next_tick_ms(cron, "Europe/Berlin", int(first.timestamp() * 1000)), cron
 
 
 @pytest.mark.parametrize(("lookback", "hours"), [("6h", 6), ("3d", 72), ("3 days", 72), ("2W", 336), ("366d", 8784)])

@@ -178,6 +178,37 @@ def backfills_are_crossed_with_the_sink_but_a_reset_is_not(world):
 
 
 @scenario()
+def compaction_counts_after_it_was_turned_off_and_its_points_were_undone_and_deleted(world):
+    _deploy(world)
+    settings, store = world.cluster.topics["in"].settings, point_store(world.chain[0], world.settings)
+    point = _advance(world, 1)
+    settings["cleanup.policy"] = "compact"
+    compacted = _advance(world, 1)
+    settings["cleanup.policy"] = "delete"
+    _query(world).apply(point)
+    store.delete(lambda entry: entry.batch == compacted.batch)
+    later, _ = _advance(world, 1), _advance(world, 1)
+    _require_rejected(world, point, "has been compacted since then", removes_rows=True)
+    assert _query(world).refusal(point) is None
+    assert _query(world, removes_rows=True).check(later).notes == ()
+
+
+@scenario()
+def compaction_is_noticed_while_the_query_is_idle(world):
+    _deploy(world)
+    point = _advance(world, 1)
+    driver = world.start({}, snapshot_interval_s=1)
+    for policy in ("delete", "compact", "delete"):
+        world.cluster.topics["in"].settings["cleanup.policy"] = policy
+        time.sleep(10)
+    driver.process.kill()
+    world.join(driver)
+    assert point == point_store(world.chain[0], world.settings).newest()
+    _advance(world, 1)
+    _require_rejected(world, point, "has been compacted since then", removes_rows=True)
+
+
+@scenario()
 def rows_stay_if_their_input_is_not_safe(world):
     _deploy(world)
     point, later = _advance(world, 1), _advance(world, 1)
@@ -185,7 +216,7 @@ def rows_stay_if_their_input_is_not_safe(world):
     _require_rejected(world, point, "about to expire", removes_rows=True)
     world.cluster.topics["in"].settings["cleanup.policy"] = "compact"
     _require_rejected(world, point, "is compacted", removes_rows=True)
-    assert _query(world).check(point).notes == ("in is compacted, so some of its records may be gone",)
+    assert _query(world).check(point).notes == ("in is compacted, or has been, so some of its records may be gone",)
     world.source.trim(2)
     _require_rejected(world, point, "were deleted")
     assert _query(world, removes_rows=True).check(later).offsets_again == 0

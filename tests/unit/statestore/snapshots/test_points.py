@@ -6,6 +6,7 @@ from statestore.config import ObjectsConfig
 from statestore.errors import DataCorrupted, FormatUnsupported
 from statestore.log.batch_log import RollbackPoint, TaskPoint
 from statestore.objects.open import open_objects
+from statestore.snapshots.compaction import Compaction
 from statestore.snapshots.points import INTERVAL, PointStore, RestorePoint, point_stores
 
 
@@ -37,6 +38,31 @@ def test_a_point_of_an_undone_history_is_never_chosen_even_if_it_is_written_late
     assert point(1) == store.newest(at_ms=1003)
     assert point(4) == store.newest()
     assert [point(2), point(3)] == store.read_all([entry for entry in store.entries() if entry.is_undone])
+
+
+def test_the_strictest_compaction_since_a_time_is_kept_as_long_as_a_point_needs_it(store):
+    topic = "t" * 249
+    changes = {
+        1001: Compaction(0, 9),
+        1002: Compaction(5, 3),
+        1003: Compaction(5, 3),
+        1004: Compaction(7, 8),
+        1006: None,
+    }
+    for at_ms, compaction in changes.items():
+        store.record_compaction(topic, at_ms, compaction)
+        store.put(point(at_ms - 1000))
+    history = store.compaction()
+    expected = [Compaction(0, 3), Compaction(5, 3), Compaction(7, 8), None]
+    assert expected == [history.since(topic, at_ms) for at_ms in (1000, 1003, 1005, 1006)]
+    assert [False, True] == [history.covers(topic, at_ms) for at_ms in (1000, 1001)]
+    assert history.since("other", 0) is None
+
+    store.delete(lambda entry: entry.batch != 3)
+    assert Compaction(5, 3) == store.compaction().since(topic, 0)
+    assert 4 == len(list(store.objects.list(store.prefix)))
+    store.delete(lambda _entry: True)
+    assert [] == point_stores(store.objects, "orders")
 
 
 def test_another_incarnation_has_its_own_points(store):
